@@ -5,14 +5,15 @@
     Limiter(get_remote_address, app=app, storage_uri="kvstore://127.0.0.1:7401,127.0.0.1:7402")
 
 `kvstore://` blocks, `async+kvstore://` is for asyncio. The cluster judges: a moving window is a sliding log,
-a sliding window counter a sliding counter. The option `timeout` is the deadline of a call, 5 s by default."""
+a sliding window counter a sliding counter. The options `timeout`, `token` and `tls` are those of `Client`."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Mapping
-from typing import Any, Final
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
 from limits.aio import storage as aio
@@ -25,6 +26,9 @@ from kvstore.apps.limit_requests import Check, Told, packed
 from kvstore.client import AsyncClient, Client
 from kvstore.errors import InvalidArgument, KvError
 from kvstore.limiter.limit import RATE_MAX
+
+if TYPE_CHECKING:
+    from kvstore.client.trust import Trust
 
 NAME: Final = "limits"
 """Of the limits that these checks bring; keys of `limits` are their subjects."""
@@ -112,12 +116,12 @@ def _wall_s() -> float:
     return time.time()  # noqa: TID251
 
 
-def _endpoints(uri: str | None) -> str:
+def _endpoints(uri: str | None, tls: Trust | None) -> list[str]:
     """`kvstore://127.0.0.1:7401,127.0.0.1:7402`"""
     endpoints = unquote((uri or "").partition("://")[2].rstrip("/"))
     if not endpoints:
         raise InvalidArgument("storage_uri must name nodes, like kvstore://127.0.0.1:7401,127.0.0.1:7402")
-    return endpoints
+    return [each if tls is None else f"https://{each.strip()}" for each in endpoints.split(",")]
 
 
 class KvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
@@ -129,10 +133,11 @@ class KvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         wrap_exceptions: bool = False,
         timeout: float | str = 5.0,
         token: str | None = None,
+        tls: Trust | None = None,
         **_: Any,
     ) -> None:
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
-        self._kv = Client(_endpoints(uri), timeout=timeout, token=token)
+        self._kv = Client(*_endpoints(uri, tls), timeout=timeout, token=token, tls=tls)
         self._driver = self._kv._driver
         self._checks = BlockingChecks(self._send)
 
@@ -207,15 +212,16 @@ class AsyncKvStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindowCoun
         wrap_exceptions: bool = False,
         timeout: float | str = 5.0,
         token: str | None = None,
+        tls: Trust | None = None,
         **_: Any,
     ) -> None:
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
-        self._endpoints, self._timeout, self._token = _endpoints(uri), timeout, token
+        self._new_client = partial(AsyncClient, *_endpoints(uri, tls), timeout=timeout, token=token, tls=tls)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._connect()  # a URL that is wrong is told at once
 
     def _connect(self) -> AsyncClient:
-        kv = AsyncClient(self._endpoints, timeout=self._timeout, token=self._token)
+        kv = self._new_client()
         self._driver, self._checks = kv._driver, AsyncChecks(self._send)
         return kv
 

@@ -79,8 +79,6 @@ def demo(
     """
     if shards & (shards - 1):
         raise click.UsageError("--shards must be a power of two")
-    if is_secure and has_gateway:
-        raise click.UsageError("give either --secure or --gateway: the gateway speaks no TLS to the store")
     try:
         directory = Path(tempfile.mkdtemp(prefix="kvctl-demo-"))
     except OSError as error:
@@ -223,7 +221,7 @@ class _Cluster:
         """Start it and wait for it."""
         from kvstore.cli.demo_gateway import DemoGateway
 
-        self.gateway = DemoGateway(self._directory, self.endpoints)
+        self.gateway = DemoGateway(self._directory, self.endpoints, self.secured)
         self._wait_for([self.gateway], limit_s)
         self.gateway.make_token(limit_s)
 

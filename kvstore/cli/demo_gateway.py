@@ -11,6 +11,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 from kvstore.cli import background
+from kvstore.cli.demo_secure import Secured
 from kvstore.cli.gateway import new_token
 from kvstore.client import Client
 from kvstore.gateway import passport
@@ -25,7 +26,7 @@ STOP_S = 2.0
 class DemoGateway:
     """`process` has to be waited for until it is ready."""
 
-    def __init__(self, directory: Path, endpoints: str) -> None:
+    def __init__(self, directory: Path, endpoints: str, secured: Secured | None) -> None:
         self._service = ThreadingHTTPServer(("127.0.0.1", 0), _Service)
         self._thread = threading.Thread(target=self._service.serve_forever, args=(0.1,), daemon=True)
         self._thread.start()
@@ -37,6 +38,8 @@ class DemoGateway:
         self.token = ""
         self.log = directory / "gateway.log"
         self._endpoints = endpoints
+        self._ca = None if secured is None else str(secured.ca)
+        self._store_token = None if secured is None else secured.token
         self.process: subprocess.Popen[bytes] = background.start(
             (sys.executable, "-m", "kvstore.gateway"),
             self.log,
@@ -44,13 +47,15 @@ class DemoGateway:
                 "KVGATEWAY_LISTEN": f"127.0.0.1:{port}",
                 "KVGATEWAY_ADMIN": self.endpoint,
                 "KVGATEWAY_STORE": endpoints,
+                "KVGATEWAY_STORE_TLS_CA": self._ca or "",
+                "KVGATEWAY_STORE_TOKEN": self._store_token or "",
                 "KVGATEWAY_ROUTES": f"{ROUTE}=http://127.0.0.1:{self._service.server_port}",
                 "KVGATEWAY_PASSPORT_KEYS": PASSPORT_KEYS,
             },
         )
 
     def make_token(self, timeout_s: float) -> None:
-        with Client(*self._endpoints.split(","), timeout=timeout_s) as client:
+        with Client(self._endpoints, timeout=timeout_s, tls=self._ca, token=self._store_token) as client:
             self.token, _ = new_token(client, [ROUTE], "100/minute", None)
 
     @property

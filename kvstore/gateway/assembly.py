@@ -44,6 +44,8 @@ class Parts(NamedTuple):
     """None if there is no store, as the next."""
     limits: SharedLimits | None = None
     idempotency: Idempotency | None = None
+    scheme: str = "http"
+    """What callers speak."""
 
 
 def assemble(settings: Settings, parts: Parts, jwt: Verifier | None) -> Chain:
@@ -85,7 +87,7 @@ def assemble(settings: Settings, parts: Parts, jwt: Verifier | None) -> Chain:
         routes.append((Pattern(route.match), [*before, *_through(place, parts)]))
     callers = Callers(map(network_of, settings.trusted_proxies))
     address_limit = None if settings.address_limit is None else AddressLimit(settings.address_limit)
-    return Chain(Routes(routes), callers, parts.getrandbits, "http", address_limit)
+    return Chain(Routes(routes), callers, parts.getrandbits, parts.scheme, address_limit)
 
 
 def _through(place: Place, parts: Parts) -> list[Step]:

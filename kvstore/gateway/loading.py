@@ -1,14 +1,16 @@
-"""Reads what the configuration consists of: its file, and the keys that it names."""
+"""Reads what the configuration consists of: its file, and the keys and certificates that it names."""
 
 from __future__ import annotations
 
 import os
+import ssl
 from collections.abc import Mapping
 from typing import NamedTuple
 
 from kvstore.config import ConfigError
 from kvstore.gateway.reading import parse
 from kvstore.gateway.settings import Settings
+from kvstore.tls.certificates import Certificate, CertificateError, Files, client_context
 
 
 class Source(NamedTuple):
@@ -24,6 +26,9 @@ class Loaded(NamedTuple):
     """Of the configuration's file."""
     jwks: bytes | None
     """The keys of tokens, if they are in a file; known to be usable."""
+    certificate: Certificate | None
+    """For callers."""
+    store_tls: ssl.SSLContext | None
 
 
 def load(source: Source) -> Loaded:
@@ -31,17 +36,42 @@ def load(source: Source) -> Loaded:
     name = source.file or "environment"
     content = None if source.file is None else _content(source.file, name, "")
     settings = parse(content, name, source.environment)
+    return Loaded(settings, content, _jwks(settings), _certificate(settings), _store_tls(settings))
+
+
+def _jwks(settings: Settings) -> bytes | None:
     path = _keys_file(settings)
     if path is None:
-        return Loaded(settings, content, None)
-    jwks = _content(path, name, "jwt.keys")
+        return None
+    jwks = _content(path, settings.file, "jwt.keys")
     from kvstore.gateway.steps.jwt import JwtVerifier
 
     try:
         JwtVerifier([], None, None).set_keys(jwks)
     except ValueError as error:
-        raise ConfigError(name, "jwt.keys", f"{path}: {error}") from None
-    return Loaded(settings, content, jwks)
+        raise ConfigError(settings.file, "jwt.keys", f"{path}: {error}") from None
+    return jwks
+
+
+def _certificate(settings: Settings) -> Certificate | None:
+    tls = settings.tls
+    if tls is None:
+        return None
+    try:
+        return Certificate(Files(_resolved(settings, tls.certificate), _resolved(settings, tls.key)))
+    except CertificateError as error:
+        raise ConfigError(settings.file, "tls", str(error)) from None
+
+
+def _store_tls(settings: Settings) -> ssl.SSLContext | None:
+    tls = settings.store_tls
+    if tls is None:
+        return None
+    paths = [path and _resolved(settings, path) for path in (tls.ca, tls.certificate, tls.key)]
+    try:
+        return client_context(*paths)
+    except CertificateError as error:
+        raise ConfigError(settings.file, "store_tls", str(error)) from None
 
 
 Contents = tuple[bytes | None, bytes | None]
@@ -60,10 +90,14 @@ def _content_or_none(path: str | None) -> bytes | None:
 
 
 def _keys_file(settings: Settings) -> str | None:
-    """A path is relative to the configuration's file."""
     if settings.jwt is None or "://" in settings.jwt.keys:
         return None
-    return os.path.join(os.path.dirname(settings.file), settings.jwt.keys)
+    return _resolved(settings, settings.jwt.keys)
+
+
+def _resolved(settings: Settings, path: str) -> str:
+    """A path is relative to the configuration's file."""
+    return os.path.join(os.path.dirname(settings.file), path)
 
 
 def _content(path: str, name: str, where: str) -> bytes:

@@ -11,7 +11,9 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from kvstore.access.tokens import id_of
 from kvstore.apps.callers import network_of
+from kvstore.client.routes import addresses_of
 from kvstore.config import ConfigError, split_address
 from kvstore.config.reading import friendly
 from kvstore.config.yaml_text import read_yaml, shown
@@ -33,14 +35,20 @@ _TEXTS: Final = (
     "jwt_issuer",
     "jwt_audience",
     "jwt_keys",
+    "tls_certificate",
+    "tls_key",
+    "store_tls_ca",
+    "store_tls_certificate",
+    "store_tls_key",
 )
 _LISTS: Final = ("store", "trusted_proxies", "jwt_algorithms")
-_NOT_IN_FILES: Final = ("file", "passport_keys", "store_token", "unused")
+_NOT_IN_FILES: Final = ("file", "passport_keys", "unused")
 _ROUTE: Final = re.compile(r"(.+?)=(https?://[^,]+)")
-_LATER: Final = {
-    "tls": "this version speaks no TLS to callers: put it behind what does",
-    "store_tls": "this version speaks no TLS to the store",
-    "store_token": "no secrets in the file: set KVGATEWAY_STORE_TOKEN",
+_NESTED: Final[dict[str, type[settings.Section]]] = {
+    "breaker": settings.Breaker,
+    "jwt": settings.Jwt,
+    "tls": settings.Tls,
+    "store_tls": settings.StoreTls,
 }
 DURATION_MS_MAX: Final = 86_400_000
 
@@ -54,9 +62,11 @@ def parse(content: bytes | str | None, file: str, environment: Mapping[str, str]
         tree = {}
     if not isinstance(tree, dict):
         raise ConfigError(file, "", f"expected a mapping with backends and routes, found {shown(tree)}")
-    for name in (*_NOT_IN_FILES, *_LATER):
+    for name in _NOT_IN_FILES:
         if name in tree:
-            raise ConfigError(file, name, _LATER.get(name, "no such setting"))
+            raise ConfigError(file, name, "no such setting")
+    if isinstance(tree.get("store_tls"), str):  # as `tls=` of the clients
+        tree["store_tls"] = {"ca": tree["store_tls"]}
     tree, unused = _override(tree, environment, file)
     parsed = _convert_all(tree, file)
     parsed = msgspec.structs.replace(parsed, file=file, unused=tuple(unused))
@@ -80,11 +90,12 @@ def _override(
             _set_routes(tree, variable, value)
         elif name in known:
             converted: Any = value if name in _TEXTS else [each.strip() for each in value.split(",")]
-            if name.startswith("jwt_"):
-                present = tree.get("jwt") or {}
+            section, _, field = name.rpartition("_")
+            if section in _NESTED:
+                present = tree.get(section) or {}
                 if not isinstance(present, dict):
-                    raise ConfigError(file, "jwt", f"expected a mapping, found {shown(present)}")
-                tree["jwt"] = present | {name.removeprefix("jwt_"): converted}
+                    raise ConfigError(file, section, f"expected a mapping, found {shown(present)}")
+                tree[section] = present | {field: converted}
             else:
                 tree[name] = converted
         elif close := get_close_matches(name, known, n=1, cutoff=0.85):
@@ -176,10 +187,9 @@ def _convert(tree: Any, wanted: type[T], file: str, path: str) -> T:
 
 def _at(struct: type[settings.Section], tree: Any, inner: str) -> tuple[type[settings.Section], Any]:
     """The struct in which `inner` names a field, or that `inner` names, and what the tree has there."""
-    nested: dict[str, type[settings.Section]] = {"breaker": settings.Breaker, "jwt": settings.Jwt}
     found = tree
     for step in re.findall(r"[^.\[\]]+", inner):
-        struct = nested.get(step, struct)
+        struct = _NESTED.get(step, struct)
         found = found[int(step)] if isinstance(found, list) else found[step]
     return struct, found
 
@@ -208,13 +218,12 @@ def _duration(wanted: type[Any], value: Any) -> Any:
 
 def _contradictions(parsed: Settings) -> Iterator[tuple[str, str]]:
     """Path and problem of everything that cannot work."""
-    addresses = {"listen": parsed.listen, "admin": parsed.admin}
-    addresses |= {f"store[{number}]": address for number, address in enumerate(parsed.store)}
-    for name, address in addresses.items():
+    for name, address in (("listen", parsed.listen), ("admin", parsed.admin)):
         try:
             split_address(address)
         except ValueError as error:
             yield name, str(error)
+    yield from _wrong_in_store(parsed)
     for number, network in enumerate(parsed.trusted_proxies):
         try:
             network_of(network)
@@ -253,6 +262,21 @@ def _contradictions(parsed: Settings) -> Iterator[tuple[str, str]]:
         yield from _wrong_in_page(f"pages.{path}", path, page, parsed)
     if not parsed.routes and not parsed.pages:
         yield "", "expected routes or pages: there is nothing to serve"
+
+
+def _wrong_in_store(parsed: Settings) -> Iterator[tuple[str, str]]:
+    try:
+        _, is_tls = addresses_of(parsed.store_endpoints)
+    except InvalidArgument as error:
+        yield "store", error.detail
+        return
+    if parsed.store_tls is not None:
+        if not is_tls:
+            yield "store_tls", "expected addresses in store, with https:// or without a scheme"
+        if parsed.store_tls.key is not None and parsed.store_tls.certificate is None:
+            yield "store_tls", "expected the certificate that belongs to the key"
+    if parsed.store_token is not None and id_of(parsed.store_token) is None:
+        yield "store_token", "expected a token like kv_..., as `kvctl user add` prints it"
 
 
 def _wrong_in_backend(where: str, backend: settings.Backend) -> Iterator[tuple[str, str]]:

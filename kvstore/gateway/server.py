@@ -37,7 +37,7 @@ from kvstore.gateway.steps.idempotency import Idempotency
 from kvstore.gateway.steps.limits import SharedLimits
 from kvstore.gateway.steps.tokens import TokenAuthentication
 from kvstore.gateway.store import Store
-from kvstore.http.server import HttpLimits, HttpServer
+from kvstore.http.server import HttpLimits, HttpServer, TlsPort
 from kvstore.node.runtime.allocator import keep_large_blocks
 from kvstore.node.runtime.open_files import raise_limit
 
@@ -69,10 +69,10 @@ class Server:
         self._is_leaving = False
         self._config_problem = ""
         name = f"{random.getrandbits(32):08x}"
-        wall_s = time.time  # noqa: TID251 - tokens and people tell it
-        self._store = (
-            Store(loaded.settings.store, loaded.settings.store_token) if loaded.settings.store else None
-        )
+        self._wall_s = wall_s = time.time  # noqa: TID251 - tokens and people tell it
+        self._certificate = loaded.certificate
+        endpoints = loaded.settings.store_endpoints
+        self._store = Store(endpoints, loaded.settings.store_token, loaded.store_tls) if endpoints else None
         self._parts = Parts(
             registry=Registry(loop),
             bodies=BodyHolder(),
@@ -84,6 +84,7 @@ class Server:
             tokens=None if self._store is None else TokenAuthentication(self._store, wall_s),
             limits=None if self._store is None else SharedLimits(self._store, loop.call_later),
             idempotency=None if self._store is None else Idempotency(self._store, wall_s, random.getrandbits),
+            scheme="http" if loaded.certificate is None else "https",
         )
         self._keys = TokenKeys(
             lambda url: Target(loop, origin_of(url), Breaker(failures_max=sys.maxsize, open_s=0, probe_s=0)),
@@ -115,13 +116,14 @@ class Server:
             self._loop.add_signal_handler(number, self._stopping.set)
         self._loop.add_signal_handler(signal.SIGHUP, self._hangup.set)
         settings = self._loaded.settings
-        await _listen(self._http, "listen", settings.listen, is_shared=True)
+        tls = None if self._certificate is None else TlsPort(self._certificate.accepting)
+        await _listen(self._http, "listen", settings.listen, is_shared=True, tls=tls)
         # Last: who hears there that this is ready may come at once.
         await _listen(self._admin, "admin", settings.admin, is_shared=False)
         gc.collect()
         gc.freeze()
         gc.set_threshold(*GC_THRESHOLDS)
-        for warning in settings.warnings():
+        for warning in self._warnings(settings):
             log.warning("%s", warning)
         log.info("serves on %s, admin on %s", settings.listen, settings.admin)
         async with asyncio.TaskGroup() as group:
@@ -156,6 +158,8 @@ class Server:
                     await self._hangup.wait()
             is_asked = self._hangup.is_set()
             self._hangup.clear()
+            if self._certificate is not None:
+                await asyncio.to_thread(self._certificate.refresh, self._wall_s())
             found = await self._contents()
             # A mistake may be repaired where nobody looks: in a file that only the new configuration names.
             is_due = found != seen or bool(self._config_problem)
@@ -196,9 +200,11 @@ class Server:
 
     def _warnings(self, settings: Settings) -> list[str]:
         found = settings.warnings()
-        for name in ("listen", "admin", "store"):
+        for name in ("listen", "tls", "admin", "store", "store_tls", "store_token"):
             if getattr(settings, name) != getattr(self._started_with, name):
                 found.append(f"{name} has changed: that takes a restart")
+        if self._certificate is not None and (dates := self._certificate.warning(self._wall_s())):
+            found.append(dates)
         return found
 
     # --- what is told of it -----------------------------------------------------------------------
@@ -240,10 +246,12 @@ class Server:
         metrics.log_lost.of().value = self._access_log.lost_count
 
 
-async def _listen(server: HttpServer, name: str, address: str, *, is_shared: bool) -> None:
+async def _listen(
+    server: HttpServer, name: str, address: str, *, is_shared: bool, tls: TlsPort | None = None
+) -> None:
     host, port = split_address(address)
     try:
-        await server.start(host, port, is_shared=is_shared)
+        await server.start(host, port, is_shared=is_shared, tls=tls)
     except OSError as error:
         raise Fatal(f"{name}: cannot listen on {address}: {error.strerror or error}") from error
 

@@ -66,12 +66,33 @@ class Jwt(Section, frozen=True):
     algorithms: tuple[Algorithm, ...] = ("RS256",)
 
 
+class Tls(Section, frozen=True):
+    """PEM files that callers are shown."""
+
+    certificate: str
+    key: str
+
+
+class StoreTls(Section, frozen=True):
+    """PEM files for connections to the store."""
+
+    ca: str | None = None
+    """Default: the authorities of the system."""
+    certificate: str | None = None
+    """Names the gateway's user, in place of a token."""
+    key: str | None = None
+
+
 class Settings(Section, frozen=True):
     file: str = "gateway.yaml"
     listen: str = "0.0.0.0:8080"
+    tls: Tls | None = None
     admin: str = "0.0.0.0:8081"
     store: tuple[str, ...] = ()
     """Addresses of some of its nodes."""
+    store_tls: StoreTls | None = None
+    store_token: str | None = None
+    """Of the gateway's user in the store."""
     trusted_proxies: tuple[str, ...] = ()
     address_limit: str | None = None
     """Of requests from one address to this process, like "100/second"."""
@@ -83,10 +104,15 @@ class Settings(Section, frozen=True):
     pages: dict[str, Page] = {}
     passport_keys: str = ""
     """Only from the environment: no secrets in the file."""
-    store_token: str | None = None
-    """What the store knows this gateway by; from the environment too."""
     unused: tuple[str, ...] = ()
     """What to tell of variables that look like settings and are none."""
+
+    @property
+    def store_endpoints(self) -> list[str]:
+        """With `store_tls` an address without a scheme means TLS."""
+        if self.store_tls is None:
+            return list(self.store)
+        return [each if "://" in each else f"https://{each}" for each in self.store]
 
     def auth_of(self, behind: Route | Page) -> Auth:
         return self.auth if behind.auth is UNSET else behind.auth

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections.abc import Coroutine, Sequence
 from typing import Any, Final, TypeVar
 
@@ -22,8 +23,10 @@ T = TypeVar("T")
 
 
 class Store:
-    def __init__(self, addresses: Sequence[str], token: str | None = None) -> None:
-        self.kv = AsyncClient(*addresses, token=token)
+    def __init__(
+        self, addresses: Sequence[str], token: str | None = None, tls: ssl.SSLContext | None = None
+    ) -> None:
+        self.kv = AsyncClient(*addresses, token=token, tls=tls)
         self.tokens = AsyncNearCache(self.kv, prefix=tokens.PREFIX, capacity=TOKENS_MAX, outage=TOKENS_OUTAGE)
         self.limiter = AsyncLimiter(self.kv)
         self._tasks = set[asyncio.Task[Any]]()

@@ -62,11 +62,11 @@ class Certificate:
 
     def refresh(self, now: float) -> None:
         """`now` is wall-clock time. Of a change that is no good only the log hears, once."""
+        seen = _contents(self._files)
+        if seen == self._seen:
+            return
+        self._seen = seen
         try:
-            seen = _contents(self._files)
-            if seen == self._seen:
-                return
-            self._seen = seen
             loaded = self._load()
             if not loaded.begins_at <= now < loaded.ends_at and self.shown.ends_at > now:
                 raise CertificateError(f"{self._files.certificate} is not valid at this time")
@@ -171,8 +171,12 @@ def load_authorities(context: ssl.SSLContext, ca: str) -> None:
         raise CertificateError(f"{ca}: expected PEM certificates of authorities") from error
 
 
-def _contents(files: Files) -> list[bytes]:
-    return [_read(path) for path in files if path is not None]
+def _contents(files: Files) -> list[bytes] | None:
+    """None if one cannot be read."""
+    try:
+        return [_read(path) for path in files if path is not None]
+    except CertificateError:
+        return None
 
 
 def _read(path: str) -> bytes:

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from http.client import HTTPConnection, HTTPException
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -32,6 +32,7 @@ class Service(ThreadingHTTPServer):
         self.jwks = jwks
         self.asked: list[str] = []
         """Paths of the requests that came."""
+        self.last_headers: Mapping[str, str] = {}
         self.url = f"http://127.0.0.1:{self.server_port}"
 
 
@@ -41,6 +42,7 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
         self.server.asked.append(self.path)
+        self.server.last_headers = self.headers
         content = self.server.jwks if self.path == "/jwks" else self.server.name
         self.send_response(200)
         self.send_header("Content-Length", str(len(content)))

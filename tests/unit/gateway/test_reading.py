@@ -68,8 +68,22 @@ def test_durations_are_written_as_people_write_them():
             "address_limit: '5'",
             'address_limit: expected a limit like "100/second": period is missing',
         ),
-        ("store: ['a:b']", 'store[0]: expected "host:port" or "[v6]:port", found \'a:b\''),
-        ("tls: {}", "tls: this version speaks no TLS to callers: put it behind what does"),
+        (
+            "store: ['a:b']",
+            "store: endpoint 'a:b': expected HOST:PORT, or [ADDRESS]:PORT for IPv6; commas between several",
+        ),
+        ("tls: {}", "tls: expected 'certificate', which is missing"),
+        ("store: ['a:1', 'https://b:1']", "store: either all endpoints begin with https://, or none"),
+        (
+            "store: ['http://a:1']\nstore_tls: ca.crt",
+            "store_tls: expected addresses in store, with https:// or without a scheme",
+        ),
+        (
+            "store: ['a:1']\nstore_tls: {key: k}",
+            "store_tls: expected the certificate that belongs to the key",
+        ),
+        ("store_tls: {cs: k}", "store_tls: no such setting 'cs': known are ca, certificate, key"),
+        ("store_token: secret", "store_token: expected a token like kv_..., as `kvctl user add` prints it"),
         ("passport_keys: a", "passport_keys: no such setting"),
         (
             "trusted_proxies: [x]",
