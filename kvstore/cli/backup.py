@@ -6,7 +6,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import UTC, datetime
 from hashlib import sha256
 from pathlib import Path
@@ -44,6 +44,10 @@ from kvstore.errors import Compacted, Corrupt, Unsupported
 REQUEST_S = 30.0
 """Of --timeout: a node that is renewed or a leader that moves ends no long run."""
 ABORT_S = 600.0
+KEEPALIVE_S = 30.0
+"""A quarter of the time for which shards keep a backup's revisions."""
+CLOCK_RATE_MAX = 1.1
+"""Of a shard clock, against the wall clock here."""
 LARGE_BYTES = 1 << 20
 SENT_MAX = 8
 """Blocks under way at a time."""
@@ -117,6 +121,8 @@ class _Copier:
         self._directory = directory
         self._pace = pace
         self._progress = progress
+        self._unread = deque[ShardPart]()
+        self._keepalive_at = 0.0
 
     def begin(self, cluster: dict[str, Any]) -> Manifest:
         """Have the revisions named that all is read at."""
@@ -132,14 +138,39 @@ class _Copier:
             FORMAT, __version__, cluster["name"], cluster["id"], now, Part(LEASES), Part(RECORDS), shards
         )
         backup_files.write_unfinished(self._directory, begun)
+        self._keepalive_at = time.monotonic() + KEEPALIVE_S
         return begun
 
     def copy(self, begun: Manifest) -> Manifest:
         """Raises: Compacted, if a shard no longer keeps the history of its revision."""
+        self._unread = deque(begun.shards)
+        self._rest(0.0)
         leases = self._copy_present(begun.leases, self._leases())
         records = self._copy_present(begun.records, self._records())
-        shards = [self._copy_shard(part) for part in begun.shards]
+        shards = []
+        while self._unread:
+            shards.append(self._copy_shard(self._unread[0]))
+            self._unread.popleft()
         return replace(begun, leases=leases, records=records, shards=shards)
+
+    def _rest(self, seconds: float) -> None:
+        """Sleep, and keep the revisions of unread shards alive meanwhile."""
+        until = time.monotonic() + seconds
+        while True:
+            if time.monotonic() >= self._keepalive_at:
+                self._keep_alive()
+            left_s = until - time.monotonic()
+            if left_s <= 0:
+                return
+            time.sleep(min(left_s, KEEPALIVE_S))
+
+    def _keep_alive(self) -> None:
+        self._keepalive_at = time.monotonic() + KEEPALIVE_S
+        for part in self._unread:
+            target = codec.query(f"/v1/backup/{part.shard}/keepalive", revision=part.revision)
+            # An earlier run may have finished this shard. If not, reading it fails.
+            with suppress(Compacted):
+                self._driver.call(Call(Kind.REPEATABLE, "PUT", target, codec.content), None)
 
     def _copy_present(self, part: Part, pages: Iterator[list[Any]]) -> Part:
         """What is there now, and not at a revision: all of it by one run."""
@@ -148,6 +179,7 @@ class _Copier:
                 file.restart()
                 for rows in filter(None, pages):
                     file.add(rows)
+                    self._rest(0.0)
                 file.finish()
             return _summed(part, file)
 
@@ -181,7 +213,7 @@ class _Copier:
                 self._progress.add(len(rows), size)
                 if after is None:
                     file.finish()
-                time.sleep(self._pace.rest_s(took_s, len(rows), size))
+                self._rest(self._pace.rest_s(took_s, len(rows), size))
             return _summed(part, file)
 
 
@@ -235,10 +267,13 @@ def restore(settings: Settings, directory: Path | None, abort: bool) -> None:
 
 def _restore(driver: Driver, directory: Path, whole: Manifest, progress: Progress) -> None:
     backup_id = sha256(encode(whole)).digest()[:16]
+    now = datetime.now(UTC)
     highest = max(part.revision for part in whole.shards)
     # No store writes so often that it has come so far, even since the backup.
-    revision = max(highest + 1, int(datetime.now(UTC).timestamp()) << 20)
-    begun = driver.call(_step("begin", id=backup_id, revision=revision), None)
+    revision = max(highest + 1, int(now.timestamp()) << 20)
+    age_s = max(1.0, (now - datetime.fromisoformat(whole.created)).total_seconds())
+    clock_ms = max(part.clock_ms for part in whole.shards) + int(age_s * 1000 * CLOCK_RATE_MAX)
+    begun = driver.call(_step("begin", id=backup_id, revision=revision, clock_ms=clock_ms), None)
     restore_id = begun["id"]
     if begun["state"] == "open":
         progress.say("kvctl: this backup was restored before, and the store is open: nothing was changed")

@@ -17,12 +17,12 @@ from kvstore import __version__
 from kvstore.errors import Unsupported
 from kvstore.raft import messages as raft
 from kvstore.store import (
+    backup_commands,
     commands,
     counter_commands,
     lease_commands,
     lock_commands,
     recovery_commands,
-    restore_commands,
     txn_commands,
 )
 from kvstore.wal import record as wal
@@ -182,9 +182,10 @@ LEVELS: Final = (
             lease_commands.GRANT_TO,
             lease_commands.OWN,
             txn_commands.PAUSE,
-            restore_commands.BEGIN_RESTORE,
-            restore_commands.RESTORE,
-            restore_commands.END_RESTORE,
+            backup_commands.BEGIN_RESTORE,
+            backup_commands.RESTORE,
+            backup_commands.END_RESTORE,
+            backup_commands.PIN_HISTORY,
             recovery_commands.BEGIN_RECOVERY,
             recovery_commands.SETTLE,
             recovery_commands.END_RECOVERY,

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from kvstore.errors import Fatal
 from kvstore.store import (
+    compaction,
     counters,
     expiry,
     lease_ends,
@@ -32,6 +33,7 @@ APPLY: Final[dict[int, Kind]] = {
     **lock_queue.APPLY,
     **transactions.APPLY,
     **counters.APPLY,
+    **compaction.APPLY,
     **restore.APPLY,
     **recovery.APPLY,
 }

@@ -10,7 +10,7 @@ took the request, and travels from there to every tablet as the same bytes: the 
 | 7 to 12 | `lease_commands` |
 | 16 to 21 | `txn_commands` |
 | 24 to 26 | `lock_commands` |
-| 28 to 30 | `restore_commands` |
+| 28 to 31 | `backup_commands` |
 | 32 to 35 | `counter_commands` |
 | 40 to 42 | `recovery_commands` |
 

@@ -6,6 +6,7 @@
 | `mc` | the Raft configuration in force at the applied index |
 | `ml` | the replicated limits (`limits.StoreLimits`) |
 | `mr` | whether the tablet is being filled from a backup (`restore`) |
+| `mh` | revisions that backups are reading (`compaction`) |
 | `mp` | until when no transaction is prepared (`intents`) |
 | `h` key | the key's head: its newest version (`records.pack_head`) |
 | `c` first revision | what one entry changed, with what it replaced (`records.pack_change`) |
@@ -35,6 +36,7 @@ from typing import Final
 META: Final = b"m"
 CONFIGURATION: Final = b"mc"
 LIMITS: Final = b"ml"
+PINS: Final = b"mh"
 PAUSE: Final = b"mp"
 RESTORE: Final = b"mr"
 

@@ -5,7 +5,9 @@ keys are refused. That is part of the replicated state, so it holds on every rep
 nobody ever sees a part of the backup. Late copies of a restore's ops find the shard open, and do nothing.
 
 The revision goes on above the backup's. Everything before that is compacted, so that positions and cursors of
-the store that was backed up are refused, and fences grow.
+the store that was backed up are refused, and fences grow. The shard clock goes on a session's lifetime
+beyond the old store's. So the retry of a write that began there, and may be in the backup, is too old to be
+carried out (`sessions`).
 """
 
 from __future__ import annotations
@@ -15,12 +17,12 @@ from typing import Final
 import msgspec
 
 from kvstore.store import keys, leases, mvcc
+from kvstore.store.backup_commands import BeginRestore, EndRestore, Restore
 from kvstore.store.engine import Engine
 from kvstore.store.key_commands import DELETE, DELETE_RANGE, INCR, PUT, DeleteRange
 from kvstore.store.lease_commands import GRANT, REVOKE
 from kvstore.store.lock_commands import ENTER
 from kvstore.store.ops import Kind, Packed, by_code
-from kvstore.store.restore_commands import BeginRestore, EndRestore, Restore
 from kvstore.store.results import CLOSED, OK, Result, error_of
 from kvstore.store.txn_commands import ASK, DECIDE, FINISH, PREPARE, TXN
 from kvstore.store.write_batch import WriteBatch
@@ -113,6 +115,8 @@ def _apply_begin(batch: WriteBatch, op: BeginRestore) -> Result:
     if not is_known and not restoring.is_closed and batch.key_count == 0:
         restoring.write(batch, op.restore_id, FILLING)
         batch.go_on_from(op.revision)
+        if op.clock_ms:
+            batch.clock_ms = max(batch.clock_ms, op.clock_ms + batch.limits.session_lifetime_ms)
     stand = restoring.stand
     return [OK, stand.state, stand.restore_id, batch.key_count]
 

@@ -156,6 +156,8 @@ class RestoreStep(msgspec.Struct, forbid_unknown_fields=True):
     """To begin, the backup's: the same however often that is restored. Else what the answer to that said."""
     revision: Annotated[int, msgspec.Meta(ge=0, le=INT64_MAX)] = 0
     """To begin: all revisions are to be above."""
+    clock_ms: Annotated[int, msgspec.Meta(ge=0, le=1 << 48)] = 0
+    """To begin: no shard clock of the store that was backed up is beyond this."""
     rows: list[list[Any]] = []
     """`[id, ttl_ms]` of leases; `[key, value, content type, lease, ttl_ms]` of keys; to end, `[key, value]`
     of the meta shard's records."""

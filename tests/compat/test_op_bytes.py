@@ -14,12 +14,12 @@ from kvstore.store import (
     MemoryEngines,
     StoreLimits,
     apply,
+    backup_commands,
     commands,
     counter_commands,
     lease_commands,
     lock_commands,
     recovery_commands,
-    restore_commands,
     txn_commands,
 )
 from kvstore.store.key_commands import PutOptions, RangeOptions
@@ -103,14 +103,16 @@ OPS = {
     "reset": counter_commands.Reset(b"p", b"user:ann"),
     "pause": txn_commands.Pause(b"backup", 1_000),
     "pause-end": txn_commands.Pause(b"backup", 0),
-    "restore-not-begun": restore_commands.Restore(b"id", [commands.put(b"p", b"")]),
-    "restore-refused": restore_commands.BeginRestore(b"id", 900),
-    "restore-end": restore_commands.EndRestore(b"id", True),
+    "restore-not-begun": backup_commands.Restore(b"id", [commands.put(b"p", b"")]),
+    "restore-refused": backup_commands.BeginRestore(b"id", 900),
+    "restore-end": backup_commands.EndRestore(b"id", True),
     "recovery": recovery_commands.BeginRecovery(b"n1/1001"),
     "recovery-settle": recovery_commands.Settle(b"n1/1001", [[txn_commands.ASK, b"t", LIMIT, True]]),
     "recovery-end": recovery_commands.EndRecovery(b"n1/1001", 900),
     "grant-to": lease_commands.GrantTo(b"anns", 2_000, b"ann"),
     "own": lease_commands.Own([b"near", b"anns", b"none"], b"bob"),
+    "pin": backup_commands.PinHistory(None, 120_000),
+    "pin-compacted": backup_commands.PinHistory(1, 120_000),
 }
 
 

@@ -22,7 +22,7 @@ class BackupClient(Caller):
         super().__init__(cluster, number, rng)
         self.is_identified = False
         self.accounts = accounts
-        self.wrong_sums: list[str] = []
+        self.findings: list[str] = []
 
     def ask_next(self) -> None:
         def done(outcome: Outcome, response: Response | None) -> None:
@@ -47,7 +47,9 @@ class BackupClient(Caller):
 
         def done(outcome: Outcome, response: Response | None) -> None:
             if response is None or response.status != 200:
-                # That history is gone, say.
+                if response is not None and response.status == 410:
+                    # No run is as long as a pin.
+                    self.findings.append(f"the history of a backup was compacted: {shard}")
                 self.finished()
                 return
             items: list[Any] = msgspec.msgpack.decode(response.body)["items"]
@@ -62,8 +64,8 @@ class BackupClient(Caller):
         for names in self.accounts.all_sets():
             total = sum(found.get(name, 0) for name in names)
             if total != 0:
-                self.wrong_sums.append(f"a backup has half a transfer: {names} sum up to {total}")
+                self.findings.append(f"a backup has half a transfer: {names} sum up to {total}")
         self.finished()
 
     def judge(self) -> list[str]:
-        return self.wrong_sums
+        return self.findings

@@ -11,7 +11,7 @@ import msgspec
 from kvstore.node.txn import coordinator as transactions
 from kvstore.node.txn import recovery
 from kvstore.node.txn.coordinator import Vote
-from kvstore.store import mvcc
+from kvstore.store import compaction, mvcc
 from kvstore.store import transactions as store_transactions
 from kvstore.store.apply import APPLY
 from kvstore.store.intents import Intents
@@ -43,6 +43,12 @@ def missing_vote_is_a_yes() -> Iterator[None]:
         return [0, YES, [True, None, None]] if self.answer is None else self.answer.result.results[0]
 
     with patch.object(Vote, "says", believe), patch.object(Vote, "result", property(result)):
+        yield
+
+
+@planted(24, "history is compacted while a backup reads it")
+def backup_without_pin() -> Iterator[None]:
+    with patch.object(compaction, "_decode_pins", lambda record: {}):
         yield
 
 

@@ -150,3 +150,25 @@ def test_a_store_that_is_being_restored_serves_nobody_whatever_restarts() -> Non
     script.run(3.0)
     assert {script.get(N1, key).status for key in ("key0", "key3")} == {404}, "nobody has renewed it"
     script.check()
+
+
+def test_the_retry_of_a_write_that_is_in_the_backup_is_not_applied_again() -> None:
+    old_ms = 90 * 86_400_000
+    script = Script(seed=4, shards=4)
+    script.start()
+    begun = restore_step(script, N1, "begin", id=b"backup", revision=1 << 50, clock_ms=old_ms)["id"]
+    leased = [[b"key%d" % number, b"1", None, b"w7", None] for number in range(8)]
+    restore_step(script, N2, "leases", id=begun, rows=[[b"w7", 3_000]])
+    restore_step(script, N3, "keys", id=begun, rows=[[b"n", b"1", None, None, 3_000], *leased])
+    restore_step(script, N1, "end", id=begun)
+
+    retry = {"KV-Session": "ab" * 16, "KV-Sequence": "7", "KV-Since": str(old_ms)}
+    refused = script.ask(N2, "POST", "/v1/kv/n?op=incr", b"", retry)
+    assert (refused.status, msgspec.json.decode(refused.body)["code"]) == (504, "outcome-unknown")
+    # The clocks have jumped, and everything that rests on them goes on.
+    puts = msgspec.json.encode({"then": [{"op": "put", "key": key, "value": ""} for key in "abcdef"]})
+    assert script.ask(N2, "POST", "/v1/txn", puts, JSON).status == 200
+    script.run(2.0)
+    assert {script.get(N1, key).body for key in ("n", "key0", "key7")} == {b"1"}
+    script.run(3.0)
+    assert {script.get(N1, key).status for key in ("n", "key0", "key7")} == {404}

@@ -46,6 +46,7 @@ from kvstore.raft.messages import NORMAL, Configuration, Entry
 from kvstore.store import (
     StoreLimits,
     commands,
+    compaction,
     lease_commands,
     lease_ends,
     leases,
@@ -380,7 +381,9 @@ def _is_repeatable(op: commands.Op) -> bool:
         return all(each[0] == txn_commands.GET for branch in op[2:] for each in branch)
     if op[0] in leases.APPLY or op[0] in lease_ends.APPLY:
         return op[0] not in (lease_commands.GRANT, lease_commands.GRANT_TO)
-    return op[0] in lock_queue.APPLY or op[0] in restore.APPLY or op[0] in REPEATABLE_TXN_OPS
+    return (
+        op[0] in lock_queue.APPLY or op[0] in restore.APPLY | compaction.APPLY or op[0] in REPEATABLE_TXN_OPS
+    )
 
 
 class PaperRuntime:

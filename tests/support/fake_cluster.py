@@ -380,6 +380,8 @@ class FakeCluster:
             rows = [{"id": shard, "revision": self.revisions[shard], "clock_ms": self.clock_ms}
                     for shard in range(SHARDS)]  # fmt: skip
             return Answer(200, {"shards": rows})
+        if path.endswith("/keepalive"):
+            return Answer(200, {"ttl_ms": 120_000})
         if path == "/v1/backup/meta":
             return Answer(200, {"items": [[b"access", b"{}"]], "next": None})
         shard, after = int(path.split("/")[3]), query.get("after", b"")

@@ -4,19 +4,24 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from kvstore.errors import InvalidArgument
+from kvstore.errors import Compacted, InvalidArgument, RevisionInFuture
 from kvstore.http.messages import Request
 from kvstore.node.api.context import Context
 from kvstore.node.api.reserved import ELECTIONS, LOCKS
 from kvstore.node.api.shards import shard_named
 from kvstore.node.meta import cluster_map
-from kvstore.node.replication.calls import ReadAnswer
-from kvstore.types import META_SHARD
+from kvstore.node.replication.calls import Answer, ReadAnswer
+from kvstore.node.runtime.promises import Promise, gather
+from kvstore.store import commands
+from kvstore.store.backup_commands import PinHistory
+from kvstore.types import META_SHARD, ShardId
 from kvstore.wire import api
 
 PAGE_ITEMS: Final = 1000
 """Some milliseconds of the node's loop: requests of others wait for no more than that."""
 PAGE_BYTES: Final = 1 << 20
+PIN_MS: Final = 120_000
+"""How long a backup's revisions stay readable without a keepalive."""
 
 
 def begin(context: Context, request: Request, query: api.Query) -> None:
@@ -24,12 +29,41 @@ def begin(context: Context, request: Request, query: api.Query) -> None:
 
 
 async def _begin(context: Context, request: Request) -> None:
-    stands = await context.cut(context.deadline(request))
+    deadline = context.deadline(request)
+    # Before the cut, so that its revisions are never without a pin.
+    await gather([_pin(context, shard, None, deadline) for shard in context.router.shards()])
+    stands = await context.cut(deadline)
     rows = [
         {"id": shard, "revision": stand.revision, "clock_ms": stand.clock_ms}
         for shard, stand in sorted(stands.items())
     ]
     context.respond_content(request, 200, {"shards": rows}, context.head(request))
+
+
+def keepalive(context: Context, request: Request, number: str, query: api.Query) -> None:
+    shard = request.shard = shard_named(context, number)
+    context.answer_by(request, _keepalive(context, request, shard, _revision(query)))
+
+
+async def _keepalive(context: Context, request: Request, shard: ShardId, revision: int) -> None:
+    answer = await _pin(context, shard, revision, context.deadline(request))
+    _, oldest, present = answer.result.results[0]
+    if revision < oldest:
+        raise Compacted(f"revision {revision} is no longer kept: the oldest is {oldest}")
+    if revision > present:
+        raise RevisionInFuture(f"revision {revision} is beyond the shard's, {present}")
+    context.respond_content(request, 200, {"ttl_ms": PIN_MS}, context.head(request))
+
+
+def _pin(context: Context, shard: ShardId, revision: int | None, deadline: float) -> Promise[Answer]:
+    return context.router.write(shard, commands.encode(None, [PinHistory(revision, PIN_MS)]), True, deadline)
+
+
+def _revision(query: api.Query) -> int:
+    revision = api.integer_of(query, "revision", 0, api.INT64_MAX)
+    if revision is None:
+        raise InvalidArgument("name the revision, as POST /v1/backup told it", parameter="revision")
+    return revision
 
 
 async def _records(context: Context, request: Request, after: bytes) -> None:
@@ -49,10 +83,7 @@ def page(context: Context, request: Request, number: str, query: api.Query) -> N
     if shard == META_SHARD:
         context.answer_by(request, _records(context, request, query.get("after", b"")))
         return
-    revision = api.integer_of(query, "revision", 0, api.INT64_MAX)
-    if revision is None:
-        raise InvalidArgument("name the revision, as POST /v1/backup told it", parameter="revision")
-    options: dict[str, Any] = {"revision": revision, "limit": PAGE_ITEMS, "bytes": PAGE_BYTES}
+    options: dict[str, Any] = {"revision": _revision(query), "limit": PAGE_ITEMS, "bytes": PAGE_BYTES}
     if "after" in query:
         options["after"] = query["after"]
 

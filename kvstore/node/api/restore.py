@@ -16,10 +16,10 @@ from kvstore.node.leases.keepalive import TIES_MAX
 from kvstore.node.meta import cluster_map
 from kvstore.node.runtime.promises import gather, spawn
 from kvstore.store import commands
+from kvstore.store.backup_commands import BeginRestore, EndRestore, Restore
 from kvstore.store.key_commands import Put, lease_of, tied
 from kvstore.store.lease_commands import Grant, Renew
 from kvstore.store.restore import EMPTYING, FILLING, WHOLE
-from kvstore.store.restore_commands import BeginRestore, EndRestore, Restore
 from kvstore.store.results import REFUSED, error_of
 from kvstore.types import META_SHARD, ShardId
 from kvstore.wire import api, bodies
@@ -60,7 +60,7 @@ async def _begin(context: Context, step: RestoreStep, deadline: float) -> dict[s
     ]
     restore_id = unfinished[0] if unfinished else step.id + context.fresh_bytes(8)
     _check_free(restore_id, stands)
-    results = await _tell_all(context, BeginRestore(restore_id, step.revision), deadline)
+    results = await _tell_all(context, BeginRestore(restore_id, step.revision, step.clock_ms), deadline)
     stands = {shard: Stand(id, state, count) for shard, (_, state, id, count) in results.items()}
     try:
         _check_free(restore_id, stands)

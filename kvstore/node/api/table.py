@@ -87,6 +87,7 @@ _RANGE = (
     Parameter("start", "bytes", "First key."),
     Parameter("end", "bytes", "First key that is not included."),
 )
+_CUT = Parameter("revision", "integer", "The shard's, as POST /v1/backup told it.")
 _VERBOSE = Parameter("verbose", "boolean", "Name every check.")
 _HEALTHY = ((200, "Yes.", "Health"),)
 _GOING = ((200, "It holds nothing.", "Moves"), (202, "Under way.", "Moves"))
@@ -773,11 +774,21 @@ OPERATIONS: tuple[Operation, ...] = (
         backup.page,
         "Keys of one shard at a revision, with all that is their own; in JSON bytes are base64.",
         (
-            Parameter("revision", "integer", "The shard's, as POST /v1/backup told it."),
+            _CUT,
             Parameter("after", "bytes", "Go on behind this key, the next of the page before."),
         ),
         answers=((200, "", "BackupPage"),),
         errors=(400, 404, 410, 503, 504),
+    ),
+    Operation(
+        "PUT",
+        "/v1/backup/{shard}/keepalive",
+        "backup_keepalive",
+        backup.keepalive,
+        "Keep a revision of the shard readable for two more minutes.",
+        (_CUT,),
+        answers=((200, "It is kept for `ttl_ms`.", "object"),),
+        errors=(400, 404, 410, 501, 503, 504),
     ),
     Operation(
         "POST",

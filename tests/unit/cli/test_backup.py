@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.cli import backup_files
+from kvstore.cli import backup, backup_files
 from tests.support.fake_cluster import Answer, FakeCluster, Seen, problem
 from tests.unit.cli.conftest import Run
 
@@ -136,6 +136,7 @@ def test_a_backup_is_restored_step_by_step(run: Run, filled: FakeCluster, tmp_pa
     assert names[:2] == ["begin", "leases"]
     assert names[-2:] == ["leases", "end"], "leases begin when the store opens"
     assert filled.restore_steps[0]["revision"] > max(filled.revisions)
+    assert filled.restore_steps[0]["clock_ms"] > filled.clock_ms
     assert filled.restore_steps[1]["rows"] == [[b"w7", 90_000]]
     assert filled.restore_steps[-1]["rows"] == [[b"access", b"{}"]]
     again = run("backup", "restore", directory)
@@ -169,3 +170,15 @@ def test_a_restore_can_be_given_up(run: Run, filled: FakeCluster, tmp_path: Path
     assert [step["step"] for step in filled.restore_steps] == ["abort"]
     assert run("backup", "restore").exit_code == 2
     assert run("backup", "restore", str(tmp_path), "--abort").exit_code == 2
+
+
+def test_shards_are_kept_alive_until_they_are_read(
+    run: Run, filled: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backup, "KEEPALIVE_S", 0.0)
+    paths: list[str] = []
+    filled.before = lambda seen: paths.append(seen.target.partition("?")[0])
+    assert run("backup", "create", str(tmp_path / "b")).exit_code == 0
+    first, second = paths.index("/v1/backup/0"), paths.index("/v1/backup/1")
+    assert {"/v1/backup/0/keepalive", "/v1/backup/1/keepalive"} <= set(paths[first:second])
+    assert "/v1/backup/0/keepalive" not in paths[second:]

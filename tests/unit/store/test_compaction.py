@@ -2,7 +2,8 @@
 
 import pytest
 
-from kvstore.store import StoreLimits, commands, compaction
+from kvstore.store import Machine, StoreLimits, commands, compaction
+from kvstore.store.backup_commands import PinHistory
 from kvstore.store.compaction import CHANGES_PER_ENTRY
 from tests.support.tablets import MakeTablet, Tablet
 
@@ -121,3 +122,19 @@ def test_what_is_remembered_of_the_change_log_decides_nothing(
     tablet = make_tablet(limits=limits)
     assert fill(tablet, reopens=True) == plain
     assert len(tablet.machine._compaction._oldest) <= max(kept, compaction._RECORDS_AHEAD)
+
+
+def test_each_pin_holds_to_its_end_however_many_there_are_and_over_restarts(make_tablet: MakeTablet) -> None:
+    tablet = make_tablet(limits=StoreLimits(history_revisions=0))
+    revisions = range(1, 2 * compaction.PINS_MAX)
+    for revision in revisions:
+        tablet.put(b"a", b"%d" % revision)
+        tablet.apply(commands.encode(None, [PinHistory(None, revision * MINUTE)]))
+    for revision in revisions:
+        tablet.machine = Machine(tablet.machine._engine)
+        tablet.put(b"a", b"new")
+        assert tablet.value(b"a", revision) == b"%d" % revision
+        assert tablet.machine.compacted >= min(revision, compaction.PINS_MAX) - 1
+        tablet.clock_ms += MINUTE
+    tablet.put(b"a", b"new")
+    assert tablet.machine.compacted == tablet.machine.revision

@@ -8,10 +8,10 @@ import pytest
 
 from kvstore.errors import Compacted, InvalidArgument, NotReady
 from kvstore.store import commands
+from kvstore.store.backup_commands import BeginRestore, Restore
 from kvstore.store.ops import Op
 from kvstore.store.recovery_commands import BeginRecovery, EndRecovery, Settle
 from kvstore.store.restore import EMPTYING, OPEN, SETTLING
-from kvstore.store.restore_commands import BeginRestore, Restore
 from kvstore.store.results import CLOSED, OK
 from kvstore.store.transactions import COMMITTED, NO, YES
 from kvstore.store.txn_commands import Ask, Decide, Finish

@@ -8,10 +8,10 @@ import pytest
 
 from kvstore.errors import Compacted, InvalidArgument, NotReady
 from kvstore.store import commands, lease_commands, mvcc, txn_commands
+from kvstore.store.backup_commands import BeginRestore, EndRestore, Restore
 from kvstore.store.commands import Identity
 from kvstore.store.ops import Op
 from kvstore.store.restore import EMPTYING, FILLING, OPEN, WHOLE
-from kvstore.store.restore_commands import BeginRestore, EndRestore, Restore
 from kvstore.store.results import CLOSED, OK
 from kvstore.store.transactions import COMMITTED, NO, YES
 from kvstore.store.txn_commands import Pause

@@ -48,3 +48,21 @@ def test_what_can_not_be_read_is_refused() -> None:
     node.problem(node.ask("GET", "/v1/backup/0"), 400, "invalid-argument")
     node.problem(node.ask("GET", "/v1/backup/0?revision=7"), 400, "revision-in-future")
     node.problem(node.ask("GET", "/v1/backup/9?revision=0"), 404, "not-found")
+    node.problem(node.ask("PUT", "/v1/backup/0/keepalive"), 400, "invalid-argument")
+    node.problem(node.ask("PUT", "/v1/backup/0/keepalive?revision=7"), 400, "revision-in-future")
+
+
+def test_a_backup_outlasts_the_history_for_as_long_as_it_is_kept_alive() -> None:
+    node = ApiNode()
+    node.ask("PUT", "/v1/kv/a", b"old")
+    [shard] = [each for each in node.ask("POST", "/v1/backup").content["shards"] if each["revision"]]
+    path, at = f"/v1/backup/{shard['id']}", f"?revision={shard['revision']}"
+    for _ in range(10):
+        node.router.clock_ms += backup.PIN_MS - 1
+        node.put("a")
+        assert node.ask("PUT", f"{path}/keepalive{at}").content == {"ttl_ms": backup.PIN_MS}
+    assert node.ask("GET", path + at, accept=MSGPACK).content["items"][0][:2] == [b"a", b"old"]
+    node.router.clock_ms += backup.PIN_MS
+    node.put("a")
+    node.problem(node.ask("GET", path + at), 410, "compacted")
+    node.problem(node.ask("PUT", f"{path}/keepalive{at}"), 410, "compacted")

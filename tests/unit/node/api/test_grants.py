@@ -56,6 +56,7 @@ ADMIN_ROUTES = {
     "shard_move": ("/v1/shards/0/move", {"from": "n1", "to": "n2"}),
     "backup": ("/v1/backup", None),
     "backup_page": ("/v1/backup/0?revision=0", None),
+    "backup_keepalive": ("/v1/backup/0/keepalive?revision=0", None),
     "restore": ("/v1/restore", None),
     "auth": ("/v1/auth", None),
     "auth_put": ("/v1/auth", {"mode": "on"}),

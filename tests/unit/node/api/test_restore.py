@@ -96,8 +96,7 @@ def test_a_store_that_holds_something_is_left_alone() -> None:
     assert node.put("other").status == 201
 
 
-def test_revisions_and_fences_go_on_above_and_old_positions_are_compacted() -> None:
-    """Pitfall 44."""
+def test_pitfall_44_revisions_and_fences_go_on_above_and_old_positions_are_compacted() -> None:
     node = ApiNode()
     node.put("gone")
     old = node.ask("GET", "/v1/kv").content["pos"]

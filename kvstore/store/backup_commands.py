@@ -1,4 +1,4 @@
-"""Ops that fill a store from a backup. What they do is in `restore`."""
+"""Ops for making a backup and for filling a store from one. What they do is in `compaction` and `restore`."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from kvstore.store.ops import Count, Shape, checked
 BEGIN_RESTORE: Final = 28
 RESTORE: Final = 29
 END_RESTORE: Final = 30
+PIN_HISTORY: Final = 31
 
 RestoreId = Annotated[bytes, Meta(min_length=1, max_length=64)]
 
@@ -23,12 +24,23 @@ _RESTORING: Final[dict[int, type[Shape]]] = {
 }
 
 
+class PinHistory(Shape, frozen=True, tag=PIN_HISTORY):
+    """Keep a revision readable for a time, whatever the limits of the history say."""
+
+    SHRINKS = True  # a store with a full disk needs its backup most
+    revision: Count | None
+    """None: the present one."""
+    length_ms: Annotated[int, Meta(ge=1, le=3_600_000)]
+
+
 class BeginRestore(Shape, frozen=True, tag=BEGIN_RESTORE):
     """Close the shard to everybody else, if it holds no key."""
 
     restore_id: RestoreId
     revision: Count
     """The shard goes on from there, if it is lower."""
+    clock_ms: Annotated[int, Meta(ge=0, le=1 << 48)] = 0
+    """No shard clock of the store that was backed up is beyond this; 0: not known."""
 
 
 class Restore(Shape, frozen=True, tag=RESTORE):
