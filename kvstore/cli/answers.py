@@ -47,3 +47,18 @@ def replicas_of(fields: Mapping[str, Any]) -> str:
         )
         marked.append(name + mark)
     return ",".join(marked)
+
+
+def moves_of(fields: Mapping[str, Any]) -> str:
+    """A shard's replicas that are on their way, in short. Older nodes tell none."""
+    return ", ".join(move_text(each) for each in fields.get("moves") or [] if isinstance(each, Mapping))
+
+
+def move_text(move: Mapping[str, Any]) -> str:
+    text = f"{move.get('from') or 'new'}>{move.get('to')} {move.get('step')}"
+    if total := move.get("total_bytes"):
+        text += f" {100 * (move.get('copied_bytes') or 0) // total} %"
+    if left_ms := move.get("left_ms"):
+        minutes, seconds = divmod(-(-left_ms // 1000), 60)
+        text += f" ({minutes}:{seconds:02} left)"
+    return text

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from kvstore.cli import output
-from kvstore.cli.answers import as_object, replicas_of, troubles_of
+from kvstore.cli.answers import as_object, moves_of, replicas_of, shard_name, troubles_of
 from kvstore.cli.command import Command, LazyGroup, pass_settings
 from kvstore.cli.settings import Settings
 
@@ -22,7 +22,7 @@ def cluster() -> None:
 @cluster.command("status")
 @pass_settings
 def status(settings: Settings) -> None:
-    """Print name, id, health and shards without a leader, as one node sees them.
+    """Print name, id, health, shards without a leader and replicas that move, as one node sees them.
 
     \b
     Examples:
@@ -39,6 +39,8 @@ def status(settings: Settings) -> None:
         shown["troubles"] = [
             f"{each.get('node')} {each.get('name')}: {each.get('detail')}" for each in troubles_of(found)
         ]
+    if "moving" in found:
+        shown["moving"] = [f"shard {shard_name(each['id'])} {moves_of(each)}" for each in found["moving"]]
     if settings.has_color and output.is_terminal() and isinstance(shown.get("health"), str):
         color = "green" if shown["health"] in ("ok", "healthy") else "red"
         shown["health"] = click.style(shown["health"], fg=color)

@@ -10,7 +10,7 @@ from urllib.parse import quote
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.answers import as_object, replicas_of, rows_of
+from kvstore.cli.answers import as_object, moves_of, replicas_of, rows_of
 from kvstore.cli.command import LazyGroup, pass_settings
 from kvstore.cli.failures import Failure
 from kvstore.cli.settings import Settings
@@ -44,19 +44,8 @@ def shard_ls(settings: Settings, leader: str | None) -> None:
     if leader is not None:
         found = [each for each in found if each.get("leader") == leader]
     if settings.form() == "table":
-        found = [{**each, "replicas": replicas_of(each), "moves": _moves(each)} for each in found]
+        found = [{**each, "replicas": replicas_of(each), "moves": moves_of(each)} for each in found]
     output.show_rows(settings.form(), "shards", found, _SHARD_COLUMNS)
-
-
-def _moves(fields: Mapping[str, Any]) -> str:
-    """Older nodes tell none."""
-    return ", ".join(_told(each) for each in fields.get("moves") or [] if isinstance(each, Mapping))
-
-
-def _told(move: Mapping[str, Any]) -> str:
-    way = f"{move.get('from') or 'new'}>{move.get('to')} {move.get('step')}"
-    total = move.get("total_bytes")
-    return f"{way} {100 * (move.get('copied_bytes') or 0) // total} %" if total else way
 
 
 @shard.command("move")

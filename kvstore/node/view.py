@@ -20,6 +20,7 @@ from kvstore.node.api.view import (
     ClusterRow,
     LostShardRow,
     MoveRow,
+    MovingShard,
     NodeRow,
     RebuildRow,
     RecoveryRow,
@@ -42,7 +43,7 @@ from kvstore.node.meta.cluster_map import (
     encode,
     wish_key,
 )
-from kvstore.node.moves.progress import moves_of
+from kvstore.node.moves.progress import Move, moves_of
 from kvstore.node.moves.wishing import moved
 from kvstore.node.node import Node
 from kvstore.node.recovery.plan import Loss
@@ -54,7 +55,7 @@ from kvstore.raft.quorum import majority
 from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, incarnation_of, node_of
 from kvstore.wire.bodies import RecoverBody
 from kvstore.wire.node_bodies import NodeBody
-from kvstore.wire.peer import LedShard, StatusReply
+from kvstore.wire.peer import LedShard, SnapshotFetch, StatusReply
 
 DOWN: Final = "down"
 """How a member is shown that does not answer."""
@@ -230,6 +231,11 @@ class NodeView:
             troubles,
             self._node.features.level,
             {node: statuses[node].supported if node in statuses else None for node in names},
+            [
+                MovingShard(shard, moves)
+                for shard in sorted(led)
+                if (moves := self._moves(led[shard], statuses))
+            ],
         )
 
     def upgrade(self, deadline: float) -> Promise[int]:
@@ -262,12 +268,13 @@ class NodeView:
             elif replica in led.learners:
                 role = "learner"
             rows.append(ReplicaRow(node_of(replica), role, matches.get(replica)))
-        moves = moves_of(led, self._wished(shard), lambda node: _fetched(shard, statuses.get(node)))
+        moves = self._moves(led, statuses)
         return ShardRow(shard, start, end, node_of(led.leader), led.term, rows, led.applied, led.keys, moves)
 
-    def _wished(self, shard: ShardId) -> tuple[NodeId, ...] | None:
-        wish = self._map.wishes.get(shard)
-        return None if wish is None else wish.homes
+    def _moves(self, led: LedShard, statuses: dict[NodeId, StatusReply]) -> list[Move]:
+        wish = self._map.wishes.get(led.shard)
+        homes = None if wish is None else wish.homes
+        return moves_of(led, homes, lambda node: _fetched(led.shard, statuses.get(node)))
 
     # ---- transfer --------------------------------------------------------------------------------
 
@@ -416,9 +423,9 @@ def _is_out(shard: ShardId, replica: ReplicaId, led: LedShard, status: StatusRep
     return (shard, replica) in status.damaged or (is_missing and replica in led.voters)
 
 
-def _fetched(shard: ShardId, status: StatusReply | None) -> tuple[int, int] | None:
+def _fetched(shard: ShardId, status: StatusReply | None) -> SnapshotFetch | None:
     fetches = () if status is None else status.fetches
-    return next(((done, total) for each, done, total in fetches if each == shard), None)
+    return next((each for each in fetches if each.shard == shard), None)
 
 
 def newest_on(node: NodeId, led: LedShard) -> ReplicaId:

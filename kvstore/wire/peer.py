@@ -176,6 +176,16 @@ class LedShard(msgspec.Struct, frozen=True, array_like=True):
     keys: int
 
 
+class SnapshotFetch(msgspec.Struct, frozen=True, array_like=True):
+    """How far a node is with fetching a snapshot."""
+
+    shard: ShardId
+    copied_bytes: int
+    total_bytes: int
+    """0: not known yet."""
+    left_ms: int | None = None
+
+
 class StatusReply(msgspec.Struct, frozen=True, array_like=True, tag=20):
     id: RequestId
     led: tuple[LedShard, ...]
@@ -190,8 +200,7 @@ class StatusReply(msgspec.Struct, frozen=True, array_like=True, tag=20):
     """As in a Hello; `pledged` is what the sender has promised on disk."""
     troubles: tuple[tuple[str, str], ...] = ()
     """Name and detail of each check of its health that fails or warns."""
-    fetches: tuple[tuple[ShardId, int, int], ...] = ()
-    """Snapshots that the sender fetches: bytes that it has, and in all (0: not known yet)."""
+    fetches: tuple[SnapshotFetch, ...] = ()
     reached: tuple[Name, ...] = ()
     """Nodes that have answered the sender's heartbeats lately."""
 

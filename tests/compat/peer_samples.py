@@ -132,7 +132,7 @@ GROWN: list[peer.PeerMessage] = [
         pledged=2,
         release="0.3.0",
         troubles=(("disk_space", "nearly full"),),
-        fetches=((SHARD, 70_000, 1 << 20),),
+        fetches=(peer.SnapshotFetch(SHARD, 70_000, 1 << 20, 900),),
         reached=(N1,),
     ),
     replace(_by_kind[BootState], supported=2, accepted=replace(PROPOSAL, level=1)),

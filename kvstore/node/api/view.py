@@ -125,6 +125,11 @@ class Routes(msgspec.Struct, frozen=True):
     nodes: list[RouteNode]
 
 
+class MovingShard(msgspec.Struct, frozen=True):
+    id: ShardId
+    moves: list[Move]
+
+
 class ClusterRow(msgspec.Struct, frozen=True):
     name: str
     id: str | None
@@ -144,6 +149,7 @@ class ClusterRow(msgspec.Struct, frozen=True):
     """In force."""
     feature_levels: dict[NodeId, int | None] = {}
     """The highest that each node's release works at; None: it does not answer."""
+    moving: list[MovingShard] = []
 
 
 class LostShardRow(msgspec.Struct, frozen=True):

@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from kvstore.types import NodeId, node_of
-from kvstore.wire.peer import LedShard
+from kvstore.wire.peer import LedShard, SnapshotFetch
 
 WAITING: Final = "waiting"
 """There is no replica yet: other moves go first, or the node cannot be reached."""
@@ -29,10 +29,12 @@ class Move(msgspec.Struct, frozen=True):
     copied_bytes: int | None = None
     """Only while a snapshot is sent."""
     total_bytes: int | None = None
+    left_ms: int | None = None
+    """Of the copy, at its rate so far."""
 
 
-Fetched = Callable[[NodeId], tuple[int, int] | None]
-"""Bytes of the shard's snapshot that a node has fetched, and its size; None: it fetches none."""
+Fetched = Callable[[NodeId], SnapshotFetch | None]
+"""How far a node is with the shard's snapshot; None: it fetches none."""
 
 
 def moves_of(led: LedShard, homes: Sequence[NodeId] | None, fetched: Fetched) -> list[Move]:
@@ -46,7 +48,10 @@ def moves_of(led: LedShard, homes: Sequence[NodeId] | None, fetched: Fetched) ->
             return Move(source, to, WAITING)
         if matches.get(learners[to], 0) > 0:
             return Move(source, to, CATCHING_UP)
-        return Move(source, to, COPYING, *(fetched(to) or ()))
+        fetch = fetched(to)
+        if fetch is None:
+            return Move(source, to, COPYING)
+        return Move(source, to, COPYING, fetch.copied_bytes, fetch.total_bytes, fetch.left_ms)
 
     rebuilt = [move(node, node) for node in learners if node in voters]
     if homes is None:

@@ -10,7 +10,7 @@ from kvstore.node.replication.replica import Replica
 from kvstore.node.runtime.promises import Promise
 from kvstore.node.runtime.protocols import Lane, Timer, Transport
 from kvstore.types import NodeId, ShardId
-from kvstore.wire.peer import LedShard, StatusReply, StatusRequest
+from kvstore.wire.peer import LedShard, SnapshotFetch, StatusReply, StatusRequest
 
 ASK_S = 0.5
 """How long a slow peer may delay the answer; then it is given without that peer's part."""
@@ -58,7 +58,7 @@ class Status:
         self._asked: dict[int, Callable[[NodeId, StatusReply], None]] = {}
         self._next_id = 0
         self.pledged: Callable[[], int] = lambda: 0
-        self.fetches: Callable[[], tuple[tuple[ShardId, int, int], ...]] = tuple
+        self.fetches: Callable[[], tuple[SnapshotFetch, ...]] = tuple
         self.reached: Callable[[], tuple[NodeId, ...]] = tuple
         self.on_pledge: Callable[[int, Callable[[], None]], None] = lambda level, go_on: go_on()
         """Asked to pledge a feature level (`upgrade.py`), before the answer leaves."""

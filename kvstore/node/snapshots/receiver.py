@@ -55,6 +55,8 @@ class Progress(NamedTuple):
     bytes_done: int
     bytes_total: int
     """0 while the manifest has not come."""
+    left_ms: int | None
+    """At the rate so far; None until a chunk has come."""
 
 
 class Fetch:
@@ -85,6 +87,9 @@ class Fetch:
         self.writing: set[Place] = set()
         self.written: set[Place] = set()
         self.bytes_done = 0
+        self.manifest_at = now
+        self.bytes_reused = 0
+        """Part of `bytes_done` that was there when the manifest came."""
         self.damaged = 0
         self.turn = 0
         """Of its last request, so that fetches share the pace evenly."""
@@ -170,12 +175,17 @@ class SnapshotReceiver:
         if fetch is None:
             return None
         total = total_bytes(fetch.manifest) if fetch.manifest is not None else 0
-        return Progress(fetch.source, fetch.meta, fetch.bytes_done, total)
+        fetched, elapsed_s = fetch.bytes_done - fetch.bytes_reused, self._runtime.now() - fetch.manifest_at
+        left_ms = round(1000 * elapsed_s * (total - fetch.bytes_done) / fetched) if fetched else None
+        return Progress(fetch.source, fetch.meta, fetch.bytes_done, total, left_ms)
 
-    def under_way(self) -> tuple[tuple[ShardId, int, int], ...]:
-        """Each shard that is fetched, with the bytes that are here, and in all; 0 while that is not known."""
+    def under_way(self) -> tuple[peer.SnapshotFetch, ...]:
         known = ((shard, self.progress(shard)) for shard in sorted(self._fetches))
-        return tuple((shard, each.bytes_done, each.bytes_total) for shard, each in known if each is not None)
+        return tuple(
+            peer.SnapshotFetch(shard, each.bytes_done, each.bytes_total, each.left_ms)
+            for shard, each in known
+            if each is not None
+        )
 
     # ---- the manifest ------------------------------------------------------------------------------
 
@@ -196,6 +206,7 @@ class SnapshotReceiver:
         fetch.writing.clear()
         fetch.written = kept
         fetch.bytes_done = sum(chunk_length(manifest, manifest.files[file], chunk) for file, chunk in kept)
+        fetch.manifest_at, fetch.bytes_reused = self._runtime.now(), fetch.bytes_done
         fetch.missing = deque(
             (number, chunk)
             for number, file in enumerate(manifest.files)

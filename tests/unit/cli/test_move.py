@@ -56,3 +56,10 @@ def test_the_list_shows_who_is_on_the_way(run: Run, cluster: FakeCluster) -> Non
     shown = run("shard", "ls", "-o", "table")
     assert shown.exit_code == 0
     assert "n1>n4 copying 25 %" in shown.stdout
+
+
+def test_the_status_shows_moves_with_the_time_left(run: Run, cluster: FakeCluster) -> None:
+    cluster.before = lambda seen: Answer(
+        200, {"moving": [{"id": 3, "moves": [COPYING | {"left_ms": 64_200}]}]}
+    )
+    assert "shard 3 n1>n4 copying 25 % (1:05 left)" in run("cluster", "status", "-o", "table").stdout

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvstore.node.moves.progress import Move, moves_of
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, Term
-from kvstore.wire.peer import LedShard
+from kvstore.wire.peer import LedShard, SnapshotFetch
 
 N1, N2, N3, N4, N5 = (NodeId(f"n{number}") for number in range(1, 6))
 
@@ -32,8 +32,12 @@ def test_who_comes_is_told_with_the_one_it_comes_for() -> None:
 def test_each_step_is_told() -> None:
     homes = (N2, N3, N4)
     assert moves_of(led("n4/2"), homes, nothing) == [Move(N1, N4, "copying")]
-    assert moves_of(led("n4/2"), homes, lambda node: (5, 20)) == [Move(N1, N4, "copying", 5, 20)]
-    assert moves_of(led("n4/2", 7), homes, lambda node: (5, 20)) == [Move(N1, N4, "catching up")]
+    assert moves_of(led("n4/2"), homes, lambda node: SnapshotFetch(3, 5, 20, 900)) == [
+        Move(N1, N4, "copying", 5, 20, 900)
+    ]
+    assert moves_of(led("n4/2", 7), homes, lambda node: SnapshotFetch(3, 5, 20, 900)) == [
+        Move(N1, N4, "catching up")
+    ]
 
 
 def test_a_rebuild_is_a_move_to_the_same_node() -> None:

@@ -477,6 +477,7 @@ def test_the_pace_bounds_the_bytes_per_second(tmp_path: Path) -> None:
     progress = transfer.receiver.progress(SHARD)
     assert progress is not None
     assert 15_000 <= progress.bytes_done <= 23_000
+    assert 2_300 <= progress.left_ms <= 3_700
     transfer.runtime.run(5)
     assert transfer.completed
 
