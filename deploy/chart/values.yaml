@@ -15,9 +15,10 @@ store:
   shards: 16                 # a power of two; never changes
   settings:                  # the other sections of cluster.yaml
     timeouts: {drain_s: 5}   # so long Services have to notice that a pod stops
+  environment: []            # such as KVCTL_TOKEN out of a Secret, for pods that join where requests need a name
   antiAffinity: required     # two nodes never share a machine; preferred: if that can be helped; none
   tls:
-    secret: ""               # with ca.crt, and NODE.crt and NODE.key for each founder
+    secret: ""               # with ca.crt, and NODE.crt and NODE.key for each pod
     allowPlain: false        # while a running cluster is switched over
   storage:
     size: 10Gi
@@ -31,6 +32,7 @@ gateway:
   replicas: 2
   config: {}                 # gateway.yaml: backends, routes, pages (docs/gateway.md); changes need no restart
   environment: []            # such as KVGATEWAY_PASSPORT_KEYS out of a Secret
+  tls: {secret: ""}          # with tls.crt and tls.key: callers must speak TLS
   service: {type: ClusterIP, port: 80}
   resources:
     requests: {cpu: 250m, memory: 128Mi}

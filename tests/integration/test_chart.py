@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,7 @@ from chaos.targets.network import can_make_networks
 from kvstore import __version__
 from kvstore.config import parse_config
 from kvstore.gateway.reading import parse
+from tests.support.certificates import Certificates
 from tests.support.pods import CHART, KUBELET, NAMESPACE, Pods, helm, rendered
 
 pytestmark = pytest.mark.skipif(
@@ -60,8 +62,6 @@ def test_its_files_are_what_the_programs_read() -> None:
     [
         ("store.replicas=2", "expected at least the 3 founders, found 2"),
         ("store.replication=5", "expected at most the 3 founders, found 5"),
-        ("store.replicas=4,store.tls.secret=t", "adds no nodes to a cluster with TLS"),
-        ("gateway.enabled=true,store.tls.secret=t", "speaks no TLS to the store"),
         ("gateway.enabled=true", "gateway.config: expected routes or pages"),
         ("store.replica=3", "replica"),
         ("store.antiAffinity=no", "antiAffinity"),
@@ -73,19 +73,29 @@ def test_what_cannot_work_is_refused(value: str, said: str) -> None:
     assert said in done.stderr
 
 
-@pytest.fixture
-def pods(tmp_path: Path) -> Iterator[Pods]:
+@pytest.fixture(params=["", "certs"], ids=["plain", "tls"])
+def pods(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Pods]:
     if missing := can_make_networks("hosts"):
         pytest.skip(missing)
     settings = {"timeouts": {"drain_s": 0}, "storage": {"wal_segment_bytes": 1 << 20}}
-    made = rendered(store__settings=settings, gateway__enabled=True, gateway__config=GATEWAY)
+    secrets = {"store__tls__secret": request.param, "gateway__tls__secret": request.param}
+    made = rendered(store__settings=settings, gateway__enabled=True, gateway__config=GATEWAY, **secrets)
     running = Pods(tmp_path, made, "chaos.targets.bridge")
+    if request.param:
+        certificates = Certificates(tmp_path / "certs", "kvstore")
+        hosts = (f"*.kvstore-nodes.{NAMESPACE}.svc", f"kvstore.{NAMESPACE}.svc")
+        for name in ("kvstore-0", "kvstore-1", "kvstore-2", "kvstore-3", "kvstore-1-b", "tls"):
+            certificates.node(name, hosts=hosts)
+        running.secrets["certs"] = certificates.directory
     yield running
     running.close()
 
 
 def kvctl(pods: Pods, *arguments: str) -> str:
-    done = pods.ask("kvctl", "--endpoints", CLIENTS, *arguments)
+    place = (
+        [f"https://{CLIENTS}", "--ca", str(pods.secrets["certs"] / "ca.crt")] if pods.secrets else [CLIENTS]
+    )
+    done = pods.ask("kvctl", "--endpoints", *place, *arguments)
     assert done.returncode == 0, done.stderr
     return done.stdout.strip()
 
@@ -109,16 +119,19 @@ def test_pods_found_a_cluster_grow_it_and_replace_a_lost_volume(pods: Pods) -> N
     pods.tell_names()
 
     service = [sys.executable, "-m", "http.server", "--directory", str(CHART), "9000"]
-    with subprocess.Popen([*pods.at(KUBELET), *service], stderr=subprocess.DEVNULL) as hello:
+    with (
+        subprocess.Popen([*pods.at(KUBELET), *service], stderr=subprocess.DEVNULL) as hello,
+        ExitStack() as stack,
+    ):
+        stack.callback(hello.kill)
         gateway = pods.start("Deployment", "kvstore-gateway", "kvstore-gateway-1")
         pods.wait()
         secret = kvctl(pods, "gateway", "token", "create")
-        url = f"http://{gateway.address}:8080/Chart.yaml"
-        known = pods.ask("curl", "-sf", "-H", f"Authorization: Bearer {secret}", url)
+        url = f"{'https' if pods.secrets else 'http'}://{gateway.address}:8080/Chart.yaml"
+        known = pods.ask("curl", "-skf", "-H", f"Authorization: Bearer {secret}", url)
         assert known.stdout == (CHART / "Chart.yaml").read_text()
-        assert pods.ask("curl", "-sf", url).returncode == 22
+        assert pods.ask("curl", "-skf", url).returncode == 22
         assert pods.stop("kvstore-gateway-1") == 0
-        hello.kill()
 
     # A pod comes back with another address; another has lost its volume.
     assert pods.stop("kvstore-0") == 0

@@ -15,9 +15,9 @@ class Certificates:
         self.ca = str(directory / "ca.crt")
         Path(self.ca).write_bytes(self._made.certificate)
 
-    def node(self, name: str, days: int = 30, begins: int = 0) -> Files:
+    def node(self, name: str, days: int = 30, begins: int = 0, hosts: tuple[str, ...] = ()) -> Files:
         """Valid for `days`, which begin `begins` days from now."""
-        return self._write(name, days, ("127.0.0.1", "localhost"), begins)
+        return self._write(name, days, ("127.0.0.1", "localhost", *hosts), begins)
 
     def client(self, name: str) -> Files:
         return self._write(name, 30, ())

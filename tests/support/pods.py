@@ -53,8 +53,7 @@ class Pod:
             place = self._places[mount["mountPath"]] = self.directory / mount["name"]
             place.mkdir(parents=True, exist_ok=True)
             if mount["name"] in volumes:
-                content = pods.documents["ConfigMap", volumes[mount["name"]]["configMap"]["name"]]["data"]
-                for file, text in content.items():
+                for file, text in pods.content_of(volumes[mount["name"]]).items():
                     (place / file).write_text(text)
         for file in self.directory.glob("config/*"):
             file.write_text(self._here(file.read_text()))
@@ -68,7 +67,8 @@ class Pod:
     def _start(self) -> subprocess.Popen[bytes]:
         fields = {"metadata.name": self.name}
         variables = {
-            each["name"]: each.get("value") or fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
+            each["name"]: self._here(each.get("value", ""))
+            or fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
             for each in self.container["env"]
         }
         command = [
@@ -115,6 +115,15 @@ class Pods:
         self._hosts = directory / "hosts"
         self._hosts.write_text("127.0.0.1 localhost\n")
         self.running: dict[str, Pod] = {}
+        self.secrets: dict[str, Path] = {}
+        """By name, the directory that each is made from."""
+
+    def content_of(self, volume: dict[str, Any]) -> dict[str, str]:
+        if "configMap" in volume:
+            return self.documents["ConfigMap", volume["configMap"]["name"]]["data"]
+        secret = volume["secret"]
+        content = {file.name: file.read_text() for file in self.secrets[secret["secretName"]].iterdir()}
+        return {each["path"]: content[each["key"]] for each in secret.get("items", ())} or content
 
     def at(self, address: str) -> list[str]:
         """What a command runs under to be in the pod with that address."""

@@ -2,10 +2,9 @@
 {{- $name := printf "%s-gateway" (include "kvstore.name" .) }}
 {{- $ip := .Values.bind | contains ":" | ternary (printf "[%s]" .Values.bind) .Values.bind }}
 {{- $own := dict }}
+{{- /* While plain is allowed, some nodes may speak no TLS yet. */}}
+{{- $storeTls := and .Values.store.enabled .Values.store.tls.secret (not .Values.store.tls.allowPlain) }}
 {{- if .Values.store.enabled }}
-{{- if and .Values.store.tls.secret (not .Values.store.tls.allowPlain) }}
-{{- fail "gateway.enabled: this version of the gateway speaks no TLS to the store: set store.tls.allowPlain" }}
-{{- end }}
 {{- $own = dict "store" (list (printf "%s:7401" (include "kvstore.clients" .))) }}
 {{- end }}
 {{- if not (or .Values.gateway.config.routes .Values.gateway.config.pages) }}
@@ -50,6 +49,13 @@ spec:
           env:
             - {name: KVGATEWAY_LISTEN, value: "{{ $ip }}:8080"}
             - {name: KVGATEWAY_ADMIN, value: "{{ $ip }}:8081"}
+            {{- if $storeTls }}
+            - {name: KVGATEWAY_STORE_TLS_CA, value: /etc/kvstore-ca/ca.crt}
+            {{- end }}
+            {{- if .tls.secret }}
+            - {name: KVGATEWAY_TLS_CERTIFICATE, value: /etc/kvgateway-tls/tls.crt}
+            - {name: KVGATEWAY_TLS_KEY, value: /etc/kvgateway-tls/tls.key}
+            {{- end }}
             {{- with .environment }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -70,9 +76,24 @@ spec:
           volumeMounts:
             # The whole directory: a single file would never change in a running pod.
             - {name: config, mountPath: /etc/kvgateway}
+            {{- if $storeTls }}
+            - {name: store-ca, mountPath: /etc/kvstore-ca}
+            {{- end }}
+            {{- if .tls.secret }}
+            - {name: tls, mountPath: /etc/kvgateway-tls}
+            {{- end }}
       volumes:
         - name: config
           configMap: {name: {{ $name }}}
+        {{- if $storeTls }}
+        # Without the keys of the nodes.
+        - name: store-ca
+          secret: {secretName: {{ $.Values.store.tls.secret }}, items: [{key: ca.crt, path: ca.crt}]}
+        {{- end }}
+        {{- if .tls.secret }}
+        - name: tls
+          secret: {secretName: {{ .tls.secret }}, defaultMode: 0440}
+        {{- end }}
 ---
 apiVersion: v1
 kind: Service

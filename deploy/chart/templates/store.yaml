@@ -51,8 +51,12 @@ spec:
             {{- range $section, $values := .settings }}
             {{- range $key, $value := $values }}
             - name: KVSTORE_{{ upper $section }}_{{ upper $key }}
-              value: {{ $value | toString | quote }}
+              {{- /* Helm reads numbers as floats, which toString writes like 4.194304e+06. */}}
+              value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}
             {{- end }}
+            {{- end }}
+            {{- with .environment }}
+            {{- toYaml . | nindent 12 }}
             {{- end }}
           ports:
             - {name: client, containerPort: 7401}

@@ -6,9 +6,6 @@
 {{- if gt (int .replication) (int .founders) }}
 {{- fail (printf "store.replication: expected at most the %d founders, found %d" (int .founders) (int .replication)) }}
 {{- end }}
-{{- if and .tls.secret (gt (int .replicas) (int .founders)) }}
-{{- fail "store.replicas: expected as many as founders: this version adds no nodes to a cluster with TLS" }}
-{{- end }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
