@@ -72,6 +72,11 @@ class Caller:
             self.refuse(self, feature)
 
 
+def joiner_name(node: str) -> str:
+    """Of the caller who shows the node's join token. No user's name has a blank."""
+    return f"node {node}"
+
+
 def _needed_for_range(kind: str, start: bytes, end: bytes | None) -> str:
     """The narrowest grant that holds the range."""
     if end is None:

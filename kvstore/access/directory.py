@@ -23,8 +23,6 @@ MODES: Final = (OFF, OBSERVE, ON)
 BYTES_MAX: Final = 512 * 1024
 """Of the document: about 3,000 users with a token each. Each change writes all of it."""
 GRANTS_MAX: Final = 1000
-TOKENS_MAX: Final = 20
-"""Of one user."""
 _NAME: Final = re.compile(USER, re.ASCII)
 _HASH: Final = re.compile(r"[0-9a-f]{64}", re.ASCII)
 

@@ -16,6 +16,8 @@ from typing import Final
 PREFIX: Final = "kv_"
 """By which programs that look for secrets in files can tell them."""
 USER: Final = r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}"
+JOIN: Final = "join"
+"""Stands for the user in the token with which one expected node joins."""
 TAG_BYTES: Final = 4
 SECRET_BYTES: Final = 20
 _TOKEN: Final = re.compile(rf"{PREFIX}(({USER})\.[0-9a-z]{{1,16}})_[0-9A-Za-z]{{32,64}}", re.ASCII)

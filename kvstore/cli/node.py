@@ -7,7 +7,9 @@ from urllib.parse import quote
 
 import click
 
+from kvstore.access import tokens
 from kvstore.cli import output
+from kvstore.cli.access import new_token
 from kvstore.cli.answers import as_object, rows_of, troubles_of
 from kvstore.cli.command import LazyGroup, pass_settings
 from kvstore.cli.settings import Settings
@@ -49,15 +51,20 @@ def ls(settings: Settings) -> None:
 @pass_settings
 def add(settings: Settings, node_id: str) -> None:
     """Reserve the id NODE and print the command that starts the node, for the new machine. It gets its share
-    of the data by itself. Without this step that command works as well.
+    of the data by itself. Where requests need a name, the command has a token that lets this one node join,
+    once. Elsewhere it works without this step too.
 
     \b
     Examples:
       kvctl node add n4
       ssh machine4 "$(kvctl node add n4)"
     """
+    token, _ = new_token(tokens.JOIN)
+    expected = {"id": node_id, "token_sha256": tokens.hash_of(token)}
     with settings.client() as client:
-        added = as_object(client.fetch("POST", "/v1/nodes", {"id": node_id}), "/v1/nodes")
+        added = as_object(client.fetch("POST", "/v1/nodes", expected), "/v1/nodes")
+    if added.pop("needs_token", False):
+        added["join"] += f" --token {token}"
     if settings.form() in ("table", "raw"):
         click.echo(str(added.get("join")))
         output.hint(f"run this on the machine of {node_id}", is_quiet=settings.is_quiet)

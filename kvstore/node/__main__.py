@@ -42,6 +42,7 @@ def run(arguments: Sequence[str]) -> int:
     joining.add_argument("--zone", metavar="LABEL", help="what else fails together")
     joining.add_argument("--weight", type=float, metavar="N", help="share of the data (default: 1)")
     joining.add_argument("--tls", metavar="DIR", help="directory with ID.crt, ID.key and ca.crt")
+    joining.add_argument("--token", help="as `kvctl node add` prints it (default: KVCTL_TOKEN)")
     parser.add_argument("--log-level", default="info", choices=["debug", "info", "warning", "error"])
     parser.add_argument(
         "--probe", action="store_true", help="ask the running node: exit code 0 if it is ready"
@@ -58,13 +59,15 @@ def run(arguments: Sequence[str]) -> int:
     given = {name: value for name, value in about_itself.items() if value is not None}
     if options.tls is not None and not options.join:
         parser.error("--tls goes with --join; with --config the file says it")
+    if options.token is not None and not options.join:
+        parser.error("--token goes with --join")
     if given and not options.join:
         parser.error(f"--{min(given)} goes with --join; with --config the file says it")
     me = NodeId(options.node)
     data = options.data or join("data", me)
     try:
         if options.join:
-            config = _join(options.join, me, data, given, options.tls, is_probe=options.probe)
+            config = _join(options, me, data, given)
         else:
             with open(options.config, "rb") as file:
                 content = file.read()
@@ -92,16 +95,15 @@ def run(arguments: Sequence[str]) -> int:
     return server.run(config, me, data)
 
 
-def _join(
-    address: str, me: NodeId, data: str, given: dict[str, Any], tls: str | None, *, is_probe: bool
-) -> Config:
+def _join(options: argparse.Namespace, me: NodeId, data: str, given: dict[str, Any]) -> Config:
     from kvstore.node import join
 
-    if is_probe:
+    if options.probe:
         return join.kept(data, me, given, os.environ)
     try:
-        certificates = None if tls is None else os.path.abspath(tls)
-        place = join.place_of(address, certificates, me, os.environ)
+        certificates = None if options.tls is None else os.path.abspath(options.tls)
+        token = (options.token or os.environ.get("KVCTL_TOKEN", "")).strip() or None
+        place = join.place_of(options.join, certificates, me, token)
         return join.configuration(place, me, data, given, os.environ, certificates)
     except KeyboardInterrupt:
         raise Fatal("stopped before the cluster had answered") from None

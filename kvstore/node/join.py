@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from kvstore.access.tokens import id_of
 from kvstore.config import Config, ConfigError, NodeConfig, parse_config, split_address
 from kvstore.errors import Fatal, OutcomeUnknown
 from kvstore.files import OsFiles, join
@@ -49,17 +50,26 @@ class Place(NamedTuple):
         return self.address
 
 
-def place_of(address: str, certificates: str | None, me: NodeId, environment: Mapping[str, str]) -> Place:
-    """`certificates` is the directory with those of this node. Raises: ConfigError."""
-    token = environment.get("KVCTL_TOKEN") or None
-    if certificates is None:
+def place_of(address: str, certificates: str | None, me: NodeId, token: str | None) -> Place:
+    """`certificates` is the directory with those of this node. With it the cluster is asked by TLS, unless
+    the address begins with `http://`. Raises: ConfigError."""
+    scheme, _, address = address.rstrip("/").rpartition("://")
+    try:
+        split_address(address)
+    except ValueError as error:
+        raise ConfigError("--join", "", str(error)) from None
+    if scheme == "https" and certificates is None:
+        raise ConfigError("--join", "", "expected --tls DIR with the certificates of this node")
+    if token is not None and id_of(token) is None:
+        raise ConfigError("--token", "", "expected a token like kv_..., as `kvctl node add` prints it")
+    if certificates is None or scheme == "http":
         return Place(address, None, token)
     own = {kind: path.format(node=me) for kind, path in certificate_files(certificates).items()}
     try:
         context = client_context(own["ca"], own["certificate"], own["key"])
     except CertificateError as error:
         raise ConfigError("--tls", "", str(error)) from None
-    return Place(address.removeprefix("https://"), context, token)
+    return Place(address, context, token)
 
 
 def configuration(
@@ -111,11 +121,12 @@ def kept(data: str, me: NodeId, given: dict[str, Any], environment: Mapping[str,
 def _enter(
     files: OsFiles, place: Place, me: NodeId, data: str, given: dict[str, Any], certificates: str | None
 ) -> None:
-    cluster, reached_from = _wait_for(place, "GET", "/v1/cluster")
+    # A join token opens only what every user may ask.
+    told, reached_from = _wait_for(place, "GET", "/v1/info")
     if reached_from in LOOPBACK:
         # That node is on this machine: the others reach this one where they reach it.
-        reached_from = _host_of(cluster["node"], _wait_for(place, "GET", "/v1/nodes")[0])
-    directory = DataDirectory.open(files, data, cluster["name"], me, config_file=str(place))
+        reached_from = _host_of(told["node"], _wait_for(place, "GET", "/v1/routes")[0])
+    directory = DataDirectory.open(files, data, told["cluster"], me, config_file=str(place))
     try:
         found = {
             "id": me,
@@ -134,7 +145,7 @@ def _enter(
         enter(files, directory, mine, base64.b64decode(answer["welcome"]), certificates)
     finally:
         directory.release()
-    log.info("node %s is a member of cluster %r now, and gets its share", mine.id, cluster["name"])
+    log.info("node %s is a member of cluster %r now, and gets its share", mine.id, told["cluster"])
 
 
 def _described(fields: Mapping[str, Any]) -> NodeConfig:

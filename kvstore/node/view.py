@@ -166,10 +166,11 @@ class NodeView:
         if not self._node.is_ready:
             raise NotReady("this node is no member yet", retry_after=1)
         node, membership = NodeId(body.id), self._node.membership
-        command = f"kvstored --join {self.client_address(self.me)} --node {node} --data data/{node}"
+        command = self._join_command(node)
         if not body.directory:
-            await membership.expect(node, deadline)
-            return AddedNodeRow(node, JOINING, command)
+            needs_token = not self._node.access.is_open
+            await membership.expect(node, body.token_sha256 if needs_token else "", deadline)
+            return AddedNodeRow(node, JOINING, command, needs_token=needs_token)
         said = NodeRecord(
             body.directory,
             body.peer,
@@ -183,6 +184,12 @@ class NodeView:
         )
         await membership.admit(node, said, deadline)
         return AddedNodeRow(node, JOINING, command, self._node.welcome())
+
+    def _join_command(self, node: NodeId) -> str:
+        tls = self._config.tls
+        scheme = "http://" if tls.peer and not tls.client else ""
+        command = f"kvstored --join {scheme}{self.client_address(self.me)} --node {node} --data data/{node}"
+        return f"{command} --tls certs" if tls.peer or tls.client else command
 
     def drain_node(self, node: NodeId, deadline: float, *, undo: bool) -> Promise[int]:
         membership = self._node.membership

@@ -24,6 +24,8 @@ class NodeBody(msgspec.Struct, forbid_unknown_fields=True):
     weight: Annotated[float, Meta(gt=0, le=1000)] = 1.0
     release: Annotated[str, Meta(max_length=64)] = ""
     feature_level: Annotated[int, Meta(ge=0)] = 0
+    token_sha256: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""
+    """Of a token that lets the expected node join where requests need a name."""
 
 
 _json_node = msgspec.json.Decoder(NodeBody)

@@ -100,14 +100,14 @@ def test_an_administrator_is_entered_on_a_stopped_nodes_machine(
 
 TRIAL = """
 certs=$(dirname $KVCTL_CA)
-at=${KVCTL_ENDPOINTS%%,*}
 kvctl role set reader 'read a' && kvctl user add ann --role reader > /dev/null && kvctl put a 1
 kvctl cert client ann --dir $certs && kvctl cert node n4 --host 127.0.0.1 --dir $certs
 export ADMIN=$KVCTL_TOKEN KVCTL_TOKEN=
 kvctl --cert $certs/ann.crt --key $certs/ann.key get a; echo " by certificate $?"
 kvctl --cert $certs/ann.crt --key $certs/ann.key get b; echo "not all $?"
 kvctl get a; echo "nobody $?"
-KVCTL_TOKEN=$ADMIN python -m kvstore.node --join ${at#https://} --node n4 --data $certs/n4 --tls $certs &
+cd $certs/..
+$(KVCTL_TOKEN=$ADMIN kvctl node add n4 -o raw) &
 joining=$!
 for look in $(seq 120); do
   KVCTL_TOKEN=$ADMIN kvctl node ls | grep -q "^n4 .* yes" && echo joined && break

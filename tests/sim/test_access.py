@@ -95,3 +95,26 @@ def test_a_node_that_was_away_hears_of_what_changed() -> None:
 def test_planted_bugs_show_here_too(name: str, test: Callable[[], None]) -> None:
     with MUTATIONS[name].plant(), pytest.raises(AssertionError):
         test()
+
+
+def test_a_join_token_lets_one_node_join_and_ends_with_its_start() -> None:
+    script = secured()
+    replaced, token = (tokens.make(tokens.JOIN, b"\x01", letter * 20) for letter in (b"a", b"b"))
+
+    def add(shown: str, **fields: object) -> int:
+        return script.ask(N2, "POST", "/v1/nodes", json.dumps(fields).encode(), JSON | bearer(shown)).status
+
+    for each in (replaced, token):
+        assert add(ROOT, id="n4", token_sha256=tokens.hash_of(each)) == 201
+    script.run(IN_FORCE_S)
+    assert statuses(script, replaced) == [401] * 3
+    assert statuses(script, token) == [403] * 3
+    assert add(token, id="n5", directory="ab" * 16) == 403
+    assert add(token, id="n4", token_sha256=tokens.hash_of(EVE)) == 403
+
+    answers: list[int] = []
+    script.cluster.headers = bearer(token)
+    script.cluster.join("n4", N3, answers.append)
+    script.run(5.0)
+    assert answers == [201]
+    assert statuses(script, token) == [401] * 3

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from kvstore.access.caller import joiner_name
+from kvstore.access.grants import ADMIN
 from kvstore.http.messages import Request
 from kvstore.node.api.cluster import answer_with
 from kvstore.node.api.context import Context
@@ -21,6 +23,8 @@ def nodes(context: Context, request: Request, query: api.Query) -> None:
 def add(context: Context, request: Request, query: api.Query) -> None:
     """Expect a node, or, where it asks itself, admit it."""
     body = node_bodies.node_body(request.headers, request.body)
+    if not (body.directory and request.caller.name == joiner_name(body.id)):
+        request.caller.use(ADMIN)
 
     def added(row: Any) -> Any:
         audit("node add", request.caller.name, request.address, subject=body.id)

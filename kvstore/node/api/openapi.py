@@ -14,7 +14,7 @@ from kvstore.experiments.buckets import HASHES
 from kvstore.http.messages import reason_of
 from kvstore.limiter.policy import ALGORITHMS
 from kvstore.node.api import view
-from kvstore.node.api.table import EACH, NAME, NOTHING, Operation
+from kvstore.node.api.table import EACH, JOIN, NAME, NOTHING, Operation
 from kvstore.wire import api
 
 Schema = dict[str, Any]
@@ -450,6 +450,7 @@ def _needs(grant: str) -> str:
     words = {
         NOTHING: "Needs no name.",
         NAME: "Any user may, where requests need a name.",
+        JOIN: "Needs the grant `admin`, or the node's join token, where requests need a name.",
         EACH: "Where requests need a name, each operation needs its own grants.",
     }
     return words.get(grant, f"Needs the grant `{grant}` where requests need a name.")

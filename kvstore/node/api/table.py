@@ -51,6 +51,8 @@ NAME: Final = "name"
 """Any user may; a lease is its maker's."""
 EACH: Final = "each"
 """What each of the operations in the body needs."""
+JOIN: Final = "join"
+"""`admin`, or the join token of the node that asks."""
 
 
 class Operation(NamedTuple):
@@ -675,6 +677,7 @@ OPERATIONS: tuple[Operation, ...] = (
         "Expect a node: the answer says how to start it. A node that joins sends more than its id.",
         body="NewNode",
         answers=((201, "It is expected, or admitted.", "AddedNode"),),
+        grant=JOIN,
         errors=(400, 409, 501, 503, 504),
     ),
     Operation(

@@ -94,6 +94,8 @@ class AddedNodeRow(msgspec.Struct, frozen=True):
     """The command that starts the node."""
     welcome: bytes | None = None
     """For the node itself: what a member must know (`meta/joining.py`); base64 in JSON."""
+    needs_token: bool = False
+    """The command must be given `--token`."""
 
 
 class MovesRow(msgspec.Struct, frozen=True):

@@ -9,23 +9,24 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from hmac import compare_digest
 from typing import Final
 
 from kvstore.access import directory as directories
-from kvstore.access.caller import ANYBODY, Caller
+from kvstore.access.caller import ANYBODY, Caller, joiner_name
 from kvstore.access.directory import EMPTY, OBSERVE, OFF, Directory
 from kvstore.access.grants import EVERYTHING, NOTHING
-from kvstore.access.tokens import claimed_user, token_in
+from kvstore.access.tokens import claimed_user, hash_of, token_in
 from kvstore.errors import AccessRefused, Denied, KvError, NotReady, Unauthenticated, Unsupported
 from kvstore.node.features import ACCESS_KEY, Features
-from kvstore.node.meta.cluster_map import ClusterMap
+from kvstore.node.meta.cluster_map import JOINING, ClusterMap
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.meta.refusals import NO_NAME, Refusals
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.node.router import Router
 from kvstore.node.runtime.promises import Promise
 from kvstore.node.runtime.protocols import Runtime
-from kvstore.types import META_SHARD
+from kvstore.types import META_SHARD, NodeId
 
 log = logging.getLogger(__name__)
 
@@ -112,6 +113,9 @@ class Access:
             user = self.directory.user_of(token)
         else:
             user = certificate_name if certificate_name in self.directory.users else None
+        if user is None and token is not None and (node := self._joiner(token)) is not None:
+            # Not remembered: it ends with a change of the node's record, not of the users.
+            return Caller(joiner_name(node), NOTHING, self._refuse, address=address)
         names_somebody = token is not None or bool(certificate_name)
         if user is None and names_somebody and not is_final:
             return None
@@ -132,6 +136,14 @@ class Access:
                 self.callers.clear()
             self.callers[credentials] = found
         return found
+
+    def _joiner(self, token: str) -> NodeId | None:
+        """The node that may join with this token."""
+        shown = hash_of(token)
+        for node, record in self._map.nodes.items():
+            if record.state == JOINING and compare_digest(record.token_sha256, shown):
+                return node
+        return None
 
     async def introduce(self, credentials: Credentials) -> Caller:
         """`caller`, after a question to the meta shard if need be.

@@ -60,6 +60,8 @@ class NodeRecord(msgspec.Struct, frozen=True):
     """To be removed once it is empty."""
     guards_peers: bool = False
     """Whoever comes to its port for nodes from another machine must show a certificate."""
+    token_sha256: str = ""
+    """Of its join token, until its first start."""
 
 
 def is_expected(record: NodeRecord) -> bool:

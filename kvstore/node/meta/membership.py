@@ -50,20 +50,18 @@ class Membership:
         self._features = features
         self._shards = shards
 
-    async def expect(self, node: NodeId, deadline: float) -> None:
-        """Reserve the name for a node that is started later. Asking again does no harm until then.
+    async def expect(self, node: NodeId, token_sha256: str, deadline: float) -> None:
+        """Reserve the name for a node that is started later. Asking again until then replaces its join token.
 
         Raises: NodeRefused, if there is or was such a node; Unsupported, at an earlier feature level;
             NoLeader, OutcomeUnknown.
         """
-        expected = NodeRecord("", "", "", "", "", 1.0, "", 0, JOINING)
+        expected = NodeRecord("", "", "", "", "", 1.0, "", 0, JOINING, token_sha256=token_sha256)
 
         def wanted(held: bytes | None) -> bytes | None:
             record = self._held(node, held)
-            if record is None:
-                return encode(expected)
-            if is_expected(record):
-                return None
+            if record is None or is_expected(record):
+                return None if record == expected else encode(expected)
             raise _refusal(node, record)
 
         await self._records.replace(node_key(node), wanted, deadline)
@@ -83,7 +81,8 @@ class Membership:
             record = self._held(node, held)
             if record is None or is_expected(record):
                 self._check_addresses(node, said)
-                return encode(said)
+                # The answer may get lost: the token is needed until the node runs.
+                return encode(said if record is None else replace(said, token_sha256=record.token_sha256))
             if record.directory == said.directory and record.state != REMOVED:
                 return None
             raise _refusal(node, record)

@@ -120,3 +120,16 @@ def test_what_goes_with_join_only_is_a_usage_error_without_it(capsys: pytest.Cap
         command.run(["--config", os.devnull, "--node", "n1", "--peer", "a:1"])
     assert exit_.value.code == command.USAGE
     assert "--peer goes with --join" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [
+        (["--join", "here"], '--join: expected "host:port"'),
+        (["--join", "https://127.0.0.1:1"], "--join: expected --tls DIR"),
+        (["--join", "127.0.0.1:1", "--token", "a\nb"], "--token: expected a token"),
+    ],
+)
+def test_what_can_never_work_is_not_waited_for(options, said, capsys, tmp_path) -> None:
+    assert command.run([*options, "--node", "n4", "--data", str(tmp_path)]) == command.USAGE
+    assert said in capsys.readouterr().err
