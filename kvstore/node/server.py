@@ -38,6 +38,7 @@ from kvstore.node.view import NodeView
 from kvstore.store.engine import Engines
 from kvstore.store.memory import MemoryEngines
 from kvstore.store.rocks import RocksEngines
+from kvstore.tls.failures import is_broken_connection
 from kvstore.types import NodeId
 
 log = logging.getLogger(__name__)
@@ -271,6 +272,9 @@ class Server:
     def _on_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
         """A fault of ours outside any request: going on could fake data."""
         error = context.get("exception")
+        if is_broken_connection(context):
+            log.debug("a TLS link to another node broke: %r", error)
+            return
         loop.default_exception_handler(context)
         if isinstance(error, Exception) and not isinstance(error, OSError):
             self._on_fatal(error)

@@ -23,3 +23,10 @@ def told_of_tls(error: ssl.SSLError) -> str:
 def speaks_plain(error: BaseException) -> bool:
     """Whether the other side has answered a TLS handshake with something else."""
     return isinstance(error, ssl.SSLError) and error.reason in ("WRONG_VERSION_NUMBER", "HTTP_REQUEST")
+
+
+def is_broken_connection(context: dict[str, object]) -> bool:
+    """Whether an event loop's exception handler is only told that the socket under its own TLS has closed.
+    uvloop reports that as a RuntimeError if there was still something to write."""
+    is_tls = type(context.get("protocol")).__name__ == "SSLProtocol"
+    return is_tls and isinstance(context.get("exception"), RuntimeError)

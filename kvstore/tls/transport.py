@@ -153,13 +153,19 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
             peer = self._socket.get_extra_info("peername")
             self._on_failure(peer[0] if isinstance(peer, tuple) else "", error)
             # Closing with a request on its way would reset the connection, and the peer would not read why.
-            self._socket.write_eof()
+            self._close_half()
             return
         self._socket.close()
 
+    # uvloop raises on a socket that has closed, and tells of the closing only in its next turn.
+
     def _flush(self) -> None:
-        if self._outgoing.pending:
+        if self._outgoing.pending and not self._socket.is_closing():
             self._socket.write(self._outgoing.read())
+
+    def _close_half(self) -> None:
+        if not self._socket.is_closing():
+            self._socket.write_eof()
 
     # --- from the server --------------------------------------------------------------------------
 
@@ -176,7 +182,7 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
             except ssl.SSLError as error:
                 self._fail(error)
                 return
-            self._socket.write(self._outgoing.read())
+            self._flush()
 
     def can_write_eof(self) -> bool:
         return True
@@ -188,7 +194,7 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
             self._ending = _Ending.HALF
             return
         self._say_goodbye()
-        self._socket.write_eof()
+        self._close_half()
 
     def close(self) -> None:
         if not self._is_agreed and self._unsent:
