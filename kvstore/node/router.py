@@ -240,7 +240,7 @@ class Router:
         self._waits.pop(call, None)
         replica = self._host.replicas.get(call.shard)
         if replica is not None:
-            replica.parked.drop(call)
+            replica.read_waiters.drop(call)
 
     @property
     def wait_count(self) -> int:

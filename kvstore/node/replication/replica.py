@@ -95,7 +95,7 @@ class Replica:
         self.committed_until = machine.applied
 
         self.reads = ReadRounds()
-        self.parked = ReadWaiters()
+        self.read_waiters = ReadWaiters()
         """Waiting reads that were confirmed and found nothing new yet."""
         self.held = TxnWaiters()
         """Calls that wait for transactions to be decided."""
@@ -337,7 +337,7 @@ class Replica:
         in_flight, self.in_flight = self.in_flight, {}
         queue, self.queue, self.queue_bytes = self.queue, deque(), 0
         held = (*self.held.take_writes(), *self.held.take_reads())
-        for call in (*queue, *self.reads.take_all(), *self.parked.take_all(), *held):
+        for call in (*queue, *self.reads.take_all(), *self.read_waiters.take_all(), *held):
             self.reroute(call)
         for _term, calls in in_flight.values():
             self._send_elsewhere(calls)
@@ -350,7 +350,7 @@ class Replica:
         self.proposed.clear()
         queue, self.queue, self.queue_bytes = self.queue, deque(), 0
         # What waits here would from now on wait for what others tell this replica.
-        for call in (*queue, *self.reads.take_new(), *self.parked.take_all(), *self.held.take_writes()):
+        for call in (*queue, *self.reads.take_new(), *self.read_waiters.take_all(), *self.held.take_writes()):
             self.reroute(call)
         for _term, calls in list(self.in_flight.values()):
             self._send_elsewhere(calls)
@@ -366,7 +366,7 @@ class Replica:
             and len(self.committed[-1].payload) <= LAG_BYTES_MAX
             and not self.in_flight
             and not self.reads.indexed
-            and not self.parked
+            and not self.read_waiters
             and not self.held
             and not self.core.log.unapplied_configurations
         )
@@ -381,7 +381,7 @@ class Replica:
             entry = self.committed.popleft()
             size += len(entry.payload)
             entries.append(entry)
-        self.machine.keeps_written = bool(self.parked)
+        self.machine.keeps_written = bool(self.read_waiters)
         try:
             results = self.machine.apply(entries, is_asked=bool(self.in_flight))
         except DiskFull:
@@ -402,7 +402,7 @@ class Replica:
         if self.in_flight:
             self._answer_writers(entries, results)
         if self.machine.written:
-            for call in self.parked.written(self.machine.written):
+            for call in self.read_waiters.written(self.machine.written):
                 self.serve(call)
         if self.held.is_due(self.machine.intents):
             self.wake_held()
@@ -497,7 +497,7 @@ class Replica:
             call.fail(Unavailable(f"a damaged block on {self.me}: ask again", retry_after=1))
             self.damage = str(error)
         else:
-            if call.wait_until is not None and self.parked.park(call, value):
+            if call.wait_until is not None and self.read_waiters.park(call, value):
                 return
             call.finish(ReadAnswer(self.shard, value, self.known_clock_ms, staleness_s))
 
@@ -531,7 +531,7 @@ class Replica:
                 if call.done is not None and call.deadline <= now:
                     call.expire()
         self.reads.expire(now)
-        for call in self.parked.over(now):
+        for call in self.read_waiters.over(now):
             call.wait_until = None
             self.serve(call)
         if self.held:
@@ -543,7 +543,7 @@ class Replica:
         for _term, calls in self.in_flight.values():
             yield from calls
         yield from self.reads
-        yield from self.parked
+        yield from self.read_waiters
         yield from self.held
 
     def replace_machine(self, machine: Machine, directory: str, meta: SnapshotMeta) -> tuple[Machine, str]:
@@ -559,6 +559,6 @@ class Replica:
             for call in calls:
                 if not call.identified:
                     call.fail(OutcomeUnknown("a snapshot replaced the log that held this write"))
-        for call in (*self.parked.take_all(), *self.held.take_reads()):
+        for call in (*self.read_waiters.take_all(), *self.held.take_reads()):
             self.serve(call)
         return old

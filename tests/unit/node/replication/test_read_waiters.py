@@ -124,7 +124,7 @@ class TestAtAReplica:
     def test_a_wait_that_its_leader_can_no_longer_serve_goes_to_the_next(self, group: HostGroup) -> None:
         wait = wait_for(group, N1, ["wait", b"a", 0])
         group.run(0.5)
-        assert len(group[N1].replica().parked) == 1
+        assert len(group[N1].replica().read_waiters) == 1
         group.lead(N2)
         group.write(N2, commands.put(b"a", b"1")).wait()
         assert value_of(wait.wait()) == b"1"
@@ -145,7 +145,7 @@ class TestAtAReplica:
         replica.replace_machine(ahead, "copy", ahead.snapshot_meta())
         assert value_of(waits[0].answer) == b"1"
         assert not waits[1].is_done
-        assert len(replica.parked) == 1
+        assert len(replica.read_waiters) == 1
 
 
 class TestElsewhere:
@@ -211,7 +211,7 @@ class TestBounds:
         assert call is not None
         node.router.cancel(call)
         assert not node.router._waits
-        assert not node.replica().parked
+        assert not node.replica().read_waiters
         group.run(8.0)
         assert not outcome.is_done
 
