@@ -498,8 +498,8 @@ class Host:
         if replica.lease.unanswered:
             replica.rounds_answered(self.settings.lease_s, self.vouched)
         may_confirm = replica.led_term is not None and replica.reads.is_due
-        if more or replica.core.has_ready() or may_confirm or replica.held.has_freed:
-            replica.held.has_freed = False
+        if more or replica.core.has_ready() or may_confirm or replica.txn_waiters.has_freed:
+            replica.txn_waiters.has_freed = False
             self.mark_dirty(replica)
 
     def _apply_slice(self, replica: Replica) -> bool:

@@ -97,7 +97,7 @@ class Replica:
         self.reads = ReadRounds()
         self.read_waiters = ReadWaiters()
         """Waiting reads that were confirmed and found nothing new yet."""
-        self.held = TxnWaiters()
+        self.txn_waiters = TxnWaiters()
         """Calls that wait for transactions to be decided."""
 
         self.damage: str | None = None
@@ -242,7 +242,7 @@ class Replica:
 
     def enqueue(self, call: Call) -> None:
         """Take a write while leading; answers `Overloaded` at once when the queue is full."""
-        if not self.held.must_stand_back(call):
+        if not self.txn_waiters.must_stand_back(call):
             self._queue(call)
 
     def _queue(self, call: Call) -> None:
@@ -336,7 +336,7 @@ class Replica:
         """This replica goes: whoever waits at it is served by the others."""
         in_flight, self.in_flight = self.in_flight, {}
         queue, self.queue, self.queue_bytes = self.queue, deque(), 0
-        held = (*self.held.take_writes(), *self.held.take_reads())
+        held = (*self.txn_waiters.take_writes(), *self.txn_waiters.take_reads())
         for call in (*queue, *self.reads.take_all(), *self.read_waiters.take_all(), *held):
             self.reroute(call)
         for _term, calls in in_flight.values():
@@ -350,7 +350,12 @@ class Replica:
         self.proposed.clear()
         queue, self.queue, self.queue_bytes = self.queue, deque(), 0
         # What waits here would from now on wait for what others tell this replica.
-        for call in (*queue, *self.reads.take_new(), *self.read_waiters.take_all(), *self.held.take_writes()):
+        for call in (
+            *queue,
+            *self.reads.take_new(),
+            *self.read_waiters.take_all(),
+            *self.txn_waiters.take_writes(),
+        ):
             self.reroute(call)
         for _term, calls in list(self.in_flight.values()):
             self._send_elsewhere(calls)
@@ -367,7 +372,7 @@ class Replica:
             and not self.in_flight
             and not self.reads.indexed
             and not self.read_waiters
-            and not self.held
+            and not self.txn_waiters
             and not self.core.log.unapplied_configurations
         )
 
@@ -404,13 +409,13 @@ class Replica:
         if self.machine.written:
             for call in self.read_waiters.written(self.machine.written):
                 self.serve(call)
-        if self.held.is_due(self.machine.intents):
+        if self.txn_waiters.is_due(self.machine.intents):
             self.wake_held()
         return bool(self.committed)
 
     def _answer_writers(self, entries: list[Entry], results: list[list[CommandResult]]) -> None:
         clock_ms, shard, met = self.machine.clock_ms, self.shard, self.machine.intents.met
-        has_locked, self.held.met_seen = met != self.held.met_seen, met
+        has_locked, self.txn_waiters.met_seen = met != self.txn_waiters.met_seen, met
         for entry, entry_results in zip(entries, results, strict=True):
             waiting = self.in_flight.pop(entry.index, None)
             if waiting is None:
@@ -433,13 +438,13 @@ class Replica:
         if self.led_term is None:
             self.reroute(call)
         else:
-            self.held.hold_write(call)
+            self.txn_waiters.hold_write(call)
 
     def wake_held(self) -> None:
         """Let those go on that no transaction holds up any more."""
-        writes, reads = self.held.take_free(self.machine.intents)
+        writes, reads = self.txn_waiters.take_free(self.machine.intents)
         for call in writes:
-            self.held.has_freed = True
+            self.txn_waiters.has_freed = True
             self._queue(call)
         for call in reads:
             self._answer_read(call, None)
@@ -463,7 +468,7 @@ class Replica:
         if intents.exclusive_count and call.consistency not in (None, "stale"):
             writers = intents.writers_met(call.payload)
             if writers:
-                self.held.hold_read(call, writers)
+                self.txn_waiters.hold_read(call, writers)
                 return
         self._answer_read(call, staleness_s)
 
@@ -534,8 +539,8 @@ class Replica:
         for call in self.read_waiters.over(now):
             call.wait_until = None
             self.serve(call)
-        if self.held:
-            self.held.expire(now)
+        if self.txn_waiters:
+            self.txn_waiters.expire(now)
             self.wake_held()
 
     def waiting_calls(self) -> Iterator[Call]:
@@ -544,7 +549,7 @@ class Replica:
             yield from calls
         yield from self.reads
         yield from self.read_waiters
-        yield from self.held
+        yield from self.txn_waiters
 
     def replace_machine(self, machine: Machine, directory: str, meta: SnapshotMeta) -> tuple[Machine, str]:
         """Swap in an installed snapshot; returns the old machine and directory for disposal."""
@@ -559,6 +564,6 @@ class Replica:
             for call in calls:
                 if not call.identified:
                     call.fail(OutcomeUnknown("a snapshot replaced the log that held this write"))
-        for call in (*self.read_waiters.take_all(), *self.held.take_reads()):
+        for call in (*self.read_waiters.take_all(), *self.txn_waiters.take_reads()):
             self.serve(call)
         return old
