@@ -45,7 +45,7 @@ def host_settings(config: Config) -> HostSettings:
     rare_ms = min(2 * timeouts.heartbeat_ms, timeouts.election_ms_min // QUIET_HEARTBEATS)
     return HostSettings(
         tick_s=timeouts.tick_ms / 1000,
-        beat_ticks=max(1, max(timeouts.heartbeat_ms, rare_ms) // timeouts.tick_ms),
+        heartbeat_ticks=max(1, max(timeouts.heartbeat_ms, rare_ms) // timeouts.tick_ms),
         lease_s=min(timeouts.lease_ms, surely_ms) / 1000,
         inline_sync_s=config.storage.inline_sync_ms / 1000,
         disk_stalled_s=timeouts.election_ms_max / 1000,

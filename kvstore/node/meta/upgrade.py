@@ -1,7 +1,7 @@
 """Follows the cluster's feature level, and raises it when every node can work at the next one.
 
 The level stands in the meta shard, which every node follows (`follower.py`). Whoever learns of a higher one
-tells all others in its beats and saves it, so that a node which is cut off at its start knows it.
+tells all others in its heartbeats and saves it, so that a node which is cut off at its start knows it.
 
 To raise it, every node is first asked to *pledge* the new level: to make durable that no earlier release
 runs on its data directory again. Only when all have pledged is the level written. So at no moment can a
@@ -49,7 +49,7 @@ class Upgrade:
         """This node is a member, of a cluster that was at `level` when it last knew."""
         self._is_started = True
         self._features.rise(level)
-        # It may have risen before, by the others' beats.
+        # It may have risen before, by the others' heartbeats.
         self._save_level()
 
     def save(self) -> None:

@@ -52,7 +52,7 @@ class HostSettings(msgspec.Struct, frozen=True):
     """Times in seconds."""
 
     tick_s: float = 0.05
-    beat_ticks: int = 2
+    heartbeat_ticks: int = 2
     lease_s: float = 0.7
     """Shorter than the minimum election timeout by more than two ticks and the clock's drift."""
     inline_sync_s: float = 0.0
@@ -560,7 +560,7 @@ class Host:
                 self.mark_dirty(replica)
             else:
                 self._watch_role(replica)
-        if self._ticks % self.settings.beat_ticks == 0:
+        if self._ticks % self.settings.heartbeat_ticks == 0:
             self.send_heartbeats()
         self._holds_pass = False
         if self._dirty or self._outbox:
