@@ -13,25 +13,25 @@ from kvstore.client import codec
 from kvstore.client.exchange import Event, Request, Send
 from kvstore.client.plan import Core, Plan
 
-FAREWELL_S = 0.5
+SESSION_END_S = 0.5
 """The most that closing a client waits for it."""
 BACKGROUND_S_MAX = 2.0
 """How long closing a client waits for what is given back in the background."""
 
 
-def farewell(core: Core) -> Plan[None]:
+def end_session(core: Core) -> Plan[None]:
     """Acknowledge what the present session has finished. Asks the node that answered it last."""
     session = core.sessions.current
     if session is None or session.answered_by is None or not session.shards:
         return
     headers = {
         "Content-Type": "application/json",
-        "KV-Timeout": codec.milliseconds(FAREWELL_S),
+        "KV-Timeout": codec.milliseconds(SESSION_END_S),
         "KV-Session": session.name,
         "KV-Sequence": str(session.next_sequence),
         "KV-Acked-Below": str(session.acked_below),
     }
     body = json.dumps({"ops": [], "shards": sorted(session.shards)}).encode()
     session.shards.clear()
-    event: Event = yield Send(session.answered_by, Request("POST", "/v1/batch", headers, body), FAREWELL_S)
+    event: Event = yield Send(session.answered_by, Request("POST", "/v1/batch", headers, body), SESSION_END_S)
     del event

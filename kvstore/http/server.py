@@ -74,7 +74,7 @@ class HttpLimits(msgspec.Struct, frozen=True):
     backlog: int = 1024
     last_call_s: float = 0.25
     """How long idle peers may still ask when the server stops."""
-    farewell_s: float = 0.5
+    close_wait_s: float = 0.5
     """How long peers then have to close their end, before it is closed for them."""
 
 
@@ -202,7 +202,7 @@ class HttpServer:
         for connection in tuple(self._connections):
             connection.end_idle()
         await _wait_for(self._all_served, grace_s - last_call_s)
-        await _wait_for(self._all_gone, self.limits.farewell_s)
+        await _wait_for(self._all_gone, self.limits.close_wait_s)
         for connection in tuple(self._connections):
             connection.abort()
         await asyncio.sleep(0)

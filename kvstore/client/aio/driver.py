@@ -16,7 +16,7 @@ from kvstore.client.exchange import Beside, Event, Failure, Open, Receive, Reply
 from kvstore.client.plan import Call, Core, Plan, execute, time_limit_s
 from kvstore.client.routes import Routes
 from kvstore.client.session import Sessions
-from kvstore.client.session_end import BACKGROUND_S_MAX, farewell
+from kvstore.client.session_end import BACKGROUND_S_MAX, end_session
 from kvstore.client.sharing import SharedPlan
 from kvstore.client.trust import tls_of
 from kvstore.errors import KvError, Unavailable
@@ -84,7 +84,7 @@ class Driver:
         try:
             if self._background:
                 await asyncio.wait(self._background, timeout=BACKGROUND_S_MAX)
-            await self.drive(farewell(self.core))
+            await self.drive(end_session(self.core))
         finally:
             await self.connections.close()
 

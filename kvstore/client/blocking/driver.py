@@ -16,7 +16,7 @@ from kvstore.client.exchange import Beside, Event, Failure, Fault, Open, Receive
 from kvstore.client.plan import Call, Core, Plan, execute, time_limit_s
 from kvstore.client.routes import Routes
 from kvstore.client.session import Sessions
-from kvstore.client.session_end import BACKGROUND_S_MAX, farewell
+from kvstore.client.session_end import BACKGROUND_S_MAX, end_session
 from kvstore.errors import KvError, Unavailable
 
 if TYPE_CHECKING:
@@ -107,7 +107,7 @@ class Driver:
             for thread, _ in self._threads:
                 thread.join(max(0.0, until - time.monotonic()))
             if not self.pool.is_closed:
-                self.drive(farewell(self.core))
+                self.drive(end_session(self.core))
         finally:
             self.pool.close()
 

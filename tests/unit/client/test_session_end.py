@@ -10,7 +10,7 @@ import pytest
 from kvstore.client import AsyncClient, Client, operations
 from kvstore.client.exchange import Event, Failure, Fault, Send
 from kvstore.client.plan import Core
-from kvstore.client.session_end import FAREWELL_S, farewell
+from kvstore.client.session_end import SESSION_END_S, end_session
 from kvstore.errors import Conflict
 from tests.support.client_script import ENDPOINTS, Script, known_core
 from tests.support.fake_cluster import Answer, FakeCluster, Seen
@@ -24,8 +24,8 @@ def written(core: Core, shard: int = 2) -> None:
 
 
 def told(core: Core) -> Send | None:
-    """The request of the farewell; its answer is lost."""
-    plan = farewell(core)
+    """The request of the end_session; its answer is lost."""
+    plan = end_session(core)
     try:
         effect = next(plan)
     except StopIteration:
@@ -42,7 +42,7 @@ def test_it_names_what_is_acknowledged_and_where_to_the_node_that_answered_last(
         written(core, shard)
     sent = told(core)
     assert sent is not None
-    assert (sent.address, sent.timeout_s) == (ENDPOINTS[0], FAREWELL_S)
+    assert (sent.address, sent.timeout_s) == (ENDPOINTS[0], SESSION_END_S)
     assert (sent.request.method, sent.request.target) == ("POST", "/v1/batch")
     assert json.loads(sent.request.body) == {"ops": [], "shards": [0, 2]}
     wanted = {"KV-Session": "session0", "KV-Sequence": "4", "KV-Acked-Below": "4"}

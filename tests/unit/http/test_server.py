@@ -312,7 +312,7 @@ def test_a_slow_reader_gets_the_whole_of_a_large_answer_though_the_server_stops(
         async with serving(
             lambda request: request.respond(Response(200, b"", bytes(size))),
             last_call_s=0.01,
-            farewell_s=0.01,
+            close_wait_s=0.01,
             linger_s=0.01,
         ) as running:
             reader, writer = await running.connect()
@@ -330,7 +330,7 @@ def test_a_slow_reader_gets_the_whole_of_a_large_answer_though_the_server_stops(
 
 
 async def test_request_that_crosses_the_end_of_an_idle_connection_meets_no_reset() -> None:
-    async with serving(last_call_s=0.01, farewell_s=5) as running:
+    async with serving(last_call_s=0.01, close_wait_s=5) as running:
         reader, writer = await running.connect()
         writer.write(get())
         await read_answer(reader)
