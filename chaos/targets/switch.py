@@ -51,7 +51,7 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Fates:
-    """Decides what becomes of packets, and counts it. Pure: the time and the dice come from outside."""
+    """Decides what becomes of packets, and counts it. Pure: time and random numbers are given to it."""
 
     def __init__(self, rng: random.Random) -> None:
         self.counters: Counter[str] = Counter()

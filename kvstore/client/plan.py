@@ -1,7 +1,7 @@
 """How one call is carried out: where it goes, when it goes again, and what its failure means.
 
 A plan is a generator of effects (`Send`, `Sleep`) that ends with the call's result or error. It does no
-I/O, reads no clock and throws no dice: all of these arrive in the `Event` that answers an effect. Both
+I/O, reads no clock and draws no random number: these arrive in the `Event` that answers an effect. Both
 clients are short drivers of the same plans, and tests drive them by hand.
 
 The rules, for a call with a deadline:

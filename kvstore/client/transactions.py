@@ -1,6 +1,6 @@
 """Transactions: compares on keys, and what is done if they all hold, or else; as one step over all shards.
 
-`commit` says it all at once. `Draft` is the optimistic form: it remembers what was read at which revision
+`commit` says it all at once. `OptimisticTxn` remembers what was read at which revision
 and keeps the writes to itself, until one commit compares the former and does the latter.
 """
 
@@ -199,7 +199,7 @@ def read_all(keys: Sequence[bytes]) -> Call[list[Item | None]]:
     )
 
 
-class Draft:
+class OptimisticTxn:
     """A transaction in the making: what it has read, and what it is going to write."""
 
     def __init__(self) -> None:

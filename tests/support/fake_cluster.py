@@ -414,7 +414,7 @@ class FakeCluster:
 
     def _batch(self, seen: Seen) -> Answer:
         if seen.headers.get("content-type") == "application/json":
-            assert json.loads(seen.body)["ops"] == [], "only a farewell is in JSON"
+            assert json.loads(seen.body)["ops"] == [], "only the end of a session is in JSON"
             return Answer(200, {"results": []})
         ops = msgpack.unpackb(seen.body)["ops"]
         shards = {self.map.shard_of(op["key"]) for op in ops}

@@ -11,13 +11,13 @@ from typing import TypeVar
 from kvstore.client import codec, operations, transactions
 from kvstore.client.aio.driver import Driver
 from kvstore.client.item import Item
-from kvstore.client.transactions import Draft, Runs
+from kvstore.client.transactions import OptimisticTxn, Runs
 from kvstore.errors import Conflict, NotApplied
 
 T = TypeVar("T")
 
 
-class Transaction(Draft):
+class Transaction(OptimisticTxn):
     """Reads are answered at once and remembered, writes are kept until the block ends and then done
     together, if nothing that was read has changed. Made by `kv.txn()`, or given by `kv.transact`."""
 

@@ -1,4 +1,4 @@
-"""Names by which a request is found again in the logs of all who handled it. Pure: dice are arguments."""
+"""Names by which a request is found again in the logs of all who handled it. Pure."""
 
 from __future__ import annotations
 

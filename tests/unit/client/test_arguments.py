@@ -13,7 +13,7 @@ from kvstore.client import Client, arguments, op, operations, when
 from kvstore.client.batch import Batch
 from kvstore.client.coordination import ClaimTerms, Queue, grant, lease_info
 from kvstore.client.plan import LAST_ATTEMPT_S_MIN, time_limit_s
-from kvstore.client.transactions import Draft, commit
+from kvstore.client.transactions import OptimisticTxn, commit
 from kvstore.client.watching import patience_s, watched
 from kvstore.errors import InvalidArgument
 
@@ -25,7 +25,7 @@ def test_what_is_neither_text_nor_bytes_is_refused_wherever_a_value_is_taken(giv
     for wrong in (
         lambda: operations.put("k", given),
         lambda: Batch().put("k", given),
-        lambda: Draft().put("k", given),
+        lambda: OptimisticTxn().put("k", given),
         lambda: when("k").value.eq(given),
         lambda: Queue.election("office", given),
     ):

@@ -137,7 +137,7 @@ async def test_an_async_client_whose_end_is_cancelled_says_it_all_the_same() -> 
         assert len(acknowledged(cluster)) == 1
 
 
-def test_a_farewell_that_is_refused_or_lost_is_no_error() -> None:
+def test_a_session_end_that_is_refused_or_lost_is_no_error() -> None:
     for answer in (Answer(500, {}), None):
         with FakeCluster(1) as cluster, Client(*cluster.endpoints) as kv:
             kv.put("key", b"v")

@@ -11,7 +11,7 @@ from kvstore.client import Conflict, InvalidArgument, NotANumber, TxnConflict, U
 from kvstore.client.item import Item
 from kvstore.client.plan import Kind
 from kvstore.client.results import IncrResult, PutResult
-from kvstore.client.transactions import Committed, Draft, Runs, commit, read_all
+from kvstore.client.transactions import Committed, OptimisticTxn, Runs, commit, read_all
 from tests.support.client_script import Script, known_core
 
 
@@ -95,13 +95,13 @@ def test_an_empty_transaction_is_refused() -> None:
 
 
 def test_an_optimistic_transaction_compares_what_it_has_read_and_writes_the_rest() -> None:
-    draft = Draft()
-    draft._remember(b"a", Item(b"a", b"1", 7, 7, 1))
-    draft._remember(b"b", None)
-    draft.put("a", "2")
-    draft.put("a", "3")
-    draft.delete("c")
-    call = draft._call()
+    txn = OptimisticTxn()
+    txn._remember(b"a", Item(b"a", b"1", 7, 7, 1))
+    txn._remember(b"b", None)
+    txn.put("a", "2")
+    txn.put("a", "3")
+    txn.delete("c")
+    call = txn._call()
     assert call is not None
     assert body_of(Script(known_core(), call)) == {
         "if": [{"key": b"a", "revision": {"eq": 7}}, {"key": b"b", "revision": {"eq": 0}}],
@@ -109,25 +109,25 @@ def test_an_optimistic_transaction_compares_what_it_has_read_and_writes_the_rest
         "else": [],
     }
     with pytest.raises(Conflict):
-        draft._settle(Committed(False, (), {}))
+        txn._settle(Committed(False, (), {}))
 
 
 def test_a_transaction_reads_what_it_has_written() -> None:
-    draft = Draft()
-    draft.put("a", "new")
-    draft.delete("b")
-    assert draft._known(b"a") == (Item(b"a", b"new", 0, 0, 0),)
-    assert draft._known(b"b") == (None,)
-    assert draft._known(b"c") is None
+    txn = OptimisticTxn()
+    txn.put("a", "new")
+    txn.delete("b")
+    assert txn._known(b"a") == (Item(b"a", b"new", 0, 0, 0),)
+    assert txn._known(b"b") == (None,)
+    assert txn._known(b"c") is None
 
 
 def test_a_single_read_needs_no_commit_but_two_reads_do() -> None:
-    draft = Draft()
-    assert draft._call() is None
-    draft._remember(b"a", None)
-    assert draft._call() is None, "one read is consistent with itself"
-    draft._remember(b"b", None)
-    assert draft._call() is not None
+    txn = OptimisticTxn()
+    assert txn._call() is None
+    txn._remember(b"a", None)
+    assert txn._call() is None, "one read is consistent with itself"
+    txn._remember(b"b", None)
+    assert txn._call() is not None
 
 
 def test_pauses_between_runs_grow_and_end() -> None:

@@ -103,7 +103,7 @@ def test_a_leader_that_lags_behind_its_commits_waits() -> None:
 
 
 def test_what_transactions_hold_is_not_asked_for_in_a_busy_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(expiry._HANDLERS, deadlines.KEY, lambda draft, due_ms, key: False)
+    monkeypatch.setitem(expiry._HANDLERS, deadlines.KEY, lambda batch, due_ms, key: False)
     group = _led()
     _fill(group, 3, 1_000)
     group.run(1.0)
