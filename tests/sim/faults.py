@@ -19,7 +19,7 @@ from kvstore.node.runtime.protocols import Lane
 from kvstore.raft import NotLeader, ProposalDropped
 from kvstore.raft.membership import Change
 from kvstore.raft.messages import Configuration
-from kvstore.types import META_SHARD, NodeId, ShardId, node_of
+from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, node_of
 from tests.sim.ambush import Ambush
 from tests.sim.cluster import DATA, Process, SimCluster
 from tests.sim.rot import WAL, rot_place
@@ -91,6 +91,7 @@ class Faults:
         self.rng = rng
         self.fired: dict[str, int] = {}
         self.is_healing = False
+        self._demoted: set[tuple[ShardId, ReplicaId]] = set()
         self.profile = rng.choice(tuple(PROFILES))
         self.weights = self._swarm()
         self.gap_s = rng.choice(GAPS_S)
@@ -476,10 +477,16 @@ class Faults:
         configuration = leader.node.host.replicas[shard].core.configuration
         voters = configuration.voters
         if configuration.learners or len(voters) < 2:
-            change = Change(voters=configuration.learners)
-        else:
-            change = Change(learners=tuple(self.rng.sample(voters, self.rng.randint(1, len(voters) - 1))))
+            return "members" if self.give_votes_back(leader, shard) else "nothing"
+        change = Change(learners=tuple(self.rng.sample(voters, self.rng.randint(1, len(voters) - 1))))
         return "members" if self.change(leader, shard, change) else "nothing"
+
+    def give_votes_back(self, leader: Process, shard: ShardId) -> bool:
+        """To those who lost them by a fault. The learner of a move may have no log yet: that is left to the
+        leader."""
+        learners = leader.node.host.replicas[shard].core.configuration.learners
+        demoted = tuple(each for each in learners if (shard, each) in self._demoted)
+        return bool(demoted) and self.change(leader, shard, Change(voters=demoted))
 
     def change(self, leader: Process, shard: ShardId, change: Change) -> bool:
         host = leader.node.host
@@ -488,6 +495,7 @@ class Faults:
             replica.core.propose_configuration(change)
         except (NotLeader, ProposalDropped, InvalidArgument):
             return False
+        self._demoted.update((shard, each) for each in change.learners)
         host.mark_dirty(replica)
         return True
 
@@ -552,7 +560,7 @@ class Faults:
             for shard in self._shards():
                 unfinished, leader = self._unfinished(shard), self.cluster.leader_of(shard)
                 if unfinished is not None and leader is not None and unfinished.learners:
-                    self.change(leader, shard, Change(voters=unfinished.learners))
+                    self.give_votes_back(leader, shard)
 
     def _mends_itself(self, process: Process) -> bool:
         """Whether the cluster is set up to replace what is lost within the run."""

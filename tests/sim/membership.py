@@ -8,7 +8,7 @@ from kvstore.node.replication.replica import Replica
 from kvstore.raft.invariants import InvariantViolated
 from kvstore.raft.messages import Configuration
 from kvstore.raft.quorum import majority
-from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, incarnation_of, node_of
+from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, node_of
 
 if TYPE_CHECKING:
     from tests.sim.cluster import Process, SimCluster
@@ -24,6 +24,7 @@ class Membership:
         """The last configuration that was not joint, and the first index at which it was seen in force."""
         self._left: dict[tuple[ShardId, ReplicaId], tuple[int, Configuration]] = {}
         """The first configuration without a former member."""
+        self._voted: set[tuple[ShardId, ReplicaId]] = set()
         self._durable: dict[tuple[ShardId, ReplicaId], LogIndex] = {}
         """Up to where each replica has on disk that entries are committed."""
 
@@ -64,10 +65,11 @@ class Membership:
         self, shard: ShardId, index: int, before: Configuration, configuration: Configuration
     ) -> None:
         """Who gets a vote in a move has at least what there was when it came."""
+        self._voted.update((shard, voter) for voter in before.voters)
         for voter in {*configuration.voters}.intersection(before.learners):
             process = self._cluster.processes.get(node_of(voter))
-            if incarnation_of(voter) == 1 or process is None or not process.node.is_ready:
-                continue  # it was there from the beginning, or can not be asked
+            if (shard, voter) in self._voted or process is None or not process.node.is_ready:
+                continue  # a fault gives it its vote back, or can not be asked
             replica = process.node.host.replicas.get(shard)
             is_whole = replica is not None and replica.me == voter and replica.core.last_index >= index
             if not is_whole and shard not in process.node.host.damaged:

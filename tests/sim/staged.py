@@ -249,8 +249,7 @@ class Staged:
         if leader is None:
             return "nothing"
         core = leader.node.host.replicas[shard].core
-        learners = core.configuration.learners
-        if learners and not self.faults.change(leader, shard, Change(voters=learners)):
+        if core.configuration.learners and not self.faults.give_votes_back(leader, shard):
             return "nothing"
 
         def is_whole() -> bool:
