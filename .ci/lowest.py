@@ -1,4 +1,4 @@
-"""Prints the lowest version that pyproject.toml allows of every dependency, as constraints for pip."""
+"""Prints the lowest allowed version of everything that the tests need, as requirements for pip."""
 
 import re
 import sys
@@ -8,21 +8,30 @@ from pathlib import Path
 from typing import Any
 
 PYPROJECT = Path(__file__).resolve().parent.parent / "pyproject.toml"
-BOUNDED = re.compile(r"(?P<name>[\w.-]+)>=(?P<lowest>[\w.]+)[^;]*(?P<marker>;.*)?")
+BOUNDED = re.compile(r"(?P<name>[\w.-]+)(\[.*\])?>=(?P<lowest>[\w.]+)[^;]*(?P<marker>;.*)?")
+LINTERS = ("import-linter", "ruff")
+"""No test needs them, and they would raise the versions of what they depend on."""
 
 
 def main() -> int:
     project = tomllib.loads(PYPROJECT.read_text(encoding="utf-8"))["project"]
-    print("\n".join(constraints(project)))
+    print("\n".join(requirements(project)))
     return 0
 
 
-def constraints(project: dict[str, Any]) -> Iterator[str]:
-    for requirement in [*project["dependencies"], *sum(project["optional-dependencies"].values(), [])]:
+def requirements(project: dict[str, Any]) -> Iterator[str]:
+    extras = [
+        each
+        for name, listed in project["optional-dependencies"].items()
+        if name != "bench"
+        for each in listed
+    ]
+    for requirement in [*project["dependencies"], *extras]:
         bounded = BOUNDED.fullmatch(requirement)
         if bounded is None:
             raise SystemExit(f"pyproject.toml: {requirement!r} has no lower bound, as in 'name>=1.2'")
-        yield f"{bounded['name']}=={bounded['lowest']}{bounded['marker'] or ''}"
+        if bounded["name"] not in LINTERS:
+            yield f"{bounded['name']}=={bounded['lowest']}{bounded['marker'] or ''}"
 
 
 if __name__ == "__main__":
