@@ -15,6 +15,8 @@ from kvstore.cli.command import LazyGroup, pass_settings
 from kvstore.cli.settings import Settings
 
 POLL_S = 0.5
+REQUEST_S = 15.0
+"""Of --timeout: a node that has only just died is given up after the elections."""
 
 _COLUMNS = (
     "id", "client", "peer", "host", "zone", "weight", "up", "state", "replicas", "leaders", "troubles"
@@ -120,7 +122,7 @@ def _path(node_id: str) -> str:
 def _send_away(settings: Settings, method: str, path: str, node_id: str, *, no_wait: bool) -> None:
     is_drained = path.endswith("/drain")
     with settings.client() as client:
-        left = as_object(client.fetch(method, path), path).get("moves")
+        left = as_object(client.fetch(method, path, timeout=settings.timeout(REQUEST_S)), path).get("moves")
         told = None
         while not no_wait:
             rows = rows_of(client.fetch("GET", "/v1/nodes"), "nodes", "/v1/nodes")

@@ -172,12 +172,15 @@ class Node:
         self.boot_runner = self._make_boot_runner()
         self.health = Health(self)
         self.status = Status(self.host, transport, lambda: self._is_hosting, self.health.troubles)
+        self.status.on_leader = self.router.hear_leader
         self.status.fetches = self.snapshots.receiver.under_way
         self.status.reached = partial(self.heartbeats.reached_within, config.timeouts.election_ms_max / 1000)
         self.meta_records = MetaRecords(self.router, runtime)
         self.access = Access(self.router, runtime, self.meta_records, self.features, self.cluster_map)
         shards = (*self.shard_map.shards, META_SHARD)
-        self.membership = Membership(self.cluster_map, self.meta_records, self.status, self.features, shards)
+        self.membership = Membership(
+            self.cluster_map, self.meta_records, self.status, self.host.runtime, self.features, shards
+        )
         self.removals = Removals(self.cluster_map, self.host, self.status, self.meta_records, shards)
         self.steward = Steward(
             self.cluster_map,

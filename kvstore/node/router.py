@@ -593,7 +593,7 @@ class Router:
         call.finish(ReadAnswer(call.shard, reply.value, reply.clock_ms, reply.staleness_s))
 
     def hear_leader(self, shard: ShardId, node: NodeId) -> None:
-        """The shard has left this node; `node` led it then."""
+        """`node` led the shard a moment ago. A replica here, if there is one, knows better."""
         self._hints[shard] = node
 
     def _learn_leader(self, shard: ShardId, leader: object) -> None:

@@ -293,11 +293,17 @@ class NodeView:
             raise NotFound(f"there is no shard {shard}; expected 0 to {self._config.shards - 1}")
         if to not in self._homes(shard):
             raise InvalidArgument(f"{to} holds no voting replica of shard {shard}: {self._homes(shard)} do")
-        while self.leader_of(shard) != to:
+        while await self._present_leader(shard) != to:
             if self._host.runtime.now() > deadline:
                 raise NoLeader(f"shard {shard} was not handed to {to} before the deadline", retry_after=1)
             self._node.ask_transfer(shard, to)
             await sleep(self._host.runtime, TRANSFER_POLL_S)
+
+    async def _present_leader(self, shard: ShardId) -> NodeId | None:
+        if self._node.router.local(shard) is None:
+            # Without a replica this node hears of no election unless it asks.
+            await self._node.status.ask_all()
+        return self.leader_of(shard)
 
     # ---- moves -----------------------------------------------------------------------------------
 

@@ -150,3 +150,15 @@ def test_an_id_that_was_reserved_by_mistake_is_given_back_at_once(script: Script
     assert script.ask(N1, "POST", "/v1/nodes", b'{"id": "n5"}').status == 201
     assert ask(script, "DELETE", "/v1/nodes/n5") == (200, {"moves": 0})
     assert state_of(script, NodeId("n5")) is None
+
+
+def test_a_leader_that_has_only_just_died_is_given_up_after_the_election(script: Script) -> None:
+    script.lead(N3)
+    script.kill(N3)
+    assert ask(script, "DELETE", "/v1/nodes/n3?dead=1")[0] == 202
+
+
+def test_a_node_without_a_replica_of_the_shard_has_it_handed_over(script: Script) -> None:
+    for heir in (N2, N3, N1):
+        assert script.ask(N4, "POST", "/v1/shards/0/transfer", b'{"to":"%b"}' % heir.encode()).status == 200
+        assert script.leader(0) == heir

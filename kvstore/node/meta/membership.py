@@ -27,10 +27,14 @@ from kvstore.node.meta.cluster_map import (
 )
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.meta.removals import lost_without
-from kvstore.node.replication.status import Status
+from kvstore.node.replication.status import Status, newest_leaders
+from kvstore.node.runtime.promises import sleep
+from kvstore.node.runtime.protocols import Runtime
 from kvstore.types import NodeId, ShardId
+from kvstore.wire.peer import StatusReply
 
 LOST_SHOWN: Final = 5
+ELECTION_POLL_S: Final = 0.1
 
 
 class Membership:
@@ -41,12 +45,14 @@ class Membership:
         cluster_map: ClusterMap,
         records: MetaRecords,
         status: Status,
+        runtime: Runtime,
         features: Features,
         shards: tuple[ShardId, ...],
     ) -> None:
         self._map = cluster_map
         self._records = records
         self._status = status
+        self._runtime = runtime
         self._features = features
         self._shards = shards
 
@@ -117,13 +123,22 @@ class Membership:
         """A node is gone for good: have its replicas replaced, and remove it after that.
 
         Raises: NodeRefused, if it answers, or a shard would be left without a majority; as `drain`."""
-        statuses = await self._status.ask_all()
+        statuses = await self._after_elections(deadline)
         if node in statuses:
             raise NodeRefused(f"{node} answers, so that it can be emptied: remove it without giving it up")
         if lost := lost_without(node, self._shards, statuses):
             more = f"; {len(lost) - LOST_SHOWN} more" if len(lost) > LOST_SHOWN else ""
             raise NodeRefused(f"{'; '.join(lost[:LOST_SHOWN])}{more}: start the other nodes first")
         await self._change(node, DEAD, deadline, is_leaving=True)
+
+    async def _after_elections(self, deadline: float) -> dict[NodeId, StatusReply]:
+        """Ask all nodes. Shards whose leader has only just gone get half of the time to elect another."""
+        until = (self._runtime.now() + deadline) / 2
+        while True:
+            statuses = await self._status.ask_all()
+            if newest_leaders(statuses).keys() >= {*self._shards} or self._runtime.now() >= until:
+                return statuses
+            await sleep(self._runtime, ELECTION_POLL_S)
 
     async def _change(self, node: NodeId, state: str, deadline: float, *, is_leaving: bool) -> None:
         def wanted(held: bytes | None) -> bytes | None:

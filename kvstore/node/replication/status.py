@@ -9,7 +9,7 @@ from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.runtime.promises import Promise
 from kvstore.node.runtime.protocols import Lane, Timer, Transport
-from kvstore.types import NodeId, ShardId
+from kvstore.types import NodeId, ShardId, node_of
 from kvstore.wire.peer import LedShard, SnapshotFetch, StatusReply, StatusRequest
 
 ASK_S = 0.5
@@ -60,6 +60,8 @@ class Status:
         self.pledged: Callable[[], int] = lambda: 0
         self.fetches: Callable[[], tuple[SnapshotFetch, ...]] = tuple
         self.reached: Callable[[], tuple[NodeId, ...]] = tuple
+        self.on_leader: Callable[[ShardId, NodeId], None] = lambda shard, node: None
+        """Is told who leads, whenever all have been asked."""
         self.on_pledge: Callable[[int, Callable[[], None]], None] = lambda level, go_on: go_on()
         """Asked to pledge a feature level (`upgrade.py`), before the answer leaves."""
         host.on_message[StatusRequest] = self._on_request
@@ -93,6 +95,8 @@ class Status:
 
         def finish() -> None:
             if self._asked.pop(number, None) is not None:
+                for shard, led in newest_leaders(answers).items():
+                    self.on_leader(shard, node_of(led.leader))
                 promise.resolve(answers)
 
         timer: Timer = self._host.runtime.call_later(ASK_S, finish)
