@@ -94,7 +94,7 @@ def _has_moved(fields: Mapping[str, Any], source: str, target: str) -> bool:
     return source not in roles and roles.get(target) in ("follower", "leader")
 
 
-class ShardId(click.ParamType[int | str]):
+class ShardId(click.ParamType):  # type: ignore[type-arg]  # generic from click 8.4 on
     """A number, or the word meta."""
 
     name = "shard"
