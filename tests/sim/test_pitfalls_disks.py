@@ -431,6 +431,7 @@ def leader_loses_what_its_followers_committed() -> None:
     script.send(N1, "PUT", "/v1/kv/a", b"v")
     replica = script.replica(N1)
     script.run_until(lambda: replica.core.commit > replica.core.synced, 1.0, "the followers have committed")
+    script.run(0.3)  # until the next heartbeat's pass has applied what it may
     script.process(N1).node.maintenance.flush(replica)
     script.run(0.2)
     script.cut_power(N1)

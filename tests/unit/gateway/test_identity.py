@@ -74,6 +74,7 @@ def test_good_tokens_name_their_subject(verifier):
         token(pad="x" * 10_000),
         token()[:-4] + "AAAA",
     ],
+    ids=lambda _: "token",  # signatures differ between the workers
 )
 def test_bad_tokens_are_refused(verifier, bad):
     with pytest.raises(Unauthenticated):
