@@ -57,6 +57,9 @@ class Cache(Generic[K, V]):
         self._ttl_s = _seconds(ttl)
         self._weigh = weigh
         self._loads: Loads[K, V] = Loads(self._lock, self._find, self._keep)
+        if type(self).get is Cache.get:
+            # The call in between would be a quarter of a hit.
+            self.get = self._entries.get  # type: ignore[method-assign]
 
     def __len__(self) -> int:
         return len(self._entries)

@@ -55,10 +55,13 @@ class Entries:
             return default
         self.hits += 1
         entry.uses += 1
-        if self._eviction.on_get is not None:
-            with self._alone:
-                if key in self._entries:
-                    self._eviction.on_get(key)
+        on_get = self._eviction.on_get
+        if on_get is not None:
+            try:
+                with self._alone:
+                    on_get(key)
+            except KeyError:  # another thread has just removed it
+                pass
         return entry.value
 
     def peek(self, key: Hashable, default: Any = None) -> Any:
