@@ -140,6 +140,8 @@ class Limits:
             log.error("the policy %s is not in force here: %s", text, error)
             return
         self.rules[text] = Rule(text, policy, document.revision)
+        # A kept result lists verdicts by position, and a retry may read it at another node.
+        self.rules = dict(sorted(self.rules.items()))
 
     def counted(self, caller: Caller, own: Iterable[OwnLimit]) -> list[Counted]:
         """Every counter that a request of this caller is charged to."""

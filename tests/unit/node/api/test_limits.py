@@ -423,3 +423,13 @@ def test_until_a_node_has_all_policies_it_judges_nobody(node: ApiNode) -> None:
     node.router.fail.clear()
     node.runtime.run(1.0)
     assert check(node, user="ann")["allowed"]
+
+
+def test_a_retry_gets_each_verdict_under_its_own_policy_in_whatever_order_they_came(node: ApiNode) -> None:
+    """Seed 10: nodes kept policies in the order of their last change, and a retry swapped two verdicts."""
+    policy(node, "a", rate=3)
+    policy(node, "b", rate=50)
+    identity = {"KV_Session": "s", "KV_Sequence": "1"}
+    first = check(node, identity, user="ann")
+    policy(node, "a", rate=4)
+    assert check(node, identity, user="ann") == first
