@@ -104,9 +104,7 @@ class Stream:
         if transport is None or waiting is None:
             return
         self._waiting = None
-        transport.write(self._head)
-        for piece in waiting:
-            self._send(piece)
+        transport.write(b"".join((self._head, *map(self._framed, waiting))))
         if self._is_ended:
             self._close()
         elif not self._connection.is_paused:
@@ -119,9 +117,13 @@ class Stream:
 
     def _send(self, piece: bytes) -> None:
         transport = self._connection.transport
-        if transport is None or not piece or self._exchange.method == "HEAD":
-            return
-        transport.write(b"%x\r\n%b\r\n" % (len(piece), piece) if self._is_chunked else piece)
+        if transport is not None and (framed := self._framed(piece)):
+            transport.write(framed)
+
+    def _framed(self, piece: bytes) -> bytes:
+        if not piece or self._exchange.method == "HEAD":
+            return b""
+        return b"%x\r\n%b\r\n" % (len(piece), piece) if self._is_chunked else piece
 
     def _close(self) -> None:
         connection = self._connection

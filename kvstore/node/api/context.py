@@ -23,6 +23,7 @@ from kvstore.node.limits import Limits
 from kvstore.node.meta.access import Access, Credentials
 from kvstore.node.router import Router
 from kvstore.node.runtime.promises import Promise, spawn
+from kvstore.node.runtime.protocols import Runtime
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.node.txn.coordinator import Transactions
 from kvstore.node.watch import Watches
@@ -68,6 +69,7 @@ class Context:
         "_secret",
         "access",
         "caches",
+        "call_soon",
         "cut",
         "deadline_s",
         "experiments",
@@ -90,7 +92,7 @@ class Context:
         self,
         router: Router,
         view: ClusterView,
-        now: Callable[[], float],
+        runtime: Runtime,
         settings: ApiSettings,
         metrics: NodeMetrics,
         id_prefix: str,
@@ -110,7 +112,8 @@ class Context:
         self.shard_of = router.shard_of
         self.leases = leases
         self.view = view
-        self.now = now
+        self.now = runtime.now
+        self.call_soon = runtime.call_soon
         self.settings = settings
         self.limits = settings.limits
         self.key_bytes_max = settings.limits.key_bytes_max

@@ -113,7 +113,7 @@ class Api:
         self.context = Context(
             router,
             view,
-            runtime.now,
+            runtime,
             settings,
             self.metrics,
             prefix,

@@ -79,6 +79,7 @@ class _Answers:
         self._context = context
         self._request = request
         self._stream: BodyStream | None = None
+        self._unsent: list[bytes] = []
         self.open = dict.fromkeys(_Inner(number, each, request, self) for number, each in enumerate(asked))
         request.on_gone = self._gone
 
@@ -96,15 +97,28 @@ class _Answers:
         assert isinstance(request, _Inner)
         del self.open[request]
         body = b"" if request.method == "HEAD" else response.body
-        piece = _encode((request.number, response.status, response.head, body))
+        self._unsent.append(_encode((request.number, response.status, response.head, body)))
+        if not self.open:
+            self._send()
+        elif len(self._unsent) == 1:
+            # One pass mostly answers several, and each write is a system call that wakes the caller.
+            self._context.call_soon(self._send)
+
+    def _send(self) -> None:
+        if not self._unsent:
+            return
+        piece, self._unsent = b"".join(self._unsent), []
+        context, outer = self._context, self._request
         if self._stream is None:
-            head = MSGPACK + _STREAM + self._context.head(self._request)
-            self._stream = self._request.respond_stream(Response(200, head, piece))
+            response = Response(200, MSGPACK + _STREAM + context.head(outer), piece)
+            if not self.open:
+                context.respond(outer, response)
+                return
+            self._stream = outer.respond_stream(response)
         else:
             self._stream.write(piece)
         if not self.open:
             self._stream.end()
-            context, outer = self._context, self._request
             context.metrics.observe_request(outer.route, outer.method, 200, context.now() - outer.started_s)
 
     def open_stream(self, request: Request, response: Response) -> BodyStream:

@@ -263,9 +263,8 @@ def test_requests_inside_one_are_those_of_its_user() -> None:
         },
     ]
     reply = node.ask_msgpack("POST", "/v1/requests", {"requests": inner}, **as_user("ann"))
-    assert reply.stream is not None
     unpacker = msgpack.Unpacker()
-    unpacker.feed(b"".join(reply.stream.pieces))
+    unpacker.feed(reply.body)
     assert sorted((number, status) for number, status, *_ in unpacker) == [(0, 201), (1, 403), (2, 403)]
 
 

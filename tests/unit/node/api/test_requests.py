@@ -30,9 +30,9 @@ def ask(node: ApiNode, *requests: dict[str, Any]) -> Reply:
 
 def answers(reply: Reply) -> dict[int, tuple[int, bytes, bytes]]:
     """Status, header lines and body by the number of the request, in the order in which they came."""
-    assert reply.stream is not None, reply.response
+    assert reply.status == 200, reply.response
     unpacker = msgpack.Unpacker()
-    for piece in reply.stream.pieces:
+    for piece in [reply.body] if reply.stream is None else reply.stream.pieces:
         unpacker.feed(piece)
     return {number: (status, head, body) for number, status, head, body in unpacker}
 
@@ -61,8 +61,7 @@ def test_each_request_is_answered_as_if_it_had_come_alone(node: ApiNode) -> None
     assert msgpack.unpackb(found[2][2])["results"][0]["status"] == 201
     assert (found[3][2], found[4][2]) == (b"1", b"")
     assert b"KV-Revision: 1\r\n" in found[3][1]
-    assert reply.stream is not None
-    assert reply.stream.is_ended
+    assert reply.stream is None, "what is known at once is one write"
 
 
 def test_an_answer_waits_for_no_other(node: ApiNode) -> None:
@@ -71,12 +70,14 @@ def test_an_answer_waits_for_no_other(node: ApiNode) -> None:
     assert not reply.is_there
     held, node.router.held = node.router.held, None
     held[2]()
+    node.runtime.turn()
     assert list(answers(reply)) == [2]
     assert reply.stream is not None
     assert not reply.stream.is_ended
     for number in (3, 0, 1):
         held[number]()
     assert list(answers(reply)) == [2, 3, 0, 1]
+    assert len(reply.stream.pieces) == 2
     assert reply.stream.is_ended
 
 
