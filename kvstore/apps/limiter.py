@@ -75,8 +75,8 @@ class Limiter:
         self._counters.reset(name)
 
     def _give_way(self) -> None:
-        """Wait without queueing at the lock. A thread that is woken there holds the lock while it waits for the
-        GIL, so the next one queues too, and every call costs a thread switch from then on (a lock convoy)."""
+        """Wait without queueing at the lock. A thread that is woken there holds it while it waits for the
+        GIL, so the next one queues too, and from then on every call costs a thread switch: a lock convoy."""
         while self._is_locked():
             time.sleep(0)
 

@@ -20,6 +20,7 @@ from kvstore.errors import BY_CODE, InvalidArgument, KvError, NotApplied, Outcom
 MSGPACK = "application/msgpack"
 OCTETS = "application/octet-stream"
 """Media type of a value that was given none, as a read of its key tells it."""
+_USUAL = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-._~/:"
 
 
 class Garbled(Exception):
@@ -42,6 +43,8 @@ def key_path(key: bytes) -> str:
     """Return the path of one key. A key of dots only is escaped too, or proxies would fold the path."""
     if not key.strip(b"."):
         return "/v1/kv/" + "%2E" * len(key)
+    if not key.strip(_USUAL):  # `quote` goes through it byte by byte
+        return "/v1/kv/" + key.decode().replace("/", "%2F").replace(":", "%3A")
     return "/v1/kv/" + quote(key, safe="")
 
 

@@ -171,11 +171,14 @@ def get(
 ) -> Call[Item | None]:
     operation = op.get(key, revision=revision)
     encoded = operation.key
-    parameters = _read_parameters(consistency, staleness_s(consistency, max_staleness))
+    target = codec.key_path(encoded)
+    if revision is not None or consistency != "linearizable" or max_staleness is not None:
+        parameters = _read_parameters(consistency, staleness_s(consistency, max_staleness))
+        target = codec.query(target, revision=operation.fields.get("revision"), **parameters)
     return Call(
         Kind.READ,
         "GET",
-        codec.query(codec.key_path(encoded), revision=operation.fields.get("revision"), **parameters),
+        target,
         lambda reply: None if reply.status == 404 else codec.item_from_headers(encoded, reply),
         key=encoded,
         is_anywhere=consistency == "stale",

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_right
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from typing import Any, NamedTuple
 
 from kvstore.client import arguments
@@ -125,9 +126,13 @@ class Routes:
         """Return the shard that owns the key, or None while no routes are known."""
         if not self._starts:
             return None
+        return self._shards[bisect_right(self._starts, self._token_of(key)) - 1].id
+
+    @cached_property
+    def _token_of(self) -> Callable[[bytes], int]:
         from kvstore.placement import token_of  # one-shot clients never route
 
-        return self._shards[bisect_right(self._starts, token_of(key)) - 1].id
+        return token_of
 
     def leader_of(self, shard: int) -> str | None:
         """Return the address of the shard's leader, or None."""

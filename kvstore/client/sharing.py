@@ -22,6 +22,8 @@ SINGLE_S = 60.0
 """For so long a node that does not know shared requests is sent none."""
 END_S_MAX = 0.1
 """How long the end of an answer is waited for once all of it is known: its connection can be used again."""
+BUFFER_BYTES = 16_384
+"""To begin with: msgpack would allocate a MiB for each request."""
 
 TARGETS = ("/v1/kv/", "/v1/batch", "/v1/txn", "/v1/caches/")
 """How targets begin that a shared request may name."""
@@ -140,7 +142,7 @@ class Answers:
     def __init__(self) -> None:
         import msgpack  # one-shot commands start faster
 
-        self._unpacker: Any = msgpack.Unpacker(raw=False, max_buffer_size=0)
+        self._unpacker: Any = msgpack.Unpacker(raw=False, max_buffer_size=0, read_size=BUFFER_BYTES)
 
     def feed(self, piece: bytes) -> Iterator[tuple[int, Reply]]:
         """Yield which request was answered, and how. Raises Garbled."""
