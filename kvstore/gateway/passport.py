@@ -21,6 +21,7 @@ from typing import Any, Final
 LIFETIME_S: Final = 60
 LEEWAY_S: Final = 5
 """How much the clocks of gateway and service may differ."""
+_as_json = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
 
 
 class NoPassport(ValueError):
@@ -47,7 +48,7 @@ def sign(claims: Mapping[str, Any], keys: Mapping[str, bytes], now_s: float) -> 
     key_id, secret = next(iter(keys.items()))
     issued_s = int(now_s)
     whole = {**claims, "iat": issued_s, "exp": issued_s + LIFETIME_S, "kid": key_id}
-    content = _encoded(json.dumps(whole, separators=(",", ":")).encode())
+    content = _encoded(_as_json(whole).encode())
     return f"{content}.{_signature(content, secret)}"
 
 

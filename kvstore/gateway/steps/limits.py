@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any
 
 from kvstore.apps.limiter import Limiter
@@ -76,7 +77,7 @@ class SharedLimits:
 
 def _admit(call: Call, verdict: Verdict) -> None:
     if verdict.allowed:
-        call.answer_fields = "".join(f"{name}: {value}\r\n" for name, value in verdict.headers.items())
+        call.answer_fields = _header_lines(verdict)
         return
     if verdict.is_outage:
         raise StoreUnavailable("rate limits cannot be checked at the moment", retry_after=1)
@@ -85,3 +86,9 @@ def _admit(call: Call, verdict: Verdict) -> None:
     raise LimitReached(
         f"the limit of {' and '.join(names)} is reached", headers, **{"violated-policies": names}
     )
+
+
+@lru_cache(1024)
+def _header_lines(verdict: Verdict) -> str:
+    """All requests that are admitted from one allowance have the same verdict."""
+    return "".join(f"{name}: {value}\r\n" for name, value in verdict.headers.items())
