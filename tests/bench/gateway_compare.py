@@ -16,6 +16,7 @@ import asyncio
 import json
 import logging
 import os
+import socket
 import statistics
 import subprocess
 import sys
@@ -72,6 +73,8 @@ def main() -> int:
                 found[system].append(measure(process.pid, url, headers, options))
             told = "  ".join(f"{system} {costs[-1]:.1f} us" for system, costs in found.items())
             print(f"round {number}: {told}", flush=True)
+        page = systems["bare"][1].replace("/bare/x", "/page")
+        print(f"a page with a budget of 500 ms and a backend that hangs: p99 {p99_of(page)}")
     print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}")
     for name, limit in LIMITS.items():
         one, other = name.split(" / ")
@@ -97,13 +100,16 @@ def start_all(directory: Path, stack: ExitStack) -> dict[str, Running]:
         }
         client.fetch("PUT", "/v1/limits/policies/all", policy | {"prefetch": 0.1})
         secret, _ = new_token(client, ["/*"], None, None)
+    hanging = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=1024)).getsockname()[1]
     key = rsa.generate_private_key(65537, 2048)
     jwk = json.loads(RSAAlgorithm.to_jwk(key.public_key())) | {"kid": "a"}
     (directory / "jwks.json").write_text(json.dumps({"keys": [jwk]}))
     token = jwt.encode({"sub": "ann", "exp": time.time() + 86_400}, key, "RS256", {"kid": "a"})
     (directory / "gateway.yaml").write_text(
         f"listen: 127.0.0.1:{ours}\nadmin: 127.0.0.1:{admin}\njwt: {{keys: jwks.json}}\n"
-        f"backends: {{b: {{urls: ['http://127.0.0.1:{backend}'], concurrent: 1000}}}}\n"
+        f"backends: {{b: {{urls: ['http://127.0.0.1:{backend}'], concurrent: 1000}},\n"
+        f"  dead: {{urls: ['http://127.0.0.1:{hanging}'], breaker: {{failures: 1000}}}}}}\n"
+        "pages: {/page: {auth: none, sections: {a: {backend: b, path: /}, b: {backend: dead, path: /}}}}\n"
         "routes: [{match: /bare/*, backend: b, auth: none}, {match: /jwt/*, backend: b, auth: jwt},\n"
         "  {match: /full/*, backend: b, auth: token}]\n"
     )
@@ -171,14 +177,27 @@ def wait_until(condition: Callable[[], bool]) -> None:
 
 def measure(pid: int, url: str, headers: list[str], options: argparse.Namespace) -> float:
     """Microseconds of processor time for one request."""
-    load = ["wrk", "-t1", f"-c{options.connections}", f"-d{options.seconds}s", *headers, url]
+    load = [f"-c{options.connections}", f"-d{options.seconds}s", *headers, url]
+    if "/full/" in url:
+        # Allowances follow demand: in the first second every check goes to the store.
+        run_wrk(*load)
     before = cpu_s(pid)
-    told = subprocess.run(load, capture_output=True, text=True, check=True).stdout
+    told = run_wrk(*load)
     spent = cpu_s(pid) - before
-    if "Non-2xx" in told or "Socket errors" in told:
-        raise SystemExit(f"void: {told}")
     requests = next(int(line.split()[0]) for line in told.splitlines() if "requests in" in line)
     return spent / requests * 1e6
+
+
+def p99_of(url: str) -> str:
+    told = run_wrk("-c16", "-d8s", "--latency", url)
+    return next(line.split()[1] for line in told.splitlines() if line.strip().startswith("99%"))
+
+
+def run_wrk(*arguments: str) -> str:
+    told = subprocess.run(["wrk", "-t1", *arguments], capture_output=True, text=True, check=True).stdout
+    if "Non-2xx" in told or "Socket errors" in told:
+        raise SystemExit(f"void: {told}")
+    return told
 
 
 def serve_aiohttp(port: int, backend: int) -> None:
