@@ -9,9 +9,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import yaml
 
 from kvstore import __version__
+from kvstore.apps import Experiments, SharedCache
+from kvstore.client import Client
+from kvstore.node.meta.joining import certificate_files
 from tests.support.busy_cluster import WRITES, BusyCluster, busy
+from tests.support.certificates import Certificates
 from tests.support.local_cluster import LocalCluster, kvctl, served_cluster
 
 PROJECT = Path(__file__).resolve().parents[2]
@@ -132,6 +137,40 @@ async def test_a_cluster_is_renewed_taken_back_and_upgraded_under_load(releases:
     assert load.contradictions() == []
     assert waited_s < WAIT_S_MAX, "renewing nodes one by one held a write up"
     assert "malformed" not in "".join(map(cluster.log, cluster.names))
+    await asyncio.to_thread(use_all_that_is_new, cluster)
+
+
+def use_all_that_is_new(cluster: LocalCluster) -> None:
+    """On the directories that the first release has founded."""
+    made = Certificates(cluster.directory / "certs", "target")
+    files = certificate_files(str(made.directory))
+    for name in cluster.names:
+        made.node(name)
+        assert cluster.stop(name) == 0
+    for file in (cluster.config, cluster.data[cluster.names[-1]] / "cluster.yaml"):
+        tls = {"client": files, "peer": files, "allow_plain": True}
+        file.write_text(yaml.safe_dump(yaml.safe_load(file.read_text()) | {"tls": tls}))
+    cluster.start()
+    cluster.wait_until_served(60)
+    backup = str(cluster.directory / "backup")
+    for command in (
+        "cache create pages --capacity 1MiB",
+        "gateway token create",
+        f"backup create {backup}",
+        f"backup verify {backup}",
+        "auth enable",
+    ):
+        done = kvctl(cluster, *command.split(), "--timeout", "30s")
+        assert done.returncode == 0, done.stderr
+    with Client(f"https://{cluster.client['n1']}", tls=made.ca, token=done.stdout.strip(), timeout=30) as kv:
+        check = {"limits": [{"name": "once", "subject": "ann", "rate": 1, "period": "hour"}]}
+        assert [kv.fetch("POST", "/v1/limits/check", check, once=True)["allowed"] for _ in range(2)] == [
+            True,
+            False,
+        ]
+        kv.fetch("PUT", "/v1/experiments/button", {"variants": {"green": 1}})
+        assert Experiments(kv).variant("button", user="ann").name == "green"
+        assert SharedCache(kv, "pages").get_or_load("a", lambda key: b"1") == b"1"
 
 
 def test_a_directory_of_the_first_release_opens_unchanged(tmp_path: Path, first_release: Path) -> None:

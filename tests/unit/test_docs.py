@@ -42,3 +42,10 @@ def test_every_pitfall_that_is_cited_can_be_looked_up() -> None:
                     cited |= {int(number): str(path) for number in re.findall(r"\d+", numbers)}
     assert len(cited) > 30
     assert {number: path for number, path in cited.items() if number not in rows} == {}
+
+
+def test_every_source_file_that_a_page_names_exists() -> None:
+    text = "".join(page.read_text(encoding="utf-8") for page in PAGES)
+    named = set(re.findall(r"`((?:kvstore|tests|chaos)/[\w/]+\.py)`", text))
+    assert len(named) > 50
+    assert {path for path in named if not (ROOT / path).exists()} == set()
