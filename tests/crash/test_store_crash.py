@@ -16,6 +16,7 @@ from kvstore.store import Machine, RocksEngines, commands, keys
 from kvstore.store.commands import Identity
 from kvstore.store.records import Meta
 from kvstore.types import LogIndex, Term
+from tests.support.shares import few
 from tests.support.tablets import Tablet, make_engines
 
 WORKER = """
@@ -62,7 +63,7 @@ def check_is_whole(machine: Machine, reference: Tablet) -> None:
     assert dict(machine._engine.scan(b"", b"\xff")) == expected
 
 
-@pytest.mark.parametrize("mode", ["flushing", "filling"])
+@pytest.mark.parametrize("mode", few(["flushing", "filling"], 1))
 def test_pitfall_01_data_and_applied_index_agree_after_every_kill(tmp_path: Path, mode: str) -> None:
     directory = str(tmp_path / "tablet")
     reference = Tablet(make_engines("memory"), str(tmp_path / "reference"))

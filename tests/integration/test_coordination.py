@@ -106,6 +106,7 @@ def node_of(cluster: LocalCluster, watch: Any) -> str:
     return next(name for name, found in cluster.client.items() if found == address)
 
 
+@pytest.mark.slow
 async def test_a_watch_loses_and_repeats_nothing_while_its_nodes_are_killed(cluster: LocalCluster) -> None:
     await _watch_through(cluster, [cluster.kill, cluster.kill])
 
@@ -247,6 +248,7 @@ def test_a_holder_that_is_frozen_longer_than_its_ttl_learns_that_it_lost_the_loc
         process.wait()
 
 
+@pytest.mark.slow
 async def test_locks_pass_from_hand_to_hand_while_a_node_is_killed(cluster: LocalCluster) -> None:
     fences: list[int] = []
     inside = 0
@@ -337,6 +339,7 @@ async def test_a_counter_in_transactions_of_sixteen_tasks_is_exact(cluster: Loca
         assert item.value == b"80"
 
 
+@pytest.mark.slow
 def test_money_moves_over_shards_and_none_is_made_while_a_node_is_killed(cluster: LocalCluster) -> None:
     accounts = [f"account/{number}" for number in range(6)]
     with blocking(cluster, 30.0) as kv:

@@ -78,6 +78,7 @@ async def lose_power(disks: Disks, cuts: int) -> list[str]:
     return load.contradictions()
 
 
+@pytest.mark.slow
 @needs_disks
 async def test_acknowledged_writes_survive_a_power_cut_of_all_nodes(disks: Disks) -> None:
     assert await lose_power(disks, cuts=2) == []
@@ -150,6 +151,7 @@ def _says_why(log: str) -> bool:
     return "Input/output error" in last or "EIO" in last
 
 
+@pytest.mark.slow
 @needs_disks
 async def test_a_full_disk_refuses_writes_with_507_loses_nothing_and_works_again(tmp_path: Path) -> None:
     disks = Disks(tmp_path, SMALL_BYTES, shards=2, settings={"storage": {"wal_segment_bytes": 8 << 20}})

@@ -137,6 +137,7 @@ def test_nodes_that_die_one_by_one_and_all_at_once(tmp_path: Path) -> None:
         until(lambda: post(running, unseen) == 200)
 
 
+@pytest.mark.slow
 def test_a_gateway_started_in_an_outage_begins_to_judge_when_the_store_is_back(tmp_path: Path) -> None:
     limits = tmp_path / "limits.yaml"
     limits.write_text("strict: {by: ip, endpoints: [GET /open], rate: 2, period: hour, on_outage: closed}")
@@ -157,6 +158,7 @@ def test_a_gateway_started_in_an_outage_begins_to_judge_when_the_store_is_back(t
             assert running.readiness()["warnings"] == []
 
 
+@pytest.mark.slow
 def test_a_demo_has_a_gateway_before_a_service(tmp_path: Path) -> None:
     script = """
     curl -s -H "Authorization: Bearer $GATEWAY_TOKEN" -d hi "$GATEWAY_URL/api/v1/x"

@@ -10,6 +10,7 @@ import pytest
 
 from tests.support.busy_cluster import BusyCluster, busy
 from tests.support.local_cluster import LocalCluster, served_cluster
+from tests.support.shares import few
 
 ACKNOWLEDGED_PER_CYCLE = 1_000
 RECOVERY_S = 2.0
@@ -67,8 +68,9 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
         yield served
 
 
-async def test_writes_survive_kills_of_the_leader(cluster: LocalCluster) -> None:
-    await survive(cluster, kill_the_leader, cycles=2)
+@pytest.mark.parametrize("cycles", few([1, 2], 1))
+async def test_writes_survive_kills_of_the_leader(cluster: LocalCluster, cycles: int) -> None:
+    await survive(cluster, kill_the_leader, cycles)
 
 
 @pytest.mark.slow

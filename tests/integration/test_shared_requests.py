@@ -7,6 +7,8 @@ import urllib.request
 from collections import Counter
 from pathlib import Path
 
+import pytest
+
 from kvstore.client import AsyncClient, KvError, OutcomeUnknown
 from tests.support.local_cluster import LocalCluster, served_cluster
 
@@ -21,6 +23,7 @@ def shared_count(cluster: LocalCluster, name: str) -> float:
     return sum(float(line.split()[-1]) for line in lines if 'op="requests"' in line)
 
 
+@pytest.mark.slow
 async def test_nothing_is_counted_twice_while_nodes_freeze_and_die(tmp_path: Path) -> None:
     with served_cluster(tmp_path, shards=16) as cluster:
         acknowledged, unknown = Counter[str](), Counter[str]()

@@ -58,6 +58,7 @@ def test_a_backup_under_transfers_has_each_of_them_whole_or_not_at_all(seed: int
     bank.settle()
 
 
+@pytest.mark.slow
 def test_a_cut_that_does_not_pause_is_found_out() -> None:
     """Who tests the test above: without the pause some backup has half a transfer."""
     for seed in range(10):

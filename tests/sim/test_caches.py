@@ -60,6 +60,7 @@ def test_no_old_value_is_shown_and_nine_of_ten_gets_are_hits() -> None:
         assert check_hits(history) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["entries_survive_the_term", "late_put_carried_out", "cached_without_lease"])
 def test_a_planted_bug_is_found(name: str) -> None:
     with MUTATIONS[name].plant():

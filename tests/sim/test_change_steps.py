@@ -15,7 +15,7 @@ from tests.sim.at_rest import homes_of, unrest
 from tests.sim.growth import quick
 from tests.sim.operator import Operator
 from tests.sim.script import N1, N2, N3, Script
-from tests.support.shares import few
+from tests.support.shares import few, few_rows
 
 N4, N5, N6 = NodeId("n4"), NodeId("n5"), NodeId("n6")
 STEP_S, END_S = 60.0, 180.0
@@ -120,9 +120,9 @@ def strike(script: Script, change: Change, victim: str) -> NodeId:
     return others[0] if victim == "another" or leader in (None, change.subject) else leader
 
 
-@pytest.mark.parametrize("does_return", [True, False], ids=["comes back", "is gone"])
+@pytest.mark.parametrize("does_return", few([True, False], 1), ids=["comes back", "is gone"])
 @pytest.mark.parametrize("victim", few(["the node", "the leader of the meta shard", "another"], 1))
-@pytest.mark.parametrize(("name", "step"), STEPS)
+@pytest.mark.parametrize(("name", "step"), few_rows(STEPS, 7))
 def test_a_change_comes_to_its_end_though(name: str, step: str, victim: str, does_return: bool) -> None:
     change = CHANGES[name]
     script = Script(seed=sum(map(ord, name + step + victim)), shards=4, edit=quick)

@@ -277,7 +277,8 @@ CORPUS = {
 }
 
 
-@pytest.mark.parametrize("seed", few((*range(12), *CORPUS), 1))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [*range(12), *CORPUS])
 def test_moves_under_random_faults_lose_nothing(seed: int) -> None:
     """Wishes change at any time, among crashes, cuts and a bad network; in the end the last one is met."""
     rng = Random(f"moves/{seed}")

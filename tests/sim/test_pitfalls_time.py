@@ -22,7 +22,6 @@ from kvstore.store.write_batch import WriteBatch
 from kvstore.types import Term
 from tests.sim.guards import Remove
 from tests.sim.script import N1, N2, N3, Edit, Script, with_timeouts
-from tests.support.shares import few
 
 NODES = (N1, N2, N3)
 
@@ -125,7 +124,8 @@ def _log_no_clocks(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ShardClocks, "sweep", lambda clocks: None)
 
 
-@pytest.mark.parametrize("name", few(FAILOVERS, 1))
+@pytest.mark.slow
+@pytest.mark.parametrize("name", FAILOVERS)
 def test_pitfall_42_a_ttl_of_an_hour_ends_at_one_hour_after_any_failovers(name: str) -> None:
     an_hour_on_an_idle_shard(FAILOVERS[name])
 

@@ -299,7 +299,8 @@ def test_a_late_word_for_another_incarnation_destroys_nothing(story: Story) -> N
 # ---- anything at any time
 
 
-@pytest.mark.parametrize("seed", few(range(8), 1))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(8))
 def test_a_rebuild_under_random_faults_loses_nothing(seed: int) -> None:
     """Clients, crashes, cuts and a bad network all through it; at the end every voter is there and equal."""
     story = Story(seed=1000 + seed)

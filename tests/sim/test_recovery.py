@@ -226,7 +226,8 @@ def test_nodes_that_are_added_get_their_replicas() -> None:
     script.check()
 
 
-@pytest.mark.parametrize("seed", few(range(6), 1))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(6))
 def test_shards_that_have_kept_their_majority_go_on_meanwhile(seed: int) -> None:
     """Five nodes, two lost: transactions reach from shards that lost it into others that did not."""
     script = Script(seed=seed, nodes=5, shards=8, replication=3)

@@ -35,7 +35,7 @@ too."""
 RARE = (82, 89)
 """They come to what seeds 1 to 50 do not: a changed or rebuilt group, a damaged copy, a full disk."""
 SEEDS = sorted({*range(1, 51), *CORPUS, *RARE})
-QUICK_SEEDS = (1, 3, 5)
+QUICK_SEEDS = (3, 5)
 """Again among those of `-m slow`."""
 
 LONG_SEEDS, SEEDS_PER_TEST = 2000, 50
@@ -96,6 +96,7 @@ def _trace(seed: int, hash_seed: int) -> subprocess.Popen[bytes]:
     )
 
 
+@pytest.mark.slow
 def test_same_seed_same_trace_in_any_process() -> None:
     """Also where sets of strings are in another order: a replay needs no luck."""
     runs = [_trace(seed, hash_seed) for seed, hash_seed in ((3, 1), (3, 2), (4, 1))]

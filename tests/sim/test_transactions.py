@@ -10,7 +10,7 @@ from kvstore.types import NodeId
 from kvstore.wire import peer
 from tests.sim.bank import OPENING, Bank, get, incr, put
 from tests.sim.script import N1, N2, N3, Pending
-from tests.support.shares import few
+from tests.support.shares import few, few_rows
 
 WHO = {"KV_Session": "c" * 32, "KV_Sequence": "1"}
 
@@ -61,7 +61,7 @@ def _transfer_with_a_death(
 
 @pytest.mark.parametrize(
     ("victim", "accounts"),
-    [(N3, (0, 1)), (N1, (0, 1)), (N2, (0, 1))],
+    few_rows([(N3, (0, 1)), (N1, (0, 1)), (N2, (0, 1))], 3),
     ids=["leads-none", "leads-the-first", "leads-the-second"],
 )
 @pytest.mark.parametrize("who", few([WHO, {}], 1), ids=["again", "once"])

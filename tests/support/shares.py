@@ -8,6 +8,11 @@ from typing import Any
 import pytest
 
 
+def few_rows(rows: Iterable[tuple[Any, ...]], step: int) -> list[Any]:
+    """For several parameters at once: every `step`th row runs by default, the others with `-m slow`."""
+    return [pytest.param(*row, marks=pytest.mark.slow) if at % step else row for at, row in enumerate(rows)]
+
+
 def few(values: Iterable[Any], count: int) -> list[Any]:
     """The first `count` run by default, the others with `-m slow`."""
     every = list(values)

@@ -57,6 +57,7 @@ async def run_too(kv: AsyncClient) -> Item | None:
 """
 
 
+@pytest.mark.slow
 def test_correct_uses_pass_and_wrong_ones_are_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     program = tmp_path / "program.py"
     program.write_text(PROGRAM)

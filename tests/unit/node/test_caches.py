@@ -30,6 +30,7 @@ from kvstore.wire.cache_messages import (
     CacheRequest,
 )
 from tests.support.host_group import N1, N2, N3, SHARD, HostGroup, Outcome
+from tests.support.shares import few
 
 N4 = NodeId("n4")
 BYTES_MAX = 4 << 20
@@ -235,7 +236,7 @@ def test_what_no_term_can_reach_makes_room(group: CachingGroup) -> None:
     assert len(entries) == 1
 
 
-@pytest.mark.parametrize("policy", ["lru", "lfu", "fifo", "sieve"])
+@pytest.mark.parametrize("policy", few(["lru", "lfu", "fifo", "sieve"], 1))
 @pytest.mark.parametrize("size", [0, 1000])
 def test_memory_stays_below_the_capacity(policy: str, size: int) -> None:
     """Of sizes, not of time: all that Python allocates while entries come and go, times to live included."""

@@ -13,6 +13,7 @@ from kvstore.node.boot.identity import VERSION, Identity
 from kvstore.node.features import SUPPORTED
 from kvstore.types import NodeId, ReplicaId, ShardId
 from kvstore.wire.boot_messages import EMPTY, MEMBER, PROPOSED, BootState, Proposal, ShardPlan
+from tests.support.shares import few
 
 N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
 SEEDS = (N1, N2, N3)
@@ -551,7 +552,7 @@ def explore(seed: int, kind: type[Boot] = Boot) -> Seeds:
     return seeds
 
 
-@pytest.mark.parametrize("block", range(10))
+@pytest.mark.parametrize("block", few(range(10), 2))
 def test_pitfall_26_no_schedule_of_losses_crashes_and_wipes_makes_two_clusters(block: int) -> None:
     outcomes = set()
     for seed in range(block * 150, block * 150 + 150):

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from kvstore.node.leases.keepalive import Leases
 from kvstore.node.runtime.promises import spawn
 from kvstore.store import commands, lease_commands
 from tests.support.host_group import N1, N2, HostedNode, HostGroup
+from tests.support.shares import few
 
 L = b"lease"
 SHARDS = 4
@@ -57,7 +60,8 @@ def _records(group: HostGroup, shard: int) -> set[Any]:
     return {kind for kind in found if kind[:1] != b"m" and kind != b"l\x02"}
 
 
-def test_an_expired_lease_takes_its_keys_on_every_shard() -> None:
+@pytest.mark.parametrize("waits_for_marks", few([False, True], 1))
+def test_an_expired_lease_takes_its_keys_on_every_shard(waits_for_marks: bool) -> None:
     group = _led()
     _grant(group, 3_000)
     for shard in range(SHARDS):
@@ -66,8 +70,9 @@ def test_an_expired_lease_takes_its_keys_on_every_shard() -> None:
     assert _count(group) == SHARDS
     group.run_until(lambda: _count(group) == 0, 2.0)
     group.run_until(lambda: _is_told(group), 2.0)
-    group.run(610.0)
-    assert all(not _records(group, shard) for shard in range(SHARDS)), "nothing is left, marks included"
+    if waits_for_marks:
+        group.run(610.0)
+        assert all(not _records(group, shard) for shard in range(SHARDS)), "nothing is left, marks included"
 
 
 def test_a_revoke_that_nobody_follows_up_is_finished_by_the_leader() -> None:
