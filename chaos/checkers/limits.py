@@ -97,6 +97,9 @@ def _faults(seen: list[Seen], loose: list[Loose]) -> list[str]:
     admitted = [each for each in seen if each.is_admitted]
     times = [each.at_ms for each in admitted]
     sums = [0, *accumulate(each.cost for each in admitted)]
+    loose.sort()
+    loose_times = [each.invoked for each in loose]
+    loose_sums = [0, *accumulate(each.cost for each in loose)]
     faults = []
     revision, revision_ms = 0, 0
     for each in seen:
@@ -104,7 +107,7 @@ def _faults(seen: list[Seen], loose: list[Loose]) -> list[str]:
         before = sums[bisect_left(times, each.at_ms)] - sums[start]
         with_all = sums[bisect_right(times, each.at_ms)] - sums[start]
         own = each.cost if each.is_admitted else 0
-        maybe = sum(other.cost for other in loose if other.invoked < each.returned)
+        maybe = loose_sums[bisect_left(loose_times, each.returned)]
         where = f"at {each.at_ms} ms"
         if each.is_admitted and before + own > each.rate:
             faults.append(f"{before + own} admitted in a period {where}, the limit is {each.rate}")
