@@ -22,6 +22,7 @@ CORPUS = {
     2: "a repeated frame of a forwarded write without identity was a second write",
     7: "a write queued during a hand-over was sent back into the same queue for ever",
     10: "the retry of a check told the verdict of one policy under the name of another",
+    17: "a key was tied to the revoked grant of a lease that had been granted again, and went with it",
     43: "a key was tied to a lease of which somebody had been told that it had ended",
     67: "a lease read showed less than a follower had shown, for the leader's disk was slow",
     273: "a leader that woke from a pause dated an old round anew and read under a lease of its own making",

@@ -51,14 +51,13 @@ class _Level:
 class Plan:
     """A batch taken apart: what to run in which level, and what failed before it ran."""
 
-    __slots__ = ("codes", "keys", "leases", "levels", "outcomes")
+    __slots__ = ("codes", "has_leases", "keys", "levels", "outcomes")
 
     def __init__(self, count: int) -> None:
         self.levels = [_Level()]
         self.codes: list[int] = [GET] * count
         self.keys: list[bytes] = [b""] * count
-        self.leases: dict[int, bytes] = {}
-        """Leases that puts tie their keys to, by position."""
+        self.has_leases = False
         self.outcomes: list[Any] = [None] * count
         """Per operation: a store result (list), an item (list), None for an absent key, or an error."""
 
@@ -89,9 +88,8 @@ def plan_of(context: Context, ops: list[bodies.BatchOp], caller: Caller) -> Plan
             if caller is not ANYBODY:
                 judge(caller, key, code, op)
             packed = pack(context, op, key, where)
-            lease = lease_of(packed)
-            if lease is not None:
-                plan.leases[position] = lease
+            if lease_of(packed) is not None:
+                plan.has_leases = True
         except (TooLarge, Unsupported, Denied) as error:
             plan.outcomes[position] = error
             continue
@@ -220,10 +218,8 @@ class _Run:
             identity = msgspec.structs.replace(identity, first_index=first_index)
         self.has_written = True
         done = partial(self.write_done, shard, positions)
-        ties = self.plan.leases
-        tied = {index: ties[at] for index, at in enumerate(positions) if at in ties} if ties else None
-        if tied:
-            leases.write_tied_then(self.context, shard, ops, tied, identity, self.deadline, done)
+        if self.plan.has_leases and any(map(lease_of, ops)):
+            leases.write_tied_then(self.context, shard, ops, identity, self.deadline, done)
             return
         command = commands.encode(identity, ops)
         self.context.router.write_then(shard, command, identity is not None, self.deadline, done)

@@ -209,9 +209,8 @@ def _write(context: Context, request: Request, op: commands.Op, query: api.Query
         return
     done = partial(_written, context, request, answered)
     deadline = context.deadline(request)
-    lease = lease_of(op)
-    if lease is not None:
-        leases.write_tied_then(context, shard, [op], {0: lease}, identity, deadline, done)
+    if lease_of(op) is not None:
+        leases.write_tied_then(context, shard, [op], identity, deadline, done)
         return
     command = commands.encode(identity, (op,))
     context.router.write_then(shard, command, identity is not None, deadline, done)

@@ -16,7 +16,6 @@ from kvstore.node.leases.owners import of_others
 from kvstore.node.replication.calls import Answer, Done
 from kvstore.node.runtime.promises import Promise, spawn
 from kvstore.store import commands, keys, lease_commands
-from kvstore.store.key_commands import tied
 from kvstore.store.leases import REVOKED
 from kvstore.store.results import PRECONDITION_FAILED, REFUSED, CommandResult, error_of
 from kvstore.types import ShardId
@@ -307,11 +306,10 @@ async def write_tied(
     context: Context,
     shard: ShardId,
     ops: list[commands.Op],
-    leases: dict[int, bytes],
     identity: commands.Identity | None,
     deadline: float,
 ) -> Answer:
-    """Write one shard's part of a request in which ops, by their index in `ops`, tie their keys to leases.
+    """Write one shard's part of a request in which puts tie their keys to leases.
 
     What is refused is built anew and sent again. A result may be an error: why one of the ops could not be.
 
@@ -320,9 +318,11 @@ async def write_tied(
     todo = list(range(len(ops)))
     answer: Answer | None = None
     failure: KvError = Unavailable("the lease's grant or the shard's clock changes too fast", retry_after=1)
-    for attempt in range(TIES_MAX):
+    for _ in range(TIES_MAX):
         try:
-            await _build(context, shard, ops, leases, todo, deadline, is_again=attempt > 0)
+            built = await context.leases.tie_all([ops[index] for index in todo], shard, deadline)
+            for index, op in zip(todo, built, strict=True):
+                ops[index] = op
             # An identified command is sent whole: what was done is not done again, and answered.
             sent = todo if identity is None else list(range(len(ops)))
             command = commands.encode(identity, [ops[index] for index in sent])
@@ -342,29 +342,10 @@ async def write_tied(
     return Answer(shard, CommandResult(answer.result.replayed, results), answer.clock_ms)
 
 
-async def _build(
-    context: Context,
-    shard: ShardId,
-    ops: list[commands.Op],
-    leases: dict[int, bytes],
-    todo: list[int],
-    deadline: float,
-    *,
-    is_again: bool,
-) -> None:
-    """Tell the ops what they need to know of their leases."""
-    for lease_id in sorted({leases[index] for index in todo if index in leases}):
-        options = await context.leases.tie(lease_id, shard, deadline, is_again=is_again)
-        for index in todo:
-            if leases.get(index) == lease_id:
-                ops[index] = tied(ops[index], options)
-
-
 def write_tied_then(
     context: Context,
     shard: ShardId,
     ops: list[commands.Op],
-    leases: dict[int, bytes],
     identity: commands.Identity | None,
     deadline: float,
     done: Done,
@@ -377,4 +358,4 @@ def write_tied_then(
         else:
             done(None, outcome.error)
 
-    spawn(write_tied(context, shard, ops, leases, identity, deadline)).on_done(settled)
+    spawn(write_tied(context, shard, ops, identity, deadline)).on_done(settled)

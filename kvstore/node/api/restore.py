@@ -17,7 +17,7 @@ from kvstore.node.meta import cluster_map
 from kvstore.node.runtime.promises import gather, spawn
 from kvstore.store import commands
 from kvstore.store.backup_commands import BeginRestore, EndRestore, Restore
-from kvstore.store.key_commands import Put, lease_of, tied
+from kvstore.store.key_commands import Put
 from kvstore.store.lease_commands import Grant, Renew
 from kvstore.store.restore import EMPTYING, FILLING, WHOLE
 from kvstore.store.results import REFUSED, error_of
@@ -118,10 +118,8 @@ def _rows(step: RestoreStep, length: int) -> list[Any]:
 
 async def _put(context: Context, restore_id: bytes, shard: ShardId, ops: list[Any], deadline: float) -> None:
     """A key whose lease was not in the backup is left out: the lease had ended, and its keys were to go."""
-    for attempt in range(TIES_MAX):
-        for lease_id in sorted({lease for op in ops if (lease := lease_of(op)) is not None}):
-            options = await context.leases.tie(lease_id, shard, deadline, is_again=attempt > 0)
-            ops = [tied(op, options) if lease_of(op) == lease_id else op for op in ops]
+    for _ in range(TIES_MAX):
+        ops = await context.leases.tie_all(ops, shard, deadline)
         results = await _fill(context, restore_id, shard, ops, deadline)
         ops = [
             op for op, result in zip(ops, results, strict=True) if result is not None and result[0] == REFUSED

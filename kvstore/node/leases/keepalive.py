@@ -12,7 +12,6 @@ those that would move the deadline by little are answered with what is logged.
 from __future__ import annotations
 
 import logging
-from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -21,7 +20,7 @@ from kvstore.node.router import Router
 from kvstore.node.runtime.promises import Promise, gather, sleep, spawn
 from kvstore.node.runtime.protocols import Runtime
 from kvstore.store import commands, keys, lease_commands
-from kvstore.store.key_commands import PutOptions
+from kvstore.store.key_commands import PutOptions, lease_of, tied
 from kvstore.store.lease_commands import EndedGrant
 from kvstore.store.leases import Lease
 from kvstore.store.results import OK
@@ -32,14 +31,6 @@ log = logging.getLogger(__name__)
 PLACE: Final = b"_leases/"
 """What stands before a lease's id when its home is looked up. No key has this name."""
 HORIZON_MS: Final = 10_000
-KNOWN_S: Final = 2.0
-"""How long what home said of a grant may be used again, unless it may end sooner: its not-after goes on
-counting from then."""
-PACE: Final = 0.9
-"""How much slower than home's clock this node's may be."""
-TICK_S: Final = 0.1
-"""By how much the clock of an answer may be behind the one that home goes by."""
-KNOWN_MAX: Final = 10_000
 TIES_MAX: Final = 20
 """Refusals of one put: each one taught this node the clock or the grant, so that it hardly needs three."""
 RENEWALS_PER_COMMAND: Final = 2_000
@@ -51,11 +42,6 @@ POLL_S: Final = 0.1
 class Renewed(NamedTuple):
     ttl_ms: int
     left_ms: int
-
-
-class _Tie(NamedTuple):
-    options: PutOptions
-    until: float
 
 
 class _Part:
@@ -73,7 +59,6 @@ class Leases:
     def __init__(self, router: Router, runtime: Runtime) -> None:
         self._router = router
         self._runtime = runtime
-        self._ties: OrderedDict[tuple[bytes, ShardId], _Tie] = OrderedDict()
         self._renewals: dict[ShardId, list[_Part]] = {}
 
     def home_of(self, lease_id: bytes) -> ShardId:
@@ -81,51 +66,46 @@ class Leases:
 
     # ---- ties ------------------------------------------------------------------------------------
 
-    async def tie(
-        self, lease_id: bytes, shard: ShardId, deadline: float, *, is_again: bool = False
-    ) -> PutOptions:
-        """Options of a put that tie its key, which lives on `shard`, to the lease. `is_again`: a put with
-        such options was refused.
+    async def tie_all(self, ops: Sequence[commands.Op], shard: ShardId, deadline: float) -> list[commands.Op]:
+        """The ops, with what their puts need to know of their leases. Raises: as `tie`."""
+        named = [lease_of(op) for op in ops]
+        lease_ids = sorted({each for each in named if each is not None})
+        found = await gather([spawn(self.tie(each, shard, deadline)) for each in lease_ids])
+        options = dict(zip(lease_ids, found, strict=True))
+        return [op if each is None else tied(op, options[each]) for op, each in zip(ops, named, strict=True)]
+
+    async def tie(self, lease_id: bytes, shard: ShardId, deadline: float) -> PutOptions:
+        """Options of a put that tie its key, which lives on `shard`, to the lease.
+
+        Home is asked every time. Since an earlier answer the lease may have been revoked and granted again,
+        and the end of the old grant, still on its way to `shard`, would delete the new key.
 
         Raises: NotApplied, if home does not answer."""
         if self.home_of(lease_id) == shard:
             return {"lease": lease_id}
-        known = self._ties.pop((lease_id, shard), None)
-        now = self._runtime.now()
-        if known is not None and known.until > now and not is_again:
-            self._ties[lease_id, shard] = known
-            return known.options
         try:
-            options, left_s = await self._ask_home(lease_id, shard, deadline)
+            return await self._ask_home(lease_id, shard, deadline)
+        except Unavailable:
+            raise
         except KvError as error:
-            if isinstance(error, Unavailable):
-                raise
             raise Unavailable(f"the lease's home did not answer: {error}", retry_after=1) from error
-        if options["lease_generation"]:
-            # Or somebody could be told that it has ended, and then be let tie a key to it.
-            self._ties[lease_id, shard] = _Tie(options, now + min(KNOWN_S, left_s * PACE))
-            if len(self._ties) > KNOWN_MAX:
-                self._ties.popitem(last=False)
-        return options
 
-    async def _ask_home(self, lease_id: bytes, shard: ShardId, deadline: float) -> tuple[PutOptions, float]:
-        """Options, and for how many seconds of home's clock the grant surely lives if nobody revokes it."""
+    async def _ask_home(self, lease_id: bytes, shard: ShardId, deadline: float) -> PutOptions:
         router, home = self._router, self.home_of(lease_id)
         clock_ms = router.clock_of(shard)
         if clock_ms is None:
             clock_ms = (await router.read(shard, ["clock"], "linearizable", deadline)).clock_ms
         answer = await router.read(home, ["lease", lease_id, shard], "linearizable", deadline)
-        generation, left_s = 0, 0.0
+        generation = 0
         if answer.value is not None:
-            generation, _, due_ms, is_registered = answer.value
-            left_s = (due_ms - answer.clock_ms) / 1000 - TICK_S
+            generation, _, _, is_registered = answer.value
             if not is_registered:
                 op = lease_commands.Attach(lease_id, generation, shard)
                 written = await router.write(home, commands.encode(None, [op]), True, deadline)
                 if written.result.results[0][0] != OK:
                     generation = 0
         until_ms = clock_ms + HORIZON_MS
-        return {"lease": lease_id, "lease_generation": generation, "lease_until_ms": until_ms}, left_s
+        return {"lease": lease_id, "lease_generation": generation, "lease_until_ms": until_ms}
 
     # ---- renewals --------------------------------------------------------------------------------
 

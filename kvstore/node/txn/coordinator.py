@@ -123,8 +123,6 @@ class Dead(NamedTuple):
 
     is_doubtful: bool
     """An earlier try of the same request was met: that one may have been, or be, carried out."""
-    is_refused: bool = False
-    """It came too late by a clock, or for a lease."""
 
 
 class Vote(NamedTuple):
@@ -167,11 +165,11 @@ class Transactions:
         shards = sorted(plan.parts)
         if len(shards) == 1:
             return await self._in_one_shard(shards[0], plan, identity, deadline)
-        attempt, is_doubtful, is_refused = 0, False, False
+        attempt, is_doubtful = 0, False
         while True:
             attempt += 1
             try:
-                await self._tie(plan, deadline, is_again=is_refused)
+                await self._tie(plan, deadline)
             except NotApplied as error:
                 if is_doubtful:
                     raise OutcomeUnknown(f"an earlier try may have been carried out; now: {error}") from error
@@ -179,7 +177,7 @@ class Transactions:
             done = await self._try(plan, shards, identity, deadline, is_ordered=attempt >= IN_ORDER_FROM)
             if isinstance(done, Done):
                 return done
-            is_doubtful, is_refused = is_doubtful or done.is_doubtful, done.is_refused
+            is_doubtful = is_doubtful or done.is_doubtful
             pause = self._rng.uniform(0.0, min(BACK_OFF_S * 2**attempt, BACK_OFF_MAX_S))
             if self._now() + pause >= deadline:
                 if is_doubtful:
@@ -191,8 +189,8 @@ class Transactions:
         self, shard: ShardId, plan: Plan, identity: commands.Identity | None, deadline: float
     ) -> Done:
         is_repeatable = identity is not None or plan.is_pure
-        for attempt in range(TIES_MAX):
-            await self._tie(plan, deadline, is_again=attempt > 0)
+        for _ in range(TIES_MAX):
+            await self._tie(plan, deadline)
             command = commands.encode(identity, (txn_commands.Txn(*plan.parts[shard].parts),))
             answer = await self._router.write(shard, command, is_repeatable, deadline)
             result = answer.result.results[0]
@@ -207,13 +205,10 @@ class Transactions:
             raise error_of([IDENTITY_MISMATCH]) or AssertionError
         return self._done(plan, {shard: result}, [answer], replayed=answer.result.replayed)
 
-    async def _tie(self, plan: Plan, deadline: float, *, is_again: bool) -> None:
-        """Tell the puts what they need to know of their leases. `is_again`: what they knew was refused."""
+    async def _tie(self, plan: Plan, deadline: float) -> None:
+        """Tell the puts what they need to know of their leases."""
         wanted = [(shard, lease_id) for shard, part in plan.parts.items() for lease_id in part.leases]
-        ties = [
-            spawn(self._leases.tie(lease_id, shard, deadline, is_again=is_again))
-            for shard, lease_id in wanted
-        ]
+        ties = [spawn(self._leases.tie(lease_id, shard, deadline)) for shard, lease_id in wanted]
         for (shard, lease_id), options in zip(wanted, await gather(ties), strict=True):
             for ops in plan.parts[shard].branches:
                 ops[:] = [tied(op, options) if lease_of(op) == lease_id else op for op in ops]
@@ -334,8 +329,7 @@ class Transactions:
                 refusal = error_of(vote.result)
                 assert refusal is not None, "a refusal without an error"
                 raise refusal
-        is_refused = any(vote.answer is not None and vote.result[0] == REFUSED for vote in votes.values())
-        return Dead(is_doubtful, is_refused)
+        return Dead(is_doubtful)
 
     @staticmethod
     def _done(plan: Plan, found: dict[ShardId, list[Any]], answers: Sequence[Answer], replayed: bool) -> Done:

@@ -52,6 +52,20 @@ def keys_here_and_elsewhere(node: ApiNode, lease: str) -> tuple[str, str]:
     return key_of(node, here), key_of(node, (here + 1) % 4)
 
 
+def make_the_next_tie_late(node: ApiNode, then: Any = lambda: None) -> None:
+    """Its not-after has passed when the put arrives."""
+    leases = node.api.context.leases
+
+    async def late(*arguments: Any) -> Any:
+        del leases.tie
+        options = await leases.tie(*arguments)
+        node.router.clock_ms += 1 + HORIZON_MS
+        then()
+        return options
+
+    leases.tie = late
+
+
 def expire_all(node: ApiNode) -> None:
     """What the leaders' drivers do when time has come, at home."""
     for shard in node.router.shards():
@@ -227,7 +241,7 @@ def test_a_put_under_no_lease_is_404_and_writes_nothing(node: ApiNode) -> None:
     node.problem(node.ask("PUT", "/v1/kv/a?lease=a%20b", b"1"), 400, "invalid-argument")
 
 
-def test_home_is_told_of_a_shard_once_and_asked_seldom(node: ApiNode) -> None:
+def test_home_is_told_of_a_shard_once(node: ApiNode) -> None:
     grant(node, id="mine")
     elsewhere = keys_here_and_elsewhere(node, "mine")[1]
     node.router.calls.clear()
@@ -253,11 +267,25 @@ def test_what_home_said_is_not_used_beyond_the_end_of_the_lease(node: ApiNode) -
     node.problem(node.ask("PUT", f"/v1/kv/{elsewhere}?lease=mine", b"2"), 404, "lease-not-found")
 
 
+def test_pitfall_43_the_late_end_of_a_revoked_grant_spares_the_keys_of_the_next(node: ApiNode) -> None:
+    """Seed 17: a node remembered the old grant, and an acknowledged put was deleted with it."""
+    grant(node, id="mine")
+    elsewhere = keys_here_and_elsewhere(node, "mine")[1]
+    shard = node.router.shard_of(elsewhere.encode())
+    assert node.ask("PUT", f"/v1/kv/{elsewhere}?lease=mine", b"1").status == 201
+    old = node.router.machines[home(node, "mine")].query(["lease", b"mine", shard])[0]
+    node.router._apply(home(node, "mine"), commands.encode(None, [lease_commands.Revoke(b"mine", old)]))
+    assert grant(node, id="mine").status == 201
+    assert node.ask("PUT", f"/v1/kv/{elsewhere}?lease=mine", b"2").status == 200
+    node.router._apply(shard, commands.encode(None, [lease_commands.Ended([(b"mine", old, 1)], 100)]))
+    assert node.value(elsewhere) == b"2"
+
+
 def test_a_put_that_is_refused_is_built_anew(node: ApiNode) -> None:
     grant(node, id="mine")
     elsewhere = keys_here_and_elsewhere(node, "mine")[1]
     assert node.ask("PUT", f"/v1/kv/{elsewhere}?lease=mine", b"1").status == 201
-    node.router.clock_ms += HORIZON_MS + 1
+    make_the_next_tie_late(node)
     assert node.ask("PUT", f"/v1/kv/{elsewhere}?lease=mine", b"2").status == 200
     assert node.value(elsewhere) == b"2"
 
@@ -276,8 +304,9 @@ def test_a_put_that_is_refused_while_home_does_not_answer_is_503(node: ApiNode) 
     grant(node, id="mine")
     elsewhere = keys_here_and_elsewhere(node, "mine")[1]
     assert node.ask("PUT", f"/v1/kv/{elsewhere}?lease=mine", b"1").status == 201
-    node.router.clock_ms += HORIZON_MS + 1
-    node.router.fail[home(node, "mine")] = NoLeader("nobody")
+    make_the_next_tie_late(
+        node, then=lambda: node.router.fail.update({home(node, "mine"): NoLeader("nobody")})
+    )
     node.problem(node.ask("PUT", f"/v1/kv/{elsewhere}?lease=mine", b"2"), 503, "no-leader")
     ops = [
         {"op": "put", "key": elsewhere, "value": "2", "lease": "mine"},
@@ -336,7 +365,7 @@ def test_what_of_a_batch_is_refused_is_done_again_and_nothing_twice(
     grant(node, id="mine")
     elsewhere = keys_here_and_elsewhere(node, "mine")[1]
     assert node.ask("PUT", f"/v1/kv/{elsewhere}?lease=mine", b"1").status == 201
-    node.router.clock_ms += HORIZON_MS + 1
+    make_the_next_tie_late(node)
     ops = [
         {"op": "incr", "key": "n{" + elsewhere + "}"},
         {"op": "put", "key": elsewhere, "value": "2", "lease": "mine"},

@@ -31,12 +31,10 @@ class Ties:
 
     def __init__(self) -> None:
         self.error: KvError | None = None
-        self.asked: list[tuple[bytes, ShardId, bool]] = []
+        self.asked: list[tuple[bytes, ShardId]] = []
 
-    async def tie(
-        self, lease_id: bytes, shard: ShardId, deadline: float, *, is_again: bool = False
-    ) -> dict[str, Any]:
-        self.asked.append((lease_id, shard, is_again))
+    async def tie(self, lease_id: bytes, shard: ShardId, deadline: float) -> dict[str, Any]:
+        self.asked.append((lease_id, shard))
         if self.error is not None:
             raise self.error
         return {"lease": lease_id, "lease_generation": len(self.asked), "lease_until_ms": CLOCK_MS}
@@ -195,7 +193,7 @@ def test_ties_are_asked_for_before_each_try_and_anew_after_a_refusal(desk: Desk)
 
     desk.shards.says = refuse_once
     assert desk.run(X, Y, lease=b"l").error is None
-    assert desk.ties.asked == [(b"l", shard, again) for again in (False, True) for shard in (X, Y)]
+    assert desk.ties.asked == [(b"l", X), (b"l", Y)] * 2
     generations = [op[5][0][3]["lease_generation"] for _, op in desk.shards.ops(PREPARE)]
     assert generations == [1, 2, 3, 4]
 
