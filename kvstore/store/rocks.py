@@ -222,6 +222,8 @@ class RocksEngines:
         options.set_max_bytes_for_level_base(64 * MIB)
         options.set_target_file_size_base(16 * MIB)
         options.set_max_background_jobs(2)
+        # Tables go to the disk as they are written, so that no sync of the log waits behind a whole one.
+        options.set_bytes_per_sync(MIB)
         # Background work shares two cores with the loop; artificial delays would be spent with the GIL held.
         options.set_level_zero_file_num_compaction_trigger(8)
         options.set_level_zero_slowdown_writes_trigger(40)

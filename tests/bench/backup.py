@@ -14,7 +14,6 @@ from __future__ import annotations
 import argparse
 import os
 import re
-import resource
 import subprocess
 import sys
 import tempfile
@@ -63,14 +62,16 @@ def _cluster(directory: Path, shards: int, nodes: int = 3) -> Iterator[LocalClus
         yield cluster
 
 
-def _kvctl(cluster: LocalCluster, *arguments: str) -> float:
-    """Seconds that the command took."""
+def _kvctl(cluster: LocalCluster, *arguments: str) -> tuple[float, int]:
+    """Seconds and MiB that the command took."""
     environment = os.environ | {"KVCTL_ENDPOINTS": ",".join(cluster.client.values())}
     begun = time.monotonic()
-    subprocess.run(
-        [sys.executable, "-m", "kvstore.cli", *arguments], env=environment, cwd=PROJECT, check=True
-    )
-    return time.monotonic() - begun
+    with subprocess.Popen(
+        [sys.executable, "-m", "kvstore.cli", *arguments], env=environment, cwd=PROJECT
+    ) as running:
+        _, status, usage = os.wait4(running.pid, 0)
+    assert status == 0, f"kvctl {' '.join(arguments)} failed"
+    return time.monotonic() - begun, usage.ru_maxrss >> 10
 
 
 # ---- whether the sum holds
@@ -122,11 +123,13 @@ def _rates(place: Path, options: argparse.Namespace) -> None:
     with _cluster(place / "large-source", options.shards) as cluster:
         puts = options.keys / _put_all(cluster, options.keys)
         print(f"batch puts  {puts:8.0f} keys/s")
-        made = options.keys / _kvctl(cluster, "backup", "create", backup)
-        print(f"backup      {made:8.0f} keys/s, {made / puts:.2f} of puts  {_memory(cluster)}")
+        seconds, mib = _kvctl(cluster, "backup", "create", backup)
+        made = options.keys / seconds
+        print(f"backup      {made:8.0f} keys/s, {made / puts:.2f} of puts  {_memory(cluster, mib)}")
     with _cluster(place / "large-target", options.shards) as cluster:
-        restored = options.keys / _kvctl(cluster, "backup", "restore", backup)
-        print(f"restore     {restored:8.0f} keys/s, {restored / puts:.2f} of puts  {_memory(cluster)}")
+        seconds, mib = _kvctl(cluster, "backup", "restore", backup)
+        restored = options.keys / seconds
+        print(f"restore     {restored:8.0f} keys/s, {restored / puts:.2f} of puts  {_memory(cluster, mib)}")
         with Client(*cluster.client.values(), timeout=120.0) as client:
             assert client.count() == options.keys, "keys are missing"
 
@@ -154,15 +157,14 @@ def _put_all(cluster: LocalCluster, count: int) -> float:
     return time.monotonic() - begun
 
 
-def _memory(cluster: LocalCluster) -> str:
+def _memory(cluster: LocalCluster, kvctl_mib: int) -> str:
     """The most that each process has had."""
     peaks = []
     for name in cluster.names:
         status = Path(f"/proc/{cluster.pid(name)}/status").read_text()
         found = re.search(r"VmHWM:\s+(\d+)", status)
         peaks.append(int(found[1]) >> 10 if found else 0)
-    kvctl = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss >> 10
-    return f"nodes at most {max(peaks)} MiB, kvctl {kvctl} MiB"
+    return f"nodes at most {max(peaks)} MiB, kvctl {kvctl_mib} MiB"
 
 
 if __name__ == "__main__":

@@ -19,6 +19,7 @@ from typing import Any
 
 from chaos.targets.local import LocalCluster
 from kvstore.client import AsyncClient
+from tests.bench.processes import cpu_s
 
 VALUE_BYTES = 256 << 10
 SMALL_KEYS = 2000
@@ -68,6 +69,18 @@ async def fill(client: AsyncClient, mib: int) -> None:
     await asyncio.gather(*(some() for _ in range(4)))
 
 
+def wait_for_rest(cluster: LocalCluster) -> None:
+    """Until compactions are over and on the disk: their stalls would flatter the comparison."""
+
+    def is_at_rest() -> bool:
+        before = sum(cpu_s(cluster.pid(name)) for name in cluster.names)
+        os.sync()
+        time.sleep(5.0)
+        return sum(cpu_s(cluster.pid(name)) for name in cluster.names) - before < 1.0
+
+    cluster.wait_until(is_at_rest, 300, "the nodes stay busy")
+
+
 async def move(cluster: LocalCluster, client: AsyncClient, shard: int) -> float:
     """Send the leader's replica to the node that has none; the seconds that it took."""
     row = await asyncio.to_thread(cluster.get, "n1", f"/v1/shards/{shard}")
@@ -101,6 +114,7 @@ async def run(cluster: LocalCluster, options: argparse.Namespace) -> None:
         print(
             f"shard {told['shard']} has {options.mib} MiB after {time.monotonic() - begun:.0f} s", flush=True
         )
+        await asyncio.to_thread(wait_for_rest, cluster)
         foreground = Foreground(client, options.clients, options.rate)
         await asyncio.sleep(2.0)
         foreground.take()

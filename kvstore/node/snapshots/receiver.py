@@ -47,6 +47,8 @@ Place = tuple[int, int]
 
 FREE_BYTES_MIN = 64 << 20
 """Kept free on the disk beyond the snapshot itself."""
+SYNC_EVERY_BYTES = 1 << 20
+"""Not for durability: if a whole snapshot went to the disk at once, syncs of the log would wait for it."""
 
 
 class Progress(NamedTuple):
@@ -490,6 +492,8 @@ def _write(files: Files, path: str, offset: int, content: bytes) -> None:
     file = files.open(path)
     try:
         file.write_at(offset, content)
+        if (offset + len(content)) // SYNC_EVERY_BYTES > offset // SYNC_EVERY_BYTES:
+            file.datasync()
     finally:
         file.close()
 
