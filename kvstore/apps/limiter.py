@@ -50,35 +50,23 @@ class Limiter:
         if bytes_max < BYTES_MAX_LEAST:
             raise InvalidArgument(f"bytes_max must be at least {BYTES_MAX_LEAST}, got {bytes_max}")
         self._limit = parse_limit({"rate": limit} if isinstance(limit, str) else limit)
-        lock = Lock()
-        self._is_locked = lock.locked
-        self._counters = Counters(bytes_max, time.monotonic_ns, lock)
+        self._counters = Counters(bytes_max, time.monotonic_ns, Lock(), time.sleep)
 
     def allow(self, name: str = "", cost: int = 1) -> bool:
         """Whether a request of `name` may pass, which is then counted."""
         if cost != 1 or type(name) is not str:
             self._check(name, cost)
-        if self._is_locked():
-            self._give_way()
         return self._counters.charge(name, self._limit, cost).allowed
 
     def judge(self, name: str = "", cost: int = 1) -> Verdict:
         """The same, and what remains, when to come again and, with a leaky bucket, how long to wait first."""
         if cost != 1 or type(name) is not str:
             self._check(name, cost)
-        if self._is_locked():
-            self._give_way()
         return self._counters.charge(name, self._limit, cost)
 
     def reset(self, name: str = "") -> None:
         """Forget what `name` has spent."""
         self._counters.reset(name)
-
-    def _give_way(self) -> None:
-        """Wait without queueing at the lock. A thread that is woken there holds it while it waits for the
-        GIL, so the next one queues too, and from then on every call costs a thread switch: a lock convoy."""
-        while self._is_locked():
-            time.sleep(0)
 
     def _check(self, name: Any, cost: Any) -> None:
         if not isinstance(name, str):

@@ -3,6 +3,7 @@ asking, and what is said when nobody can be asked. It waits for nothing; one thr
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping
 from functools import lru_cache
 from threading import Lock
@@ -290,7 +291,7 @@ class SharedLimits:
             name, subject = (_OWN, f"{each.policy}\0{each.subject}") if each.is_own else each[:2]
             counters = self._alone.get(name)
             if counters is None:
-                counters = self._alone[name] = Counters(ALONE_BYTES_MAX, self._clock_ns, Lock())
+                counters = self._alone[name] = Counters(ALONE_BYTES_MAX, self._clock_ns, Lock(), time.sleep)
             judged.append(Judged(each.policy, each.limit, counters.charge(subject, each.limit, cost)))
         after_ms = max((each.verdict.retry_after_ms for each in judged), default=0)
         delay_ms = max((each.verdict.delay_ms for each in judged), default=0)

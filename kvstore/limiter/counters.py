@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 from kvstore.limiter.algorithms import STEPS, TIME_BYTES, TIMES, Verdict, end_ms, judge, spent_permille
 from kvstore.limiter.limit import Algorithm, Limit, packed_rate
+
+if TYPE_CHECKING:
+    from threading import Lock
 
 COUNTER_BYTES: Final = 170
 """What a counter takes besides its name and state, on a 64-bit CPython."""
@@ -22,15 +24,16 @@ class Counters:
     memory nor lock anybody out: at the bound the least charged of eight goes, but never one above half of its
     limit. If all eight are above it, the newcomer is judged and not remembered.
 
-    `clock_ns` never goes back. With a lock as `alone` any thread may charge."""
+    `clock_ns` never goes back. Any thread may charge; `sleep(0)` lets the others run."""
 
     def __init__(
-        self, bytes_max: int, clock_ns: Callable[[], int], alone: AbstractContextManager[Any]
+        self, bytes_max: int, clock_ns: Callable[[], int], alone: Lock, sleep: Callable[[float], None]
     ) -> None:
         self.bytes_max = bytes_max
         self.bytes_reserved = 0
         self._clock_ns = clock_ns
         self._alone = alone
+        self._sleep = sleep
         self._states: dict[str, bytes] = {}
         self._turns: list[str] = []
         """Those that are still to be looked at in this round."""
@@ -49,7 +52,13 @@ class Counters:
             verdict, charged = (STEPS[limit.algorithm] if is_known else judge)(state, now_ms, limit, cost)
             if charged is None or charged is state:
                 break
-            if not is_known or len(charged) ^ len(state or b"") >= STEP_BYTES:
+            needs_room = not is_known or len(charged) ^ len(state or b"") >= STEP_BYTES
+            if self._alone.locked():
+                # A thread that is woken at the lock holds it while it waits for the GIL. So the next one
+                # would queue too, and every call from then on would cost a thread switch: a lock convoy.
+                self._sleep(0)
+                continue
+            if needs_room:
                 if self._resize(subject, state, charged, now_ms):
                     break
                 continue

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tracemalloc
-from contextlib import nullcontext
+from threading import Lock
 
 import pytest
 
@@ -31,7 +31,7 @@ def clock():
 
 
 def counters_of(clock, bytes_max=1 << 20):
-    return Counters(bytes_max, clock, nullcontext())
+    return Counters(bytes_max, clock, Lock(), lambda seconds: None)
 
 
 def limit_of(algorithm, rate=10):
