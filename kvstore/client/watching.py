@@ -13,10 +13,12 @@ has been reached for `outage_s`.
 from __future__ import annotations
 
 import json
-from collections.abc import Generator
+from collections.abc import Generator, Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from urllib.parse import quote
 
-from kvstore.client import arguments, codec, operations
+from kvstore.client import arguments, codec, op, operations
+from kvstore.client.batch import Part, Shortened
 from kvstore.client.changes import Change, Delete, Expire, Progress, Put, Resynced
 from kvstore.client.codec import Garbled
 from kvstore.client.exchange import Event, Open, Receive, Request, Send, Sleep
@@ -45,6 +47,8 @@ is of no use, whatever its connection says."""
 SOUND_S_MIN = 1.0
 """A stream that has lasted so long was worth opening, even if it has brought nothing."""
 LINE_BYTES_MAX = 16 << 20
+READ_KEYS_MAX = 50
+"""In one request of a listing of several keys."""
 
 
 class Emit(NamedTuple):
@@ -63,25 +67,40 @@ class Watched(NamedTuple):
     key: bytes | None = None
     prefix: bytes | None = None
     is_with_prev: bool = False
+    more_keys: tuple[bytes, ...] = ()
+    """Watched beside `key`, which is the lowest."""
 
     @property
     def range(self) -> operations.Range:
-        """The keys of it, for a listing."""
+        """The keys of it for a listing, without `more_keys`."""
         if self.key is not None:
             return operations.Range(start=self.key, end=self.key + b"\0")
         return operations.Range(prefix=self.prefix)
 
 
 def watched(
-    key: str | bytes | None, prefix: str | bytes | None, *, prev: bool, from_: str | None, snapshot: bool
+    key: str | bytes | None,
+    prefix: str | bytes | None,
+    *,
+    prev: bool,
+    from_: str | None,
+    snapshot: bool,
+    keys: Iterable[str | bytes] | None = None,
 ) -> Watched:
     """Check and encode the arguments of a watch. Raises InvalidArgument."""
-    if (key is None) == (prefix is None):
-        raise InvalidArgument('watch either a key or a prefix (prefix="" is every key)')
+    if [key, prefix, keys].count(None) != 2:
+        raise InvalidArgument('watch either a key or a prefix (prefix="" is every key), or several keys')
     if from_ is not None and snapshot:
         raise InvalidArgument("a watch begins either with a snapshot or from a position")
     if from_ is not None:
         arguments.text(from_, "from_, a position,")
+    if keys is not None:
+        if isinstance(keys, str | bytes):
+            raise TypeError("keys must be a list of keys: for one there is key=")
+        ordered = sorted({codec.key_bytes(each) for each in keys})
+        if not ordered:
+            raise InvalidArgument("keys must name at least one key")
+        return Watched(ordered[0], None, prev, tuple(ordered[1:]))
     encoded = None if key is None else codec.key_bytes(key)
     return Watched(encoded, None if prefix is None else arguments.octets(prefix, "prefix") or None, prev)
 
@@ -176,6 +195,9 @@ class _Follower:
             call = operations.scan_page(self.what.range, cursor, operations.PAGE_ITEMS)
             try:
                 page = yield from self.execute(call)
+                items += page.items
+                if self.what.more_keys and page.next is None and page.pos is not None:
+                    items += yield from self.read_more_keys(page.pos)
             except Compacted:
                 raise
             except KvError as error:
@@ -184,13 +206,30 @@ class _Follower:
             if page.pos is None:
                 raise Unavailable("the listing has no position to watch from")
             pos = page.pos if pos is None else pos
-            items += page.items
             cursor = page.next
             if cursor is None:
                 break
         self.on_contact()
         self.pos, self.must_list, self.is_begun = pos, False, True
         yield Emit((Resynced(tuple(items), pos),))
+
+    def read_more_keys(self, pos: str) -> Plan[list[Item]]:
+        """As they were at the position of a scan, which lists a revision for each shard."""
+        from kvstore.placement import ShardMap  # other watches start faster without these
+        from kvstore.wire.api import unseal
+
+        revisions = unseal("pos", pos)
+        shard_of = ShardMap(len(revisions)).shard_of
+        gets = [op.get(key, revision=revisions[shard_of(key)]) for key in self.what.more_keys]
+        items = []
+        for first in range(0, len(gets), READ_KEYS_MAX):
+            call = Part(gets[first : first + READ_KEYS_MAX], is_routed=False).call()
+            for outcome in (yield from self.execute(call)):
+                if isinstance(outcome, KvError):
+                    raise outcome
+                if outcome is not None:
+                    items.append(outcome.item if isinstance(outcome, Shortened) else outcome)
+        return items
 
     # Streaming.
 
@@ -228,6 +267,7 @@ class _Follower:
             prev=1 if what.is_with_prev else None,
             **{"from": self.pos},
         )
+        target += "".join(f"&key={quote(key, safe='')}" for key in what.more_keys)
         headers = {
             "Accept": "application/x-ndjson",
             "KV-Timeout": codec.milliseconds(limit_s * ANSWER_SHARE),

@@ -11,7 +11,7 @@ import binascii
 import hashlib
 import math
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NewType, Protocol
 
 import msgspec
@@ -130,24 +130,32 @@ def too_large(where: str, limit: str, allowed: int, size: int) -> TooLarge:
     return TooLarge(f"{where} has {size} bytes, {limit} is {allowed}", limit=limit, max=allowed, size=size)
 
 
-def parse_query(query: str, known: Collection[str]) -> Query:
-    """Decode a query string. Unknown and repeated parameters are refused by name."""
+def parse_query(query: str, known: Collection[str], repeatable: Collection[str] = ()) -> Query:
+    """Decode a query string. Unknown and repeated parameters are refused by name. Of `repeatable` ones it has
+    the last value, and `values_of` all."""
     values: dict[str, bytes] = {}
     if query:
-        for pair in query.split("&"):
-            if not pair:
-                continue
-            name_text, _equals, value = pair.partition("=")
-            name = percent_decoded(name_text, "a query parameter's name").decode("utf-8", "replace")
+        for name, value in _parameters(query):
             if name not in known:
                 expected = ", ".join(sorted(known)) or "none"
                 raise InvalidArgument(
                     f"unknown query parameter {name!r}; known here: {expected}", parameter=name
                 )
-            if name in values:
+            if name in values and name not in repeatable:
                 raise InvalidArgument(f"query parameter {name!r} is given twice", parameter=name)
-            values[name] = percent_decoded(value.replace("+", " "), f"query parameter {name!r}")
+            values[name] = value
     return Query(values)
+
+
+def values_of(target: str, name: str) -> list[bytes]:
+    return [value for each, value in _parameters(split_target(target)[1]) if each == name]
+
+
+def _parameters(query: str) -> Iterator[tuple[str, bytes]]:
+    for pair in filter(None, query.split("&")):
+        name_text, _equals, value = pair.partition("=")
+        name = percent_decoded(name_text, "a query parameter's name").decode("utf-8", "replace")
+        yield name, percent_decoded(value.replace("+", " "), f"query parameter {name!r}")
 
 
 def text_of(query: Query, name: str) -> str | None:

@@ -478,3 +478,24 @@ def test_a_watch_that_comes_back_after_its_history_is_gone_is_told_all_that_is_t
             assert time.monotonic() < deadline, "history never went"
         with pytest.raises(Compacted), kv.watch(prefix="gone/", from_=pos, resync=False) as watch:
             next(watch)
+
+
+async def test_a_watch_of_many_keys_goes_on_from_its_listing_without_gap_or_repetition(
+    cluster: LocalCluster,
+) -> None:
+    keys, rounds = [b"many/%03d&" % number for number in range(120)], 12
+
+    async def count(kv: AsyncClient, times: int) -> None:
+        for _ in range(times):
+            await asyncio.gather(*(kv.incr(key) for key in (*keys, b"many/050")))
+
+    async with client(cluster) as kv, asyncio.TaskGroup() as group:
+        await count(kv, 1)
+        group.create_task(count(kv, rounds - 1))
+        async with kv.watch(keys=[*keys, "many/absent"], snapshot=True) as changes:
+            seen = {item.key: int(item.value) for item in (await changes.next(timeout=20)).items}
+            assert list(seen) == keys
+            while min(seen.values()) < rounds:
+                change = await changes.next(timeout=20)
+                seen[change.key] += 1
+                assert int(change.value) == seen[change.key]

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from itertools import chain
 from types import TracebackType
@@ -308,6 +308,7 @@ class AsyncClient:
         self,
         *,
         key: str | bytes | None = None,
+        keys: Iterable[str | bytes] | None = None,
         prefix: str | bytes | None = None,
         from_: str | None = None,
         snapshot: bool = False,
@@ -317,7 +318,7 @@ class AsyncClient:
         timeout: Duration | None = None,
         outage: Duration | None = None,
     ) -> Watch:
-        """Follow the changes of a key, or of all keys with a prefix ("" for every key).
+        """Follow the changes of a key, of up to 1,000 keys, or of all keys with a prefix ("" for every key).
 
         Args:
             from_: go on after this position: a change's or a scan's `pos`. Without it: from now.
@@ -330,7 +331,7 @@ class AsyncClient:
             outage: raise Unavailable after so many seconds without contact. None: go on for ever, once
                 the watch has begun.
         """
-        what = watched(key, prefix, prev=prev, from_=from_, snapshot=snapshot)
+        what = watched(key, prefix, prev=prev, from_=from_, snapshot=snapshot, keys=keys)
         terms = Terms(
             self._driver.timeout_s,
             from_,

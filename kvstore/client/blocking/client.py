@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -331,6 +331,7 @@ class Client:
         self,
         *,
         key: str | bytes | None = None,
+        keys: Iterable[str | bytes] | None = None,
         prefix: str | bytes | None = None,
         from_: str | None = None,
         snapshot: bool = False,
@@ -340,7 +341,7 @@ class Client:
         timeout: Duration | None = None,
         outage: Duration | None = None,
     ) -> Watch:
-        """Follow the changes of a key, or of all keys with a prefix ("" for every key).
+        """Follow the changes of a key, of up to 1,000 keys, or of all keys with a prefix ("" for every key).
 
         Args:
             from_: go on after this position: a change's or a scan's `pos`. Without it: from now.
@@ -356,7 +357,7 @@ class Client:
         from kvstore.client.blocking.watch import Watch
         from kvstore.client.watching import Terms, patience_s, watched
 
-        what = watched(key, prefix, prev=prev, from_=from_, snapshot=snapshot)
+        what = watched(key, prefix, prev=prev, from_=from_, snapshot=snapshot, keys=keys)
         terms = Terms(
             self._driver.timeout_s,
             from_,

@@ -234,7 +234,7 @@ class Api:
         _admit(request.caller, operation.grant)
         if operation.handler is None:
             raise Unsupported(f"{method} {route.path} is not supported by this version")
-        query = api.parse_query(query_text, route.parameters[method])
+        query = api.parse_query(query_text, route.parameters[method], operation.repeatable)
         operation.handler(self.context, request, *arguments, query)
 
     def _match(self, path: str) -> tuple[_Route, tuple[str, ...]]:

@@ -73,6 +73,8 @@ class Operation(NamedTuple):
     grant: str = ADMIN
     """What a caller needs where requests need a name: a grant, or one of the words above. `read`, `write`,
     `lock` and `cache` are judged by the handler, which knows the keys and names."""
+    repeatable: tuple[str, ...] = ()
+    """Parameters that may be given more than once."""
 
 
 _TTL = Parameter("ttl", "duration", "Time to live, like 30s: the key is deleted when it has passed.")
@@ -218,15 +220,16 @@ OPERATIONS: tuple[Operation, ...] = (
         "Stream the changes of a key, of all keys with a prefix, or of all keys, as lines of JSON; as "
         "server-sent events with Accept: text/event-stream.",
         (
-            Parameter("key", "bytes", "Watch this key."),
+            Parameter("key", "bytes", "Watch this key. Repeat it for up to 1,000 keys."),
             Parameter("prefix", "bytes", "Watch all keys that begin with these bytes."),
             Parameter("from", "string", "Go on from this position: the pos of an event or of a scan."),
             Parameter("prev", "boolean", "Give what each change replaced."),
         ),
         ("Last-Event-ID",),
         answers=((200, "A stream of events.", "Event"),),
-        errors=(400, 429, 503, 504),
+        errors=(400, 413, 429, 503, 504),
         grant="read",
+        repeatable=("key",),
     ),
     Operation(
         "POST",

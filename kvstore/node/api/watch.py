@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import Final
 
 from kvstore.access.caller import Caller
 from kvstore.access.grants import end_of_prefix
-from kvstore.errors import Compacted, InvalidArgument, KvError, RevisionInFuture
+from kvstore.errors import Compacted, InvalidArgument, KvError, RevisionInFuture, TooLarge
 from kvstore.http.messages import Request, Response
 from kvstore.node.api.context import Context, credentials_of
 from kvstore.node.runtime.promises import gather
@@ -18,12 +19,13 @@ from kvstore.placement import hash_tag
 from kvstore.types import ShardId
 from kvstore.wire import api
 
+KEYS_MAX: Final = 1000
 _STREAM: Final = b"Cache-Control: no-store\r\nX-Accel-Buffering: no\r\n"
 _MEDIA: Final = (b"Content-Type: application/x-ndjson\r\n", b"Content-Type: text/event-stream\r\n")
 
 
 def watch(context: Context, request: Request, query: api.Query) -> None:
-    interest = _interest_of(context, query)
+    interest = _interest_of(context, request, query)
     _hidden_from(request.caller, interest)
     wants_events = api.wants(request.headers, "text/event-stream", "application/x-ndjson")
     style = STYLES[SSE if wants_events else LINE, api.flag_of(query, "prev")]
@@ -55,21 +57,30 @@ async def _refuse(context: Context, request: Request, shard: ShardId, error: pos
     raise error
 
 
-def _interest_of(context: Context, query: api.Query) -> Interest:
-    key, prefix = query.get("key"), query.get("prefix", b"")
-    if key is None:
-        return Interest(None, prefix)
+def _interest_of(context: Context, request: Request, query: api.Query) -> Interest:
+    if "key" not in query:
+        return Interest(None, query.get("prefix", b""))
     if "prefix" in query:
         raise InvalidArgument("give either key or prefix, not both", parameter="prefix")
-    if not key:
-        raise InvalidArgument("the key is empty", parameter="key")
-    if len(key) > context.key_bytes_max:
-        raise api.too_large("the key", "key_bytes_max", context.key_bytes_max, len(key))
-    return Interest(key)
+    keys = list(dict.fromkeys(api.values_of(request.target, "key")))
+    if len(keys) > KEYS_MAX:
+        detail = f"{len(keys)} keys in one watch, at most {KEYS_MAX} are taken"
+        raise TooLarge(detail, limit="watch_keys_max", max=KEYS_MAX, size=len(keys))
+    by_shard: dict[ShardId, list[bytes]] = {}
+    for key in keys:
+        if not key:
+            raise InvalidArgument("the key is empty", parameter="key")
+        if len(key) > context.key_bytes_max:
+            raise api.too_large("the key", "key_bytes_max", context.key_bytes_max, len(key))
+        by_shard.setdefault(context.shard_of(key), []).append(key)
+    return Interest(keys[0]) if len(keys) == 1 else Interest(None, keys=by_shard)
 
 
 def _shards_of(context: Context, interest: Interest) -> list[ShardId]:
-    """The shards in which such keys can be. A prefix that holds a whole hash tag decides the shard."""
+    """The one shard in which such keys can be, or else all: a position names one or all. A prefix that holds
+    a whole hash tag decides the shard."""
+    if interest.keys is not None and len(interest.keys) == 1:
+        return list(interest.keys)
     if interest.key is not None:
         return [context.shard_of(interest.key)]
     if hash_tag(interest.prefix) != interest.prefix:
@@ -116,6 +127,10 @@ def _hidden_from(caller: Caller, interest: Interest) -> tuple[bytes, ...]:
     """How keys begin that the caller must not be told of. Raises: Unauthenticated, Denied."""
     if interest.key is not None:
         caller.read(interest.key)
+        return ()
+    if interest.keys is not None:
+        for key in chain.from_iterable(interest.keys.values()):
+            caller.read(key)
         return ()
     return caller.read_range(interest.prefix, end_of_prefix(interest.prefix))
 

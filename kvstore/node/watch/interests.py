@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from kvstore.types import ShardId
+
 if TYPE_CHECKING:
     from kvstore.node.watch.watcher import Part
 
@@ -14,10 +16,11 @@ FILTERED_MAX: Final = 64
 
 
 class Interest(msgspec.Struct, frozen=True):
-    """One key, or all that begin with a prefix; the empty prefix is the whole store."""
+    """One key, several, or all that begin with a prefix; the empty prefix is the whole store."""
 
     key: bytes | None
     prefix: bytes = b""
+    keys: dict[ShardId, list[bytes]] | None = None
 
 
 class Interests:
@@ -38,8 +41,9 @@ class Interests:
     def add(self, part: Part) -> None:
         self.parts[part] = None
         interest = part.watcher.interest
-        if interest.key is not None:
-            self._exact.setdefault(interest.key, {})[part] = None
+        if (keys := _exact_keys(part)) is not None:
+            for key in keys:
+                self._exact.setdefault(key, {})[part] = None
         else:
             table = self._prefixes.setdefault(len(interest.prefix), {})
             table.setdefault(interest.prefix, {})[part] = None
@@ -49,8 +53,9 @@ class Interests:
     def remove(self, part: Part) -> None:
         del self.parts[part]
         interest = part.watcher.interest
-        if interest.key is not None:
-            _discard(self._exact, interest.key, part)
+        if (keys := _exact_keys(part)) is not None:
+            for key in keys:
+                _discard(self._exact, key, part)
         else:
             length = len(interest.prefix)
             _discard(self._prefixes[length], interest.prefix, part)
@@ -81,6 +86,14 @@ class Interests:
             options["keys"] = sorted(self._exact)
             options["prefixes"] = sorted(prefixes)
         return options
+
+
+def _exact_keys(part: Part) -> list[bytes] | None:
+    """What it wants of its shard; None: a prefix."""
+    interest = part.watcher.interest
+    if interest.keys is not None:
+        return interest.keys.get(part.feed.shard, [])
+    return None if interest.key is None else [interest.key]
 
 
 def _discard(table: dict[bytes, dict[Part, None]], name: bytes, part: Part) -> None:

@@ -275,3 +275,11 @@ def test_cursors_are_judged_like_the_range_that_they_stand_for() -> None:
     cursor = node.ask("GET", "/v1/kv?prefix=app/&limit=3", **as_user("ann")).content["next"]
     assert node.ask("GET", f"/v1/kv?cursor={cursor}", **as_user("ann")).content["count"] == 6
     node.problem(node.ask("GET", f"/v1/kv?cursor={cursor}", **as_user("bob")), 403, "denied")
+
+
+def test_a_watch_of_several_keys_needs_a_grant_for_each_for_as_long_as_it_lasts() -> None:
+    node = secured(ann=["read a", "read c"])
+    node.problem(node.ask("GET", "/v1/watch?key=a&key=b&key=c", **as_user("ann")), 403, "denied")
+    reply = node.ask("GET", "/v1/watch?key=a&key=c", **as_user("ann"))
+    add_user(node, "ann", "read c", by="root")
+    assert [line["type"] for line in reply.lines] == ["start", "error"]

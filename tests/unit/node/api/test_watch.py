@@ -307,3 +307,19 @@ def test_head_is_answered_without_a_stream(node: ApiNode) -> None:
     reply = node.ask("HEAD", "/v1/watch")
     assert (reply.status, reply.stream) == (200, None)
     assert not node.watches.watchers
+
+
+def test_several_keys_share_a_stream_and_a_position(node: ApiNode) -> None:
+    query = "?key=a&key=b%26c&key=d&key=a"
+    reply = watch(node, query)
+    for key in ("a", "aa", "b", "b%26c", *"efghijkl"):
+        node.put(key)
+    node.runtime.run(1.0)
+    assert sorted(key for _, key, _ in told(reply)) == ["a", "b&c"]
+    position = last_position(reply)
+    node.put("d")
+    resumed = watch(node, f"{query}&from={position}")
+    node.runtime.run(1.0)
+    assert told(resumed) == [("put", "d", "v")]
+    node.problem(watch(node, "?key=&key=a"), 400, "invalid-argument")
+    node.problem(watch(node, "?" + "&".join(f"key={each}" for each in range(1001))), 413, "too-large")
