@@ -71,6 +71,18 @@ def test_seeds_reach_what_they_are_for(coverage: Coverage) -> None:
     assert coverage.acknowledged > 0.5 * coverage.operations
 
 
+@pytest.mark.slow
+def test_watches_of_several_keys_get_every_change_through_faults(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        "tests.sim.watch_clients.TARGETS", ("key=k0&key=k1&key=k2&key=count-a", "key=k1&key=k3")
+    )
+    outcomes = [run_seed(seed, SHORT_FAULT_PHASE_S) for seed in (1, 2, 3)]
+    assert [failure for each in outcomes for failure in each.failures] == []
+    assert any(
+        each.states.get("change watched") and "watches_not_judged" not in each.counts for each in outcomes
+    )
+
+
 def test_every_module_of_a_node_runs_here_or_is_listed_as_replaced() -> None:
     """In a process of its own, where no other test has loaded anything."""
     listing = (

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 from typing import Any
+from urllib.parse import parse_qs
 
 from kvstore.errors import Corrupt, KvError
 from kvstore.http.messages import Request, Response
@@ -24,6 +25,7 @@ NOTICE_S = 0.7
 SILENCE_S = 25.0
 """Without a line for so long a watcher goes on elsewhere: progress lines come every 10 s."""
 DELAY_S = (0.0002, 0.003)
+TARGETS = ("", "", "prefix=k", "key=k0", "key=count-a")
 
 Change = tuple[At, str, str, str | None]
 """Where, type, key, value."""
@@ -138,26 +140,17 @@ class Link:
 
 
 class WatchClient(Caller):
-    """Watches a key, a prefix or everything, for as long as the run takes."""
+    """Watches keys, a prefix or everything, for as long as the run takes."""
 
     def __init__(self, cluster: SimCluster, number: int, rng: Random, truth: Truth) -> None:
         super().__init__(cluster, number, rng)
         self.truth = truth
         self.loyalty = 0.3
         self.arrives_at = 0.0
-        self.target, self._is_wanted = rng.choice(
-            (
-                ("", lambda key: True),
-                ("", lambda key: True),
-                ("prefix=k", lambda key: key.startswith("k")),
-                ("key=k0", lambda key: key == "k0"),
-                ("key=count-a", lambda key: key == "count-a"),
-            )
-        )
-        shards = [ShardId(number) for number in range(cluster.config.shards)]
-        self._shards = shards
-        key = self.target.removeprefix("key=") if self.target.startswith("key=") else None
-        self._looks_at = shards if key is None else [cluster.shard_of(key)]
+        self.target = rng.choice(TARGETS)
+        self._query = parse_qs(self.target)
+        self._shards = [ShardId(number) for number in range(cluster.config.shards)]
+        self._looks_at = sorted({cluster.shard_of(key) for key in self._query.get("key", ())}) or self._shards
         self._begins_listed = rng.random() < 0.4
         self._position: str | None = None
         self._link: Link | None = None
@@ -308,6 +301,11 @@ class WatchClient(Caller):
                 )
             failures += [f"{who}: {wrong}" for wrong in self._compare(shard, stands_at[shard])]
         return failures
+
+    def _is_wanted(self, key: str) -> bool:
+        if "key" in self._query:
+            return key in self._query["key"]
+        return key.startswith(self._query.get("prefix", [""])[0])
 
     def _misses_any(self, shard: ShardId, at: At) -> bool:
         return any(
