@@ -113,6 +113,9 @@ def next_transfer(
     gives one shard more its preferred leader, so that they end. `resting` shards stay as they are."""
     led = Counter(group.leader for group in sight.groups.values())
     share = Counter(nodes[0] for nodes in plan.values())
+    if any(shard in resting and group.leader != plan[shard][0] for shard, group in sight.groups.items()):
+        # The next leader of the meta shard would not know that they rest, and hand them back at once.
+        resting = {*resting, META_SHARD}
     for shard, group in sorted(sight.groups.items()):
         preferred = plan[shard][0]
         if (

@@ -53,7 +53,8 @@ def demo() -> Iterator[Demo]:
         [*KVCTL, "demo", "--shards", "4", "-o", "jsonl"],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
-        env=environment(),
+        # A new cluster spreads its leaders just while a test moves them by hand.
+        env=environment(KVSTORE_PLACEMENT_MOVES_MAX="0"),
         cwd=ROOT,
     )
     assert process.stdout is not None

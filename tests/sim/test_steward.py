@@ -174,6 +174,36 @@ def test_leaders_are_spread_again_after_a_restart() -> None:
     assert leaders(script) == settled
 
 
+def test_a_transfer_by_hand_stays_although_the_steward_looked_in_the_middle_of_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A shard that had no leader at one look counted as new at the next, and was handed back at once."""
+    script = Script(shards=4, edit=lambda config: replace(config, placement=PlacementSettings()))
+    script.start()
+    script.run(80.0)
+    with monkeypatch.context() as patch:
+        patch.setattr(steward, "newest_leaders", lambda statuses: {})
+        script.lead(N1, *range(4))
+        script.run(steward.REST_S + 1.0)
+    script.run(20.0)
+    assert {script.leader(shard) for shard in range(4)} == {N1}
+
+
+def test_a_transfer_by_hand_is_not_forgotten_by_handing_over_the_meta_shard() -> None:
+    """The steward gave the meta shard away, and its successor handed the other shards back at once."""
+    script = Script(shards=4, edit=lambda config: replace(config, placement=PlacementSettings()))
+    script.start()
+    script.run(80.0)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(steward, "next_transfer", lambda *arguments: None)
+        script.lead(N2, META_SHARD)
+        script.run(steward.REST_S + 1.0)
+        script.lead(N2, *range(4))
+    script.run(30.0)
+    assert leaders(script) == {N2: 5}
+    script.run_until(lambda: leaders(script)[N2] == 1, 60.0, "leaders are spread after the rest")
+
+
 def test_whoever_leads_the_meta_shard_next_goes_on() -> None:
     script = begin(N4, N5)
     for _ in range(6):

@@ -89,7 +89,7 @@ class Steward:
         self._saw_at = self._host.runtime.now()
         self._handed_over: dict[ShardId, float] = {}
         self._led: dict[ShardId, NodeId] = {}
-        """Who led each shard at the last look."""
+        """Who was last seen to lead each shard. In the middle of a hand-over nobody does."""
         self._planned: tuple[_Inputs, Placement] | None = None
         self._steps = Steps({}, 0, 0, ())
 
@@ -229,7 +229,7 @@ class Steward:
             if before != group.leader and before in group.live:
                 # No failure: an operator may have asked for it.
                 self._handed_over.setdefault(shard, now)
-        self._led = {shard: group.leader for shard, group in sight.groups.items()}
+        self._led |= {shard: group.leader for shard, group in sight.groups.items()}
         transfer = next_transfer(sight, plan, self._handed_over)
         if transfer is None:
             return False
