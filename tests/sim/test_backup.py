@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any
 
 import msgspec
 import pytest
 
+from kvstore.config.settings import History
 from kvstore.node.features import ACCESS_KEY
 from kvstore.store import commands
 from kvstore.store.txn_commands import DECIDE
@@ -70,6 +72,25 @@ def test_a_cut_that_does_not_pause_is_found_out() -> None:
         if any(sum(each.values()) != 3 * OPENING for each in found):
             return
     pytest.fail("no backup was torn")
+
+
+@pytest.mark.parametrize("is_pinned", [True, False])
+def test_only_its_pin_keeps_a_slow_backup_readable_under_the_next_leader(is_pinned: bool) -> None:
+    short = History(revisions=5, minutes=0.01)
+    with nullcontext() if is_pinned else MUTATIONS["backup_without_pin"].plant():
+        script = Script(shards=1, edit=lambda config: msgspec.structs.replace(config, history=short))
+        script.start()
+        script.lead(N1)
+        script.put(N1, "key", "then")
+        (shard,) = _decode(script.ask(N1, "POST", "/v1/backup", b"", ACCEPT).body)["shards"]
+        script.lead(N2)
+        for number in range(60):
+            script.put(N2, "key", str(number))
+            script.run(0.5)
+        page = script.ask(N3, "GET", f"/v1/backup/0?revision={shard['revision']}", b"", ACCEPT)
+    assert page.status == (200 if is_pinned else 410)
+    if is_pinned:
+        assert [item[:2] for item in _decode(page.body)["items"]] == [[b"key", b"then"]]
 
 
 def test_what_is_carried_out_in_one_shard_only_is_waited_for() -> None:
