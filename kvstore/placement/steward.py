@@ -111,6 +111,9 @@ def next_transfer(
 ) -> tuple[ShardId, NodeId] | None:
     """A shard to be handed to the node that should lead it, if its leader leads too many. Every such step
     gives one shard more its preferred leader, so that they end. `resting` shards stay as they are."""
+    if len(plan.keys() - {META_SHARD}) == 1:
+        # One node has all the load, whichever it is, and clients may have chosen it for that.
+        return None
     led = Counter(group.leader for group in sight.groups.values())
     share = Counter(nodes[0] for nodes in plan.values())
     if any(shard in resting and group.leader != plan[shard][0] for shard, group in sight.groups.items()):

@@ -204,6 +204,16 @@ def test_a_transfer_by_hand_is_not_forgotten_by_handing_over_the_meta_shard() ->
     script.run_until(lambda: leaders(script)[N2] == 1, 60.0, "leaders are spread after the rest")
 
 
+@pytest.mark.parametrize("name", [N1, N2])
+def test_the_leader_of_the_only_shard_stays(name: NodeId) -> None:
+    """It was moved a second after the start, and requests that were sent to it took a detour."""
+    script = Script(shards=1, edit=quick)
+    script.start()
+    script.lead(name, 0, META_SHARD)
+    script.run(20.0)
+    assert script.leader() == name
+
+
 def test_whoever_leads_the_meta_shard_next_goes_on() -> None:
     script = begin(N4, N5)
     for _ in range(6):
