@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.node.moves import steps
 from kvstore.node.moves.endings import Endings
-from kvstore.types import NodeId, ReplicaId, ShardId
+from kvstore.types import NodeId, ReplicaId, ShardId, node_of
 from kvstore.wire import peer
 from tests.sim.move_story import MoveStory
 from tests.sim.mutations import MUTATIONS
@@ -30,6 +30,31 @@ def ask_before_anybody_knows(story: MoveStory) -> None:
     question = peer.MembershipQuestion(SHARD, old)
     leader.node.host.on_message[peer.MembershipQuestion](story.victim, question)
     story.check_whole()
+
+
+def ask_as_a_learner(story: MoveStory) -> None:
+    """A new replica that has not heard its leader yet asks whether it is a member."""
+    story.wish(story.goal)
+    story.until(lambda: story.hosted(story.target) is not None)
+    learner, leader = story.hosted(story.target), story.leader()
+    assert learner is not None
+    assert leader is not None
+    leader.node.host.on_message[peer.MembershipQuestion](
+        story.target, peer.MembershipQuestion(SHARD, learner)
+    )
+    story.check_whole()
+    assert story.hosted(story.target) == learner
+
+
+def keep_the_learner_empty(story: MoveStory) -> None:
+    """The new home is connected, but the order to make its replica never arrives."""
+    story.cluster.network.sift = lambda source, target, message: (
+        None if isinstance(message, peer.CreateReplica) else message
+    )
+    story.wish(story.goal)
+    story.until(lambda: bool(story.configuration().learners))
+    story.run(5.0)
+    assert story.target not in map(node_of, story.configuration().voters)
 
 
 def move_once(story: MoveStory) -> None:
@@ -90,6 +115,9 @@ RULES: dict[str, tuple[Callable[[MoveStory], None], Callable[[], AbstractContext
     "one more entry is committed before an end": (ask_before_anybody_knows, ended_without_another_entry),
     "nobody leaves before another votes": (move_once, MUTATIONS["dropped_before_another_votes"].plant),
     "an end is for one incarnation": (repeat_an_order, MUTATIONS["ended_by_shard"].plant),
+    "a learner is a member": (ask_as_a_learner, MUTATIONS["learners_ended"].plant),
+    "no vote without the log": (keep_the_learner_empty, MUTATIONS["votes_without_log"].plant),
+    "no end without proof": (ask_before_anybody_knows, MUTATIONS["ended_without_proof"].plant),
     "no incarnation comes twice": (change_your_mind_twice, incarnation_given_twice),
 }
 
