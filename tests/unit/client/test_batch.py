@@ -283,7 +283,9 @@ def test_a_large_batch_is_sent_in_several_requests(kind: str) -> None:
         batch = send_with(kind, cluster, fill)
         assert {operation.pending.result().created for operation in batch.operations} == {True}
         # The fake node sees the parts of a shared request too, each by itself.
-        parts = [len(msgpack.unpackb(seen.body)["ops"]) for seen in cluster.requests("POST", "/v1/batch")]
+        # A part whose answer takes a second is sent again, and counts once.
+        bodies = {seen.body for seen in cluster.requests("POST", "/v1/batch")}
+        parts = [len(msgpack.unpackb(body)["ops"]) for body in bodies]
         shared = [msgpack.unpackb(seen.body)["requests"] for seen in cluster.requests("POST", "/v1/requests")]
         sent = [sum(len(msgpack.unpackb(each["body"])["ops"]) for each in together) for together in shared]
         assert sum(parts) == 2 * BATCH_OPS_MAX
