@@ -38,6 +38,7 @@ class Call:
         "deadline_s",
         "fields",
         "id",
+        "is_late",
         "is_sent",
         "method",
         "on_gone",
@@ -58,6 +59,8 @@ class Call:
         self.started_s = now_s
         self.deadline_s = math.inf
         """By the clock of `started_s`: backends are not waited for longer."""
+        self.is_late = False
+        """It was given up by `time_out`."""
         self.method = request.method
         self.path = ""
         """In its one form (`steps/paths.py`)."""
@@ -86,7 +89,7 @@ class Call:
         self.on_gone: Callable[[], None] | None = None
         """Set by whoever waits and can stop at once if the caller leaves."""
         self._undo: list[Callable[[], None]] | None = None
-        request.on_gone = self._leave
+        request.on_gone = self.leave
 
     @property
     def endpoint(self) -> str:
@@ -119,7 +122,12 @@ class Call:
                 undo()
             self._undo = None
 
-    def _leave(self) -> None:
+    def time_out(self) -> None:
+        """Stop waiting, as if the caller had left; but it counts against the backend."""
+        self.is_late = True
+        self.leave()
+
+    def leave(self) -> None:
         if self.on_gone is not None:
             self.on_gone()
 

@@ -51,7 +51,7 @@ def ask(
     steps: Sequence[Step], path: str, fields: str, request_id: str, now_s: float, timeout_s: float
 ) -> tuple[Call, Promise[bytes]]:
     """GET a path; `fields` are header lines. The promise gives the body of a 200, or fails with a `KvError`.
-    To give up call the call's `on_gone`."""
+    To give up call the call's `leave` or `time_out`."""
     collector = _Collector()
     call = Call(Request("GET", path, NO_HEADERS, b"", "", collector), request_id, now_s)
     call.path, question, query = path.partition("?")

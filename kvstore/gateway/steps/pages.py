@@ -38,10 +38,6 @@ ASKED_FOR_WHOLE: Final = frozenset(
 """What the caller says of the page is not said of its sections."""
 
 
-GRACE_S: Final = 0.01
-"""What is late is given up by its own connection first, which then tells the backend's breaker."""
-
-
 class Timer(Protocol):
     def cancel(self) -> None: ...
 
@@ -99,18 +95,17 @@ class Page:
                 timer.cancel()
                 done.resolve({each: found[each] for each in self._sections})
 
-        def give_up() -> None:
+        def give_up(end: Callable[[Call], None]) -> None:
             """The budget is spent, or the caller has left."""
             for name, each in running.items():
                 if name not in found:
                     late: Promise[bytes] = Promise()
                     late.fail(BackendTimeout("it was not there in time", is_sent=True))
                     settle(name, late)
-                    if each.on_gone is not None:
-                        each.on_gone()
+                    end(each)
 
-        timer = self._call_later(self._budget_s + GRACE_S, give_up)
-        call.on_gone = give_up
+        timer = self._call_later(self._budget_s, partial(give_up, Call.time_out))
+        call.on_gone = partial(give_up, Call.leave)
         for number, (name, section) in enumerate(self._sections.items()):
             running[name], promise = ask(
                 section.steps, section.path, call.fields, f"{call.id}.{number}", began_s, self._budget_s

@@ -86,8 +86,11 @@ class _Relay:
         )
 
     def leave(self) -> None:
-        """The caller has gone."""
-        self._give_up(CallerGone("the caller left before it was answered whole"))
+        """Nobody waits for the answer any more."""
+        if self._call.is_late:
+            self._give_up(BackendTimeout("it was not there in time", is_sent=self._connection is not None))
+        else:
+            self._give_up(CallerGone("the caller left before it was answered whole"))
 
     # --- the end of an attempt --------------------------------------------------------------------
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import time
 
@@ -67,9 +68,19 @@ async def test_page_fails_with_a_required_section():
             assert problem_of(received)["sections"] == {"a": "backend-timeout"}
 
 
-async def test_dead_backend_opens_its_breaker_and_costs_no_more_time():
+async def trickling(reader, writer):
+    """Never so silent that its connection gives up: only the page's budget ends it."""
+    writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 100000\r\n\r\n")
+    while True:
+        writer.write(b" ")
+        await writer.drain()
+        await asyncio.sleep(0.005)
+
+
+@pytest.mark.parametrize("answer", [silent, trickling])
+async def test_late_backend_opens_its_breaker_and_costs_no_more_time(answer):
     section = "a: {backend: slow, path: /a}"
-    async with backend(silent) as slow, gateway(page({"slow": slow.url}, section)) as running:
+    async with backend(answer) as slow, gateway(page({"slow": slow.url}, section)) as running:
         codes = [content_of(await running.exchange(get("/home", LAST)))["a"]["code"] for _ in range(6)]
         assert codes == ["backend-timeout"] * 5 + ["circuit-open"]
 
@@ -84,6 +95,7 @@ async def test_caller_who_leaves_ends_all_sections():
             reset(writer)
             await until(lambda: len(running.calls) == 1)
             await until(lambda: running.parts.registry.targets[0].connection_count == 0)
+            assert running.parts.registry.targets[0].breaker.failures == 0
 
 
 @pytest.mark.parametrize("target", ["/home/", "/home"])
