@@ -24,6 +24,7 @@ from kvstore.node.boot.settling import Settling
 from kvstore.node.certificates import NodeCertificates
 from kvstore.node.disk.maintenance import Maintenance
 from kvstore.node.disk.tablets import Opened, Tablets, is_unused, one_line_for
+from kvstore.node.disk.trim import Trim
 from kvstore.node.features import NODE_PREFIX, Features
 from kvstore.node.health import Health
 from kvstore.node.leases.ends import LeaseEnds
@@ -175,6 +176,7 @@ class Node:
         self.status.on_leader = self.router.hear_leader
         self.status.fetches = self.snapshots.receiver.under_way
         self.status.reached = partial(self.heartbeats.reached_within, config.timeouts.election_ms_max / 1000)
+        self.trim = Trim(self.host, self.maintenance, self.wal, engines, self.status.reached)
         self.meta_records = MetaRecords(self.router, runtime)
         self.access = Access(self.router, runtime, self.meta_records, self.features, self.cluster_map)
         shards = (*self.shard_map.shards, META_SHARD)
@@ -231,6 +233,7 @@ class Node:
         """Begin: host at once if this directory is a member's, else seek agreement."""
         self.host.start()
         self.maintenance.start()
+        self.trim.start()
         self.quarantine.start()
         self.moves.start()
         self.endings.start()

@@ -29,7 +29,7 @@ from kvstore.node.node import Node
 from kvstore.node.peers.handshake import Addresses, Handshake
 from kvstore.node.peers.links import LinkSettings, LinkTls, PeerLinks
 from kvstore.node.runtime.aio import AioRuntime
-from kvstore.node.runtime.allocator import keep_large_blocks
+from kvstore.node.runtime.allocator import keep_large_blocks, release_free_memory
 from kvstore.node.runtime.gc_pauses import GcPauses
 from kvstore.node.runtime.open_files import BACKLOG_MAX, Shares, files_advised, raise_limit, share
 from kvstore.node.telemetry.raft_trace import Observe, open_trace
@@ -92,6 +92,7 @@ class Server:
         self._engines = self._make_engines()
         self._node = self._make_node()
         self._node.certificates = self._certificates
+        self._node.trim.release_memory = release_free_memory
         node = self._node
         view = NodeView(node, self._links)
         api = Api(node.router, view, config, self._runtime, node.watches, node.access)

@@ -87,6 +87,10 @@ class Engines(Protocol):
         """
         ...
 
+    def trim_cache(self, stored_bytes: int) -> None:
+        """Free the part of the read cache that tablets of so many bytes, all together, cannot need."""
+        ...
+
     def destroy(self, directory: str) -> None:
         """Remove a closed tablet. Absent is fine."""
         ...

@@ -127,7 +127,6 @@ class HeadCache:
             self._budget.grow(grown)
 
     def clear(self) -> None:
-        """Forget all: a write batch has failed."""
         self._old = {}
         self.young = {}
         self._missed = 0

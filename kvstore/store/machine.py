@@ -80,6 +80,8 @@ class Machine:
         self.durable_applied = LogIndex(self._meta.applied)
         """The log may be cut up to and including this index. What an engine holds when it is opened is on
         disk; after that only flushes move this."""
+        self.written_count = 0
+        """Records that applies have written or removed."""
         self.keeps_written = False
         self.written: dict[bytes, bytes | None] = {}
         """If wanted: all records that the last apply wrote, by record key, for who waits for one of them."""
@@ -195,6 +197,7 @@ class Machine:
         self.configuration = configuration
         self.limits = batch.limits
         self.is_empty = False
+        self.written_count += len(batch.pending)
         self.written = batch.pending if self.keeps_written else _NOTHING
         heads.settle(len(batch.pending), batch.large_heads)
         self._sessions.trim()
@@ -308,6 +311,9 @@ class Machine:
         """
         self._engine.checkpoint(directory)
         return read_snapshot_meta(self._engine.engines, directory)
+
+    def clear_head_cache(self) -> None:
+        self._heads.clear()
 
     def byte_count(self) -> int:
         return self._engine.byte_count()

@@ -128,5 +128,8 @@ class MemoryEngines:
     def verify(self, directory: str) -> bool:
         return bool(load(self._files, directory))
 
+    def trim_cache(self, stored_bytes: int) -> None:
+        """There is no cache."""
+
     def destroy(self, directory: str) -> None:
         self._files.remove_tree(directory)

@@ -37,6 +37,8 @@ _UNCOUNTED_FILES: Final = 10
 """RocksDB takes them off `max_open_files` for files that are no tables."""
 _FEW: Final = 16
 """Writes of so many records are not worth preparing."""
+_UNPACKED_TIMES: Final = 8
+"""A generous guess of how much larger a block is in the cache than compressed on disk."""
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 _FAILED_WRITE: Final = re.compile(
     r"while (f?datasync|fsync|sync|msync|append|p?write|writing|renam|mkdir|creat|link|unlink|lock|reopen"
@@ -153,6 +155,7 @@ class RocksEngines:
         """Files of tables that each tablet opened from now on keeps open."""
         self._files = files
         self._cache = Cache(block_cache_bytes)
+        self._cache_bytes = block_cache_bytes
         # A stall would hold the loop; past the budget the fullest tablet is flushed instead.
         self._buffers = WriteBufferManager(write_buffer_bytes, False)
         self._tablet_buffer_bytes = max(64 * KIB, min(8 * MIB, write_buffer_bytes // 4))
@@ -196,6 +199,11 @@ class RocksEngines:
                 database.close()
         except Exception as error:
             raise _translated(error, f"cannot read tablet {directory}") from error
+
+    def trim_cache(self, stored_bytes: int) -> None:
+        """Blocks of removed tables stay in the cache until others push them out."""
+        self._cache.set_capacity(min(self._cache_bytes, stored_bytes * _UNPACKED_TIMES))
+        self._cache.set_capacity(self._cache_bytes)
 
     def destroy(self, directory: str) -> None:
         self._files.remove_tree(directory)

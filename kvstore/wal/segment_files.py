@@ -126,6 +126,12 @@ class SegmentFiles:
             self._files.remove(self.path(number))
         self._files.sync_dir(self._directory)
 
+    def drop_spare(self) -> None:
+        if self._spare is not None:
+            self._files.remove(join(self._directory, self._spare))
+            self._spare = None
+            self._files.sync_dir(self._directory)
+
     def fill_reserve(self) -> None:
         """Keep space aside again, unless the disk is full."""
         if self.has_reserve:

@@ -118,6 +118,12 @@ class Wal:
         self.holders = reclaim.holders(self._index, self.oldest_segment) if self.segment_count > 1 else ()
         return budget <= 0
 
+    def drop_spare(self) -> None:
+        """Give back the space that is kept for the next segment. Raises: WalPoisoned."""
+        self._refuse_if_poisoned()
+        with self._poisoned_by_failure():
+            self._segments.drop_spare()
+
     def lose_track(self) -> None:
         """Say from now on that replicas may once have been here of which this log has no trace."""
         self._index.has_lost_track = True

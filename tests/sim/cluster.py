@@ -21,6 +21,7 @@ from kvstore.http.messages import Sink as RequestSink
 from kvstore.node.api import Api
 from kvstore.node.boot.identity import DataDirectory
 from kvstore.node.disk.maintenance import MaintenanceSettings
+from kvstore.node.disk.trim import TrimSettings
 from kvstore.node.features import SUPPORTED, Features
 from kvstore.node.meta.joining import enter
 from kvstore.node.node import Node
@@ -77,6 +78,7 @@ class Process:
         )
         if cluster.maintenance is not None:
             self.node.maintenance._settings = cluster.maintenance
+        self.node.trim.settings = cluster.trim
         self.touched: dict[ShardId, Replica] = {}
         """Replicas that may have changed since somebody last looked and cleared this."""
         self._note_touched()
@@ -248,6 +250,7 @@ class SimCluster:
         """Told of each process, made but not started."""
         self.maintenance: MaintenanceSettings | None = None
         """Other bounds for the housekeeping than the shipped ones, to reach rare states sooner."""
+        self.trim = TrimSettings()
         self.states: Counter[str] = Counter()
         """Rare states that were reached, see `coverage.py`."""
         self.lull_until = 0.0

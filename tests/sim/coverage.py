@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from tests.sim.scenario import Outcome
 
 FAKES: dict[str, tuple[str, ...]] = {
-    "tests.sim.world (time, dice, threads)": ("kvstore.node.runtime.aio",),
+    "tests.sim.world (time, random numbers, threads)": ("kvstore.node.runtime.aio",),
     "tests.sim.network (transport)": ("kvstore.node.peers.links",),
     "tests.sim.cluster (join)": ("kvstore.node.join",),
     "tests.sim.cluster.Sink (sockets, HTTP)": (
@@ -72,6 +72,7 @@ STATES = (
     "read at a follower",
     "forwarded write",
     "log cut",
+    "trimmed",
     "lock granted",
     "check admitted",
     "check refused",
@@ -104,6 +105,7 @@ class States:
         if process.node.recovered.torn_bytes:
             self.counts["torn tail cut"] += 1
         self._watch_ends(process)
+        process.node.trim.release_memory = lambda: self.counts.update(["trimmed"])
         router = process.node.router
         serve_lease, forward, ask_index = router._serve_lease, router._forward, router._ask_index
 

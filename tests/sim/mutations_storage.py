@@ -108,7 +108,7 @@ def full_disk_ignored() -> Iterator[None]:
 
 @planted(14, "the log gives up what is applied, though the tablet has not flushed it")
 def log_reclaimed_before_flush() -> Iterator[None]:
-    def applied(self: Maintenance, replica: Replica) -> None:
+    def applied(self: Maintenance, replica: Replica, bytes_max: int | None = None) -> None:
         replica.machine.durable_applied = replica.machine.applied
         replica.core.compact(replica.machine.applied)
 

@@ -17,6 +17,7 @@ from kvstore.config import Config
 from kvstore.errors import DiskFull, Fatal, WalPoisoned
 from kvstore.node.boot.identity import Removed
 from kvstore.node.disk.maintenance import MaintenanceSettings
+from kvstore.node.disk.trim import TrimSettings
 from kvstore.node.replication.replica import Replica
 from kvstore.node.telemetry.raft_trace import Trace
 from kvstore.types import NodeId, ShardId
@@ -117,6 +118,11 @@ class Scenario:
         self.newcomer = Newcomer(self.cluster, Random(f"{seed}/newcomer"))
         self.world.on_crash = self.faults.after_crash
         self.cluster.maintenance = _maintenance(Random(f"{seed}/keeper"), self.faults.profile)
+        if Random(f"{seed}/trim").random() < 0.25:
+            # Any load counts as a burst and as quiet, so that trims meet writes and faults.
+            self.cluster.trim = TrimSettings(
+                interval_s=0.7, burst_records_min=1, quiet_records_max=10**9, memory_log_bytes_max=2_000
+            )
         self.append_bytes_max = Random(f"{seed}/appends").choice((1 << 20, 1 << 20, 400, 1))
         self.states = States()
         self.cluster.states = self.states.counts

@@ -133,14 +133,15 @@ class Maintenance:
 
         self._host.runtime.in_thread(machine.flush(), done, lane="store")
 
-    def cut(self, replica: Replica) -> None:
-        """Drop the part of the in-memory log that nobody needs or that costs too much to keep."""
+    def cut(self, replica: Replica, bytes_max: int | None = None) -> None:
+        """Drop the part of the in-memory log that nobody needs or that costs too much to keep.
+        `bytes_max` takes the place of `memory_log_bytes_max`."""
         share = max(1, len(self._host.replicas))
         core = replica.core
         durable = replica.machine.durable_applied
         pinned = self.pins().get(replica.shard)
         limit = durable if pinned is None else min(durable, pinned)
-        keep_bytes = self._settings.memory_log_bytes_max // share
+        keep_bytes = (bytes_max or self._settings.memory_log_bytes_max) // share
         index = min(limit, core.log_index_before_last_bytes(keep_bytes))
         if index > core.first_index:
             core.compact(index)

@@ -1,4 +1,4 @@
-"""Tell glibc to keep large blocks instead of giving them back to the kernel after each use.
+"""When glibc gives memory back to the kernel: on request, and not after each use of a large block.
 
 By default a block of 128 KiB or more is mapped and unmapped, or trimmed, every time it is used, and each
 of its pages is faulted in and zeroed again. A frame of 256 KiB is copied several times on its way through
@@ -9,6 +9,7 @@ of one link, CPU time per frame: 256 KiB 1,450 us before and 130 us after, 1 MB 
 from __future__ import annotations
 
 import ctypes
+from contextlib import suppress
 
 M_TRIM_THRESHOLD = -1
 M_MMAP_THRESHOLD = -3
@@ -28,3 +29,9 @@ def keep_large_blocks() -> bool:
     is_mapped_late: int = mallopt(M_MMAP_THRESHOLD, MMAP_BYTES)
     is_kept: int = mallopt(M_TRIM_THRESHOLD, TRIM_BYTES)
     return is_mapped_late == 1 and is_kept == 1
+
+
+def release_free_memory() -> None:
+    """By itself glibc gives back only the top of the heap. With another C library nothing happens."""
+    with suppress(OSError, AttributeError):
+        ctypes.CDLL(None).malloc_trim(0)

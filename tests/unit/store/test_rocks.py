@@ -180,3 +180,17 @@ def test_what_was_deleted_leaves_the_disk_without_other_writes(engines: RocksEng
         assert time.monotonic() < deadline, f"{file_bytes()} bytes are left"
         time.sleep(0.01)
     engine.close()
+
+
+def test_a_trim_frees_only_the_cache_that_tablets_cannot_need(engines: RocksEngines, tmp_path: Path) -> None:
+    engine = engines.open(str(tmp_path / "t"))
+    records = {b"%04d" % number: os.urandom(100) for number in range(2000)}
+    engine.write(records)
+    engine.flush()
+    for _ in range(2):
+        assert engine.get_many(list(records)) == list(records.values())
+        engines.trim_cache(engine.byte_count())
+        assert engines._cache.get_usage() > 200_000
+        engines.trim_cache(0)
+        assert engines._cache.get_usage() < 50_000
+    engine.close()

@@ -119,3 +119,16 @@ def test_leftovers_of_a_crash_are_removed_and_names_made_durable() -> None:
     assert segments.segments == [(3, 8192)]
     assert disk.list(LOG) == [RESERVE_NAME, spare_name_of(1), name_of(3)]
     assert "sync_dir" in steps
+
+
+def test_spare_can_be_given_back_and_the_reserve_stays() -> None:
+    disk = SimFiles()
+    segments = _files(disk)
+    segments.fill_reserve()
+    segments.make(1, 1, 0, is_own=False)
+    segments.make(2, 2, 0, is_own=False)
+    segments.retire()
+    segments.drop_spare()
+    segments.drop_spare()
+    assert disk.list(LOG) == [RESERVE_NAME, name_of(2)]
+    assert not segments.make(3, 3, 0, is_own=False).header.is_written_before

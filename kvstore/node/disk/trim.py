@@ -1,0 +1,96 @@
+"""After a burst of writes the node gives back the memory and the disk space that the burst took.
+
+Caches and the log kept for slow peers are bounded, but they stay full of what may be gone for good, such as
+the counters of a million callers who came once. Steady load, high or low, trims nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Any
+
+import msgspec
+
+from kvstore.node.disk.maintenance import MIB, Maintenance
+from kvstore.node.replication.host import Host
+from kvstore.store.engine import Engines
+from kvstore.types import NodeId
+from kvstore.wal import Wal
+
+
+class TrimSettings(msgspec.Struct, frozen=True):
+    interval_s: float = 10.0
+    burst_records_min: int = 30_000
+    """Records written to all tablets in one interval. Not log bytes: a small entry expires many keys."""
+    quiet_records_max: int = 1_500
+    memory_log_bytes_max: int = MIB
+    """Log that stays in memory, all shards together."""
+
+
+class Trim:
+    """Takes one step in each quiet interval after a burst. `reached` names the peers that answer."""
+
+    def __init__(
+        self,
+        host: Host,
+        maintenance: Maintenance,
+        wal: Wal,
+        engines: Engines,
+        reached: Callable[[], Collection[NodeId]],
+    ) -> None:
+        self._host = host
+        self._maintenance = maintenance
+        self._wal = wal
+        self._engines = engines
+        self._reached = reached
+        self._steps = (self._flush, self._drop, self._release)
+        self._next: int | None = None
+        """Which step is due; None: there was no burst since the last one."""
+        self._record_count = 0
+        self.settings = TrimSettings()
+        self.release_memory: Callable[[], None] = lambda: None
+        """Hands what the process has freed to the system. Runs in a thread."""
+
+    def start(self) -> None:
+        self._host.runtime.call_later(self.settings.interval_s, self._round)
+
+    def _round(self) -> None:
+        if self._host.is_stopped:
+            return
+        count = sum(replica.machine.written_count for replica in self._host.replicas.values())
+        written, self._record_count = count - self._record_count, count
+        if self._next is None:
+            if written >= self.settings.burst_records_min:
+                self._next = 0
+        elif self._is_quiet(written):
+            self._steps[self._next]()
+            self._next = self._next + 1 if self._next + 1 < len(self._steps) else None
+        else:
+            self._next = 0
+        self.start()
+
+    def _is_quiet(self, written: int) -> bool:
+        """Not while a peer is away: without the log it would need snapshots. The count falls when a replica
+        leaves or is replaced."""
+        return 0 <= written <= self.settings.quiet_records_max and {*self._host.peers} <= {*self._reached()}
+
+    def _flush(self) -> None:
+        for replica in self._host.replicas.values():
+            if replica.unflushed_bytes:
+                self._maintenance.flush(replica)
+
+    def _drop(self) -> None:
+        """Maintenance then reclaims the segments that held these entries."""
+        for replica in self._host.replicas.values():
+            self._maintenance.cut(replica, self.settings.memory_log_bytes_max)
+            replica.machine.clear_head_cache()
+
+    def _release(self) -> None:
+        host = self._host
+        self._engines.trim_cache(sum(replica.machine.byte_count() for replica in host.replicas.values()))
+        host.log.run(self._wal.drop_spare, self._done)
+        host.runtime.in_thread(self.release_memory, self._done, lane="files")
+
+    def _done(self, _result: Any, error: BaseException | None) -> None:
+        if error is not None:
+            self._host.fail(error)
