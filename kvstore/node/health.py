@@ -58,7 +58,7 @@ class Health:
         if self.is_leaving:
             running = Check("running", False, "this node is stopping")
         return [
-            _warning("member", node.peer_settings.told()),
+            self._member(),
             self._leaders_known(),
             self._restored(),
             _warning("no_quarantine", self._damage()),
@@ -80,6 +80,14 @@ class Health:
             if check.is_warning or not check.is_ok
         )
 
+    def _member(self) -> Check:
+        if self._is_joining() and not self._node.access.is_known:
+            return Check("member", False, "the cluster's users have not been read yet")
+        return _warning("member", self._node.peer_settings.told())
+
+    def _is_joining(self) -> bool:
+        return self._host.runtime.now() - self._node.hosting_since < JOIN_S
+
     def _leaders_known(self) -> Check:
         """A node that knows no leader at all is cut off, or nobody can do better: either way it serves
         nothing. One shard without a majority is without it at every node."""
@@ -87,8 +95,7 @@ class Health:
         leaderless = [replica.shard for replica in replicas.values() if replica.core.leader is None]
         if not leaderless:
             return Check("leaders_known", True)
-        is_joining = self._host.runtime.now() - self._node.hosting_since < JOIN_S
-        is_ok = len(leaderless) < len(replicas) and not is_joining
+        is_ok = len(leaderless) < len(replicas) and not self._is_joining()
         return Check("leaders_known", is_ok, f"no leader known for shards {leaderless}", is_warning=is_ok)
 
     def _restored(self) -> Check:

@@ -118,3 +118,18 @@ def test_a_join_token_lets_one_node_join_and_ends_with_its_start() -> None:
     script.run(5.0)
     assert answers == [201]
     assert statuses(script, token) == [401] * 3
+
+
+def test_a_new_cluster_without_users_asks_for_no_token_and_tells_its_checks_once_it_is_ready() -> None:
+    script = Script()
+    script.restart(N1, N2, N3)
+    waiting = {N1, N2, N3}
+    while waiting:
+        assert script.world.now < 30
+        script.run(0.002)
+        for name in sorted(waiting):
+            answer = script.ask(name, "GET", "/readyz?verbose=1")
+            assert answer.status in (200, 503)
+            assert json.loads(answer.body)["checks" if answer.status == 200 else "failed"]
+            if answer.status == 200:
+                waiting.remove(name)

@@ -52,7 +52,8 @@ def _answer_checks(context: Context, request: Request, checks: list[Check], quer
     failed = [check for check in checks if not check.is_ok]
     content: dict[str, Any] = {}
     caller = request.caller
-    if api.flag_of(query, "verbose"):
+    # A node that cannot judge callers yet tells them nothing, and asks for no token: there may be none.
+    if api.flag_of(query, "verbose") and context.access.is_known:
         caller.use(ADMIN)
         content["checks"] = [
             {"name": check.name, "ok": check.is_ok, "detail": check.detail} for check in checks
@@ -60,6 +61,8 @@ def _answer_checks(context: Context, request: Request, checks: list[Check], quer
         content["warnings"] = [
             {"name": check.name, "detail": check.detail} for check in checks if check.is_warning
         ]
+    if failed and not context.access.is_known:
+        raise NotReady("member: this node is starting and waits for the meta shard", failed=["member"])
     if failed and not (caller.is_observed or caller.rights.is_admin):
         raise NotReady("not ready: with verbose=1 an administrator is told why")
     if failed:

@@ -70,6 +70,11 @@ class Access:
 
     # ---- the copy --------------------------------------------------------------------------------
 
+    @property
+    def is_known(self) -> bool:
+        """Whether names are needed is known without asking. Not so early in a node's first life."""
+        return self.is_open or self._as_of >= 0
+
     def follow(self) -> None:
         """The cluster map or the feature level has changed."""
         cluster_map = self._map
