@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from kvstore.http.messages import Response
 from kvstore.types import NodeId, ShardId
+from tests.sim.newcomer import NAME as NEWCOMER
 
 if TYPE_CHECKING:
     from tests.sim.faults import Faults
@@ -47,13 +48,17 @@ class Limp:
         return self.rng.choice(self.cluster.config.node_ids())
 
     def begin(self) -> None:
-        network, others = self.cluster.network, [n for n in self.cluster.config.node_ids() if n != self.lame]
+        # Also a node that has joined, or will: with it a mute leader would keep its majority.
+        network, others = (
+            self.cluster.network,
+            sorted({*self.cluster.config.node_ids(), NEWCOMER} - {self.lame}),
+        )
         if self.manner == "deaf":
             network.cut |= {(other, self.lame) for other in others}
         elif self.manner == "mute":
             network.cut |= {(self.lame, other) for other in others}
         elif self.manner == "pair":
-            other = self.rng.choice(others)
+            other = self.rng.choice([name for name in others if name in self.cluster.machines])
             network.cut |= {(self.lame, other), (other, self.lame)}
         elif self.manner == "hung disk":
             self.cluster.machines[self.lame].disk.hung_until = self.world.now + LIMP_S + SETTLE_S

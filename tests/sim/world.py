@@ -1,4 +1,4 @@
-"""Virtual time, one heap of events, seeded dice: the world that a simulated cluster lives in.
+"""Virtual time, one heap of events, seeded random numbers: the world that a simulated cluster lives in.
 
 Nothing here knows what a node is. A `SimRuntime` belongs to one process life: when the process is
 killed, everything it scheduled dies with it.
@@ -16,15 +16,16 @@ from tests.support.sim_files import Crashed
 
 
 class Event:
-    __slots__ = ("args", "callback", "is_cancelled")
+    __slots__ = ("args", "callback", "is_over")
 
     def __init__(self, callback: Callable[..., None], args: tuple[Any, ...]) -> None:
         self.callback = callback
         self.args = args
-        self.is_cancelled = False
+        self.is_over = False
+        """It has run, or was cancelled."""
 
     def cancel(self) -> None:
-        self.is_cancelled = True
+        self.is_over = True
 
 
 class World:
@@ -83,8 +84,9 @@ class World:
 
     def _step(self) -> None:
         when, _number, event = heapq.heappop(self._heap)
-        if event.is_cancelled:
+        if event.is_over:
             return
+        event.is_over = True
         self.now = max(self.now, when)
         self.events_run += 1
         try:
@@ -180,8 +182,10 @@ class SimRuntime:
         late, self._late = self._late, []
         self.paused_until = self.busy_until
         for event in late:
-            event.cancel()
-            self.world.after(0.0, event.callback, *event.args)
+            # What came due in a pause that was extended has been put off again, as another event.
+            if not event.is_over:
+                event.cancel()
+                self.world.after(0.0, event.callback, *event.args)
 
     def in_thread(
         self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None], *, lane: str
