@@ -9,6 +9,7 @@ A test that is skipped because it "needs" something fails if KVSTORE_TESTS_SKIP_
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
@@ -73,6 +74,12 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadScopeSch
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if is_worker(config):
         items.sort(key=lambda item: _turn(item.nodeid))
+
+
+def pytest_collection_finish() -> None:
+    """Else each full collection walks through thousands of tests, and stalls the one that runs."""
+    gc.freeze()
+    gc.set_threshold(20_000, 20, 20)
 
 
 def _turn(nodeid: str) -> int:

@@ -23,6 +23,7 @@ from kvstore.gateway.steps.tokens import TokenAuthentication
 from kvstore.gateway.store import Store
 from kvstore.http.server import HttpLimits, HttpServer
 from tests.support.http_socket import Running
+from tests.support.steady_clock import ignore_stalls
 
 Answer = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
@@ -127,22 +128,23 @@ async def gateway(
     store: Store | None = None,
     wall_s: Callable[[], float] = time.time,
 ) -> AsyncIterator[RunningGateway]:
+    ignore_stalls()
     loop = asyncio.get_running_loop()
     parts = Parts(
         registry=Registry(loop),
         bodies=bodies or BodyHolder(),
         via="kvgateway-test",
-        now=time.monotonic,
+        now=loop.time,
         call_later=loop.call_later,
         getrandbits=random.Random(1).getrandbits,
-        date_line=DateLine(time.monotonic),
+        date_line=DateLine(loop.time),
         tokens=None if store is None else TokenAuthentication(store, wall_s),
         limits=None if store is None else SharedLimits(store, loop.call_later),
         idempotency=None if store is None else Idempotency(store, wall_s, random.getrandbits),
     )
     calls: list[Call] = []
     chain = assemble(parse(config, "gateway.yaml", environment or {}), parts, jwt)
-    serving = Gateway(chain, time.monotonic, lambda call, now_s: calls.append(call), "test")
+    serving = Gateway(chain, loop.time, lambda call, now_s: calls.append(call), "test")
     limits = HttpLimits(sweep_s=0.02, linger_s=0.3)
     server = HttpServer(serving.handle, limits, refusal=serving.refusal, takes_uploads=True)
     await server.start("127.0.0.1", 0)

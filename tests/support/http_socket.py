@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from kvstore.http.connection import Connection
 from kvstore.http.messages import Request, Response
 from kvstore.http.server import HttpLimits, HttpServer, TlsPort
+from tests.support.steady_clock import ignore_stalls
 
 HOST = b"Host: x\r\n"
 
@@ -54,6 +55,7 @@ async def serving(
     tls: TlsPort | None = None,
     **limits: float,
 ) -> AsyncIterator[Running]:
+    ignore_stalls()
     settings: dict[str, float] = {"sweep_s": 0.02, "linger_s": 0.3} | limits
     server = HttpServer(handle, HttpLimits(**settings), body_limit)  # type: ignore[arg-type]
     await server.start("127.0.0.1", 0, tls=tls)

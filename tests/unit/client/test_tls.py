@@ -165,7 +165,7 @@ async def test_a_write_that_no_node_read_for_its_certificate_has_not_happened(
     context = client_context(made.ca, strange.certificate, strange.key)
     seen: list[object] = []
     async with serving(seen.append, tls=TlsPort(Certificate(made.node("n1")).accepting)) as running:
-        client = kind(f"https://127.0.0.1:{running.port}", tls=context, timeout=0.5, direct=False)
+        client = kind(f"https://127.0.0.1:{running.port}", tls=context, timeout=2.0, direct=False)
         with pytest.raises(Unavailable, match="refuses this side's certificate"):
             await (client.put("a", "b") if kind is AsyncClient else asyncio.to_thread(client.put, "a", "b"))
         await (client.close() if kind is AsyncClient else asyncio.to_thread(client.close))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import time
 
 import pytest
 
@@ -42,9 +41,9 @@ async def test_sections_fail_for_themselves():
             "ads: {backend: slow, path: /a, fallback: []}, text: {backend: plain, path: /t, fallback: null}"
         )
         async with gateway(page(urls, sections)) as running:
-            began = time.monotonic()
+            began = running.parts.now()
             received = await running.exchange(get("/home", LAST))
-            assert time.monotonic() - began < 2, (
+            assert running.parts.now() - began < 2, (
                 "a silent backend has five times the budget before it times out"
             )
             assert content_of(received) == {

@@ -11,6 +11,7 @@ from kvstore.http.messages import Request, Response
 from kvstore.http.server import HttpLimits, HttpServer
 from kvstore.wire.api import problem
 from tests.support.http_socket import HOST, Running, get, post_of, read_answer, status_of, until
+from tests.support.steady_clock import ignore_stalls
 
 LARGE = 300_000
 
@@ -61,6 +62,7 @@ async def taker():
 
 @pytest.fixture
 async def running(taker):
+    ignore_stalls()
     limits = HttpLimits(sweep_s=0.02, linger_s=0.3, body_s=0.2, body_bytes_min=1000)
     server = HttpServer(taker, limits, takes_uploads=True)
     await server.start("127.0.0.1", 0)

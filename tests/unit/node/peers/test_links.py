@@ -16,6 +16,7 @@ from kvstore.node.runtime.protocols import Lane
 from kvstore.types import NodeId
 from kvstore.wire.peer import AddressBook, Hello, Refusal, decode, encode
 from tests.support.http_socket import until
+from tests.support.steady_clock import ignore_stalls
 
 N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
 QUICK = LinkSettings(retry_min_s=0.01, retry_max_s=0.05, hello_s=1.0)
@@ -55,6 +56,7 @@ class Node:
 
 @asynccontextmanager
 async def running(*nodes: Node) -> AsyncIterator[None]:
+    ignore_stalls()
     for node in nodes:
         if not node.port:
             await node.listen()

@@ -60,7 +60,6 @@ async def test_a_certificate_of_another_authority_is_refused_on_both_sides(
 ) -> None:
     strange = Certificates(tmp_path / "strange")
     told = await refused(speaking(N1, made.node("n1")), speaking(N2, strange.node("n2")), caplog)
-    print(told, caplog.text)
     assert all("its certificate is refused: " in each for each in told)
 
 
@@ -68,7 +67,6 @@ async def test_another_nodes_certificate_is_refused_on_both_sides(
     made: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
     told = await refused(speaking(N1, made.node("n1")), speaking(N2, made.node("n3")), caplog)
-    print(told, caplog.text)
     expected = "node n2 shows another certificate than that of kvstore://demo/n2: kvstore://demo/n3"
     assert expected in told[0]
     assert expected in told[1]
@@ -81,7 +79,6 @@ async def test_a_clients_certificate_is_refused(made: Certificates, caplog: pyte
     b.links._tls.shown().dialling.load_cert_chain(client.certificate, client.key)
     b.links._tls.shown().accepting.load_cert_chain(client.certificate, client.key)
     told = await refused(a, b, caplog)
-    print(told, caplog.text)
     assert "its certificate is refused: unsuitable certificate purpose" in told[0]
     assert "that of the client 'ann'" in told[1]
 
@@ -92,7 +89,6 @@ async def test_a_certificate_out_of_its_dates_is_refused_on_both_sides(
 ) -> None:
     late = made.node("n2", days=days, begins=begins)
     told = await refused(speaking(N1, made.node("n1")), speaking(N2, late), caplog)
-    print(told, caplog.text)
     assert f"its certificate is refused: certificate {reason}" in told[0]
     assert "refuses this side's certificate" in told[1]
 
