@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from chaos.checkers.caches import check_hits
-from tests.sim.cache_clients import CacheClient
+from tests.sim.cache_clients import CacheClient, is_too_old
 from tests.sim.mutations import MUTATIONS
 from tests.sim.script import N1, N2, Script
 
@@ -17,7 +17,7 @@ ROUNDS = 5
 
 def busy_cache(seed: int) -> Sequence[CacheClient]:
     """Clients of one shard whose leader changes all the time, mostly between two nodes."""
-    dice, script = Random(seed), Script(seed=seed)
+    rng, script = Random(seed), Script(seed=seed)
     script.start()
     clients = [CacheClient(script.cluster, number, Random(f"{seed}/{number}")) for number in range(8)]
     clients[0].crowd = clients
@@ -29,10 +29,10 @@ def busy_cache(seed: int) -> Sequence[CacheClient]:
     for _ in range(ROUNDS):
         for name in (N1, N2):
             script.lead(name)
-            script.run(dice.uniform(0, 2))
+            script.run(rng.uniform(0, 2))
         leader = script.leader()
         assert leader is not None
-        fault = dice.choice(("kill", "freeze", "cut off"))
+        fault = rng.choice(("kill", "freeze", "cut off"))
         if fault == "kill":
             script.kill(leader)
         elif fault == "freeze":
@@ -65,3 +65,21 @@ def test_no_old_value_is_shown_and_nine_of_ten_gets_are_hits() -> None:
 def test_a_planted_bug_is_found(name: str) -> None:
     with MUTATIONS[name].plant():
         assert any(busy_cache(seed)[0].judge() for seed in range(1, 6))
+
+
+def test_a_put_that_a_node_sent_to_two_leaders_is_not_to_be_sent_anew() -> None:
+    """Seed 150: the caller sent one copy, so `session-unknown` told it that none was carried out."""
+    script, target = Script(), "/v1/caches/pages/k"
+    script.start()
+    script.lead(N1)
+    assert script.ask(N1, "PUT", "/v1/caches/pages", b'{"capacity":"64KiB"}').status == 200
+    date = script.ask(N2, "PUT", target, b"old").headers["KV-Clock"]
+    script.cut(N1, N2)
+    identity = {"KV-Session": "ab" * 16, "KV-Sequence": "1", "KV-Since": date, "KV-Timeout": "10s"}
+    pending = script.send(N2, "PUT", target, b"new", identity)
+    script.run(0.1)
+    assert script.ask(N1, "GET", target).body == b"new"
+    script.kill(N1)
+    script.run(6.0)
+    assert pending.response.status == 504
+    assert not is_too_old(pending.response)

@@ -160,7 +160,8 @@ class TestRepeatedPuts:
         alone = group.ask(N4, CachedPut(b"c", b"1"), timeout_s=6.0)
         group[N1].stop()
         group.lead(N2)
-        assert [list(each) for each in dated.wait().value[2]] == [[SESSION_UNKNOWN]]
+        with pytest.raises(OutcomeUnknown, match="former leader"):
+            dated.wait()
         for each in (undated, alone):
             with pytest.raises(OutcomeUnknown):
                 each.wait()
