@@ -28,7 +28,7 @@ from chaos.targets.local import PROJECT, LocalCluster
 from kvstore.client import Client
 from tests.support.transfers import OPENING, Transfers, balance, open_accounts
 
-ACCOUNTS = 200
+ACCOUNTS = 1000
 WARM_S = 5.0
 BATCH = 1000
 IN_FLIGHT = 8
@@ -41,6 +41,8 @@ def main() -> int:
     parser.add_argument("--shards", type=int, default=16)
     parser.add_argument("--into", default="4,64", help="numbers of shards to restore into")
     parser.add_argument("--per-s", type=float, default=500.0, help="transfers")
+    parser.add_argument("--clients", type=int, default=64, help="transfers at a time, at most")
+    parser.add_argument("--nodes", type=int, default=3, help="that take the transfers")
     parser.add_argument("--keys", type=int, default=1_000_000, help="for the rates; 0: none")
     parser.add_argument("--directory", type=Path, default=Path("/var/tmp"))
     options = parser.parse_args()
@@ -79,11 +81,11 @@ def _kvctl(cluster: LocalCluster, *arguments: str) -> tuple[float, int]:
 
 def _under_transfers(place: Path, options: argparse.Namespace) -> list[Path]:
     backups = [place / f"backup-{number}" for number in range(options.backups)]
-    with _cluster(place / "source", options.shards) as cluster:
+    with _cluster(place / "source", options.shards, options.nodes) as cluster:
         addresses = list(cluster.client.values())
         with Client(*addresses, timeout=30.0) as client:
             open_accounts(client, ACCOUNTS)
-        with Transfers(addresses, ACCOUNTS, options.per_s) as transfers:
+        with Transfers(addresses, ACCOUNTS, options.per_s, clients=options.clients) as transfers:
             time.sleep(WARM_S)
             alone = _p99_ms(transfers.times_s)
             first, begun = transfers.done, time.monotonic()
@@ -131,7 +133,9 @@ def _rates(place: Path, options: argparse.Namespace) -> None:
         restored = options.keys / seconds
         print(f"restore     {restored:8.0f} keys/s, {restored / puts:.2f} of puts  {_memory(cluster, mib)}")
         with Client(*cluster.client.values(), timeout=120.0) as client:
+            begun = time.monotonic()
             assert client.count() == options.keys, "keys are missing"
+            print(f"all keys counted in {time.monotonic() - begun:.1f} s")
 
 
 def _put_all(cluster: LocalCluster, count: int) -> float:

@@ -78,7 +78,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=9)
     options = parser.parse_args()
 
-    size, dice = options.entries, random.Random(1)
+    size, rng = options.entries, random.Random(1)
     caches = {
         "cachetools TTL, lock": with_lock(cachetools.TTLCache(size, TTL_S)),
         "cachetools LRU, lock": with_lock(cachetools.LRUCache(size)),
@@ -91,8 +91,8 @@ def main() -> None:
     weights = list(accumulate(rank**-0.9 for rank in range(1, len(names) + 1)))
     took: dict[str, list[tuple[float, float]]] = {name: [] for name in caches}
     for _ in range(options.rounds):
-        there = dice.choices(names[:size], k=options.calls)
-        asked = dice.choices(names, cum_weights=weights, k=options.calls)
+        there = rng.choices(names[:size], k=options.calls)
+        asked = rng.choices(names, cum_weights=weights, k=options.calls)
         for name, calls in caches.items():
             for key in names[:size]:
                 calls.put(key, 1)

@@ -1,6 +1,6 @@
 """A whole cluster of real nodes on virtual time: the code that ships, on a faked network, disk and clock.
 
-What is faked: `Runtime` (time, dice, threads), `Transport` (network), `Files` (disk). What runs as it
+What is faked: `Runtime` (time, rng, threads), `Transport` (network), `Files` (disk). What runs as it
 ships: API handlers, router, host, Raft, log, store with the memory engine, first boot, snapshots.
 """
 

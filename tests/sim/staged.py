@@ -406,7 +406,7 @@ STAGED_LATER = {
     "late": {"unheard_coordinator": 4.5, "equal_rival": 3.2},
     "later": {"late_decision": 2.5},
 }
-"""Those that came later have dice of their own, of this name: seeds without them stay what they were."""
+"""Those that came later have an rng of their own, of this name: seeds without them stay as they are."""
 STAGED_MOVES = {"move": 1.0, "move_and_ambush": 4.0}
 """Where there are more nodes than a shard has replicas."""
 STAGED_MEMBERS = {"members_and_ambush": 2.5, "members_and_cut": 3.5}

@@ -1,6 +1,6 @@
 """A disk in memory that does what real disks may do: `Files` for tests and the simulator.
 
-Only what was synced is safe. `crash` cuts the power: of each file's unsynced writes a dice-chosen subset
+Only what was synced is safe. `crash` cuts the power: of each file's unsynced writes a random subset
 of sectors survives, of each directory's unsynced changes a prefix. `kill` ends the process only: all that
 was written stays in the page cache and can still be lost to a later `crash`. Failures are injected with
 `fail`, a limit on space with `capacity_bytes`, rot with `flip`, a short file with `cut`, files that can not

@@ -14,7 +14,6 @@ from chaos.exchange import Connection, Lost, NotSent
 from kvstore.client import Client
 
 HEADERS = {"Content-Type": "application/json", "KV-Timeout": "5s"}
-CLIENTS = 16
 OPENING = 1000
 
 
@@ -38,12 +37,15 @@ def balance(client: Client, count: int) -> int:
 class Transfers:
     """Goes on in a thread of its own until the block ends."""
 
-    def __init__(self, addresses: Sequence[str], accounts: int, per_s: float, seed: int = 1) -> None:
+    def __init__(
+        self, addresses: Sequence[str], accounts: int, per_s: float, seed: int = 1, clients: int = 16
+    ) -> None:
         self.times_s: list[float] = []
         """What each transfer took that was acknowledged."""
         self._addresses = addresses
         self._accounts = accounts
-        self._pause_s = CLIENTS / per_s
+        self._clients = clients
+        self._pause_s = clients / per_s
         self._rng = Random(seed)
         self._is_over = False
         self._thread = threading.Thread(target=lambda: asyncio.run(self._run()), daemon=True)
@@ -63,7 +65,7 @@ class Transfers:
         return len(self.times_s)
 
     async def _run(self) -> None:
-        await asyncio.gather(*(self._client(number) for number in range(CLIENTS)))
+        await asyncio.gather(*(self._client(number) for number in range(self._clients)))
 
     async def _client(self, number: int) -> None:
         connection = Connection(self._addresses[number % len(self._addresses)])

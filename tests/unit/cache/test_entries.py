@@ -88,18 +88,18 @@ def test_the_too_heavy_is_not_kept_and_replaces_what_was_there():
 
 @pytest.mark.parametrize("policy", POLICIES)
 def test_weights_and_ends_add_up_whatever_happens(policy):
-    dice, clock = random.Random(5), Clock()
+    rng, clock = random.Random(5), Clock()
     entries = Entries(200, policy, clock, RLock())
     for _ in range(10_000):
-        key = dice.randrange(100)
-        match dice.randrange(4):
+        key = rng.randrange(100)
+        match rng.randrange(4):
             case 0:
                 entries.get(key, None)
             case 1:
                 entries.delete(key)
             case _:
-                entries.put(key, key, dice.randrange(1, 20), dice.choice([None, 0.1, 3, 50]))
-        clock.now += dice.random()
+                entries.put(key, key, rng.randrange(1, 20), rng.choice([None, 0.1, 3, 50]))
+        clock.now += rng.random()
         assert entries.weight == sum(entry.weight for entry in entries._entries.values()) <= 200
     with_end = {key for key, entry in entries._entries.items() if entry.end_s is not None}
     assert {key for keys in entries._expiry._keys.values() for key in keys} == with_end

@@ -24,11 +24,11 @@ def kept(found, keys):
 @pytest.mark.parametrize(("policy", "theirs"), [("lru", cachetools.LRUCache), ("fifo", cachetools.FIFOCache)])
 @pytest.mark.parametrize("heaviest", [1, 30])
 def test_the_same_as_cachetools(policy, theirs, heaviest):
-    dice = random.Random(7)
+    rng = random.Random(7)
     ours, reference = entries(policy, 100), theirs(100, getsizeof=lambda weight: weight)
     for _ in range(20_000):
-        key, weight = int(dice.paretovariate(0.3)) % 1000, dice.randint(1, heaviest)
-        match dice.randrange(8):
+        key, weight = int(rng.paretovariate(0.3)) % 1000, rng.randint(1, heaviest)
+        match rng.randrange(8):
             case 0:
                 assert ours.delete(key) == (reference.pop(key, None) is not None)
             case 1 | 2:
@@ -110,9 +110,9 @@ def test_sieve_as_published():
 
 
 def zipf(count, keys, exponent, seed):
-    dice = random.Random(seed)
+    rng = random.Random(seed)
     weights = list(accumulate(rank**-exponent for rank in range(1, keys + 1)))
-    return dice.choices(range(keys), cum_weights=weights, k=count)
+    return rng.choices(range(keys), cum_weights=weights, k=count)
 
 
 def hit_share(policy, trace, capacity):

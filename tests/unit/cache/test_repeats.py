@@ -27,12 +27,12 @@ def test_what_began_before_the_term_is_too_old_and_so_is_any_other_date() -> Non
 
 def test_no_put_is_new_twice_however_many_come_between() -> None:
     """The first copy is sent at any date, the others come at any time after it."""
-    dice, term, puts_max = Random(1), Repeats(1, 5), 5
+    rng, term, puts_max = Random(1), Repeats(1, 5), 5
     sent: list[tuple[int, int]] = []
     done = set()
     for number in range(2000):
         sent.append((number, term.date))
-        sequence, since = dice.choice(sent[-50:])
+        sequence, since = rng.choice(sent[-50:])
         found = term.note(ANN, sequence, since)
         if found is Found.NEW:
             assert sequence not in done

@@ -82,15 +82,15 @@ def general(number: int, operation: Operation) -> Operation:
 def test_it_agrees_with_the_general_checker() -> None:
     verdicts = []
     for seed in range(3000):
-        dice = Random(seed)
-        values = [f"v{number}" for number in range(dice.randint(1, 3))]
+        rng = Random(seed)
+        values = [f"v{number}" for number in range(rng.randint(1, 3))]
         history = []
-        for value in [*values, *dice.choices([None, *values], k=dice.randint(1, 4))]:
-            began = dice.random() * 10
-            ended = began + dice.random() * 4
+        for value in [*values, *rng.choices([None, *values], k=rng.randint(1, 4))]:
+            began = rng.random() * 10
+            ended = began + rng.random() * 4
             if len(history) < len(values):
                 assert value is not None
-                history.append(put(value, began, ended if dice.random() < 0.8 else None))
+                history.append(put(value, began, ended if rng.random() < 0.8 else None))
             else:
                 history.append(get(value, began, ended))
         is_right = not check_caches(history)

@@ -242,14 +242,14 @@ def test_what_no_term_can_reach_makes_room(group: CachingGroup) -> None:
 def test_memory_stays_below_the_capacity(policy: str, size: int) -> None:
     """Of sizes, not of time: all that Python allocates while entries come and go, times to live included."""
     # Python's tables have just grown when they have so many entries: they are emptiest then.
-    entries_max, dice = 1400, Random(1)
+    entries_max, rng = 1400, Random(1)
     capacity = entries_max * weight_of(b"key-%020d" % 0, b"x" * size)
     group = CachingGroup(capacity=capacity, policy=policy, ttl="1h")
     replica, caches = group[N1].replica(), group.caches[N1]
 
     def put(number: int) -> None:
         key = b"key-%020d" % number
-        request = CacheRequest("pages", 0, (CachedPut(key, dice.randbytes(size)), CachedGet(key)))
+        request = CacheRequest("pages", 0, (CachedPut(key, rng.randbytes(size)), CachedGet(key)))
         caches._carry_out(request, replica)
 
     put(0)

@@ -123,29 +123,29 @@ def test_what_was_moved_by_hand_stays() -> None:
 @settings(max_examples=20, deadline=None)
 @given(st.randoms(use_true_random=False), st.sampled_from([1, 3]), st.booleans())
 def test_through_any_changes_the_rules_hold_and_only_what_must_moves(
-    dice: Random, zones: int, are_alike: bool
+    rng: Random, zones: int, are_alike: bool
 ) -> None:
     weights, hosts_shared = ([1.0], 0.0) if are_alike else ([0.5, 1.0, 2.0], 0.3)
     members: list[Member] = []
 
     def newcomer(number: int) -> Member:
-        host, zone = f"h{number}", f"z{dice.randrange(zones)}"
-        if members and dice.random() < hosts_shared:
-            neighbour = dice.choice(members)
+        host, zone = f"h{number}", f"z{rng.randrange(zones)}"
+        if members and rng.random() < hosts_shared:
+            neighbour = rng.choice(members)
             host, zone = neighbour.host, neighbour.zone
-        return Member(NodeId(f"n{number}"), host, zone, dice.choice(weights))
+        return Member(NodeId(f"n{number}"), host, zone, rng.choice(weights))
 
     for number in range(6):
         members.append(newcomer(number))
     placement = plan(members)
     for number in range(6, 18):
-        if dice.random() < 0.5 or len(members) < 6:
+        if rng.random() < 0.5 or len(members) < 6:
             arrived = newcomer(number)
             members.append(arrived)
             after = plan(members, placement)
             due = fair_shares(members, ALL_SHARDS, 3)[arrived.node]
         else:
-            gone = members.pop(dice.randrange(len(members)))
+            gone = members.pop(rng.randrange(len(members)))
             after = plan([*members, replace(gone, is_leaving=True)], placement)
             assert after == plan(members, placement)
             due = Fraction(loads(placement)[gone.node])

@@ -187,19 +187,19 @@ def test_takes_in_advance_no_more_than_the_share(tablet: Tablet) -> None:
 
 
 def test_replicas_agree_whatever_comes(make_tablet: MakeTablet) -> None:
-    dice = random.Random(5)
+    rng = random.Random(5)
     tablets = [make_tablet("memory"), make_tablet("rocks")]
     for _ in range(400):
-        subjects = sorted({f"user:{dice.randrange(60)}" for _ in range(dice.randint(1, 3))})
-        algorithm = dice.choice(list(Algorithm))
+        subjects = sorted({f"user:{rng.randrange(60)}" for _ in range(rng.randint(1, 3))})
+        algorithm = rng.choice(list(Algorithm))
         burst = 5 if algorithm in (Algorithm.TOKEN_BUCKET, Algorithm.LEAKY_BUCKET) else 0
-        limit = Limit(algorithm, 5, 1000, burst, dice.randint(1, 3))
-        ops = [charge(*subjects, limit=limit, cost=dice.randint(1, 3), room=4000)]
-        if dice.random() < 0.2:
+        limit = Limit(algorithm, 5, 1000, burst, rng.randint(1, 3))
+        ops = [charge(*subjects, limit=limit, cost=rng.randint(1, 3), room=4000)]
+        if rng.random() < 0.2:
             ops.append(commands.expire(1, 20))
-        if dice.random() < 0.2:
+        if rng.random() < 0.2:
             ops.append(counter_commands.GiveBack(1, tablets[0].clock_ms, ops[0].counters))
-        step_ms = dice.choice((0, 3, 400, 70_000))
+        step_ms = rng.choice((0, 3, 400, 70_000))
         results = []
         for tablet in tablets:
             tablet.clock_ms += step_ms
