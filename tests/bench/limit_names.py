@@ -15,6 +15,7 @@ import json
 import tempfile
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -62,7 +63,7 @@ def report(cluster: LocalCluster, when: str) -> None:
     files = [path for name in cluster.names for path in cluster.data[name].rglob("*")]
     parts = {"tablets": 0, "log": 0}
     for path in files:
-        if path.is_file():
+        with suppress(FileNotFoundError):  # a compaction has just removed it
             parts["tablets" if path.suffix == ".sst" else "log"] += path.stat().st_blocks * 512
     told = ", ".join(f"{part} {size / (1 << 20):.0f} MiB" for part, size in parts.items())
     print(f"{when:28} memory {memory:.0f} MiB, {told}", flush=True)

@@ -4,6 +4,7 @@ import os
 import resource
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -168,7 +169,9 @@ def test_what_was_deleted_leaves_the_disk_without_other_writes(engines: RocksEng
     names = [b"a%08d" % number for number in range(20_000)]
 
     def file_bytes() -> int:
-        return sum(path.stat().st_size for path in (tmp_path / "tablet").glob("*.sst"))
+        while True:
+            with suppress(FileNotFoundError):  # a compaction has just removed it
+                return sum(path.stat().st_size for path in (tmp_path / "tablet").glob("*.sst"))
 
     engine.write(dict.fromkeys(names, bytes(60)))
     engine.flush()
