@@ -18,9 +18,9 @@ import msgspec
 
 from kvstore.cache.entries import Entries
 from kvstore.cache.repeats import Found, Repeats
-from kvstore.errors import InvalidArgument, KvError, NotFound, OutcomeUnknown
+from kvstore.errors import InvalidArgument, KvError, NotFound
 from kvstore.node.documents import Document, Documents
-from kvstore.node.replication.calls import Call, Done, ReadAnswer
+from kvstore.node.replication.calls import Call, Done
 from kvstore.node.replication.replica import Replica
 from kvstore.node.router import Router
 from kvstore.node.runtime.promises import Promise, sleep, spawn
@@ -145,16 +145,7 @@ class Caches:
 
     def ask(self, shard: ShardId, request: CacheRequest, deadline: float, done: Done) -> None:
         """Have the shard's leader carry it out. The value of the answer is `[date, is_repeated, results]`."""
-
-        def answered(answer: ReadAnswer | None, error: BaseException | None) -> None:
-            if call.is_doubtful and answer is not None and [SESSION_UNKNOWN] in answer.value[2]:
-                # The caller knows nothing of the copy that this node sent before, and would put it anew.
-                done(None, OutcomeUnknown("the shard's former leader may have carried it out"))
-            else:
-                done(answer, error)
-
-        call = self._call(shard, request, deadline, answered, is_forwarded=False)
-        self._router.dispatch(call)
+        self._router.dispatch(self._call(shard, request, deadline, done, is_forwarded=False))
 
     def _call(
         self, shard: ShardId, request: CacheRequest, deadline: float, done: Done, *, is_forwarded: bool

@@ -11,6 +11,7 @@ from random import Random
 import msgspec
 import pytest
 
+from kvstore.config.settings import Sessions
 from kvstore.node.router import Router
 from kvstore.types import NodeId
 from kvstore.wire import peer
@@ -231,3 +232,20 @@ class TestPitfall38:
         execute_every_time(monkeypatch)
         with pytest.raises(AssertionError, match="counted twice|answered in two ways|done twice"):
             schedule()
+
+
+def test_a_write_that_a_node_sent_twice_and_whose_record_is_gone_is_not_to_be_sent_anew() -> None:
+    """A client that sent one copy takes `session-unknown` for "not applied", and would count twice."""
+    script = Script(edit=lambda config: msgspec.structs.replace(config, sessions=Sessions(window=4)))
+    script.start()
+    script.lead(N1)
+    script.run(1.0)
+    script.cut(N1, N2)
+    pending = script.send(N2, "POST", "/v1/kv/n?op=incr", b"", _identity(1, 1) | {"KV-Timeout": "10s"})
+    script.run(0.1)
+    assert script.ask(N1, "PUT", "/v1/kv/later", b"", _identity(1, 9)).status == 201
+    script.kill(N1)
+    script.run(6.0)
+    assert script.value(N2, "n") == "1"
+    assert pending.status == 504
+    assert b"session-unknown" not in pending.response.body

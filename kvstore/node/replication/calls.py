@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from kvstore.errors import KvError, NoLeader, NotApplied, OutcomeUnknown, ReadTimeout
+from kvstore.store.results import SESSION_UNKNOWN
 from kvstore.types import ShardId
 
 if TYPE_CHECKING:
@@ -103,6 +104,10 @@ class Call:
         return self.consistency is None
 
     def finish(self, answer: Any) -> None:
+        if self.is_doubtful and [SESSION_UNKNOWN] in _results_of(answer):
+            # A caller who sent one copy takes that for "not applied", and sends the write as a new one.
+            self.fail(OutcomeUnknown("the shard's former leader may have carried it out"))
+            return
         done = self.done
         if done is not None:
             self.done = None
@@ -131,6 +136,11 @@ class Call:
             f"shard {self.shard} had no reachable leader before the deadline; nothing was proposed",
             retry_after=1,
         )
+
+
+def _results_of(answer: Answer | ReadAnswer) -> Any:
+    """Of the ops of a write: in the log, or to a cache (`Caches.ask`)."""
+    return answer.result.results if isinstance(answer, Answer) else answer.value[2]
 
 
 def live(calls: list[Call], now: float) -> list[Call]:
