@@ -99,6 +99,8 @@ class _Answers:
         body = b"" if request.method == "HEAD" else response.body
         self._unsent.append(_encode((request.number, response.status, response.head, body)))
         if not self.open:
+            # Else a cycle keeps the body until the garbage collector runs, thousands of requests later.
+            self._request.on_gone = None
             self._send()
         elif len(self._unsent) == 1:
             # One pass mostly answers several, and each write is a system call that wakes the caller.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 import msgpack
@@ -148,3 +149,16 @@ def test_what_cannot_be_understood_is_refused_as_a_whole(
 def test_json_is_refused(node: ApiNode) -> None:
     reply = node.ask_json("POST", "/v1/requests", {"requests": []})
     assert reply.status == 415
+
+
+def test_an_answered_request_lets_go_of_its_body_without_the_garbage_collector() -> None:
+    node, reply = ApiNode(), Reply()
+    inner = {"method": "PUT", "target": "/v1/kv/a", "headers": {}, "body": b"1"}
+    body = msgpack.packb({"requests": [inner]})
+    holders = sys.getrefcount(body)
+    request = node.request("POST", "/v1/requests", reply, **{"Content-Type": "application/msgpack"})
+    request.body = body
+    node.api.handle(request)
+    assert reply.status == 200
+    del request, reply
+    assert sys.getrefcount(body) == holders
