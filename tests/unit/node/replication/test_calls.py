@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from kvstore.errors import DiskFull, NoLeader, OutcomeUnknown, ReadTimeout
-from kvstore.node.replication.calls import Call, Stage, live
+from kvstore.node.replication.calls import Answer, Call, Stage, live
+from kvstore.store.results import OK, CommandResult
 from kvstore.types import ShardId
 
 
@@ -103,5 +104,6 @@ def test_a_doubtful_write_that_succeeds_has_succeeded() -> None:
     caller = Caller()
     call = make_call(caller)
     call.is_doubtful = True
-    call.finish("result")
-    assert caller.heard == [("result", None)]
+    answer = Answer(call.shard, CommandResult(True, [[OK]]), 0)
+    call.finish(answer)
+    assert caller.heard == [(answer, None)]
