@@ -53,7 +53,8 @@ DOUBT_S = 1.0
 """Silence after which a node is no longer taken for the leader that it was heard to be."""
 
 INDEX_RETRY_S = 0.25
-"""An index request unanswered for this long is asked again: reads repeat safely."""
+"""An index request unanswered for this long is sent again, under the same id. Every copy leaves after its
+reads came, so the answer to any will do. If only the newest counted, slow links would confirm no read."""
 
 
 class WriteReply(msgspec.Struct, array_like=True):
@@ -653,11 +654,14 @@ class Router:
         for number, ask in list(self._index_asks.items()):
             replica = ask.replica
             leader = replica.core.leader
-            is_stuck = now - ask.asked_at > INDEX_RETRY_S or leader is None or node_of(leader) != ask.node
-            if is_stuck or replica.led_term is not None:
+            still_leads = leader is not None and node_of(leader) == ask.node and replica.led_term is None
+            if not still_leads or self._is_deceived(replica) or not replica.reads.is_awaited(ask.context):
                 del self._index_asks[number]
                 for call in replica.reads.lost([ask.context]):
                     self._expire_or(call, now, self.dispatch)
+            elif now - ask.asked_at > INDEX_RETRY_S:
+                self._index_asks[number] = ask._replace(asked_at=now)
+                self._host.post(ask.node, Lane.CONTROL, peer.IndexRequest(number, replica.shard))
 
     def wake(self, shard: ShardId) -> None:
         """A leader became known: whatever waits for it may go."""

@@ -61,6 +61,10 @@ class ReadRounds:
         self._next_context += 1
         return context
 
+    def is_awaited(self, context: int) -> bool:
+        """Whether a caller still waits for this round."""
+        return any(call.done is not None for call in self.confirming.get(context, ()))
+
     def confirmed(self, rounds: Iterable[tuple[int, LogIndex]]) -> None:
         """These rounds (context, index) have their answer."""
         for context, index in rounds:

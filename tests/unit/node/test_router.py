@@ -327,6 +327,27 @@ class TestLinearizableReads:
         group.network.sift = None
         assert read.wait().value is None
 
+    def test_a_late_answer_serves_the_reads_that_asked_and_no_later_one(self, group: HostGroup) -> None:
+        replies = drop(group, peer.IndexReply)
+        early = group.read(N2, b"a")
+        group.run(0.1)
+        later = group.read(N2, b"a")
+        group.run(3 * INDEX_RETRY_S)
+        for reply in list(replies):
+            group.deliver(N1, N2, reply)
+            group.run(0.01)
+            assert (early.is_done, later.is_done) == (True, False)
+        group.network.sift = None
+        assert later.wait().value is None
+
+    def test_a_question_is_not_repeated_when_no_read_waits_for_it(self, group: HostGroup) -> None:
+        lost = drop(group, peer.IndexRequest)
+        with pytest.raises(ReadTimeout):
+            group.read(N2, b"a", timeout_s=1.0).wait()
+        lost.clear()
+        group.run(3 * INDEX_RETRY_S)
+        assert lost == []
+
     def test_a_question_to_who_leads_no_more_is_asked_of_who_does(self, group: HostGroup) -> None:
         read = group.read(N2, b"a", timeout_s=9.0)
         group[N1].stop()
