@@ -39,6 +39,7 @@ from kvstore.errors import (
     OutcomeUnknown,
     OutOfRange,
     Overloaded,
+    ReadTimeout,
     Unavailable,
     WrongRoute,
 )
@@ -75,6 +76,8 @@ RESTARTS_MAX = 2
 
 _IS_RESULT = (Conflict, NotANumber, OutOfRange, Locked, LockLost)
 """Refusals that are a write's recorded result: they hold even if an earlier attempt's fate is unknown."""
+_IS_TIMEOUT = (ReadTimeout, OutcomeUnknown)
+"""How a node says that the time of an attempt was not enough."""
 
 
 class Kind(Enum):
@@ -401,6 +404,7 @@ class _Execution(Generic[T]):
                 self.start_anew()
             self.is_maybe_applied = True
         self.tried[address] = error.code
+        self.timeout_count += isinstance(error, _IS_TIMEOUT)
         raise _Again(self.backoff_s())
 
     def on_error(self, address: str, error: KvError) -> T:
@@ -418,11 +422,13 @@ class _Execution(Generic[T]):
                 ) from error
             raise error
         self.last_error = error
+        self.timeout_count += isinstance(error, _IS_TIMEOUT)
         if isinstance(error, NotReady):
             self.avoid.add(address)
             self.routes.note_failure(address, self.now)
             raise _Again(None)
-        if isinstance(error, Unavailable) and self.shard is not None:
+        # A leader that is cut off from its group can name no successor: it only lets reads time out.
+        if isinstance(error, Unavailable | ReadTimeout) and self.shard is not None:
             self.routes.forget_leader(self.shard)
         raise _Again(self.pause_s(error))
 

@@ -399,6 +399,32 @@ def test_attempts_grow_until_the_deadline() -> None:
     assert script.now <= 20.0
 
 
+@pytest.mark.parametrize(
+    ("call", "error"), [(get, ReadTimeout), (put, OutcomeUnknown)], ids=["read", "write"]
+)
+def test_attempts_grow_also_when_the_node_says_that_its_time_ran_out(call, error) -> None:
+    script = call(plain_core(is_routing=False), timeout_s=30.0)
+    limits = []
+
+    def too_slow() -> None:
+        limits.append(script.send.timeout_s)
+        script.problem(504, error.code, after_s=0.9 * limits[-1])
+
+    with pytest.raises(error):
+        exhaust(script, too_slow)
+    assert limits[:5] == [1.0, 1.0, 2.0, 4.0, 8.0]
+
+
+def test_a_read_leaves_a_leader_that_is_cut_off_from_the_other_nodes() -> None:
+    script = get()
+    assert script.send.address == ENDPOINTS[0]
+    script.problem(504, "timeout", after_s=0.9)
+    script.wake()
+    assert script.send.request.target == "/v1/routes"
+    script.reply(200, routes_document(["n3"] * SHARDS))
+    assert script.send.address == ENDPOINTS[2]
+
+
 def test_an_attempt_of_a_long_call_gets_half_the_time_that_is_left() -> None:
     script = Script(known_core(), operations.count(operations.key_range("p", None, None)), 30.0)
     assert script.send.timeout_s == 15.0
