@@ -13,8 +13,8 @@ from kvstore.node.api.context import Context
 from kvstore.node.api.items import failure_fields
 from kvstore.node.leases.keepalive import TIES_MAX, Renewed
 from kvstore.node.leases.owners import of_others
-from kvstore.node.replication.calls import Answer, Done
-from kvstore.node.runtime.promises import Promise, spawn
+from kvstore.node.replication.calls import Answer, Done, ReadAnswer
+from kvstore.node.runtime.promises import Promise, prefetched, spawn
 from kvstore.store import commands, keys, lease_commands
 from kvstore.store.leases import REVOKED
 from kvstore.store.results import PRECONDITION_FAILED, REFUSED, CommandResult, error_of
@@ -207,10 +207,14 @@ async def _get(context: Context, request: Request, lease_id: bytes, limit: int) 
     shards = (await router.read(home, ["lease_shards", generation], "linearizable", deadline)).value
     found: list[bytes] = []
     has_more = False
-    for shard in shards if limit else ():
+
+    def read(shard: int) -> Promise[ReadAnswer]:
         where = home if shard == keys.HOME_SHARD else ShardId(shard)
         query = ["lease_keys", lease_id, generation, b"", limit - len(found) + 1]
-        page, more = (await router.read(where, query, "linearizable", deadline)).value
+        return router.read(where, query, "linearizable", deadline)
+
+    for reading in prefetched(map(read, shards if limit else ())):
+        page, more = (await reading).value
         found += page
         has_more = more or len(found) > limit
         if has_more:
@@ -242,22 +246,29 @@ def list_all(context: Context, request: Request, query: api.Query) -> None:
     context.answer_by(request, _list(context, request, limit, *place))
 
 
-async def _list(context: Context, request: Request, limit: int, number: Any, after: Any) -> None:
+async def _list(context: Context, request: Request, limit: int, first: int, after: bytes) -> None:
     router, deadline = context.router, context.deadline(request)
     shards = router.shards()
     found: list[dict[str, Any]] = []
     next_cursor: str | None = None
-    while number < len(shards):
-        query = ["lease_list", after, limit - len(found)]
-        answer = await router.read(shards[number], query, "linearizable", deadline)
+
+    def read(number: int) -> Promise[ReadAnswer]:
+        query = ["lease_list", after if number == first else b"", limit - len(found)]
+        return router.read(shards[number], query, "linearizable", deadline)
+
+    for number, reading in enumerate(prefetched(map(read, range(first, len(shards)))), first):
+        answer = await reading
         rows, more = answer.value
+        taken = rows[: limit - len(found)]
         found += [
             {"lease": lease_id.decode(), "ttl_ms": ttl_ms, "remaining_ms": max(0, due_ms - answer.clock_ms)}
-            for lease_id, ttl_ms, due_ms in rows
+            for lease_id, ttl_ms, due_ms in taken
         ]
-        number, after = (number, rows[-1][0]) if more else (number + 1, b"")
-        if len(found) >= limit and number < len(shards):
-            next_cursor = api.seal("leases", [number, after])
+        if more or len(taken) < len(rows):
+            next_cursor = api.seal("leases", [number, taken[-1][0]])
+            break
+        if len(found) == limit and number + 1 < len(shards):
+            next_cursor = api.seal("leases", [number + 1, b""])
             break
     context.respond_content(request, 200, {"leases": found, "next": next_cursor}, context.head(request))
 

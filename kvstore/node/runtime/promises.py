@@ -7,7 +7,8 @@ no task object and no scheduling order of its own.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Generator, Iterable
+from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator
+from itertools import islice
 from typing import Any, Generic, TypeVar
 
 from kvstore.node.runtime.protocols import Runtime
@@ -89,6 +90,15 @@ class _Run(Generic[T]):
             self.outcome.fail(error)
         else:
             waiting_for.on_done(self.resume)
+
+
+def prefetched(promises: Iterator[Promise[T]]) -> Iterator[Promise[T]]:
+    """For a caller who awaits them in turn and may stop early: they are begun in growing batches. Reaching
+    the end takes few round trips, and stopping wastes at most four times what was used."""
+    count = 1
+    while batch := list(islice(promises, count)):
+        yield from batch
+        count *= 4
 
 
 def sleep(runtime: Runtime, delay_s: float) -> Promise[None]:

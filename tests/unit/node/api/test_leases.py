@@ -205,17 +205,18 @@ def test_a_lease_shows_what_is_left_and_its_keys_on_all_shards(node: ApiNode) ->
     node.problem(node.ask("GET", "/v1/leases/none"), 404, "lease-not-found")
 
 
-def test_leases_are_listed_page_by_page(node: ApiNode) -> None:
+@pytest.mark.parametrize("limit", range(1, 13))
+def test_leases_are_listed_page_by_page(node: ApiNode, limit: int) -> None:
     ids = {f"lease-{number}" for number in range(11)}
     for lease in ids:
         grant(node, "10s", id=lease)
     seen: list[str] = []
-    target = "/v1/leases?limit=3"
+    target = f"/v1/leases?limit={limit}"
     while target:
         content = node.ask("GET", target).content
-        assert len(content["leases"]) <= 3
+        assert len(content["leases"]) == min(limit, len(ids) - len(seen))
         seen += [row["lease"] for row in content["leases"]]
-        target = f"/v1/leases?limit=3&cursor={content['next']}" if content["next"] else ""
+        target = f"/v1/leases?limit={limit}&cursor={content['next']}" if content["next"] else ""
     assert sorted(seen) == sorted(ids)
     node.problem(node.ask("GET", "/v1/leases?cursor=abc"), 400, "invalid-argument")
 
