@@ -5,13 +5,14 @@
 
 First 500 transfers a second go on over 16 shards while one backup after the other is made. Each is restored,
 and the sum of all accounts must hold. Then keys with values of 100 bytes are put in batches, backed up and
-restored on nodes with RocksDB, and the rates and the memory of each process are told. Exits with 1 if a sum
-does not hold.
+restored on nodes with RocksDB, and the rates and the memory of each process are told. One more backup runs
+beside 200 small calls a second, to see what they feel of it. Exits with 1 if a sum does not hold.
 """
 
 from __future__ import annotations
 
 import argparse
+import asyncio
 import os
 import re
 import subprocess
@@ -22,10 +23,12 @@ from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 from chaos.targets.local import PROJECT, LocalCluster
 from kvstore.client import Client
+from tests.bench import foreground
 from tests.support.transfers import OPENING, Transfers, balance, open_accounts
 
 ACCOUNTS = 1000
@@ -128,6 +131,8 @@ def _rates(place: Path, options: argparse.Namespace) -> None:
         seconds, mib = _kvctl(cluster, "backup", "create", backup)
         made = options.keys / seconds
         print(f"backup      {made:8.0f} keys/s, {made / puts:.2f} of puts  {_memory(cluster, mib)}")
+        again = partial(asyncio.to_thread, _kvctl, cluster, "backup", "create", str(place / "again"))
+        asyncio.run(foreground.compare(cluster, again))
     with _cluster(place / "large-target", options.shards) as cluster:
         seconds, mib = _kvctl(cluster, "backup", "restore", backup)
         restored = options.keys / seconds

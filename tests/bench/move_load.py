@@ -10,52 +10,19 @@ for as long as the leader's replica of the full shard is on its way to the fourt
 import argparse
 import asyncio
 import os
-import random
-import statistics
 import tempfile
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from chaos.targets.local import LocalCluster
 from kvstore.client import AsyncClient
-from tests.bench.processes import cpu_s
+from tests.bench import foreground
 
 VALUE_BYTES = 256 << 10
-SMALL_KEYS = 2000
 POLL_S = 0.25
 MOVE_S_MAX = 1800.0
-
-
-class Foreground:
-    """Callers that ask at a steady rate, whatever the answers take; each wait counts from when it was due."""
-
-    def __init__(self, client: AsyncClient, clients: int, rate: float) -> None:
-        self._client = client
-        self._gap_s = clients / rate
-        self._is_over = False
-        self._tasks = [asyncio.create_task(self._call(random.Random(number))) for number in range(clients)]
-        self.waits: list[float] = []
-
-    async def _call(self, rng: random.Random) -> None:
-        due = time.monotonic() + rng.uniform(0, self._gap_s)
-        while not self._is_over:
-            await asyncio.sleep(max(0.0, due - time.monotonic()))
-            key = f"small-{rng.randrange(SMALL_KEYS)}"
-            if rng.random() < 0.5:
-                await self._client.put(key, b"x" * 64)
-            else:
-                await self._client.get(key)
-            self.waits.append(time.monotonic() - due)
-            due += self._gap_s
-
-    def take(self) -> list[float]:
-        taken, self.waits = self.waits, []
-        return taken
-
-    async def end(self) -> None:
-        self._is_over = True
-        await asyncio.gather(*self._tasks)
 
 
 async def fill(client: AsyncClient, mib: int) -> None:
@@ -69,20 +36,8 @@ async def fill(client: AsyncClient, mib: int) -> None:
     await asyncio.gather(*(some() for _ in range(4)))
 
 
-def wait_for_rest(cluster: LocalCluster) -> None:
-    """Until compactions are over and on the disk: their stalls would flatter the comparison."""
-
-    def is_at_rest() -> bool:
-        before = sum(cpu_s(cluster.pid(name)) for name in cluster.names)
-        os.sync()
-        time.sleep(5.0)
-        return sum(cpu_s(cluster.pid(name)) for name in cluster.names) - before < 1.0
-
-    cluster.wait_until(is_at_rest, 300, "the nodes stay busy")
-
-
-async def move(cluster: LocalCluster, client: AsyncClient, shard: int) -> float:
-    """Send the leader's replica to the node that has none; the seconds that it took."""
+async def move(cluster: LocalCluster, client: AsyncClient, shard: int) -> None:
+    """Send the leader's replica to the node that has none."""
     row = await asyncio.to_thread(cluster.get, "n1", f"/v1/shards/{shard}")
     source, homes = row["leader"], {each["node"] for each in row["replicas"]}
     (target,) = {*cluster.names} - homes
@@ -93,17 +48,6 @@ async def move(cluster: LocalCluster, client: AsyncClient, shard: int) -> float:
         await asyncio.sleep(POLL_S)
         row = await asyncio.to_thread(cluster.get, "n1", f"/v1/shards/{shard}", 10.0)
         homes = {each["node"] for each in row["replicas"]}
-    return time.monotonic() - begun
-
-
-def report(name: str, waits: list[float]) -> float:
-    cuts = statistics.quantiles(waits, n=1000)
-    p50, p99, p999 = (1000 * cuts[at] for at in (499, 989, 998))
-    print(
-        f"{name:<12} {len(waits):>7} {p50:>9.2f} {p99:>9.2f} {p999:>9.2f} {1000 * max(waits):>9.2f}",
-        flush=True,
-    )
-    return p99
 
 
 async def run(cluster: LocalCluster, options: argparse.Namespace) -> None:
@@ -114,18 +58,10 @@ async def run(cluster: LocalCluster, options: argparse.Namespace) -> None:
         print(
             f"shard {told['shard']} has {options.mib} MiB after {time.monotonic() - begun:.0f} s", flush=True
         )
-        await asyncio.to_thread(wait_for_rest, cluster)
-        foreground = Foreground(client, options.clients, options.rate)
-        await asyncio.sleep(2.0)
-        foreground.take()
-        await asyncio.sleep(options.seconds)
-        before = foreground.take()
-        took_s = await move(cluster, client, told["shard"])
-        during = foreground.take()
-        await foreground.end()
-    print(f"{'':<12} {'calls':>7} {'p50 ms':>9} {'p99 ms':>9} {'p99.9 ms':>9} {'max ms':>9}")
-    ratio = report("alone", before), report("with a move", during)
-    print(f"moved in {took_s:.1f} s, {options.mib / took_s:.0f} MiB/s; p99 {ratio[1] / ratio[0]:.1f} times")
+        work = partial(move, cluster, client, told["shard"])
+        await foreground.compare(
+            cluster, work, seconds=options.seconds, clients=options.clients, rate=options.rate
+        )
 
 
 def main() -> None:
