@@ -17,7 +17,7 @@ from kvstore.store.backup_commands import PinHistory
 from kvstore.types import META_SHARD, ShardId
 from kvstore.wire import api
 
-PAGE_ITEMS: Final = 1000
+PAGE_ITEMS: Final = 500
 """Some milliseconds of the node's loop: requests of others wait for no more than that."""
 PAGE_BYTES: Final = 1 << 20
 PIN_MS: Final = 120_000
