@@ -263,6 +263,14 @@ class Router:
         replica = self._host.replicas.get(shard)
         return None if replica is None else replica.led_term
 
+    def leads_paused_shard(self) -> bool:
+        """Whether a backup holds up new transactions, as far as the shards that are led here can tell."""
+        now = self._now()
+        return any(
+            replica.led_term is not None and replica.machine.intents.is_paused(replica.stamp_ms(now))
+            for replica in self._host.replicas.values()
+        )
+
     def leader_node(self, shard: ShardId) -> NodeId | None:
         """The node that leads the shard as far as this one knows."""
         replica = self._member(shard)

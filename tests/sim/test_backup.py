@@ -11,7 +11,7 @@ import pytest
 from kvstore.config.settings import History
 from kvstore.node.features import ACCESS_KEY
 from kvstore.store import commands
-from kvstore.store.txn_commands import DECIDE
+from kvstore.store.txn_commands import DECIDE, Pause
 from kvstore.types import NodeId
 from kvstore.wire import peer
 from tests.sim.bank import JSON, OPENING, Bank
@@ -108,6 +108,24 @@ def test_what_is_carried_out_in_one_shard_only_is_waited_for() -> None:
     bank.script.network.sift = None
     found = backed_up(bank, N1)
     assert [found[account] for account in bank.accounts] == [OPENING - 1, OPENING + 1, OPENING]
+    bank.settle()
+
+
+def test_a_transaction_waits_for_the_end_of_a_pause_outside_the_log() -> None:
+    bank = Bank()
+    script, node = bank.script, bank.script.process(N1).node
+    pause = commands.encode(None, [Pause(b"of a dead node..", 3_000)])
+    for shard in node.router.shards():
+        node.router.write(shard, pause, True, node.host.runtime.now() + 1.0)
+    script.run(0.1)
+    before = script.replica(N1).machine.applied
+    hasty, patient = bank.transfer(N2, KV_Timeout="1s"), bank.transfer(N3)
+    script.run(2.5)
+    assert (hasty.status, patient.is_done) == (409, False)
+    assert script.replica(N1).machine.applied - before <= 5, "one refusal for each, and the clock"
+    script.run(0.6)
+    assert patient.status == 200
+    assert bank.balances() == [OPENING - 1, OPENING + 1, OPENING]
     bank.settle()
 
 

@@ -101,6 +101,9 @@ class InstantRouter:
     def shards(self) -> Sequence[ShardId]:
         return self.shard_map.shards
 
+    def leads_paused_shard(self) -> bool:
+        return False
+
     def clock_of(self, shard: ShardId) -> int | None:
         return self.clock_ms if self.knows_clocks else None
 

@@ -41,6 +41,9 @@ class Shards:
     def shard_of(self, key: bytes) -> ShardId:
         return X
 
+    def leads_paused_shard(self) -> bool:
+        return False
+
     def clock_of(self, shard: ShardId) -> int | None:
         return CLOCK_MS + shard
 

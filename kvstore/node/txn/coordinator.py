@@ -40,6 +40,7 @@ IN_ORDER_FROM: Final = 3
 """The try from which on shards are asked one after another."""
 BACK_OFF_S: Final = 0.004
 BACK_OFF_MAX_S: Final = 0.15
+PAUSED_POLL_S: Final = 0.03
 FINISH_EVERY_S: Final = 1.0
 """Soon enough that nobody is reminded (`recovery`), late enough that one entry ends many."""
 FINISH_DEADLINE_S: Final = 2.0
@@ -178,12 +179,21 @@ class Transactions:
             if isinstance(done, Done):
                 return done
             is_doubtful = is_doubtful or done.is_doubtful
-            pause = self._rng.uniform(0.0, min(BACK_OFF_S * 2**attempt, BACK_OFF_MAX_S))
-            if self._now() + pause >= deadline:
+            if not await self._back_off(attempt, deadline):
                 if is_doubtful:
                     raise OutcomeUnknown("an earlier try of this request has not come to its end everywhere")
                 raise TxnConflict(f"other transactions held its keys until the deadline, {attempt} tries")
-            await sleep(self._runtime, pause)
+
+    async def _back_off(self, attempt: int, deadline: float) -> bool:
+        """Wait for the next try; False if there is no time for one. While a backup pauses the shards, tries
+        would only fill their logs with refusals, and so prolong the pause."""
+        wait_s = self._rng.uniform(0.0, min(BACK_OFF_S * 2**attempt, BACK_OFF_MAX_S))
+        while self._now() + wait_s < deadline:
+            await sleep(self._runtime, wait_s)
+            if not self._router.leads_paused_shard():
+                return True
+            wait_s = PAUSED_POLL_S
+        return False
 
     async def _in_one_shard(
         self, shard: ShardId, plan: Plan, identity: commands.Identity | None, deadline: float
