@@ -3,7 +3,7 @@
     python -m tests.bench.backup                                  # ten backups, each into 4 and 64 shards
     python -m tests.bench.backup --backups 2 --keys 100000        # a short run
 
-First 500 transfers a second go on over 16 shards while one backup after the other is made. Each is restored,
+First about 500 transfers a second go on over 16 shards while backups are made in turn. Each is restored,
 and the sum of all accounts must hold. Then keys with values of 100 bytes are put in batches, backed up and
 restored on nodes with RocksDB, and the rates and the memory of each process are told. One more backup runs
 beside 200 small calls a second, to see what they feel of it. Exits with 1 if a sum does not hold.
@@ -43,8 +43,8 @@ def main() -> int:
     parser.add_argument("--backups", type=int, default=10)
     parser.add_argument("--shards", type=int, default=16)
     parser.add_argument("--into", default="4,64", help="numbers of shards to restore into")
-    parser.add_argument("--per-s", type=float, default=500.0, help="transfers")
-    parser.add_argument("--clients", type=int, default=64, help="transfers at a time, at most")
+    parser.add_argument("--per-s", type=float, default=550.0, help="transfers that are offered")
+    parser.add_argument("--clients", type=int, default=256, help="transfers at a time, at most")
     parser.add_argument("--nodes", type=int, default=3, help="that take the transfers")
     parser.add_argument("--keys", type=int, default=1_000_000, help="for the rates; 0: none")
     parser.add_argument("--directory", type=Path, default=Path("/var/tmp"))

@@ -12,7 +12,7 @@ from kvstore.client import Client
 from tests.support.local_cluster import kvctl, served_cluster
 from tests.support.transfers import OPENING, Transfers, balance, open_accounts
 
-ACCOUNTS = 100
+ACCOUNTS = 1000
 SERVED_S = 60.0
 
 
@@ -21,7 +21,7 @@ def test_two_of_three_nodes_are_lost_under_transfers(tmp_path: Path) -> None:
     with served_cluster(tmp_path, shards=16) as cluster:
         with Client(*cluster.client.values(), timeout=30.0) as client:
             open_accounts(client, ACCOUNTS)
-        with Transfers(list(cluster.client.values()), ACCOUNTS, per_s=500) as transfers:
+        with Transfers(list(cluster.client.values()), ACCOUNTS, per_s=500, clients=256) as transfers:
             time.sleep(4.0)
             assert transfers.done
             cluster.kill("n2")
