@@ -3,7 +3,8 @@ each, big endian, and the content: a MessagePack array of rows. The last block h
 not finished.
 
 Rows of a shard are `[key, value, content type, lease, due clock]` in the order of their keys; those of the
-leases are `[id, ttl_ms]`, those of the meta shard's records `[key, value]`.
+leases are `[id, ttl_ms]`, followed by the owner if there is one; those of the meta shard's records are
+`[key, value]`.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
 from hashlib import sha256
 from pathlib import Path
@@ -37,9 +37,8 @@ from kvstore.cli.progress import Progress
 from kvstore.cli.settings import Settings
 from kvstore.client import codec, operations
 from kvstore.client.blocking.driver import Driver
-from kvstore.client.coordination import list_leases
 from kvstore.client.plan import Call, Kind
-from kvstore.errors import Compacted, Corrupt, Unsupported
+from kvstore.errors import Compacted, Corrupt, OutcomeUnknown, Unsupported
 
 REQUEST_S = 30.0
 """Of --timeout: a node that is renewed or a leader that moves ends no long run."""
@@ -50,11 +49,14 @@ CLOCK_RATE_MAX = 1.1
 """Of a shard clock, against the wall clock here."""
 LARGE_BYTES = 1 << 20
 SENT_MAX = 8
-"""Blocks under way at a time."""
+"""Requests under way at a time."""
 
 _Part = TypeVar("_Part", bound=Part)
 _Read = TypeVar("_Read")
 _DIRECTORY = click.Path(file_okay=False, path_type=Path)
+_rate = click.option(
+    "--rate", type=click.FloatRange(0, min_open=True), metavar="MB", help="At most so many MB/s."
+)
 
 
 @click.group(cls=LazyGroup, short_help="Keep a copy of the whole store in files.")
@@ -64,7 +66,7 @@ def backup() -> None:
 
 @backup.command("create")
 @click.argument("directory", type=_DIRECTORY)
-@click.option("--rate", type=click.FloatRange(0, min_open=True), metavar="MB", help="At most so many MB/s.")
+@_rate
 @pass_settings
 def create(settings: Settings, directory: Path, rate: float | None) -> None:
     """Copy all keys, with content type, what they have yet to live, and their leases, into DIRECTORY, which
@@ -84,8 +86,7 @@ def create(settings: Settings, directory: Path, rate: float | None) -> None:
     begun = _whole(lambda: backup_files.read_unfinished(directory))
     if begun is None and not backup_files.is_vacant(directory):
         raise Failure(f"{directory} is not empty", exit_codes.USAGE, "name another directory")
-    driver = _driver(settings)
-    with closing(driver), Progress("backed up", is_quiet=settings.is_quiet) as progress:
+    with _driver(settings) as driver, Progress("backed up", is_quiet=settings.is_quiet) as progress:
         pace = Pace(None if rate is None else rate * 1e6)
         copier = _Copier(driver, directory, pace, progress)
         cluster = driver.call(operations.fetch("GET", "/v1/cluster"), None)
@@ -111,8 +112,18 @@ def create(settings: Settings, directory: Path, rate: float | None) -> None:
     output.hint(progress.text(), is_quiet=settings.is_quiet)
 
 
-def _driver(settings: Settings) -> Driver:
-    return settings.driver(REQUEST_S, is_long=True)
+@contextmanager
+def _driver(settings: Settings) -> Iterator[Driver]:
+    with closing(settings.driver(REQUEST_S, is_long=True)) as driver:
+        try:
+            yield driver
+        except OutcomeUnknown as error:
+            # The usual advice, to read the key back, means nothing here: every step may be repeated.
+            raise Failure(
+                "the store did not answer in time: it is overloaded, or a shard lacks a majority",
+                exit_codes.of_error(error),
+                "see why with `kvctl doctor`; then the same command goes on",
+            ) from error
 
 
 class _Copier:
@@ -166,11 +177,16 @@ class _Copier:
 
     def _keep_alive(self) -> None:
         self._keepalive_at = time.monotonic() + KEEPALIVE_S
-        for part in self._unread:
+
+        def renew(part: ShardPart) -> None:
             target = codec.query(f"/v1/backup/{part.shard}/keepalive", revision=part.revision)
             # An earlier run may have finished this shard. If not, reading it fails.
             with suppress(Compacted):
                 self._driver.call(Call(Kind.REPEATABLE, "PUT", target, codec.content), None)
+
+        # One after the other, hundreds of busy shards would leave no time to read any.
+        with ThreadPoolExecutor(SENT_MAX, "kvctl-keepalive") as threads:
+            list(threads.map(renew, self._unread))
 
     def _copy_present(self, part: Part, pages: Iterator[list[Any]]) -> Part:
         """What is there now, and not at a revision: all of it by one run."""
@@ -187,9 +203,9 @@ class _Copier:
         """A lease that has ended since the beginning takes its keys with it."""
         cursor: str | None = None
         while True:
-            page = self._driver.call(list_leases(cursor), None)
-            yield [[each.id.encode(), round(each.ttl_s * 1000)] for each in page.leases]
-            cursor = page.next
+            page = self._driver.call(operations.fetch("GET", codec.query("/v1/leases", cursor=cursor)), None)
+            yield [_lease_row(each) for each in page["leases"]]
+            cursor = page.get("next")
             if cursor is None:
                 return
 
@@ -217,6 +233,11 @@ class _Copier:
             return _summed(part, file)
 
 
+def _lease_row(listed: dict[str, Any]) -> list[Any]:
+    row = [listed["lease"].encode(), listed["ttl_ms"]]
+    return [*row, listed["owner"].encode()] if "owner" in listed else row
+
+
 def _page(
     shard: int | str, after: bytes | None, revision: int | None = None
 ) -> Call[tuple[list[Any], bytes | None]]:
@@ -235,8 +256,9 @@ def _summed(part: _Part, file: PartFile) -> _Part:
 @backup.command("restore")
 @click.argument("directory", type=_DIRECTORY, required=False)
 @click.option("--abort", is_flag=True, help="Give up the restore that is under way, and empty the store.")
+@_rate
 @pass_settings
-def restore(settings: Settings, directory: Path | None, abort: bool) -> None:
+def restore(settings: Settings, directory: Path | None, abort: bool, rate: float | None) -> None:
     """Fill an empty cluster with the backup in DIRECTORY. It may have any number of nodes and shards. Until
     all is there the cluster answers nobody else, whatever restarts.
 
@@ -250,8 +272,7 @@ def restore(settings: Settings, directory: Path | None, abort: bool) -> None:
     """
     if abort == (directory is not None):
         raise click.UsageError("give either DIRECTORY or --abort")
-    driver = _driver(settings)
-    with closing(driver), Progress("restored", is_quiet=settings.is_quiet) as progress:
+    with _driver(settings) as driver, Progress("restored", is_quiet=settings.is_quiet) as progress:
         if directory is None:
             driver.call(_step("abort"), ABORT_S)
             return
@@ -259,13 +280,15 @@ def restore(settings: Settings, directory: Path | None, abort: bool) -> None:
         damaged = backup_files.damage(directory, whole, lambda rows, size: None)
         if damaged:
             raise _damaged(damaged)
-        _restore(driver, directory, whole, progress)
+        _restore(driver, directory, whole, progress, rate)
     if settings.output is not None:
         output.show(settings.form(), _facts(whole))
     output.hint(progress.text(), is_quiet=settings.is_quiet)
 
 
-def _restore(driver: Driver, directory: Path, whole: Manifest, progress: Progress) -> None:
+def _restore(
+    driver: Driver, directory: Path, whole: Manifest, progress: Progress, rate: float | None
+) -> None:
     backup_id = sha256(encode(whole)).digest()[:16]
     now = datetime.now(UTC)
     highest = max(part.revision for part in whole.shards)
@@ -286,12 +309,17 @@ def _restore(driver: Driver, directory: Path, whole: Manifest, progress: Progres
         def send(step: str, rows: list[Any]) -> None:
             driver.call(_step(step, id=restore_id, rows=rows), None)
 
+        def on_block(row_count: int, byte_count: int) -> None:
+            progress.add(row_count, byte_count)
+            if rate is not None:
+                time.sleep(byte_count / (rate * 1e6))
+
         for rows in leases:
             send("leases", rows)
         with ThreadPoolExecutor(SENT_MAX, "kvctl-restore") as threads:
             sent = deque[Future[None]]()
             for part in whole.shards:
-                for block in backup_files.rows_of(directory, part, progress.add):
+                for block in backup_files.rows_of(directory, part, on_block):
                     for rows in _slices(block):
                         if len(sent) == SENT_MAX:
                             sent.popleft().result()

@@ -159,8 +159,7 @@ class RestoreStep(msgspec.Struct, forbid_unknown_fields=True):
     clock_ms: Annotated[int, msgspec.Meta(ge=0, le=1 << 48)] = 0
     """To begin: no shard clock of the store that was backed up is beyond this."""
     rows: list[list[Any]] = []
-    """`[id, ttl_ms]` of leases; `[key, value, content type, lease, ttl_ms]` of keys; to end, `[key, value]`
-    of the meta shard's records."""
+    """Of leases, of keys, or to end of the meta shard's records: see `node.api.restore`."""
 
 
 class IncrBody(msgspec.Struct, forbid_unknown_fields=True):

@@ -14,9 +14,11 @@ from kvstore.store import commands
 from kvstore.store.txn_commands import DECIDE, Pause
 from kvstore.types import NodeId
 from kvstore.wire import peer
+from tests.sim.access_clients import bearer
 from tests.sim.bank import JSON, OPENING, Bank
 from tests.sim.mutations import MUTATIONS
 from tests.sim.script import N1, N2, N3, Script
+from tests.sim.test_access import ANN, secured
 from tests.support.shares import few
 
 _decode = msgspec.msgpack.Decoder().decode
@@ -159,6 +161,18 @@ def test_users_and_roles_come_along() -> None:
     assert users(target, N3) == found
     assert b"reader" in target.ask(N2, "GET", "/v1/roles").body
     assert target.process(N1).node.cluster_map.nodes[N1].host
+
+
+def test_a_restored_lease_is_still_its_owners() -> None:
+    script = secured()
+    begun = restore_step(script, N1, "begin", id=b"backup", revision=1 << 50)["id"]
+    rows = [[b"anns", 60_000, b"ann"], [b"eves", 60_000, b"eve"], [b"free", 60_000]]
+    restore_step(script, N2, "leases", id=begun, rows=rows)
+    restore_step(script, N3, "end", id=begun)
+    listed = _decode(script.ask(N1, "GET", "/v1/leases", b"", ACCEPT).body)["leases"]
+    assert [each.get("owner") for each in listed] == ["ann", "eve", None]
+    revoked = [script.ask(N2, "DELETE", f"/v1/leases/{each['lease']}", b"", bearer(ANN)) for each in listed]
+    assert [each.status for each in revoked] == [200, 403, 200]
 
 
 def test_a_store_that_is_being_restored_serves_nobody_whatever_restarts() -> None:

@@ -12,7 +12,7 @@ from kvstore.http.messages import Request
 from kvstore.node.api.context import Context
 from kvstore.node.api.items import failure_fields
 from kvstore.node.leases.keepalive import TIES_MAX, Renewed
-from kvstore.node.leases.owners import of_others
+from kvstore.node.leases.owners import of_others, owners_of
 from kvstore.node.replication.calls import Answer, Done, ReadAnswer
 from kvstore.node.runtime.promises import Promise, prefetched, spawn
 from kvstore.store import commands, keys, lease_commands
@@ -270,6 +270,11 @@ async def _list(context: Context, request: Request, limit: int, first: int, afte
         if len(found) == limit and number + 1 < len(shards):
             next_cursor = api.seal("leases", [number + 1, b""])
             break
+    if context.view.feature_level():  # Before, leases had no owners.
+        by_id = {each["lease"].encode(): each for each in found}
+        owners = await owners_of(router, context.leases.home_of, list(by_id), deadline)
+        for lease_id, owner in owners.items():
+            by_id[lease_id]["owner"] = owner.decode(errors="replace")
     context.respond_content(request, 200, {"leases": found, "next": next_cursor}, context.head(request))
 
 

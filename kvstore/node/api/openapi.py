@@ -97,7 +97,9 @@ def _claim_schemas() -> dict[str, Schema]:
     return {
         "Grant": _object("ttl", ttl=_DURATION, id=_TEXT),
         "Lease": _object("lease ttl_ms", **lease, granted_ttl_ms=_COUNT),
-        "Leases": _object("leases next", leases=_list(_object("lease ttl_ms", **listed)), next=_TEXT_OR_NULL),
+        "Leases": _object(
+            "leases next", leases=_list(_object("lease ttl_ms", **listed, owner=_TEXT)), next=_TEXT_OR_NULL
+        ),
         "LeaseInfo": _object("lease ttl_ms remaining_ms keys more", **listed, keys=_list({}), more=_FLAG),
         "Keepalive": _object("leases", leases=_list(_TEXT)),
         "KeptLeases": _object("results", results=_list(_object("lease status", **kept))),

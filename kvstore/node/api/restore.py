@@ -7,23 +7,52 @@ the steps, to any nodes, and after a crash of either side all of them once more.
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple, TypeVar
 
+import msgspec
+
+from kvstore.access import directory
 from kvstore.errors import InvalidArgument, KvError, NotFound, Unavailable
 from kvstore.http.messages import Request
 from kvstore.node.api.context import Context
+from kvstore.node.api.leases import lease_id_of
+from kvstore.node.features import ACCESS_KEY
 from kvstore.node.leases.keepalive import TIES_MAX
 from kvstore.node.meta import cluster_map
 from kvstore.node.runtime.promises import gather, spawn
 from kvstore.store import commands
 from kvstore.store.backup_commands import BeginRestore, EndRestore, Restore
 from kvstore.store.key_commands import Put
-from kvstore.store.lease_commands import Grant, Renew
+from kvstore.store.lease_commands import Grant, LeaseId, Own, Owner, Renew
+from kvstore.store.ops import Key
 from kvstore.store.restore import EMPTYING, FILLING, WHOLE
 from kvstore.store.results import REFUSED, error_of
 from kvstore.types import META_SHARD, ShardId
 from kvstore.wire import api, bodies
 from kvstore.wire.bodies import RestoreStep
+
+_Row = TypeVar("_Row")
+_TtlMs = Annotated[int, msgspec.Meta(ge=1, le=1 << 51)]
+"""Above any `limits.ttl_ms_max`, and far from where a deadline overflows."""
+
+
+class KeyRow(NamedTuple):
+    key: Key
+    value: bytes
+    content_type: Annotated[str, msgspec.Meta(pattern=r"\A[^\r\n]*\Z")] | None
+    lease: LeaseId | None
+    ttl_ms: _TtlMs | None
+
+
+class LeaseRow(NamedTuple):
+    lease_id: LeaseId
+    ttl_ms: _TtlMs
+    owner: Owner | None = None
+
+
+class RecordRow(NamedTuple):
+    key: Key
+    value: bytes
 
 
 class Stand(NamedTuple):
@@ -92,17 +121,21 @@ def _check_free(restore_id: bytes, stands: dict[ShardId, Stand]) -> None:
 async def _leases(context: Context, step: RestoreStep, deadline: float) -> dict[str, Any]:
     """Grant those that are not there, and renew those that are."""
     found: dict[ShardId, list[Any]] = {}
-    for lease_id, ttl_ms in _rows(step, 2):
-        found.setdefault(context.leases.home_of(lease_id), []).extend(
-            (Grant(lease_id, ttl_ms), Renew([lease_id]))
-        )
+    owned: dict[ShardId, list[Own]] = {}
+    for number, (lease_id, ttl_ms, owner) in enumerate(_rows(step, list[LeaseRow])):
+        home = context.leases.home_of(lease_id_of(lease_id.decode("latin-1"), f"$.rows[{number}][0]"))
+        found.setdefault(home, []).extend((Grant(lease_id, ttl_ms), Renew([lease_id])))
+        if owner is not None:
+            owned.setdefault(home, []).append(Own([lease_id], owner))
     await gather([spawn(_fill(context, step.id, shard, ops, deadline)) for shard, ops in found.items()])
+    write = context.router.write
+    await gather([write(shard, commands.encode(None, ops), True, deadline) for shard, ops in owned.items()])
     return {}
 
 
 async def _keys(context: Context, step: RestoreStep, deadline: float) -> dict[str, Any]:
     found: dict[ShardId, list[Any]] = {}
-    for key, value, content_type, lease, ttl_ms in _rows(step, 5):
+    for key, value, content_type, lease, ttl_ms in _rows(step, list[KeyRow]):
         named = {"content_type": content_type, "lease": lease, "ttl_ms": ttl_ms}
         options: Any = {name: option for name, option in named.items() if option is not None}
         found.setdefault(context.shard_of(key), []).append(Put(key, value, options or None))
@@ -110,10 +143,12 @@ async def _keys(context: Context, step: RestoreStep, deadline: float) -> dict[st
     return {}
 
 
-def _rows(step: RestoreStep, length: int) -> list[Any]:
-    if any(len(row) != length for row in step.rows):
-        raise InvalidArgument(f"$.rows: expected lists of {length} for the step {step.step!r}")
-    return step.rows
+def _rows(step: RestoreStep, shape: type[list[_Row]]) -> list[_Row]:
+    """Nothing else checks what this node proposes, and an op that cannot be applied halts its shard."""
+    try:
+        return msgspec.convert(step.rows, shape, builtin_types=(bytes,))
+    except msgspec.ValidationError as error:
+        raise InvalidArgument(f"the step {step.step!r}: {str(error).replace('`$', '`$.rows')}") from error
 
 
 async def _put(context: Context, restore_id: bytes, shard: ShardId, ops: list[Any], deadline: float) -> None:
@@ -132,9 +167,13 @@ async def _put(context: Context, restore_id: bytes, shard: ShardId, ops: list[An
 async def _end(context: Context, step: RestoreStep, deadline: float) -> dict[str, Any]:
     """Open all shards. The caller has all answers to what it sent before. Users are there first: what they
     keep others from is never open to all."""
+    rows = _rows(step, list[RecordRow])
+    for number, (key, value) in enumerate(rows):
+        if key == ACCESS_KEY:
+            _check_users(value, f"$.rows[{number}][1]")
     puts = [
         commands.put(key, value, if_absent=True)
-        for key, value in _rows(step, 2)
+        for key, value in rows
         if key.startswith(cluster_map.IN_BACKUPS)
     ]
     if puts:
@@ -146,6 +185,13 @@ async def _end(context: Context, step: RestoreStep, deadline: float) -> dict[str
     if any(state != WHOLE for _, state in results.values()):
         raise NotFound("this backup is not being restored: begin first")
     return {}
+
+
+def _check_users(record: bytes, where: str) -> None:
+    try:
+        directory.decode(record)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise InvalidArgument(f"{where}: expected the record of users and roles: {error}") from error
 
 
 async def _abort(context: Context, step: RestoreStep, deadline: float) -> dict[str, Any]:

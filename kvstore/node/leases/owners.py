@@ -21,13 +21,34 @@ async def of_others(
     """Which of these leases belong to somebody else than `user`. Those of nobody are the user's from here on.
 
     Raises: KvError."""
-    homes: dict[ShardId, list[bytes]] = {}
-    for lease_id in dict.fromkeys(lease_ids):
-        homes.setdefault(home_of(lease_id), []).append(lease_id)
+    homes = _by_home(home_of, lease_ids)
     found = await gather(
         [spawn(_of_others(router, home, ids, user, deadline)) for home, ids in homes.items()]
     )
     return frozenset(lease_id for ids in found for lease_id in ids)
+
+
+async def owners_of(
+    router: Router, home_of: Callable[[bytes], ShardId], lease_ids: Sequence[bytes], deadline: float
+) -> dict[bytes, bytes]:
+    """Of those leases that have an owner. Raises: KvError."""
+    homes = _by_home(home_of, lease_ids)
+    reads = [
+        router.read(home, ["lease_owners", ids], "linearizable", deadline) for home, ids in homes.items()
+    ]
+    return {
+        lease_id: owner
+        for ids, answer in zip(homes.values(), await gather(reads), strict=True)
+        for lease_id, owner in zip(ids, answer.value, strict=True)
+        if owner
+    }
+
+
+def _by_home(home_of: Callable[[bytes], ShardId], lease_ids: Sequence[bytes]) -> dict[ShardId, list[bytes]]:
+    homes: dict[ShardId, list[bytes]] = {}
+    for lease_id in dict.fromkeys(lease_ids):
+        homes.setdefault(home_of(lease_id), []).append(lease_id)
+    return homes
 
 
 async def _of_others(

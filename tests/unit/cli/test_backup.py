@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -182,3 +184,32 @@ def test_shards_are_kept_alive_until_they_are_read(
     first, second = paths.index("/v1/backup/0"), paths.index("/v1/backup/1")
     assert {"/v1/backup/0/keepalive", "/v1/backup/1/keepalive"} <= set(paths[first:second])
     assert "/v1/backup/0/keepalive" not in paths[second:]
+
+
+def test_the_owners_of_leases_are_restored(run: Run, cluster: FakeCluster, tmp_path: Path) -> None:
+    leases = [{"lease": "a", "ttl_ms": 5000, "owner": "ann"}, {"lease": "b", "ttl_ms": 1000}]
+    page = Answer(200, {"leases": leases, "next": None})
+    cluster.before = lambda seen: page if seen.target == "/v1/leases" else None
+    for verb in ("create", "restore"):
+        assert run("backup", verb, str(tmp_path / "b")).exit_code == 0
+    assert cluster.restore_steps[1]["rows"] == [[b"a", 5000, b"ann"], [b"b", 1000]]
+
+
+def test_a_restore_keeps_its_rate(
+    run: Run, cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster._put(b"large", Random(1).randbytes(500_000))
+    run("backup", "create", str(tmp_path / "b"))
+    cluster.keys.clear()
+    slept: list[float] = []
+    monkeypatch.setattr(backup, "time", SimpleNamespace(sleep=slept.append))
+    assert run("backup", "restore", str(tmp_path / "b"), "--rate", "0.1").exit_code == 0
+    assert sum(slept) == pytest.approx(5.0, rel=0.01)
+
+
+def test_an_overloaded_store_is_named_with_what_to_do(run: Run, cluster: FakeCluster, tmp_path: Path) -> None:
+    cluster.before = lambda seen: problem(504, "outcome-unknown") if seen.target == "/v1/backup" else None
+    failed = run("backup", "create", str(tmp_path / "b"), "--timeout", "2s")
+    assert failed.exit_code == 6
+    assert "overloaded" in failed.stderr
+    assert "the same command goes on" in failed.stderr

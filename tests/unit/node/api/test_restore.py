@@ -160,3 +160,31 @@ def test_shards_that_were_not_opened_are_opened_by_the_next_run() -> None:
     assert done(node, "begin", revision=REVISION) == {"id": restore_id, "state": "filled"}
     done(node, "end", restore_id)
     assert node.value("plain") == b"1"
+
+
+@pytest.mark.parametrize(
+    ("name", "row"),
+    [
+        ("keys", [b"k", 7, None, None, None]),
+        ("keys", ["text", b"1", None, None, None]),
+        ("keys", [b"", b"1", None, None, None]),
+        ("keys", [b"k", b"1", 7, None, None]),
+        ("keys", [b"k", b"1", None, None, "soon"]),
+        ("keys", [b"k", b"1", None, None, -1]),
+        ("keys", [b"k", b"1", "a/b\r\nSet-Cookie: c", None, None]),
+        ("leases", [b"\xff", 1000]),
+        ("leases", [b"w8", "long"]),
+        ("leases", [b"w8", 1000, b""]),
+        ("leases", [b"w8", 1000, b"ann", b"more"]),
+        ("end", [b"access", b"torn"]),
+        ("end", [7, b"{}"]),
+    ],
+)
+def test_a_malformed_row_is_named_and_reaches_no_log(name: str, row: list[Any]) -> None:
+    node = ApiNode()
+    restore_id = filled(node)
+    refused = step(node, name, restore_id, rows=[row])
+    node.problem(refused, 400, "invalid-argument")
+    assert "$.rows[0]" in refused.content["detail"]
+    done(node, "end", restore_id)
+    assert node.ask("GET", "/v1/kv?count_only=1").content["count"] == len(ROWS)
