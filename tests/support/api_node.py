@@ -134,7 +134,11 @@ class InstantRouter:
     def write_then(
         self, shard: ShardId, command: bytes, identified: bool, deadline: float, done: Done
     ) -> None:
-        commands.check(command)
+        try:
+            commands.check(command)
+        except KvError as error:
+            # Not an answer for the caller: a leader checks only what other nodes send it.
+            raise AssertionError(f"the API has let a malformed command through: {error}") from error
         identity, ops = commands.decode(command)
         assert identified == (identity is not None or all(map(_is_repeatable, ops)))
         self.calls.append(("write", shard, commands.decode(command)))
