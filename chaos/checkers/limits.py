@@ -9,7 +9,8 @@ A counter is `{"at_ms", "after_ms", "rate", "spent", "revision"}`, by the shard'
 above the rate; it is told as it was after the check, and counts what was admitted later than `after_ms`.
 
 A refused check of several counters may be charged to some of them for a moment, until it is given back.
-A check that came before a policy left no record there, so a late copy of it may be charged, once.
+A check that came before a policy left no record there, so a late copy of it may be charged, once. Its
+argument says `"has_copies": true` if it was sent more than once.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ def check_limits(history: Iterable[Operation]) -> list[str]:
         is_loose = result is None or (not result["allowed"] and len(subjects) > 1)
         for policy, subject in subjects.items():
             counter = None if result is None else result["counters"].get(policy)
-            if is_charge and (is_loose or counter is None):
+            if is_charge and (is_loose or (counter is None and operation.argument.get("has_copies"))):
                 loose.setdefault((policy, subject), []).append(Loose(operation.invoked, cost))
             if result is not None and counter is not None:
                 assert operation.returned is not None, "an answer has a time"

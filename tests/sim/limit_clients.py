@@ -44,10 +44,12 @@ class LimitClient(Caller):
         operation = self.own.invoke(self.number, "check", " ".join(who.values()), argument, self.world.now)
 
         def done(outcome: Outcome, response: Response | None) -> None:
+            operation.argument["has_copies"] = attempt.number + attempt.copies > 1
             self._judged(operation, outcome, response)
 
         body = json.dumps({**who, "cost": cost}).encode()
-        Attempt(self, Ask("POST", "/v1/limits/check", _JSON, body), done).send()
+        attempt = Attempt(self, Ask("POST", "/v1/limits/check", _JSON, body), done)
+        attempt.send()
 
     def _judged(self, operation: Operation, outcome: Outcome, response: Response | None) -> None:
         result: dict[str, Any] | None = None

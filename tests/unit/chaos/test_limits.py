@@ -40,14 +40,15 @@ def refused(at_ms: int) -> Operation:
     return check(at_ms, 3, allowed=False)
 
 
-def before_the_policy(at_ms: int) -> Operation:
+def before_the_policy(at_ms: int, *, has_copies: bool = True) -> Operation:
     operation = check(at_ms, 0)
     operation.result["counters"].clear()
+    operation.argument["has_copies"] = has_copies
     return operation
 
 
 RIGHT = {
-    "a late copy meets a new policy (seed 222)": [before_the_policy(0), check(5, 2)],
+    "a late copy meets a new policy (seeds 222, 361)": [before_the_policy(0), check(5, 2)],
     "to the limit and on": [
         check(0, 1),
         check(5, 2),
@@ -68,6 +69,7 @@ RIGHT = {
 }
 
 WRONG = {
+    "charged without a copy": ([before_the_policy(0, has_copies=False), check(5, 2)], "though only 1"),
     "a late copy is charged twice": ([before_the_policy(0), check(5, 3)], "though only 1"),
     "too many": ([check(at, spent) for spent, at in enumerate((0, 1, 2, 999), start=1)], "4 admitted"),
     "forgotten": ([check(0, 2, cost=2), check(5, 1)], "though 3 were"),
