@@ -32,12 +32,12 @@ from chaos.targets.local import PROJECT, free_ports
 from kvstore.client import AsyncClient, Client
 from tests.bench.etcd_compare import (
     Running,
-    checked_out,
     etcd_cluster,
     filesystem_of,
     machine,
     our_cluster,
 )
+from tests.bench.revisions import checked_out
 
 KEYS = [f"bench/{number}" for number in range(1000)]
 VALUE = "v" * 64

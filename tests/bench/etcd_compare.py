@@ -35,6 +35,7 @@ from typing import Any
 from chaos.targets.local import PROJECT, LocalCluster
 from tests.bench import wrk
 from tests.bench.processes import cpu_s
+from tests.bench.revisions import checked_out
 
 CASES = {
     "put": ("put", 64),
@@ -285,16 +286,6 @@ def main() -> None:
     report(systems, options.cases)
     if options.json:
         options.json.write_text(json.dumps({system.name: _plain(system) for system in systems}, indent=1))
-
-
-def checked_out(revision: str, scratch: Path) -> Path:
-    """A new directory with the project's package as the revision has it."""
-    packed = subprocess.run(
-        ["git", "-C", str(PROJECT), "archive", revision, "kvstore"], stdout=subprocess.PIPE, check=True
-    )
-    source = Path(tempfile.mkdtemp(dir=scratch, prefix="source-"))
-    subprocess.run(["tar", "-x", "-C", str(source)], input=packed.stdout, check=True)
-    return source
 
 
 def _version(binary: str) -> str:

@@ -311,13 +311,13 @@ async def test_a_lease_keeps_its_keys_alive_and_takes_them_along(cluster: LocalC
         with pytest.raises(LeaseNotFound):
             await kv.put("tied/late", "x", lease=lease.id)
         # One that nobody renews takes its keys along when its time is over, and not before.
-        lease = await kv.grant(1.5)
-        await kv.put("tied/alone", "x", lease=lease.id)
         begun = time.monotonic()
+        lease = await kv.grant(3.0)
+        await kv.put("tied/alone", "x", lease=lease.id)
         async with asyncio.timeout(30.0):
             while await kv.get("tied/alone") is not None:
                 await asyncio.sleep(0.02)
-        assert time.monotonic() - begun >= 1.4
+        assert time.monotonic() - begun >= 3.0
 
 
 async def test_a_counter_in_transactions_of_sixteen_tasks_is_exact(cluster: LocalCluster) -> None:

@@ -122,7 +122,7 @@ def test_no_answer_at_all_exits_6(run: Run, cluster: FakeCluster) -> None:
 
 def test_a_duration_ends_the_load(run: Run) -> None:
     figures = json.loads(run("bench", "put", "-c", "2", "-d", "300ms", "--keys", "5", "-o", "json").stdout)
-    assert 0.3 <= figures["seconds"] < 1.0
+    assert 0.3 <= figures["seconds"] < 10.0, "without -d it takes ten"
     assert figures["requests"] > 0
 
 

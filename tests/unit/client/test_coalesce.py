@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import pytest
@@ -103,20 +104,38 @@ def test_error_of_one_call_is_not_that_of_others(kind: str, cluster: FakeCluster
 
 
 @BOTH
-def test_calls_do_not_wait_for_a_slow_answer(kind: str, cluster: FakeCluster) -> None:
-    hold_first(cluster, "GET", 1.5)
-    done_at: list[float] = []
-    begun = time.monotonic()
+async def test_calls_do_not_wait_for_a_slow_answer(
+    kind: str, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Else they would also get their turn when the slow attempt is given up.
+    for module in ("plan", "coalesce"):
+        monkeypatch.setattr(f"kvstore.client.{module}.ATTEMPT_S_MIN", 30.0)
+    is_held, is_overtaken = threading.Event(), threading.Event()
+    waits: list[bool] = []
 
-    def after(seen: Seen) -> Answer | None:
-        if seen.target == "/v1/batch":
-            done_at.append(time.monotonic() - begun)
+    def before(seen: Seen) -> Answer | None:
+        if "/kv/one" in seen.target or b"one" in seen.body:
+            if is_held.is_set():
+                is_overtaken.set()
+            else:
+                is_held.set()
+                waits.append(is_overtaken.wait(20.0))
         return None
 
-    cluster.after = after
-    together(kind, cluster, [("get", ("one",), {})] * 10)
-    assert done_at
-    assert done_at[0] < 1.0
+    async def call_twice(get: Callable[[str], Awaitable[object]]) -> None:
+        await get("routes")
+        first = asyncio.ensure_future(get("one"))
+        assert await asyncio.to_thread(is_held.wait, 20.0)
+        await asyncio.gather(first, get("one"))
+
+    cluster.before = before
+    if kind == "blocking":
+        with Client(*cluster.endpoints, timeout=300.0) as client:
+            await call_twice(partial(asyncio.to_thread, client.get))
+    else:
+        async with AsyncClient(*cluster.endpoints, timeout=300.0) as client:
+            await call_twice(client.get)
+    assert waits == [True]
 
 
 @BOTH

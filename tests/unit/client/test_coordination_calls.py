@@ -471,9 +471,8 @@ def test_a_lock_whose_first_renewal_fails_is_given_back(kv: Client, cluster: Fak
     with pytest.raises(KvError), kv.lock("jobs", ttl=6, wait=3, timeout=0.6):
         pytest.fail("nobody knows whether it is held")
     cluster.before = cluster.after = None
-    begun = time.monotonic()
     with kv.lock("jobs", ttl=60, wait=10, timeout=10):
-        assert time.monotonic() - begun < 2.5, "before the TTL has passed"
+        assert cluster.requests("DELETE", "/v1/locks/jobs/"), "it was left to expire"
 
 
 async def test_a_lost_lock_does_not_hide_the_blocks_own_error(cluster: FakeCluster) -> None:
