@@ -31,7 +31,7 @@ class DeleteOptions(TypedDict, total=False):
 
 
 class PutOptions(DeleteOptions, total=False):
-    content_type: Annotated[str, Meta(max_length=1024)]
+    content_type: str
     if_absent: bool
     ttl_ms: Count
     """The key expires so long after the entry's shard clock."""

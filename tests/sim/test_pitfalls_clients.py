@@ -11,7 +11,7 @@ from random import Random
 import msgspec
 import pytest
 
-from kvstore.config.settings import Sessions
+from kvstore.config.settings import Limits, Sessions
 from kvstore.node.router import Router
 from kvstore.types import NodeId
 from kvstore.wire import peer
@@ -249,3 +249,13 @@ def test_a_write_that_a_node_sent_twice_and_whose_record_is_gone_is_not_to_be_se
     assert script.value(N2, "n") == "1"
     assert pending.status == 504
     assert b"session-unknown" not in pending.response.body
+
+
+def test_a_content_type_as_long_as_the_setting_allows_is_taken_by_every_node() -> None:
+    """The leader's check of commands had a bound of its own, of 1,024 characters."""
+    limits = Limits(content_type_bytes_max=2000)
+    script = Script(shards=1, edit=lambda config: msgspec.structs.replace(config, limits=limits))
+    script.start()
+    script.lead(N1)
+    headers = {"Content-Type": "text/plain; note=".ljust(2000, "x")}
+    assert [script.ask(at, "PUT", f"/v1/kv/{at}", b"v", headers).status for at in (N1, N2)] == [201, 201]

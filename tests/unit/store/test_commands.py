@@ -71,7 +71,7 @@ BAD: list[Any] = [
     [1, b"a", b"v", {"if_revision": -1}],
     [1, b"a", b"v", {"if_revision": True}],
     [1, b"a", b"v", {"prev": 1}],
-    [1, b"a", b"v", {"content_type": "x" * 1025}],
+    [1, b"a", b"v", {"content_type": b"text/plain"}],
     [1, b"a", b"v", {"limit": 1}],
     [1, b"a", b"v", {"tied": b"x"}],
     [1, b"a", b"v", {"lease": b""}],
