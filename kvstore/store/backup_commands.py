@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from kvstore.store.key_commands import PUT, Put
 from kvstore.store.lease_commands import GRANT, RENEW, Grant, Renew
-from kvstore.store.ops import Count, Shape, checked
+from kvstore.store.ops import Count, Shape, checked_among
 
 BEGIN_RESTORE: Final = 28
 RESTORE: Final = 29
@@ -50,11 +50,8 @@ class Restore(Shape, frozen=True, tag=RESTORE):
     ops: list[Any]
 
     def fault(self) -> str | None:
-        for op in self.ops:
-            shape = _RESTORING.get(op[0]) if isinstance(op, list) and op and type(op[0]) is int else None
-            if shape is None:
-                return "a restore consists of puts, grants and renewals"
-            checked(op, shape)
+        if any(checked_among(op, _RESTORING) is None for op in self.ops):
+            return "a restore consists of puts, grants and renewals"
         return None
 
 

@@ -67,6 +67,12 @@ def code_of(shape: type[Shape]) -> int:
     return code
 
 
+def checked_among(op: Any, shapes: Mapping[int, type[_Shape]]) -> _Shape | None:
+    """`checked` for an op inside another. None: it has none of these codes."""
+    shape = shapes.get(op[0]) if isinstance(op, list) and op and type(op[0]) is int else None
+    return None if shape is None else checked(op, shape)
+
+
 def checked(op: Packed, shape: type[_Shape]) -> _Shape:
     """The op, if it can be carried out.
 

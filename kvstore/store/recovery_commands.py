@@ -7,7 +7,7 @@ from typing import Annotated, Any, Final
 
 from msgspec import Meta
 
-from kvstore.store.ops import Count, Shape, checked
+from kvstore.store.ops import Count, Shape, checked_among
 from kvstore.store.txn_commands import ASK, DECIDE, Ask, Decide
 
 BEGIN_RECOVERY: Final = 40
@@ -35,11 +35,8 @@ class Settle(Shape, frozen=True, tag=SETTLE):
     """Each a `Decide`, or an `Ask` that refuses what is not there."""
 
     def fault(self) -> str | None:
-        for op in self.ops:
-            shape = _SETTLING.get(op[0]) if isinstance(op, list) and op and type(op[0]) is int else None
-            if shape is None:
-                return "transactions are settled by decisions and questions"
-            checked(op, shape)
+        if any(checked_among(op, _SETTLING) is None for op in self.ops):
+            return "transactions are settled by decisions and questions"
         return None
 
 

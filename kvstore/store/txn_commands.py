@@ -12,7 +12,7 @@ from msgspec.structs import astuple
 
 from kvstore.store.identity import TxnIdentity, check_identity
 from kvstore.store.key_commands import DELETE, INCR, PUT, Delete, Incr, Put
-from kvstore.store.ops import INT64_MAX, Count, Key, Op, Packed, Shape, checked
+from kvstore.store.ops import INT64_MAX, Count, Key, Op, Packed, Shape, checked_among
 
 TXN: Final = 16
 PREPARE: Final = 17
@@ -167,10 +167,9 @@ def _compare_fault(compare: Compare) -> str | None:
 def _branch_fault(ops: list[Any]) -> str | None:
     written = set()
     for op in ops:
-        shape = _BRANCH.get(op[0]) if isinstance(op, list) and op and type(op[0]) is int else None
-        if shape is None:
+        found = checked_among(op, _BRANCH)
+        if found is None:
             return "a branch holds gets, puts, deletes and incrs"
-        found = checked(op, shape)
         if isinstance(found, Get):
             continue
         if isinstance(found, Put | Delete) and not _CONDITIONS.isdisjoint(found.options or ()):
