@@ -37,6 +37,7 @@ from kvstore.node.runtime.protocols import Lane, Transport
 from kvstore.placement import ShardMap
 from kvstore.store import commands, query_shapes
 from kvstore.store.counter_commands import CHARGE, Charge
+from kvstore.store.ops import Packed
 from kvstore.store.results import CommandResult
 from kvstore.store.waits import WAITS
 from kvstore.types import LogIndex, NodeId, ShardId, Term, node_of
@@ -334,6 +335,9 @@ class Router:
                 replica.reads.new.append(call)
                 self._host.mark_dirty(replica)
         elif call.is_write:
+            # What another node passes on was checked when it came.
+            if not call.is_forwarded and self._checked_ops(call) is None:
+                return
             if self.is_read_only and commands.grows(call.payload):
                 call.fail(DiskFull("this node's disk is nearly full: only deletes are accepted"))
                 return
@@ -342,6 +346,14 @@ class Router:
         elif call.consistency != "lease" or not self._serve_lease(replica, call):
             replica.reads.new.append(call)
             self._host.mark_dirty(replica)
+
+    def _checked_ops(self, call: Call) -> list[Packed] | None:
+        """None: the write is malformed, and was refused. In the log it would halt every replica."""
+        try:
+            return commands.check(call.payload)
+        except InvalidArgument as error:
+            call.fail(InvalidArgument(f"the shard's leader, {self._host.me}, refuses it: {error.detail}"))
+            return None
 
     def _serve_lease(self, replica: Replica, call: Call) -> bool:
         """Read under the leader lease; checked again after the read, for the process may have slept."""
@@ -485,11 +497,6 @@ class Router:
             return
         deadline = self._now() + message.timeout_ms / 1000
         done = self._replier(node, message.id, lambda answer: WriteReply(answer.result, answer.clock_ms))
-        try:
-            ops = commands.check(message.command)
-        except InvalidArgument as error:
-            done(None, InvalidArgument(f"the shard's leader, {self._host.me}, refuses it: {error.detail}"))
-            return
         call = Call(
             message.shard,
             message.command,
@@ -498,8 +505,10 @@ class Router:
             identified=message.identified,
             is_forwarded=True,
         )
-        call.is_charge = bool(ops) and ops[0][0] == CHARGE
-        self.dispatch(call)
+        ops = self._checked_ops(call)
+        if ops is not None:
+            call.is_charge = bool(ops) and ops[0][0] == CHARGE
+            self.dispatch(call)
 
     def _is_first(self, node: NodeId, number: int) -> bool:
         if (node, number) in self._seen:

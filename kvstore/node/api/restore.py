@@ -144,7 +144,7 @@ async def _keys(context: Context, step: RestoreStep, deadline: float) -> dict[st
 
 
 def _rows(step: RestoreStep, shape: type[list[_Row]]) -> list[_Row]:
-    """Nothing else checks what this node proposes, and an op that cannot be applied halts its shard."""
+    """Raises: InvalidArgument, which names the row, before any of them is written."""
     try:
         return msgspec.convert(step.rows, shape, builtin_types=(bytes,))
     except msgspec.ValidationError as error:

@@ -226,11 +226,12 @@ class TestOtherReleases:
     @pytest.mark.parametrize(
         "op", [[99, b"a"], [1, b"a", b"v", {"from_the_future": 1}], [1, b"a"], [3, b"n", "1", None, None]]
     )
+    @pytest.mark.parametrize("asked", [N1, N2], ids=["the leader itself", "a follower"])
     def test_an_operation_that_no_replica_could_apply_is_refused_and_halts_nothing(
-        self, group: HostGroup, op: list[Any]
+        self, group: HostGroup, op: list[Any], asked: NodeId
     ) -> None:
         with pytest.raises(InvalidArgument, match="leader, n1, refuses it"):
-            group.write(N2, op).wait()
+            group.write(asked, op).wait()
         assert [dict(node.host.damaged) for node in group.nodes.values()] == [{}, {}, {}]
         group.write(N2, INCR).wait()
         assert count(group) == 1
