@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
@@ -71,6 +74,40 @@ def test_what_cannot_work_is_refused(value: str, said: str) -> None:
     done = helm("template", "kvstore", str(CHART), "--set", value)
     assert done.returncode != 0
     assert said in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("statuses", "flag"),
+    [([200], "--join"), ([503], "--join"), ([None, 200], "--join"), ([], "--config")],
+    ids=["ready", "just unready", "one hangs up", "all hang up"],
+)
+def test_a_founder_without_data_joins_if_any_node_answers(
+    tmp_path: Path, statuses: list[int | None], flag: str
+) -> None:
+    """After one probe without a 200 it started as the founder that it had been, and was refused for ever."""
+    answers = iter(statuses)
+
+    class Service(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            if status := next(answers, None):
+                self.send_response(status)
+                self.end_headers()
+
+    (tmp_path / "kvstore").mkdir()
+    (tmp_path / "kvstore" / "cluster.yaml").write_text("- id: kvstore-1\n")
+    with HTTPServer(("127.0.0.1", 0), Service) as service, ExitStack() as stack:
+        threading.Thread(target=service.serve_forever, args=(0.01,)).start()
+        stack.callback(service.shutdown)
+        script = (CHART / "files" / "start").read_text().replace("exec kvstored", "exec echo")
+        script = script.replace("/etc/", "./").replace("/data/", "./data/")
+        script = script.replace(":7401", f":{service.server_port}")
+        said = subprocess.check_output(
+            ["sh", "-c", script, "start", "kvstore-1", "nodes", "127.0.0.1", "127.0.0.1"],
+            env={"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"},
+            cwd=tmp_path,
+            text=True,
+        )
+    assert said.split()[0] == flag
 
 
 @pytest.fixture(params=["", "certs"], ids=["plain", "tls"])

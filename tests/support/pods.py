@@ -147,8 +147,9 @@ class Pods:
             lines.append(f"{pod.address} {pod.name}.kvstore-nodes.{NAMESPACE}.svc")
             if pod.passes("readinessProbe"):
                 lines.append(f"{pod.address} kvstore.{NAMESPACE}.svc")
-        # In place: it is mounted.
-        self._hosts.write_text("\n".join([*lines, ""]))
+        # In place, for it is mounted. Never truncated: a pod that starts just then would find no name.
+        with self._hosts.open("r+") as hosts:
+            hosts.write("\n".join([*lines, ""]).ljust(self._hosts.stat().st_size, "\n"))
 
     def all_pass(self, probe: str) -> bool:
         for pod in self.running.values():
