@@ -46,6 +46,12 @@ def missing_vote_is_a_yes() -> Iterator[None]:
         yield
 
 
+@planted(32, "a coordinator takes the refusal of a resent prepare for a no, and tries again")
+def forgotten_commit_is_a_no() -> Iterator[None]:
+    with patch.object(Vote, "may_be_forgotten", False):
+        yield
+
+
 @planted(24, "history is compacted while a backup reads it")
 def backup_without_pin() -> Iterator[None]:
     with patch.object(compaction, "_decode_pins", lambda record: {}):

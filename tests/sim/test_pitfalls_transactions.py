@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.errors import OutcomeUnknown
 from kvstore.node.replication.replica import Replica
-from kvstore.node.txn import recovery
+from kvstore.node.txn import coordinator, recovery
 from kvstore.store import apply, commands, deadlines, expiry, transactions, txn_commands
 from kvstore.store.intents import Intents
 from kvstore.store.results import LOCKED, CommandResult
@@ -19,6 +19,7 @@ from kvstore.store.write_batch import WriteBatch
 from kvstore.types import NodeId
 from kvstore.wire import peer
 from tests.sim.bank import OPENING, Bank, get, incr, put
+from tests.sim.mutations import MUTATIONS
 from tests.sim.script import N1, N2, N3, Pending, unremembered
 
 Remove = Callable[[pytest.MonkeyPatch], None]
@@ -85,6 +86,77 @@ def test_pitfall_32_second_application_is_caught_without_its_guard(monkeypatch: 
     _forget_what_was_carried_out(monkeypatch)
     with pytest.raises(AssertionError, match="carried out again"):
         one_vote_is_lost_and_a_reader_finishes()
+
+
+def coordinator_is_cut_off_until_its_commit_is_forgotten(**headers: str) -> int:
+    """The status of the answer. Both shards vote yes, and the coordinator hears neither."""
+    bank = Bank()
+    script = bank.script
+    script.network.sift = lambda source, target, message: (
+        None if target == N3 and isinstance(message, peer.ForwardReply) else message
+    )
+    answer = bank.transfer(N3, KV_Timeout="120s", **headers)
+    bank.wait_until_held(0, 1)
+    script.part(N3)
+    script.run(40.0)
+    assert [script.value(N1, account) for account in bank.accounts[:2]] == ["99", "101"], "recovery commits"
+    script.mend()
+    script.run_until(lambda: answer.is_done, 80.0, "the coordinator answers")
+    assert bank.balances() == [OPENING - 1, OPENING + 1, OPENING], "carried out twice"
+    bank.settle()
+    return answer.status
+
+
+def test_pitfall_32_a_commit_that_the_shards_have_forgotten_is_not_carried_out_again() -> None:
+    assert coordinator_is_cut_off_until_its_commit_is_forgotten() == 504
+
+
+def test_pitfall_32_a_forgotten_commit_is_found_by_the_session_of_its_request() -> None:
+    assert coordinator_is_cut_off_until_its_commit_is_forgotten(**_who(1)) == 200
+
+
+def test_pitfall_32_a_forgotten_commit_is_not_repeated_when_shards_are_asked_in_order(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Here the router repeats the prepare, not the coordinator."""
+    monkeypatch.setattr(coordinator, "IN_ORDER_FROM", 1)
+    bank = Bank()
+    script = bank.script
+    script.network.sift = lambda source, target, message: (
+        None if (source, target) == (N2, N3) and isinstance(message, peer.ForwardReply) else message
+    )
+    answer = bank.transfer(N3, KV_Timeout="120s")
+    bank.wait_until_held(0, 1)
+    script.part(N3)
+    script.run(40.0)
+    script.lead(N1, 1)
+    script.mend()
+    script.run_until(lambda: answer.is_done, 80.0, "the coordinator answers")
+    assert bank.balances() == [OPENING - 1, OPENING + 1, OPENING], "carried out twice"
+    assert answer.status == 504
+
+
+def test_prepares_that_were_lost_until_it_was_too_late_are_tried_again_if_a_shard_says_no() -> None:
+    bank = Bank()
+    script = bank.script
+
+    def lose(source: NodeId, target: NodeId, message: peer.PeerMessage) -> peer.PeerMessage | None:
+        return None if _is(message, txn_commands.ASK) or (target == N2 and _ops_in(message)) else message
+
+    script.network.sift = lose
+    answer = bank.transfer(N3, KV_Timeout="120s")
+    script.run(12.0)
+    script.network.sift = lambda source, target, message: None if _is(message, txn_commands.ASK) else message
+    script.run_until(lambda: answer.is_done, 30.0, "the coordinator answers")
+    assert answer.status == 200, answer.response
+    assert bank.balances() == [OPENING - 1, OPENING + 1, OPENING]
+
+
+@pytest.mark.slow
+def test_pitfall_32_repeated_commit_is_caught_without_its_guard() -> None:
+    planted = MUTATIONS["forgotten_commit_is_a_no"].plant()
+    with planted, pytest.raises(AssertionError, match="carried out twice"):
+        coordinator_is_cut_off_until_its_commit_is_forgotten()
 
 
 # --- 33: prepares that arrive long after everything about them was forgotten

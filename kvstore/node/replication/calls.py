@@ -26,6 +26,8 @@ class Answer(msgspec.Struct, frozen=True):
     shard: ShardId
     result: Any
     clock_ms: int
+    was_resent: bool = False
+    """The command was sent more than once, and an earlier copy may have been applied before this one."""
 
 
 class ReadAnswer(msgspec.Struct, frozen=True):
@@ -104,10 +106,13 @@ class Call:
         return self.consistency is None
 
     def finish(self, answer: Any) -> None:
-        if self.is_doubtful and [SESSION_UNKNOWN] in _results_of(answer):
-            # A caller who sent one copy takes that for "not applied", and sends the write as a new one.
-            self.fail(OutcomeUnknown("the shard's former leader may have carried it out"))
-            return
+        if self.is_doubtful:
+            if [SESSION_UNKNOWN] in _results_of(answer):
+                # A caller who sent one copy takes that for "not applied", and sends the write as a new one.
+                self.fail(OutcomeUnknown("the shard's former leader may have carried it out"))
+                return
+            if isinstance(answer, Answer):
+                answer = msgspec.structs.replace(answer, was_resent=True)
         done = self.done
         if done is not None:
             self.done = None

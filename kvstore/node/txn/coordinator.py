@@ -8,6 +8,8 @@ does.
 What must hold whatever is lost:
 - A commit is sent only when all shards said yes, an abort only when one of them can not any more: it said
   no, or its prepare was surely never proposed. With a vote missing nobody knows, and nothing is decided here.
+- A shard forgets a finished transaction, and then refuses its prepare like one that it never saw. So the
+  refusal of a resent prepare does not prove that the try is dead: recovery may have committed it long ago.
 - Each try is a transaction of its own, with an id that no other has, and begins when the one before is dead.
 - A request with an identity is found again by its session: a shard that has carried it out answers every
   later prepare with the result (pitfall 32).
@@ -21,6 +23,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
+import msgspec
+
 from kvstore.errors import KvError, NoLeader, NotApplied, OutcomeUnknown, TxnConflict, Unavailable
 from kvstore.node.leases.keepalive import TIES_MAX, Leases
 from kvstore.node.replication.calls import Answer
@@ -31,7 +35,7 @@ from kvstore.store import commands, txn_commands
 from kvstore.store.identity import TxnIdentity
 from kvstore.store.key_commands import lease_of, tied
 from kvstore.store.results import IDENTITY_MISMATCH, LOCKED, OK, REFUSED, error_of, is_of_txn
-from kvstore.store.transactions import COMMITTED, EARLIER, UNDER_WAY, YES, Outcome, outcome_of
+from kvstore.store.transactions import COMMITTED, EARLIER, NO, UNDER_WAY, YES, Outcome, outcome_of
 from kvstore.types import ShardId
 
 NOT_AFTER_MS: Final = 10_000
@@ -120,10 +124,13 @@ class Done(NamedTuple):
 
 
 class Dead(NamedTuple):
-    """A try that came to nothing, and never will come to anything."""
+    """A try that ended without a result, and will change nothing from now on."""
 
     is_doubtful: bool
-    """An earlier try of the same request was met: that one may have been, or be, carried out."""
+    """The request may have been carried out, or may still be: by an earlier try that this one met, or by this
+    one, if the shards have forgotten it."""
+    error: KvError | None = None
+    """Why another try would be in vain."""
 
 
 class Vote(NamedTuple):
@@ -145,6 +152,11 @@ class Vote(NamedTuple):
     def is_missing(self) -> bool:
         """It may have voted yes, or still do so."""
         return self.answer is None and not isinstance(self.error, NotApplied)
+
+    @property
+    def may_be_forgotten(self) -> bool:
+        """The shard refuses the prepare, but may have voted yes to an earlier copy and committed it."""
+        return self.answer is not None and self.answer.was_resent and self.result[0] == REFUSED
 
 
 class Transactions:
@@ -172,13 +184,16 @@ class Transactions:
             try:
                 await self._tie(plan, deadline)
             except NotApplied as error:
-                if is_doubtful:
-                    raise OutcomeUnknown(f"an earlier try may have been carried out; now: {error}") from error
-                raise
-            done = await self._try(plan, shards, identity, deadline, is_ordered=attempt >= IN_ORDER_FROM)
+                done: Done | Dead = Dead(False, error)
+            else:
+                done = await self._try(plan, shards, identity, deadline, is_ordered=attempt >= IN_ORDER_FROM)
             if isinstance(done, Done):
                 return done
             is_doubtful = is_doubtful or done.is_doubtful
+            if done.error is not None:
+                if is_doubtful:
+                    raise OutcomeUnknown(f"an earlier try may have been carried out; now: {done.error}")
+                raise done.error
             if not await self._back_off(attempt, deadline):
                 if is_doubtful:
                     raise OutcomeUnknown("an earlier try of this request has not come to its end everywhere")
@@ -249,8 +264,16 @@ class Transactions:
             raise _fault_error(plan, shards, outcome)
         if len(asked) == len(shards) and not any(_is_final(vote) for vote in votes.values()):
             raise OutcomeUnknown("not every shard has voted before the deadline; the others may still commit")
-        await self._abort(txid, [shard for shard, vote in votes.items() if not _is_final(vote)], deadline)
-        return self._earlier(plan, votes)
+        holders = [shard for shard, vote in votes.items() if not _is_final(vote)]
+        aborts = await self._abort(txid, holders, deadline)
+        if len(asked) < len(shards) or plan.is_pure or _never_committed(votes.values(), aborts):
+            return self._earlier(plan, votes)
+        if identity is None:
+            raise OutcomeUnknown(
+                "the votes were lost, and the shards no longer know whether it was committed"
+            )
+        # The next try finds the result in the session, if there is one.
+        return Dead(is_doubtful=True)
 
     async def _prepare(
         self,
@@ -301,9 +324,9 @@ class Transactions:
             raise OutcomeUnknown("committed, but what it has read was too large to be kept for a late answer")
         return self._done(plan, results, [vote.answer for vote in votes if vote.answer], replayed=False)
 
-    async def _abort(self, txid: bytes, shards: Sequence[ShardId], deadline: float) -> None:
+    async def _abort(self, txid: bytes, shards: Sequence[ShardId], deadline: float) -> list[Vote]:
         """Let the keys go before the next try meets them."""
-        await self._tell(txn_commands.Decide(txid, commit=False, branch=False), shards, deadline)
+        return await self._tell(txn_commands.Decide(txid, commit=False, branch=False), shards, deadline)
 
     async def _tell(self, op: commands.Op, shards: Sequence[ShardId], deadline: float) -> list[Vote]:
         command = commands.encode(None, (op,))
@@ -318,7 +341,9 @@ class Transactions:
             wait_s *= 2
             vote = await vote_of(self._router.write(shard, command, True, until))
             if vote.answer is not None:
-                return vote
+                return (
+                    Vote(msgspec.structs.replace(vote.answer, was_resent=True), None) if is_doubtful else vote
+                )
             is_doubtful = is_doubtful or vote.is_missing
             if until >= deadline or not (vote.is_missing or isinstance(vote.error, NoLeader)):
                 return Vote(None, OutcomeUnknown(str(vote.error))) if is_doubtful else vote
@@ -334,11 +359,11 @@ class Transactions:
         for vote in () if is_doubtful else votes.values():
             if vote.answer is None:
                 if isinstance(vote.error, NotApplied) and not isinstance(vote.error, TxnConflict):
-                    raise vote.error
+                    return Dead(False, vote.error)
             elif vote.result[0] not in (OK, REFUSED, LOCKED):
                 refusal = error_of(vote.result)
                 assert refusal is not None, "a refusal without an error"
-                raise refusal
+                return Dead(False, refusal)
         return Dead(is_doubtful)
 
     @staticmethod
@@ -375,6 +400,12 @@ class Transactions:
 def _is_final(vote: Vote) -> bool:
     """Whether the shard will never vote yes: it said so, or was never asked and never will be."""
     return not vote.is_missing and not vote.says(YES)
+
+
+def _never_committed(votes: Iterable[Vote], aborts: Iterable[Vote]) -> bool:
+    """Whether some shard has never voted yes, or still held the transaction undecided when it was aborted."""
+    has_no = any(_is_final(vote) and not vote.may_be_forgotten for vote in votes)
+    return has_no or any(answer.says(NO) for answer in aborts)
 
 
 def _lacks_values(result: list[Any]) -> bool:

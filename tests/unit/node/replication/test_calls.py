@@ -106,4 +106,4 @@ def test_a_doubtful_write_that_succeeds_has_succeeded() -> None:
     call.is_doubtful = True
     answer = Answer(call.shard, CommandResult(True, [[OK]]), 0)
     call.finish(answer)
-    assert caller.heard == [(answer, None)]
+    assert caller.heard == [(Answer(call.shard, answer.result, 0, was_resent=True), None)]
