@@ -66,6 +66,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} sees leaders change all the time: too little CPU, or short timeouts"
 
+      - alert: KvstoreReplicasDiffer
+        expr: max by (job, shard) (kv_state_hash_mismatches) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "replicas of shard {{ $labels.shard }} hold different states: `kvctl doctor` says what to do"
+
       - alert: KvstoreTransactionStuck
         expr: max by (job, shard) (kv_txn_oldest_intent_seconds) > 30
         labels: {severity: warning}

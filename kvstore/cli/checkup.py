@@ -76,6 +76,14 @@ def _replicas(_before: Survey, now: Survey) -> Finding:
     return Finding("replicas", OK, "all in service")
 
 
+def _state_hashes(_before: Survey, now: Survey) -> Finding:
+    differing = _troubles(now, "state_hash")
+    if differing:
+        step = "replace the replica that differs from all others: docs/operations.md, Replicas that differ"
+        return Finding("state hashes", FAILED, _some(differing), step)
+    return Finding("state hashes", OK, "no replica is known to differ from the others")
+
+
 def _lag(before: Survey, now: Survey) -> Finding:
     """Who is behind and does not catch up. Snapshots and restarts leave nodes behind for a moment."""
     name = "kv_raft_replication_lag_entries"
@@ -193,7 +201,15 @@ def _settings(_before: Survey, now: Survey) -> Finding:
 
 def _others(_before: Survey, now: Survey) -> Finding:
     """What a node says of itself and no check above has told."""
-    told = {"member", "transactions", "disk_space", "log_disk", "no_quarantine", "leaders_known"}
+    told = {
+        "member",
+        "transactions",
+        "disk_space",
+        "log_disk",
+        "no_quarantine",
+        "leaders_known",
+        "state_hash",
+    }
     found = [f"{_name(each)}: {_told(each)}" for each in _all_troubles(now) if each.get("name") not in told]
     if found:
         return Finding("health", WARNING, _some(found), "see its log")
@@ -204,6 +220,7 @@ _CHECKS: Final[tuple[Callable[[Survey, Survey], Finding], ...]] = (
     _nodes,
     _leaders,
     _replicas,
+    _state_hashes,
     _lag,
     _transactions,
     _disk_space,

@@ -53,6 +53,7 @@ from kvstore.node.replication.heartbeats import NodeHeartbeats
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.shard_clocks import ShardClocks
+from kvstore.node.replication.state_hashes import StateHashes
 from kvstore.node.replication.status import Status
 from kvstore.node.router import Router
 from kvstore.node.runtime.protocols import Lane, Runtime, Transport
@@ -146,7 +147,8 @@ class Node:
         self.shard_map = ShardMap(config.shards)
         self._head_budget = HeadCacheBudget(HEADS_KEPT)
         self.clocks = ShardClocks(runtime.now, self.host.replicas, self.host.write_down)
-        self.heartbeats = NodeHeartbeats(self.host, self.clocks)
+        self.state_hashes = StateHashes(self.host.replicas)
+        self.heartbeats = NodeHeartbeats(self.host, self.clocks, self.state_hashes)
         self.router = Router(
             self.host, self.clocks, transport, self.shard_map, config.limits.waiting_reads_max
         )

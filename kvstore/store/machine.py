@@ -18,8 +18,9 @@ What it does not do: read a clock, know about Raft beyond the entry, decide what
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -41,6 +42,10 @@ from kvstore.store.results import CommandResult
 from kvstore.store.sessions import Sessions
 from kvstore.store.write_batch import WriteBatch
 from kvstore.types import ClockMs, LogIndex, Revision, Term
+
+HASH_EVERY: Final = 128
+HASHES_KEPT: Final = 16
+"""The state hash is remembered at multiples of `HASH_EVERY`, which busy replicas have in common."""
 
 _decode = _decode_payload = msgspec.msgpack.Decoder().decode
 _decode_shell = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
@@ -80,6 +85,7 @@ class Machine:
         self.durable_applied = LogIndex(self._meta.applied)
         """The log may be cut up to and including this index. What an engine holds when it is opened is on
         disk; after that only flushes move this."""
+        self._hashes: deque[tuple[LogIndex, int]] = deque(maxlen=HASHES_KEPT)
         self.written_count = 0
         """Records that applies have written or removed."""
         self.keeps_written = False
@@ -135,6 +141,10 @@ class Machine:
         """Equal on all replicas of a shard that have applied the same index."""
         return self._meta.state_hash
 
+    def recent_hashes(self) -> list[tuple[LogIndex, int]]:
+        """Index and state hash, oldest first: those that are remembered, and the present one."""
+        return [*self._hashes, (self.applied, self.state_hash)]
+
     def snapshot_meta(self) -> SnapshotMeta:
         return SnapshotMeta(self.applied, self.applied_term, self.configuration)
 
@@ -176,7 +186,7 @@ class Machine:
                 heads.find,
                 self._ends,
             )
-            results = []
+            results, hashes = [], []
             for entry, payload in zip(entries, payloads, strict=True):
                 batch.term = entry.term
                 answers: list[CommandResult] = []
@@ -187,6 +197,8 @@ class Machine:
                     batch.writes[keys.CONFIGURATION] = entry.payload
                 batch.finish_entry(entry.index, entry.term)
                 results.append(answers)
+                if entry.index % HASH_EVERY == 0:
+                    hashes.append((entry.index, batch.state_hash))
             meta = batch.meta(entries[-1].index, entries[-1].term)
             batch.pending[keys.META] = meta.pack()
             self._engine.write(batch.pending)
@@ -194,6 +206,7 @@ class Machine:
             self._give_up(entries, error)
             raise
         self._meta = meta
+        self._hashes += hashes
         self.configuration = configuration
         self.limits = batch.limits
         self.is_empty = False

@@ -72,6 +72,14 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """At its client address."""
 
 
+class ReplicaHashes(msgspec.Struct, frozen=True, array_like=True):
+    """The state hashes of one replica, each with the index of the entry after which it held."""
+
+    shard: ShardId
+    replica: ReplicaId
+    hashes: tuple[tuple[LogIndex, int], ...]
+
+
 class NodeHeartbeat(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Heartbeat of a node for the quiet shards that it leads."""
 
@@ -86,6 +94,8 @@ class NodeHeartbeat(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """The sender's term in each of these shards."""
     level: FeatureLevel = 0
     """In force, as the sender knows it: so it reaches every node."""
+    hashes: tuple[ReplicaHashes, ...] = ()
+    """Of the sender's replicas whose shards the receiver has too; only in some heartbeats."""
 
 
 class NodeHeartbeatReply(msgspec.Struct, frozen=True, array_like=True, tag=3):

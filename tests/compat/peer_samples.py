@@ -122,7 +122,9 @@ SAMPLES: list[peer.PeerMessage] = [
 _by_kind = {type(sample): sample for sample in SAMPLES}
 GROWN: list[peer.PeerMessage] = [
     replace(_by_kind[peer.Hello], level=1, supported=2, release="0.3.0", speaks_tls=True),
-    replace(_by_kind[peer.NodeHeartbeat], level=1),
+    replace(
+        _by_kind[peer.NodeHeartbeat], level=1, hashes=(peer.ReplicaHashes(SHARD, A, ((128, 0xC0FFEE),)),)
+    ),
     replace(_by_kind[peer.StatusRequest], pledge=2),
     replace(_by_kind[peer.NodeHeartbeatReply], held_us=25),
     replace(

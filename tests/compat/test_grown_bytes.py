@@ -35,3 +35,8 @@ def test_new_fields_are_written_as_the_golden_bytes_and_read_from_them(sample: o
 def test_so_is_the_identity_file() -> None:
     assert golden()["Identity"] == current()["Identity"]
     assert decode_identity(bytes.fromhex(golden()["Identity"]), "identity") == PLEDGED
+
+
+def test_a_heartbeat_of_the_second_release_has_no_state_hashes() -> None:
+    [heartbeat] = decode(bytes.fromhex("c30a1d2891970203cd03e8919307a46e312f3105919207ce00015f90910501"))
+    assert (heartbeat.level, heartbeat.hashes) == (1, ())

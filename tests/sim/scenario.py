@@ -301,6 +301,9 @@ class Scenario:
             if len(set(hashes.values())) > 1:
                 self.failures.append(f"replicas of shard {shard} differ: {hashes}")
             self._compare_contents(shard)
+        for name, process in self.cluster.processes.items():
+            if finding := process.node.state_hashes.findings():
+                self.failures.append(f"{name} reports {finding}")
         self._judge_logs()
         damaged = {
             name: process.node.host.damaged

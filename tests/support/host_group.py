@@ -16,6 +16,7 @@ from kvstore.node.replication.heartbeats import NodeHeartbeats
 from kvstore.node.replication.host import Host, HostSettings
 from kvstore.node.replication.replica import Replica, ReplicaLimits
 from kvstore.node.replication.shard_clocks import ShardClocks
+from kvstore.node.replication.state_hashes import StateHashes
 from kvstore.node.router import Router
 from kvstore.node.runtime.protocols import Lane
 from kvstore.placement import ShardMap
@@ -97,7 +98,7 @@ class HostedNode:
         self.fatal: list[BaseException] = []
         self.host = Host(name, peers, self.runtime, self.transport, self.log, settings, self.fatal.append)
         self.clocks = ShardClocks(self.runtime.now, self.host.replicas, self.host.write_down)
-        self.heartbeats = NodeHeartbeats(self.host, self.clocks)
+        self.heartbeats = NodeHeartbeats(self.host, self.clocks, StateHashes(self.host.replicas))
         self.router = Router(self.host, self.clocks, self.transport, ShardMap(group.shard_count))
         self.expiry = Expiry(self.host)
         self.lease_ends = LeaseEnds(self.host, self.router)

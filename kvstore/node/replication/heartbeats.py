@@ -13,9 +13,10 @@ from typing import NamedTuple
 from kvstore.node.measures import DISK_BOUNDS_S, Histogram
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.shard_clocks import Clocks, ShardClocks
+from kvstore.node.replication.state_hashes import StateHashes
 from kvstore.node.runtime.protocols import Lane
 from kvstore.types import NodeId, ReplicaId, ShardId, Term, node_of
-from kvstore.wire.peer import NodeHeartbeat, NodeHeartbeatReply
+from kvstore.wire.peer import NodeHeartbeat, NodeHeartbeatReply, ReplicaHashes
 
 HEARTBEATS_TIMED = 64
 """So many of the newest heartbeats are timed: answers to older ones tell nothing of the present."""
@@ -39,9 +40,10 @@ class Owed(NamedTuple):
 
 
 class NodeHeartbeats:
-    def __init__(self, host: Host, clocks: ShardClocks) -> None:
+    def __init__(self, host: Host, clocks: ShardClocks, state_hashes: StateHashes) -> None:
         self._host = host
         self._clocks = clocks
+        self._state_hashes = state_hashes
         self._sent: dict[NodeId, Heard] = {}
         self._confirmed: dict[NodeId, int] = {}
         self._heard: dict[NodeId, Heard] = {}
@@ -72,10 +74,11 @@ class NodeHeartbeats:
                     if member != replica.me:
                         led.setdefault(node_of(member), []).append((shard, replica.me, core.term))
         clocks = self._clocks.told(self._seq)
+        hashes = self._state_hashes.to_send(self._seq)
         for node, entries in led.items():
-            self._send(node, tuple(entries), tuple(clocks.get(node, ())))
+            self._send(node, tuple(entries), tuple(clocks.get(node, ())), tuple(hashes.get(node, ())))
 
-    def _send(self, node: NodeId, led: Led, clocks: Clocks) -> None:
+    def _send(self, node: NodeId, led: Led, clocks: Clocks, hashes: tuple[ReplicaHashes, ...]) -> None:
         sent = self._sent.get(node)
         if sent is None or sent.led != led:
             sent = self._sent[node] = Heard((sent.version if sent else 0) + 1, led)
@@ -83,7 +86,7 @@ class NodeHeartbeats:
         lines = tuple((shard, clock_ms) for shard, clock_ms, _ in clocks)
         terms = tuple(term for _, _, term in clocks)
         led_or_none, level = None if known else sent.led, self._host.features.level
-        heartbeat = NodeHeartbeat(sent.version, self._seq, led_or_none, lines, terms, level)
+        heartbeat = NodeHeartbeat(sent.version, self._seq, led_or_none, lines, terms, level, hashes)
         self._host.post(node, Lane.CONTROL, heartbeat)
         owed = self._owed.pop(node, None)
         if owed is not None:
@@ -97,6 +100,7 @@ class NodeHeartbeats:
         self._host.features.rise(heartbeat.level)
         for (shard, clock_ms), term in zip(heartbeat.clocks, heartbeat.terms, strict=False):
             self._clocks.hear(shard, clock_ms, term)
+        self._state_hashes.compare(heartbeat.hashes)
         heard = self._heard.get(node)
         if heartbeat.led is not None:
             heard = self._heard[node] = Heard(heartbeat.version, heartbeat.led)

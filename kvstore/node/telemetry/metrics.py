@@ -206,6 +206,14 @@ class NodeMetrics:
         self.quarantined = self._gauge(
             "kv_quarantined_replicas", "Replicas here that are out of every quorum."
         )
+        self.state_hash_mismatches = self._gauge(
+            "kv_state_hash_mismatches",
+            "Other replicas whose state differs from that of this one.",
+            ("shard",),
+        )
+        self.state_hash_comparisons = self._counter(
+            "kv_state_hash_comparisons_total", "Times that a state hash was compared with another replica's."
+        )
 
     def _add_disk(self) -> None:
         self.wal_fsync_duration_seconds = self._histogram(

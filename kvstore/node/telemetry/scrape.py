@@ -51,6 +51,9 @@ def scraper(
         metrics.forget_replicas()
         for replica in host.replicas.values():
             _fill_replica(metrics, replica)
+            mismatches = node.state_hashes.differing(replica)
+            metrics.state_hash_mismatches.of(str(replica.shard)).value = len(mismatches)
+        metrics.state_hash_comparisons.of().value = node.state_hashes.compared_count
 
     return fill
 

@@ -72,6 +72,7 @@ def test_a_healthy_cluster_has_nothing_to_do() -> None:
         ("leaders", FAILED, "3", survey(shards_without_leader=[3])),
         ("replicas", FAILED, "0 n2", survey(role="quarantined")),
         ("replicas", WARNING, "0 n2", survey(role="learner")),
+        ("state hashes", FAILED, "it is so", survey(**trouble("state_hash"))),
         ("transactions", FAILED, "it is so", survey(**trouble("transactions"))),
         ("disk space", FAILED, "it is so", survey(**trouble("disk_space"))),
         ("disk space", WARNING, "n2 0.1 GB", survey(n2=NodeSeen(Figures("kv_disk_free_bytes 1e8")))),

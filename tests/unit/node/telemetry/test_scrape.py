@@ -137,3 +137,13 @@ def test_the_process_itself_is_measured(script: Script) -> None:
     found = scraped(script, N1)
     assert found["process_resident_memory_bytes", ""] > 1 << 20
     assert found["process_max_fds", ""] >= found["process_open_fds", ""] > 0
+
+
+def test_a_replica_with_another_state_is_counted(script: Script) -> None:
+    script.world.after_event = lambda: None
+    script.run(3.0)
+    assert scraped(script, N1)["kv_state_hash_mismatches", "0"] == 0
+    machine = script.replica(N2).machine
+    machine._meta = machine._meta._replace(state_hash=machine.state_hash ^ 1)
+    script.run(3.0)
+    assert [scraped(script, name)["kv_state_hash_mismatches", "0"] for name in (N1, N2, N3)] == [1, 2, 1]

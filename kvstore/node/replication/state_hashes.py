@@ -1,0 +1,127 @@
+"""Finds replicas of one shard that have applied the same entries and hold different states.
+
+Every applied entry extends a rolling hash of what it wrote, so a difference stays visible at all later
+indexes. Nodes send their newest hashes along with some heartbeats, and each receiver compares those whose
+index it knows too. A difference is reported and not repaired: it means a bug or broken hardware, and an
+operator should see the evidence first.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Mapping
+from typing import Final, NamedTuple
+
+from kvstore.node.replication.replica import Replica
+from kvstore.raft.quorum import majority
+from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, node_of
+from kvstore.wire.peer import ReplicaHashes
+
+log = logging.getLogger(__name__)
+
+SEND_EVERY: Final = 20
+"""One in so many heartbeats carries hashes: every 2 s by default."""
+SENT_MAX: Final = 3
+"""Hashes of one replica in a heartbeat. The newest serves an idle shard, the earlier ones a busy shard."""
+
+
+class Comparison(NamedTuple):
+    """The highest index at which two replicas were equal, or the first at which they were seen to differ."""
+
+    index: int
+    is_equal: bool
+
+
+class StateHashes:
+    def __init__(self, replicas: Mapping[ShardId, Replica]) -> None:
+        self._replicas = replicas
+        self._comparisons: dict[tuple[ShardId, ReplicaId], dict[ReplicaId, Comparison]] = {}
+        """For each replica here, by the other replica."""
+        self.compared_count = 0
+
+    def to_send(self, heartbeat_number: int) -> dict[NodeId, list[ReplicaHashes]]:
+        """What this heartbeat carries for each node: the hashes of the shards that both have."""
+        if heartbeat_number % SEND_EVERY:
+            return {}
+        self._forget_former_members()
+        by_node: dict[NodeId, list[ReplicaHashes]] = {}
+        for shard, replica in self._replicas.items():
+            hashes = ReplicaHashes(shard, replica.me, tuple(replica.machine.recent_hashes()[-SENT_MAX:]))
+            for member in _other_members(replica):
+                by_node.setdefault(node_of(member), []).append(hashes)
+        return by_node
+
+    def compare(self, received: Iterable[ReplicaHashes]) -> None:
+        for each in received:
+            replica, other = self._replicas.get(each.shard), each.replica
+            # A replica that was left out when a lost majority was given up has another history.
+            if replica is None or other not in _other_members(replica):
+                continue
+            own = dict(replica.machine.recent_hashes())
+            common = [
+                Comparison(index, own[index] == theirs) for index, theirs in each.hashes if index in own
+            ]
+            if common:
+                self._record(replica, other, max(common))
+
+    def _record(self, replica: Replica, other: ReplicaId, comparison: Comparison) -> None:
+        comparisons = self._of(replica)
+        earlier = comparisons.get(other)
+        if earlier is not None and earlier.index > comparison.index:
+            return
+        self.compared_count += 1
+        before = self.finding(replica)
+        is_new_difference = not comparison.is_equal and (earlier is None or earlier.is_equal)
+        # A difference keeps the index at which it was first seen.
+        if comparison.is_equal or is_new_difference:
+            comparisons[other] = comparison
+        finding = self.finding(replica)
+        if finding and finding != before:
+            log.critical("%s", finding)
+
+    def differing(self, replica: Replica) -> list[NodeId]:
+        """The nodes whose replica has another state than this one."""
+        return sorted(node_of(other) for other, each in self._of(replica).items() if not each.is_equal)
+
+    def finding(self, replica: Replica) -> str:
+        """Which replica is wrong and what to do about it; empty if no difference is known."""
+        differing = self.differing(replica)
+        if not differing:
+            return ""
+        me, others = node_of(replica.me), ", ".join(differing)
+        shard = "meta" if replica.shard == META_SHARD else replica.shard
+        quorum = majority(len(replica.core.configuration.voters))
+        comparisons = self._of(replica).values()
+        since = max(each.index for each in comparisons if not each.is_equal)
+        if 1 + sum(each.is_equal and each.index >= since for each in comparisons) >= quorum:
+            return f"shard {shard}: the state on {others} differs from the majority's: replace that replica"
+        if len(differing) >= quorum:
+            return (
+                f"shard {shard}: the state on {me} differs from that on {others}: stop {me}, move "
+                f"{replica.directory} out of its folder tablets, start it, and run "
+                f"`kvctl shard rebuild {shard} {me}`"
+            )
+        return (
+            f"shard {shard}: the state on {me} differs from that on {others}: "
+            "all its nodes must run to show which replica is wrong"
+        )
+
+    def findings(self) -> str:
+        return "; ".join(filter(None, map(self.finding, self._replicas.values())))
+
+    def _of(self, replica: Replica) -> dict[ReplicaId, Comparison]:
+        return self._comparisons.setdefault((replica.shard, replica.me), {})
+
+    def _forget_former_members(self) -> None:
+        present = {}
+        for shard, replica in self._replicas.items():
+            comparisons, members = self._of(replica), _other_members(replica)
+            present[shard, replica.me] = {each: comparisons[each] for each in members if each in comparisons}
+        self._comparisons = present
+
+
+def _other_members(replica: Replica) -> list[ReplicaId]:
+    """Empty for a replica that has applied nothing yet, or that its shard has gone on without."""
+    if replica.machine.applied == 0 or replica.is_left_out:
+        return []
+    return [member for member in replica.core.configuration.members() if member != replica.me]
