@@ -21,7 +21,7 @@ from kvstore.client.plan import Call, Core, Kind, Plan, execute, is_session_unkn
 from kvstore.client.results import DeleteResult, IncrResult, PutResult
 from kvstore.client.routes import Routes
 from kvstore.client.sharing import SharedPlan, share
-from kvstore.errors import Compacted, KvError, OutcomeUnknown
+from kvstore.errors import Compacted, KvError, OutcomeUnknown, TooLarge
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
@@ -131,6 +131,10 @@ class Part:
             is_cached=self.members[0].is_cached,
         )
 
+    def only(self, numbers: Sequence[int]) -> Part:
+        """Some of its operations, as a part of their own."""
+        return Part([self.members[number] for number in numbers], is_routed=self._is_routed)
+
     def deliver(self, outcomes: list[Any]) -> None:
         for member, outcome in zip(self.members, outcomes, strict=True):
             if isinstance(outcome, KvError):
@@ -173,7 +177,7 @@ ALONE_S = 60.0
 
 
 def carry(core: Core, part: Part, timeout_s: float, start: Event) -> Plan[list[Any]]:
-    """Send the part, and ask alone for what was answered shortened."""
+    """Send the part, and ask again for what was answered shortened, or had no room in the answer."""
     deadline = start.now + timeout_s
     outcomes = yield from execute(core, part.call(), timeout_s, start)
     for number, outcome in enumerate(outcomes):
@@ -181,7 +185,31 @@ def carry(core: Core, part: Part, timeout_s: float, start: Event) -> Plan[list[A
             event = yield Sleep(0.0)
             core.reads_alone_until = event.now + ALONE_S
             outcomes[number] = yield from _whole(core, outcome.item, deadline - event.now, event)
+    left_out = _left_out(part.members, outcomes)
+    if 0 < len(left_out) < len(outcomes):
+        event = yield Sleep(0.0)
+        rest = part.only(left_out)
+        try:
+            found = yield from carry(core, rest, deadline - event.now, event)
+        except KvError as error:
+            found = [error] * len(left_out)
+        for number, outcome in zip(left_out, found, strict=True):
+            outcomes[number] = outcome
     return outcomes
+
+
+def _left_out(members: Sequence[Operation[Any]], outcomes: list[Any]) -> list[int]:
+    """The reads to ask again. One whose key is written later in the part is not among them: it would now see
+    that write."""
+    numbers = [number for number, outcome in enumerate(outcomes) if _is_left_out(outcome)]
+    if not numbers:
+        return []
+    last_writes = {member.key: number for number, member in enumerate(members) if member.is_write}
+    return [number for number in numbers if last_writes.get(members[number].key, -1) < number]
+
+
+def _is_left_out(outcome: Any) -> bool:
+    return isinstance(outcome, TooLarge) and outcome.fields.get("limit") == "answer_bytes_max"
 
 
 def send(core: Core, members: Sequence[Operation[Any]], deadline: float, start: Event) -> list[SharedPlan]:
@@ -265,7 +293,7 @@ class _Parts:
         merged = later if earlier is None else self._merged(earlier, later)
         if self._told is not None:
             for number, outcome in enumerate(merged):
-                if not _is_open(outcome) and not isinstance(outcome, Shortened):
+                if not _is_open(outcome) and not isinstance(outcome, Shortened) and not _is_left_out(outcome):
                     self._told(number, outcome)
         return merged
 

@@ -55,6 +55,12 @@ class Limits(Section, frozen=True):
         int,
         Meta(ge=1, le=15 * MIB, description="bytes of a batch request's body; fits one 16 MiB peer frame"),
     ] = 8 * MIB
+    answer_bytes_max: Annotated[
+        Bytes, Meta(description="bytes of values in the answer to one batch; operations past it get 413")
+    ] = 64 * MIB
+    answers_bytes_max: Annotated[
+        Bytes, Meta(description="bytes of all unsent answers on this node; past it large ones get 429")
+    ] = 256 * MIB
     header_bytes_max: Annotated[
         int,
         Meta(ge=KIB, le=MIB, description="bytes of a request's head; a key grows threefold percent-encoded"),

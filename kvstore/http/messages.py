@@ -134,6 +134,9 @@ class Request:
         "target",
     )
 
+    may_stream = True
+    """False where `respond_stream` must not be used."""
+
     @property
     def upload(self) -> Upload | None:
         """The body while it arrives: only where the server was told to hand requests on so early."""

@@ -27,7 +27,8 @@ from kvstore.node.runtime.promises import Promise, sleep, spawn
 from kvstore.node.runtime.protocols import Runtime
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.node.watch import Watches
-from kvstore.store.results import OK, PRECONDITION_FAILED, SESSION_UNKNOWN
+from kvstore.store.answer_size import SHARD_ANSWER_BYTES_MAX
+from kvstore.store.results import OK, PRECONDITION_FAILED, READS_TOO_LARGE, SESSION_UNKNOWN
 from kvstore.types import ShardId, node_of
 from kvstore.wire import peer
 from kvstore.wire.cache_bodies import Design, parse_design
@@ -50,7 +51,8 @@ LOOK_S: Final = 0.01
 Result = list[Any]
 """`[OK, value, content type]` of a get that hits, None of a miss; `[OK, whether it is kept]` of a put;
 `[OK, whether it was there]` of a delete; `[PRECONDITION_FAILED]` of a put that wanted no entry to be there;
-`[SESSION_UNKNOWN]`: nothing was changed, it may be too old.
+`[SESSION_UNKNOWN]`: nothing was changed, it may be too old; `[READS_TOO_LARGE]` of a get for which the answer
+has no room.
 `[node, *Counts]` if it was asked for them."""
 
 
@@ -201,12 +203,18 @@ class Caches:
         term, whose = self._term_of(replica), request.identity
         found = Found.NEW if whose is None else term.note(whose.session, whose.sequence, whose.since)
         start = start_of(replica.shard, term.term)
-        results = [
-            [node_of(replica.me), *pool.counts()]
-            if isinstance(op, CacheCounts)
-            else _carry_out(pool, start, op, found)
-            for op in request.ops
-        ]
+        results: list[Result | None] = []
+        byte_count = 0
+        for op in request.ops:
+            if isinstance(op, CacheCounts):
+                results.append([node_of(replica.me), *pool.counts()])
+            elif type(op) is CachedGet:
+                held = pool.entries.peek(start + op.key)
+                is_first, byte_count = not byte_count, byte_count + (len(held[0]) if held else 0)
+                fits = is_first or byte_count <= SHARD_ANSWER_BYTES_MAX
+                results.append(_carry_out(pool, start, op, found) if fits else [READS_TOO_LARGE])
+            else:
+                results.append(_carry_out(pool, start, op, found))
         return [term.date, found is Found.REPEATED, results]
 
     def _term_of(self, replica: Replica) -> Repeats:

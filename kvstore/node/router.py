@@ -20,11 +20,13 @@ import msgspec
 from kvstore.errors import (
     BY_CODE,
     DiskFull,
+    Fatal,
     InvalidArgument,
     KvError,
     NotReady,
     OutcomeUnknown,
     Overloaded,
+    TooLarge,
     Unavailable,
     WrongRoute,
 )
@@ -341,6 +343,8 @@ class Router:
             if self.is_read_only and commands.grows(call.payload):
                 call.fail(DiskFull("this node's disk is nearly full: only deletes are accepted"))
                 return
+            if b"prev" in call.payload and self._returns_too_much(replica, call):
+                return
             if not (call.is_charge and self._refuse(replica, call)):
                 self._host.propose(replica, call)
         elif call.consistency != "lease" or not self._serve_lease(replica, call):
@@ -354,6 +358,19 @@ class Router:
         except InvalidArgument as error:
             call.fail(InvalidArgument(f"the shard's leader, {self._host.me}, refuses it: {error.detail}"))
             return None
+
+    @staticmethod
+    def _returns_too_much(replica: Replica, call: Call) -> bool:
+        """Refuse a write whose previous values would not fit into one answer."""
+        try:
+            replica.machine.check_prev(call.payload)
+        except TooLarge as error:
+            call.fail(error)
+            return True
+        except Fatal:
+            # The apply meets the same damage, and halts the replica.
+            pass
+        return False
 
     def _serve_lease(self, replica: Replica, call: Call) -> bool:
         """Read under the leader lease; checked again after the read, for the process may have slept."""

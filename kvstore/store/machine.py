@@ -27,7 +27,7 @@ import msgspec
 from kvstore.errors import Corrupt, DiskFailed, DiskFull, Fatal
 from kvstore.raft import membership
 from kvstore.raft.messages import CONFIGURATION, NORMAL, Configuration, Entry, SnapshotMeta
-from kvstore.store import commands, counters, keys, mvcc, queries, records
+from kvstore.store import answer_size, commands, counters, keys, mvcc, queries, records
 from kvstore.store.apply import NOWHERE, apply_once, apply_ops, run_ops
 from kvstore.store.compaction import Compaction
 from kvstore.store.deadlines import Deadlines
@@ -279,9 +279,13 @@ class Machine:
             head = self._heads.get(b"h" + query[1])
             return None if head is None else records.item(head)
         if name == "gets":
-            found = self._heads.get_all([b"h" + key for key in query[1]])
+            found = answer_size.read_heads(self._heads.get_all, query[1])
             return [None if head is None else records.item(head) for head in found]
         return queries.run(self._engine, self._meta, query)
+
+    def check_prev(self, command: bytes) -> None:
+        """For a leader, before it proposes. Raises: TooLarge, see `answer_size.check_prev`."""
+        answer_size.check_prev(self._heads.get_all, commands.decode(command)[1])
 
     def refusal(self, command: bytes, now_ms: int) -> CommandResult | None:
         """The answer to a command of nothing but charges of rate limits that would all be refused: that need

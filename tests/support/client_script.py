@@ -7,7 +7,7 @@ from typing import Any
 
 from kvstore.client.changes import Change
 from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Reply, Send, Sleep
-from kvstore.client.plan import Call, Core, execute
+from kvstore.client.plan import Call, Core, Plan, execute
 from kvstore.client.routes import Routes
 from kvstore.client.session import Sessions
 from kvstore.client.watching import Emit, Terms, Watched, follow
@@ -51,13 +51,13 @@ def plain_core(**keywords: Any) -> Core:
 
 
 class Script:
-    def __init__(self, core: Core, call: Call[Any], timeout_s: float = 5.0) -> None:
+    def __init__(self, core: Core, call: Call[Any] | Plan[Any], timeout_s: float = 5.0) -> None:
         self.now = 0.0
         self.rng = 0.5
         self.result: Any = None
         self.is_over = False
         self.slept: list[float] = []
-        self._plan = execute(core, call, timeout_s, Event(0.0, 0.5))
+        self._plan = execute(core, call, timeout_s, Event(0.0, 0.5)) if isinstance(call, Call) else call
         self._effect: Send | Sleep | None = None
         self._step(None)
 

@@ -10,9 +10,9 @@ repeated batch resumes where it stood.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from functools import partial
-from typing import Any
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -21,19 +21,24 @@ from kvstore.errors import Denied, TooLarge, Unsupported
 from kvstore.http.messages import Request
 from kvstore.node.api import leases
 from kvstore.node.api.acks import acknowledge
+from kvstore.node.api.answers import ResultsAnswer
 from kvstore.node.api.body_mark import mark_body
 from kvstore.node.api.context import Context
-from kvstore.node.api.items import delete_fields, failure_fields, item_fields, put_fields, ttl_ms
+from kvstore.node.api.items import delete_fields, failure_fields, item_fields, put_fields, ttl_ms, value_bytes
 from kvstore.node.api.key_ops import WRITES, judge
 from kvstore.node.api.puts import PutRun, plain_ops
 from kvstore.node.api.reserved import check_writable
 from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.store import commands
+from kvstore.store.answer_size import fitting_count
 from kvstore.store.key_commands import lease_of
 from kvstore.store.results import error_of
 from kvstore.store.txn_commands import GET
 from kvstore.types import ShardId
 from kvstore.wire import api, bodies
+
+HISTORY_READS_MAX: Final = 32
+"""Reads at a revision that one batch has under way: each is a query, and may return a large value."""
 
 
 class _Level:
@@ -136,6 +141,19 @@ _PACKERS: dict[type, tuple[int, Callable[[Context, Any, bytes, str], Any]]] = {
 }
 
 
+class _Part(NamedTuple):
+    """Writes, or keys to read, of one shard, with their positions in the request."""
+
+    shard: ShardId
+    positions: list[int]
+    members: list[Any]
+    first_index: int = 0
+    """Of its first write among the request's writes of this shard."""
+
+    def after(self, count: int) -> _Part:
+        return _Part(self.shard, self.positions[count:], self.members[count:], self.first_index + count)
+
+
 class _Run:
     """A batch in progress."""
 
@@ -149,6 +167,7 @@ class _Run:
         "identity",
         "next_level",
         "plan",
+        "reply",
         "request",
         "shards",
         "waiting",
@@ -160,6 +179,7 @@ class _Run:
     ) -> None:
         self.context = context
         self.request = request
+        self.reply = ResultsAnswer(context, request)
         self.identity = identity
         self.plan = plan
         self.deadline = context.deadline(request)
@@ -195,68 +215,111 @@ class _Run:
             level = levels[self.next_level]
             self.next_level += 1
             # One more than there are parts, so that parts done at once don't start the next level here.
-            self.waiting = 1 + len(level.writes) + len(level.reads) + len(level.history)
+            self.waiting = 1 + len(level.writes) + len(level.reads)
+            self.waiting += min(len(level.history), HISTORY_READS_MAX)
             self.run(level)
             self.waiting -= 1
 
     def run(self, level: _Level) -> None:
-        read, deadline = self.context.router.read_then, self.deadline
         for shard, (positions, ops) in level.writes.items():
-            self.write(shard, positions, ops)
-        for shard, (positions, keys) in level.reads.items():
-            done = partial(self.read_done, shard, positions)
-            read(shard, ("gets", keys), "linearizable", deadline, done)
-        for shard, position, key, revision in level.history:
-            done = partial(self.read_done, shard, position)
-            read(shard, ("get", key, revision), "linearizable", deadline, done)
-
-    def write(self, shard: ShardId, positions: list[int], ops: list[commands.Op]) -> None:
-        identity = self.identity
-        if identity is not None:
             first_index = self.written.get(shard, 0)
             self.written[shard] = first_index + len(ops)
-            identity = msgspec.structs.replace(identity, first_index=first_index)
+            self.write(_Part(shard, positions, ops, first_index), len(ops))
+        for shard, (positions, keys) in level.reads.items():
+            self.go_on(self.read, _Part(shard, positions, keys), len(keys))
+        history = iter(level.history)
+        for _ in level.history[:HISTORY_READS_MAX]:
+            self.read_history(history)
+
+    def write(self, part: _Part, count: int) -> None:
+        """Send the first `count` ops of the part."""
+        identity, ops = self.identity, part.members[:count]
+        if identity is not None:
+            identity = msgspec.structs.replace(identity, first_index=part.first_index)
         self.has_written = True
-        done = partial(self.write_done, shard, positions)
+        done = partial(self.write_done, part, count)
         if self.plan.has_leases and any(map(lease_of, ops)):
-            leases.write_tied_then(self.context, shard, ops, identity, self.deadline, done)
+            leases.write_tied_then(self.context, part.shard, ops, identity, self.deadline, done)
             return
         command = commands.encode(identity, ops)
-        self.context.router.write_then(shard, command, identity is not None, self.deadline, done)
+        self.context.router.write_then(part.shard, command, identity is not None, self.deadline, done)
 
-    def write_done(
-        self, shard: ShardId, positions: list[int], answer: Answer | None, error: BaseException | None
-    ) -> None:
-        outcomes = self.plan.outcomes
-        if answer is None:
-            self.all_replayed = False
-            for position in positions:
-                outcomes[position] = error
-        else:
-            self.shards.add(shard)
+    def write_done(self, part: _Part, count: int, answer: Answer | None, error: BaseException | None) -> None:
+        if answer is not None:
+            self.shards.add(part.shard)
             self.clock_ms = answer.clock_ms
             self.all_replayed = self.all_replayed and answer.result.replayed
-            for position, result in zip(positions, answer.result.results, strict=True):
-                outcomes[position] = result
-        self.part_done()
+            for position, result in zip(part.positions[:count], answer.result.results, strict=True):
+                self.plan.outcomes[position] = result
+            self.reply.add(sum(map(value_bytes, answer.result.results)))
+            self.go_on(self.write, part.after(count), count)
+        elif fits := fitting_count(error):
+            self.go_on(self.write, part, fits)
+        else:
+            self.all_replayed = False
+            self.fail(part, error)
+
+    def read(self, part: _Part, count: int) -> None:
+        """Ask for the first `count` keys of the part."""
+        query, done = ("gets", part.members[:count]), partial(self.read_done, part, count)
+        self.context.router.read_then(part.shard, query, "linearizable", self.deadline, done)
 
     def read_done(
+        self, part: _Part, count: int, answer: ReadAnswer | None, error: BaseException | None
+    ) -> None:
+        if answer is not None:
+            self.take_items(part.positions[:count], answer.value, answer)
+            self.go_on(self.read, part.after(count), count)
+        elif fits := fitting_count(error):
+            self.go_on(self.read, part, fits)
+        else:
+            self.fail(part, error)
+
+    def go_on(self, send: Callable[[_Part, int], None], rest: _Part, count: int) -> None:
+        """A part whose values are too large for one answer of its shard is sent piece by piece."""
+        if not rest.positions:
+            self.part_done()
+        elif (refusal := self.reply.refusal()) is not None:
+            self.fail(rest, refusal)
+        else:
+            send(rest, count)
+
+    def read_history(self, history: Iterator[tuple[ShardId, int, bytes, int]]) -> None:
+        """Ask for the next of the reads at a revision; its answer starts the one after it."""
+        for shard, position, key, revision in history:
+            refusal = self.reply.refusal()
+            if refusal is None:
+                query, done = ("get", key, revision), partial(self.history_done, history, position)
+                self.context.router.read_then(shard, query, "linearizable", self.deadline, done)
+                return
+            self.plan.outcomes[position] = refusal
+        self.part_done()
+
+    def history_done(
         self,
-        shard: ShardId,
-        positions: list[int] | int,
+        history: Iterator[tuple[ShardId, int, bytes, int]],
+        position: int,
         answer: ReadAnswer | None,
         error: BaseException | None,
     ) -> None:
-        """`positions` is a list for a query of many keys, one number for a read at a revision."""
-        where = [positions] if isinstance(positions, int) else positions
         if answer is None:
-            items: list[Any] = [error] * len(where)
+            self.plan.outcomes[position] = error
         else:
-            self.shards.add(shard)
-            self.clock_ms = self.clocks[shard] = answer.clock_ms
-            items = [answer.value] if isinstance(positions, int) else answer.value
-        for position, item in zip(where, items, strict=True):
-            self.plan.outcomes[position] = item
+            self.take_items([position], [answer.value], answer)
+        self.context.call_soon(self.read_history, history)
+
+    def take_items(self, positions: list[int], items: list[Any], answer: ReadAnswer) -> None:
+        self.shards.add(answer.shard)
+        self.clock_ms = self.clocks[answer.shard] = answer.clock_ms
+        refusal = self.reply.refusal()
+        if refusal is None:
+            self.reply.add(sum(len(item[0]) for item in items if item))
+        for position, item in zip(positions, items, strict=True):
+            self.plan.outcomes[position] = refusal or item
+
+    def fail(self, part: _Part, error: BaseException | None) -> None:
+        for position in part.positions:
+            self.plan.outcomes[position] = error
         self.part_done()
 
     def part_done(self) -> None:
@@ -265,9 +328,16 @@ class _Run:
             self.run_levels()
 
     def answer(self) -> None:
-        context, request, plan = self.context, self.request, self.plan
-        is_msgpack = api.wants_msgpack(request.headers)
-        results = []
+        if len(self.shards) == 1:
+            self.request.shard = next(iter(self.shards))
+        head = self.context.head(self.request, self.clock_ms)
+        if self.has_written and self.all_replayed:
+            head += b"Idempotency-Replayed: true\r\n"
+        self.reply.send(self.results(), len(self.plan.outcomes), head)
+
+    def results(self) -> Iterator[dict[str, Any]]:
+        plan = self.plan
+        is_msgpack = api.wants_msgpack(self.request.headers)
         counts: dict[tuple[int, int], int] = {}
         for position, (code, outcome) in enumerate(zip(plan.codes, plan.outcomes, strict=True)):
             if code == commands.PUT and type(outcome) is list and outcome[0] == 0 and outcome[4] is None:
@@ -283,16 +353,10 @@ class _Run:
                 status = fields["status"]
                 if code == GET and status == 200:
                     fields["ttl_ms"] = self.ttl_ms(plan.keys[position], outcome)
-            results.append(fields)
+            yield fields
             counts[code, status] = counts.get((code, status), 0) + 1
         for (code, status), count in counts.items():
-            context.metrics.requests.of(_NAMES[code], str(status)).value += count
-        if len(self.shards) == 1:
-            request.shard = next(iter(self.shards))
-        head = context.head(request, self.clock_ms)
-        if self.has_written and self.all_replayed:
-            head += b"Idempotency-Replayed: true\r\n"
-        context.respond_content(request, 200, {"results": results}, head)
+            self.context.metrics.requests.of(_NAMES[code], str(status)).value += count
 
     def ttl_ms(self, key: bytes, item: list[Any]) -> int | None:
         """How long the key has yet to live; None: until somebody deletes it."""

@@ -16,6 +16,7 @@ from kvstore.errors import (
     TooLarge,
 )
 from kvstore.http.messages import Request, Response
+from kvstore.node.api.answers import ResultsAnswer
 from kvstore.node.api.batch import check_batch_bytes, check_ops_count
 from kvstore.node.api.context import Context
 from kvstore.node.api.documents import DocumentRoutes
@@ -25,7 +26,8 @@ from kvstore.node.api.reserved import check_level
 from kvstore.node.caches import PREFIX, Counts, Pool, weight_of
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.node.runtime.promises import Promise, gather
-from kvstore.store.results import OK, PRECONDITION_FAILED
+from kvstore.store import answer_size
+from kvstore.store.results import OK, PRECONDITION_FAILED, READS_TOO_LARGE
 from kvstore.types import ShardId
 from kvstore.wire import api, bodies
 from kvstore.wire.cache_bodies import DELETES, GETS, document_of, ops_body, parse_design
@@ -246,6 +248,8 @@ def _refusal_of(result: Any) -> KvError | None:
         return None
     if result[0] == PRECONDITION_FAILED:
         return Conflict("the cache has this key already")
+    if result[0] == READS_TOO_LARGE:
+        return answer_size.too_large(fits=0)
     return OutcomeUnknown(
         "an earlier copy may have been carried out by another leader; if there was none, send it anew with "
         "the KV-Clock of this answer as KV-Since",
@@ -309,6 +313,7 @@ class _Run:
         self._ops = ops
         self._outcomes: list[Any] = [None] * len(ops)
         """Per operation: a result as `node.caches` gives it, or an error."""
+        self._reply = ResultsAnswer(context, request)
         self._waiting = 0
         self._date: int | None = None
         self._are_repeated = True
@@ -337,9 +342,15 @@ class _Run:
             self._answer()
         for shard, (places, ops) in parts.items():
             asked = CacheRequest(name, pool.revision, tuple(ops), identity)
-            context.caches.ask(shard, asked, context.deadline(request), partial(self._done, places))
+            self._ask(shard, asked, places)
 
-    def _done(self, places: list[int], answer: ReadAnswer | None, error: BaseException | None) -> None:
+    def _ask(self, shard: ShardId, asked: CacheRequest, places: list[int]) -> None:
+        done = partial(self._done, asked, places)
+        self._context.caches.ask(shard, asked, self._context.deadline(self._request), done)
+
+    def _done(
+        self, asked: CacheRequest, places: list[int], answer: ReadAnswer | None, error: BaseException | None
+    ) -> None:
         if answer is None:
             self._are_repeated = False
             for place in places:
@@ -347,22 +358,51 @@ class _Run:
         else:
             self._date, is_repeated, results = answer.value
             self._are_repeated = self._are_repeated and is_repeated
-            for place, result in zip(places, results, strict=True):
-                self._outcomes[place] = _refusal_of(result) or result
+            again = self._take(places, results)
+            if again:
+                gets = tuple(CachedGet(self._key(place)) for place in again)
+                rest = CacheRequest(asked.cache, asked.revision, gets)
+                self._context.call_soon(self._ask, answer.shard, rest, again)
+                return
         self._waiting -= 1
         if self._waiting == 0:
             self._answer()
 
+    def _take(self, places: list[int], results: list[Any]) -> list[int]:
+        """Keep a shard's results. Returns the gets for which its answer had no room, and that may be asked
+        again: a get whose key the batch changes later would then see that change."""
+        again: list[int] = []
+        changed: set[bytes] = set()
+        refusal = self._reply.refusal()
+        for place, result in zip(reversed(places), reversed(results), strict=True):
+            self._outcomes[place] = _refusal_of(result) or result
+            if type(self._ops[place]) is not CachedGet:
+                changed.add(self._key(place))
+            elif result is None:
+                continue
+            elif refusal is not None:
+                self._outcomes[place] = refusal
+            elif result[0] == OK:
+                self._reply.add(len(result[1]))
+            elif self._key(place) not in changed:
+                again.append(place)
+        return again[::-1]
+
+    def _key(self, place: int) -> bytes:
+        op = self._ops[place]
+        assert isinstance(op, CachedGet | CachedPut | CachedDelete), "a refused op is not sent"
+        return op.key
+
     def _answer(self) -> None:
         context, request = self._context, self._request
         is_msgpack = api.wants_msgpack(request.headers)
-        results = [
+        results = (
             _fields(op, outcome, is_msgpack) for op, outcome in zip(self._ops, self._outcomes, strict=True)
-        ]
+        )
         head = context.head(request, self._date)
         if self._date is not None and self._are_repeated:
             head += _REPLAYED
-        context.respond_content(request, 200, {"results": results}, head)
+        self._reply.send(results, len(self._ops), head)
 
 
 def _fields(op: CacheOp | TooLarge, outcome: Any, is_msgpack: bool) -> dict[str, Any]:

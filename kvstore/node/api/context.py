@@ -68,6 +68,7 @@ class Context:
         "_prefix",
         "_secret",
         "access",
+        "answers_bytes",
         "caches",
         "call_soon",
         "cut",
@@ -131,6 +132,8 @@ class Context:
         self.handle = handle
         """The entry for all requests, for those that come inside another."""
         self.access = access
+        self.answers_bytes = 0
+        """Of values that were read for answers and are not sent yet (`answers.py`)."""
         self._fresh = 0
 
     def fresh_bytes(self, count: int) -> bytes:

@@ -60,6 +60,12 @@ def delete_fields(result: list[Any], is_msgpack: bool) -> dict[str, Any]:
     return fields
 
 
+def value_bytes(result: Any) -> int:
+    """The size of the item that ends an op's result: what a get has found, or the `prev` of a write."""
+    item = result[-1] if type(result) is list else None
+    return len(item[0] or b"") if type(item) is list else 0
+
+
 def failure_fields(error: BaseException) -> dict[str, Any]:
     """The result of an operation of a batch that failed: a problem without what repeats in each."""
     if not isinstance(error, KvError):

@@ -18,7 +18,8 @@ import msgspec
 
 from kvstore.access.grants import end_of_prefix
 from kvstore.errors import Compacted, ConfirmRequired, InvalidArgument, KvError, OutcomeUnknown
-from kvstore.http.messages import BodyStream, Request, Response
+from kvstore.http.messages import Request, Response
+from kvstore.node.api.answers import drained
 from kvstore.node.api.context import CONSISTENCIES, Context
 from kvstore.node.api.items import item_fields, ttl_ms
 from kvstore.node.api.kv import consistency_of
@@ -469,7 +470,7 @@ async def _stream(context: Context, request: Request, reader: Scan, limit: int |
                 _encode_line({"type": "item", **reader.item_fields(item, False)}) + b"\n" for item in items
             ]
             if lines and not stream.write(b"".join(lines)):
-                await _drained(stream)
+                await drained(stream)
             left = page_max if limit is None else limit - count
             if not stream.is_open or not has_more or left == 0:
                 break
@@ -486,12 +487,6 @@ async def _stream(context: Context, request: Request, reader: Scan, limit: int |
     finally:
         stream.end()
     context.metrics.observe_request(request.route, request.method, 200, context.now() - request.started_s)
-
-
-def _drained(stream: BodyStream) -> Promise[None]:
-    promise: Promise[None] = Promise()
-    stream.on_drain(lambda: promise.resolve(None))
-    return promise
 
 
 # --- range deletes -------------------------------------------------------------------------------

@@ -11,9 +11,10 @@ from typing import Any
 from kvstore.access.caller import Caller
 from kvstore.errors import InvalidArgument, TooLarge
 from kvstore.http.messages import Request
+from kvstore.node.api.answers import ResultsAnswer
 from kvstore.node.api.body_mark import mark_body
 from kvstore.node.api.context import Context
-from kvstore.node.api.items import delete_fields, item_fields, put_fields
+from kvstore.node.api.items import delete_fields, item_fields, put_fields, value_bytes
 from kvstore.node.api.key_ops import WRITES, judge
 from kvstore.node.api.reserved import check_writable
 from kvstore.node.runtime.promises import Promise, spawn
@@ -129,11 +130,11 @@ def _answer(context: Context, request: Request, maker: _Maker, work: Promise[Don
         return
     done = work.result()
     is_msgpack = api.wants_msgpack(request.headers)
-    results = [
+    results = (
         _fields(code, key, result, is_msgpack)
         for (code, key), result in zip(maker.ops[done.succeeded], done.results, strict=True)
-    ]
-    content: dict[str, Any] = {"succeeded": done.succeeded, "results": results}
+    )
+    content: dict[str, Any] = {"succeeded": done.succeeded}
     head = b""
     if len(done.revisions) == 1:
         content["revision"] = next(iter(done.revisions.values()))
@@ -144,7 +145,9 @@ def _answer(context: Context, request: Request, maker: _Maker, work: Promise[Don
     head += context.head(request, done.clock_ms)
     if done.replayed:
         head += b"Idempotency-Replayed: true\r\n"
-    context.respond_content(request, 200, content, head)
+    reply = ResultsAnswer(context, request)
+    reply.add(sum(map(value_bytes, done.results)))
+    reply.send(results, len(done.results), head, **content)
 
 
 def _fields(code: int, key: bytes, result: list[Any], is_msgpack: bool) -> dict[str, Any]:

@@ -43,6 +43,9 @@ LAG_S = 0.2
 """How long a follower puts off applying what is committed while nobody waits for it: entries that are applied
 together cost a third."""
 
+READS_S = 0.02
+"""How long one pass serves reads. The others wait for the next pass, after the ticks and the network."""
+
 STALL_LOOK_TICKS = 5
 """The disk counts as stuck only if the loop has seen it busy often enough, see `StallDetector`. Ticks may be
 late, so only one in so many is expected."""
@@ -128,6 +131,7 @@ class Host:
         self._is_in_pass = False
         self._holds_pass = False
         self._pass_ended_at = 0.0
+        self._reads_left_s = READS_S
         self._ticks = 0
         self._next_tick_at = 0.0
         self.is_stopped = False
@@ -366,6 +370,7 @@ class Host:
         if self.is_stopped:
             return
         self._is_in_pass = True
+        self._reads_left_s = READS_S
         dirty, self._dirty = self._dirty, {}
         for replica in dirty.values():
             replica.is_dirty = False
@@ -487,7 +492,7 @@ class Host:
             self.halt(replica, f"apply failed: {error}")
             return
         if replica.reads.indexed:
-            replica.answer_indexed_reads()
+            self._answer_reads(replica)
         if self.on_applied:
             told = self.on_applied.get(replica.shard)
             if told is not None:
@@ -500,6 +505,19 @@ class Host:
         may_confirm = replica.led_term is not None and replica.reads.is_due
         if more or replica.core.has_ready() or may_confirm or replica.txn_waiters.has_freed:
             replica.txn_waiters.has_freed = False
+            self.mark_dirty(replica)
+
+    def _answer_reads(self, replica: Replica) -> None:
+        now, had_time = self.runtime.now, self._reads_left_s > 0
+        until = now() + self._reads_left_s
+        is_done = replica.answer_indexed_reads(lambda: now() < until)
+        self._reads_left_s = until - now()
+        if is_done:
+            return
+        if had_time:
+            # In the next pass it comes behind the shards that have had no turn.
+            self.runtime.call_soon(self.mark_dirty, replica)
+        else:
             self.mark_dirty(replica)
 
     def _apply_slice(self, replica: Replica) -> bool:

@@ -451,10 +451,16 @@ class Replica:
 
     # ---- reads -----------------------------------------------------------------------------------
 
-    def answer_indexed_reads(self) -> None:
-        """Serve reads whose confirmed index is applied here."""
-        for call in self.reads.take_applied(self.machine.applied):
+    def answer_indexed_reads(self, has_time: Callable[[], bool]) -> bool:
+        """Serve reads whose confirmed index is applied here. False: the time was over before all were."""
+        applied = self.machine.applied
+        calls = self.reads.take_applied(applied)
+        for number, call in enumerate(calls):
+            if not has_time():
+                self.reads.indexed.insert(0, (applied, calls[number:]))
+                return False
             self.serve(call)
+        return True
 
     def serve(self, call: Call, staleness_s: float | None = None) -> None:
         """Run a query on what is applied now, or once the transactions are decided that are about to change

@@ -8,12 +8,12 @@ import msgpack
 import pytest
 
 from kvstore.client import AsyncClient, Client
-from kvstore.client.batch import BATCH_BYTES_MAX, BATCH_OPS_MAX, Batch, divide
-from kvstore.client.exchange import Fault
+from kvstore.client.batch import BATCH_BYTES_MAX, BATCH_OPS_MAX, Batch, Part, carry, divide
+from kvstore.client.exchange import Event, Fault
 from kvstore.client.item import Item
 from kvstore.client.results import DeleteResult, IncrResult, PutResult
 from kvstore.client.routes import Routes
-from kvstore.errors import Conflict, InvalidArgument, NoLeader, OutcomeUnknown
+from kvstore.errors import Conflict, InvalidArgument, NoLeader, OutcomeUnknown, TooLarge
 from tests.support.client_script import ENDPOINTS, Script, known_core, routes_document
 from tests.support.fake_cluster import Answer, FakeCluster, Seen, problem
 
@@ -319,3 +319,18 @@ def test_operations_without_an_answer_say_so_at_the_deadline(kind: str) -> None:
         cluster.before = lambda seen: problem(503, "no-leader") if seen.target == "/v1/batch" else None
         batch = send_with(kind, cluster, fill, check=False, timeout=0.4)
         assert {type(operation.pending.error) for operation in batch.operations} == {NoLeader}
+
+
+def test_gets_that_had_no_room_in_the_answer_are_asked_again_unless_a_later_write_would_show() -> None:
+    batch, core = Batch(), known_core()
+    for key in "abc":
+        batch.get(key)
+    batch.put("c", "later")
+    found = {"status": 200, "value": "v", "revision": 1, "create_revision": 1, "version": 1, "ttl_ms": None}
+    no_room = {"status": 413, "code": "too-large", "detail": "d", "limit": "answer_bytes_max"}
+    script = Script(core, carry(core, Part(batch.operations, is_routed=False), 5.0, Event(0.0, 0.5)))
+    answer(script, found | {"key": "a"}, no_room, no_room, PUT)
+    script.wake()
+    assert msgpack.unpackb(script.send.request.body)["ops"] == [{"op": "get", "key": b"b"}]
+    answer(script, found | {"key": "b"})
+    assert [type(each) for each in script.result] == [Item, Item, TooLarge, PutResult]

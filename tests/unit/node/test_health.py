@@ -52,8 +52,8 @@ def test_a_member_with_leaders_and_space_is_ready(script: Script) -> None:
     checks = health(script).readiness()
     assert all(check.is_ok and not check.is_warning for check in checks), checks
     assert {check.name for check in checks} == {
-        "member", "leaders_known", "no_quarantine", "state_hash", "disk_space", "log_disk", "transactions", "placement",
-        "certificates", "running", "log", "restored", "strangers",
+        "member", "leaders_known", "no_quarantine", "state_hash", "disk_space", "log_disk", "transactions",
+        "placement", "certificates", "running", "log", "restored", "strangers",
     }  # fmt: skip
     assert health(script).troubles() == ()
 

@@ -11,7 +11,7 @@ import pytest
 from kvstore.errors import NoLeader
 from kvstore.node.api.requests import TARGETS
 from kvstore.types import NodeId
-from tests.support.api_node import ApiNode, Reply
+from tests.support.api_node import ApiNode, ListStream, Reply
 
 
 @pytest.fixture
@@ -162,3 +162,18 @@ def test_an_answered_request_lets_go_of_its_body_without_the_garbage_collector()
     assert reply.status == 200
     del request, reply
     assert sys.getrefcount(body) == holders
+
+
+def test_no_more_requests_are_started_while_the_answer_is_not_read(
+    node: ApiNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ListStream, "write", lambda stream, piece: bool(stream.pieces.append(piece)))
+    node.put("large", "x" * 100_000)
+    reply = ask(node, *[request("GET", "/v1/kv/large")] * 50, request("PUT", "/v1/kv/last"))
+    node.runtime.run(1.0)
+    assert node.value("last") is None
+    assert 0 < node.api.context.answers_bytes < 3 << 20
+    while not reply.stream.is_ended:
+        reply.stream.waiting()
+    assert [status for status, _, _ in answers(reply).values()] == [*[200] * 50, 201]
+    assert node.api.context.answers_bytes == 0

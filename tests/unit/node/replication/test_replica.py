@@ -75,7 +75,7 @@ class Desk:
             self.replica.take_committed(ready)
         while self.replica.apply_slice():
             pass
-        self.replica.answer_indexed_reads()
+        self.replica.answer_indexed_reads(lambda: True)
 
     def lose_leadership(self) -> None:
         self.replica.role_changed(self.core.term, 0.0)
@@ -330,7 +330,7 @@ class TestReads:
         assert [call.done for call in calls] == [first, second]
         ready = _ready(desk.core, reads=((context, desk.core.commit),))
         desk.replica.take_committed(ready)
-        desk.replica.answer_indexed_reads()
+        desk.replica.answer_indexed_reads(lambda: True)
         assert first.is_done
         assert second.is_done
         assert not third.is_done
@@ -373,7 +373,7 @@ class TestReads:
         caller = desk.read()
         calls, desk.replica.reads.new = desk.replica.reads.new, []
         desk.replica.reads.indexed.append((LogIndex(desk.replica.machine.applied + 1), calls))
-        desk.replica.answer_indexed_reads()
+        desk.replica.answer_indexed_reads(lambda: True)
         assert not caller.is_done
         desk.write(put(b"new"))
         desk.replica.propose_queue(0.0)

@@ -1,0 +1,78 @@
+"""Bounds the values that one query or command returns: the answer must fit into a frame between nodes, and
+making it holds the node's loop. Whoever has asked for more learns how much fits, and asks in parts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+
+from kvstore.errors import TooLarge
+from kvstore.store.key_commands import DELETE, PUT
+from kvstore.store.ops import Packed
+from kvstore.store.txn_commands import transaction_of
+
+SHARD_ANSWER_BYTES_MAX: Final = 8 << 20
+"""With the 4 MiB that a transaction may read, this leaves room for keys in a frame of 16 MiB."""
+FEW_KEYS: Final = 8
+MANY_KEYS: Final = 64
+"""Keys of one look-up in the engine: few at first, and many while their records turn out small."""
+SMALL_BYTES: Final = 1 << 20
+
+LookUp = Callable[[list[bytes]], list[bytes | None]]
+
+
+def read_heads(look_up: LookUp, keys: Sequence[bytes]) -> list[bytes | None]:
+    """The head record of each key. One record may be of any size.
+
+    Raises: TooLarge, whose field `fits` counts the first keys whose records are within the bound."""
+    found: list[bytes | None] = []
+    byte_count = 0
+    step = FEW_KEYS
+    while len(found) < len(keys):
+        heads = look_up([b"h" + key for key in keys[len(found) : len(found) + step]])
+        step_bytes = sum(map(len, filter(None, heads)))
+        if byte_count + step_bytes > SHARD_ANSWER_BYTES_MAX and len(keys) > 1:
+            for head in heads:
+                byte_count += len(head or b"")
+                if byte_count > SHARD_ANSWER_BYTES_MAX:
+                    raise too_large(fits=max(1, len(found)))
+                found.append(head)
+        found += heads
+        byte_count += step_bytes
+        step = MANY_KEYS if step_bytes < SMALL_BYTES else FEW_KEYS
+    return found
+
+
+def check_prev(look_up: LookUp, ops: Sequence[Packed]) -> None:
+    """Judge the values that ops with the option `prev` would return, if they were applied now.
+
+    Raises: TooLarge, whose field `fits` counts the first ops that are within the bound."""
+    asked = list(_asking_for_prev(ops))
+    if len(asked) > 1:
+        try:
+            read_heads(look_up, [key for _place, key in asked])
+        except TooLarge as error:
+            raise too_large(fits=asked[error.fields["fits"]][0]) from None
+
+
+def _asking_for_prev(ops: Sequence[Packed]) -> Iterator[tuple[int, bytes]]:
+    """Place and key of each such op. Those of a transaction have the transaction's place."""
+    for place, op in enumerate(ops):
+        transaction = transaction_of(op)
+        for each in (op,) if transaction is None else (*transaction.then, *transaction.otherwise):
+            if each[0] in (PUT, DELETE) and isinstance(each[-1], dict) and each[-1].get("prev"):
+                yield place, each[1]
+
+
+def too_large(fits: int) -> TooLarge:
+    return TooLarge(
+        f"the values that one shard would return exceed {SHARD_ANSWER_BYTES_MAX} bytes: ask for fewer",
+        limit="shard_answer_bytes",
+        max=SHARD_ANSWER_BYTES_MAX,
+        fits=fits,
+    )
+
+
+def fitting_count(error: BaseException | None) -> int:
+    """How many keys or ops fit, if that is what the error is about; else 0."""
+    return int(error.fields.get("fits", 0)) if isinstance(error, TooLarge) else 0
