@@ -28,7 +28,7 @@ SENT_MAX: Final = 3
 class Comparison(NamedTuple):
     """The highest index at which two replicas were equal, or the first at which they were seen to differ."""
 
-    index: int
+    applied: int
     is_equal: bool
 
 
@@ -67,7 +67,7 @@ class StateHashes:
     def _record(self, replica: Replica, other: ReplicaId, comparison: Comparison) -> None:
         comparisons = self._of(replica)
         earlier = comparisons.get(other)
-        if earlier is not None and earlier.index > comparison.index:
+        if earlier is not None and earlier.applied > comparison.applied:
             return
         self.compared_count += 1
         before = self.finding(replica)
@@ -92,8 +92,8 @@ class StateHashes:
         shard = "meta" if replica.shard == META_SHARD else replica.shard
         quorum = majority(len(replica.core.configuration.voters))
         comparisons = self._of(replica).values()
-        since = max(each.index for each in comparisons if not each.is_equal)
-        if 1 + sum(each.is_equal and each.index >= since for each in comparisons) >= quorum:
+        since = max(each.applied for each in comparisons if not each.is_equal)
+        if 1 + sum(each.is_equal and each.applied >= since for each in comparisons) >= quorum:
             return f"shard {shard}: the state on {others} differs from the majority's: replace that replica"
         if len(differing) >= quorum:
             return (
