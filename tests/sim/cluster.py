@@ -238,6 +238,7 @@ class SimCluster:
             node: Machine(SimFiles(Random(f"{world.seed}/disk/{node}").getrandbits(32)))
             for node in self.config.node_ids()
         }
+        self.on_new_machine: Callable[[NodeId, Machine], None] = lambda name, machine: None
         self._disks: Counter[NodeId] = Counter()
         """How many machines have come under each name: no two have the same directory."""
         self.joining: dict[NodeId, Machine] = {}
@@ -289,6 +290,7 @@ class SimCluster:
             self._disks[name] += 1
             disk = f"{self.world.seed}/disk/{name}/{self._disks[name]}"
             machine = Machine(SimFiles(Random(disk).getrandbits(32)))
+            self.on_new_machine(name, machine)
         # Whatever asked for the same before is gone.
         machine.files.kill()
         machine.lives += 1

@@ -7,6 +7,7 @@ until every shard serves again, and compares what clients saw and what replicas 
 from __future__ import annotations
 
 from random import Random
+from tempfile import mkdtemp
 from typing import IO
 
 import msgspec
@@ -21,7 +22,7 @@ from kvstore.node.disk.trim import TrimSettings
 from kvstore.node.replication.replica import Replica
 from kvstore.node.telemetry.raft_trace import Trace
 from kvstore.types import NodeId, ShardId
-from tests.sim.cluster import Process, SimCluster
+from tests.sim.cluster import Machine, Process, SimCluster
 from tests.sim.coverage import States
 from tests.sim.crowd import Stage, favourite_shard, gather
 from tests.sim.durability import Durability
@@ -104,10 +105,14 @@ class Scenario:
         if raft_trace is not None:
             self.cluster.observe = lambda name: Trace(name, raft_trace).of
         if tablets_root is not None:
+
+            def use_rocksdb(name: NodeId, machine: Machine) -> None:
+                root = mkdtemp(prefix=name, dir=tablets_root)
+                put_on_rocksdb(machine, Random(f"{seed}/disk/{name}").getrandbits(32), root)
+
+            self.cluster.on_new_machine = use_rocksdb
             for name, machine in self.cluster.machines.items():
-                put_on_rocksdb(
-                    machine, Random(f"{seed}/disk/{name}").getrandbits(32), f"{tablets_root}/{name}"
-                )
+                use_rocksdb(name, machine)
         self._set_clocks(Random(f"{seed}/clocks"))
         self.history = History()
         self.clients = gather(Stage(self.cluster, self.history))

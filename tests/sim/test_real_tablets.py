@@ -36,3 +36,8 @@ def test_paths_of_tablets_are_real_and_all_others_are_not(tmp_path: Path) -> Non
 @pytest.mark.parametrize("seed", range(1, 101))
 def test_seed_passes_on_rocksdb(seed: int) -> None:
     assert run_seed(seed, on_rocksdb=True).failures == []
+
+
+@pytest.mark.slow
+def test_a_node_that_joins_has_its_tablets_on_rocksdb_too() -> None:
+    assert run_seed(3, on_rocksdb=True).failures == []
