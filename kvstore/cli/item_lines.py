@@ -13,6 +13,7 @@ from kvstore.client.item import Item
 from kvstore.client.op import Operation
 from kvstore.client.results import PutResult
 from kvstore.errors import InvalidArgument
+from kvstore.wire.bodies import json_number
 
 TTL_MS_MIN = 1000
 """The store takes no time to live of a few milliseconds, which may be all that a key had left."""
@@ -45,7 +46,7 @@ def fields_of(item: Item, lease_ttl_ms: int | None) -> dict[str, Any]:
 def parse(text: bytes) -> Line:
     """Raises InvalidArgument that says what is wrong, without a value: it may be a secret."""
     try:
-        fields = json.loads(text)
+        fields = json.loads(text, parse_float=json_number)
     except UnicodeDecodeError:
         raise InvalidArgument("not UTF-8") from None
     except RecursionError:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import binascii
 import json
+import math
 import re
 from typing import Annotated, Any, Literal
 
@@ -253,15 +254,38 @@ def decoded(decoder: Any, body: bytes, expected: str) -> Any:
     if not body:
         raise InvalidArgument(f"the body is empty; expected {expected}")
     try:
-        if isinstance(decoder, msgspec.json.Decoder) and (body[0] in _MARKS or body[1:2] == b"\0"):
-            return decoder.decode(body.decode(json.detect_encoding(body)))
-        return decoder.decode(body)
+        if not isinstance(decoder, msgspec.json.Decoder):
+            return decoder.decode(body)
+        is_marked = body[0] in _MARKS or body[1:2] == b"\0"
+        return _from_json(decoder, body.decode(json.detect_encoding(body)) if is_marked else body)
     except msgspec.ValidationError as error:
         raise InvalidArgument(f"the body is not {expected}: {error}", **_named_in(error)) from None
     except (msgspec.DecodeError, UnicodeDecodeError, ValueError) as error:
         raise InvalidArgument(f"the body cannot be decoded: {error}") from None
     except RecursionError:
         raise InvalidArgument("the body is nested too deeply") from None
+
+
+def _from_json(decoder: Any, text: bytes | str) -> Any:
+    """JSON has one type of number, and programs that keep all numbers as floats write 5 as `5.0`."""
+    try:
+        return decoder.decode(text)
+    except msgspec.ValidationError as error:
+        if "got `float`" not in str(error):
+            raise
+        return decoder.decode(msgspec.json.encode(_with_integers.decode(text)))
+
+
+def json_number(text: str) -> int | float:
+    """A number that JSON writes with a point or an exponent: an integer, if it is one that a float holds
+    exactly."""
+    number = float(text)
+    if math.isinf(number):
+        raise ValueError("a number is out of range")
+    return int(number) if number.is_integer() and abs(number) < 2**53 else number
+
+
+_with_integers = msgspec.json.Decoder(float_hook=json_number)
 
 
 def _named_in(error: msgspec.ValidationError) -> dict[str, str]:

@@ -43,3 +43,14 @@ def test_of_a_repeated_name_the_last_counts_in_both_formats() -> None:
     twice = b"\x82" + msgpack.packb({"ops": []})[1:] + msgpack.packb({"ops": [{"op": "get", "key": "b"}]})[1:]
     [get], _ = bodies.batch_body({"Content-Type": "application/msgpack"}, twice)
     assert get.key == "b"
+
+
+def test_a_whole_number_may_be_written_with_a_point() -> None:
+    [incr], _ = bodies.batch_body({}, b'{"ops":[{"op":"incr","key":"5.0","by":5.0,"max":1e3}]}')
+    assert (incr.key, incr.by, type(incr.by), incr.max) == ("5.0", 5, int, 1000)
+
+
+@pytest.mark.parametrize("number", [b"5.5", b"9007199254740993.0", b"1e999"])
+def test_other_numbers_are_not_rounded(number: bytes) -> None:
+    with pytest.raises(InvalidArgument):
+        bodies.batch_body({}, b'{"ops":[{"op":"incr","key":"a","by":1.0,"max":%b}]}' % number)
