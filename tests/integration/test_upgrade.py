@@ -4,9 +4,11 @@ checked."""
 from __future__ import annotations
 
 import asyncio
+import re
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 import yaml
@@ -21,6 +23,7 @@ from tests.support.local_cluster import LocalCluster, kvctl, served_cluster
 
 PROJECT = Path(__file__).resolve().parents[2]
 FIRST_RELEASE = "2f8004d"
+SECOND_RELEASE = "e2f4ddf"
 WRITES_BETWEEN = 200
 WAIT_S_MAX = 5.0
 """An election, and a few tries of the caller."""
@@ -30,13 +33,16 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def first_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return released(FIRST_RELEASE, tmp_path_factory.mktemp("release"))
+
+
+def released(revision: str, place: Path) -> Path:
     """The program as it was released, from the history."""
-    place = tmp_path_factory.mktemp("release")
-    archive = ["git", "-C", str(PROJECT), "archive", FIRST_RELEASE, "kvstore"]
+    archive = ["git", "-C", str(PROJECT), "archive", revision, "kvstore"]
     try:
         packed = subprocess.run(archive, check=True, capture_output=True).stdout
     except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"needs git and a history that reaches back to {FIRST_RELEASE}")
+        pytest.skip(f"needs git and a history that reaches back to {revision}")
     subprocess.run(["tar", "x", "-C", str(place)], input=packed, check=True)
     return place
 
@@ -138,6 +144,31 @@ async def test_a_cluster_is_renewed_taken_back_and_upgraded_under_load(releases:
     assert waited_s < WAIT_S_MAX, "renewing nodes one by one held a write up"
     assert "malformed" not in "".join(map(cluster.log, cluster.names))
     await asyncio.to_thread(use_all_that_is_new, cluster)
+
+
+async def test_a_cluster_of_the_second_release_is_renewed_and_taken_back_under_load(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    with LocalCluster(tmp_path, shards=4) as cluster:
+        releases = Releases(cluster, released(SECOND_RELEASE, tmp_path_factory.mktemp("release")))
+        releases.take_back(*cluster.names)
+        cluster.start()
+        await asyncio.to_thread(cluster.wait_until_served, 60)
+
+        def has_compared() -> bool:
+            with urlopen(f"http://{cluster.client['n1']}/metrics") as metrics:
+                return re.search(rb"^kv_state_hash_comparisons_total [1-9]", metrics.read(), re.M) is not None
+
+        async with busy(cluster, clients=8) as load:
+            for name in cluster.names:
+                await load.acknowledge(WRITES_BETWEEN)
+                await releases.replace(name)
+            await asyncio.to_thread(cluster.wait_until, has_compared, 60, "no state hashes were compared")
+            await releases.replace("n2", by_first=True)
+            await load.acknowledge(WRITES_BETWEEN)
+        assert load.contradictions() == []
+        logs = "".join(map(cluster.log, cluster.names))
+        assert not re.search("malformed|Traceback|the state on", logs)
 
 
 def use_all_that_is_new(cluster: LocalCluster) -> None:
