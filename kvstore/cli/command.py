@@ -55,7 +55,7 @@ def global_options(*, is_hidden: bool = False) -> list[click.Parameter]:
             ["--context"],
             metavar="NAME",
             envvar=None if is_hidden else "KVCTL_CONTEXT",
-            help="Take endpoints, timeout and files for TLS from [NAME] of ~/.config/kvctl/contexts.toml.",
+            help="Take endpoints, token, timeout, TLS files from [NAME] in ~/.config/kvctl/contexts.toml.",
             hidden=is_hidden,
         ),
         *(

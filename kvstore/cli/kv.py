@@ -178,7 +178,7 @@ def delete(
 def _delete_range(settings: Settings, prefix: bytes, yes: bool) -> None:
     with settings.client() as client:
         if not yes:
-            count = client.count(prefix=prefix, timeout=settings.timeout_s)
+            count = client.count(prefix=prefix, timeout=settings.timeout_if_given())
             what = (
                 f"{count} key(s) that begin with {output.printable(prefix)!r}"
                 if prefix
@@ -247,7 +247,7 @@ def ls(
     }
     with settings.client() as client:
         if is_count:
-            count = client.count(**bounds, timeout=settings.timeout_s)
+            count = client.count(**bounds, timeout=settings.timeout_if_given())
             if settings.form("raw") in ("table", "raw"):
                 click.echo(count)
             else:

@@ -208,7 +208,10 @@ def _look(settings: Settings, name: str, observe: bool) -> None:
             raise Failure(f"nobody is elected: {name}", exit_codes.NOT_FOUND)
         _show(settings, leader)
         return
-    with settings.client(is_long=True) as client, client.observe(name, timeout=settings.timeout_s) as seen:
+    with (
+        settings.client(is_long=True) as client,
+        client.observe(name, timeout=settings.timeout_if_given()) as seen,
+    ):
         for leader in seen:
             _show(settings, leader, "raw")
 

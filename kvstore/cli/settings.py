@@ -1,11 +1,12 @@
-"""Where a command gets its global settings: flag, else environment, else context file, else default."""
+"""Where a command gets its global settings: from the option, the context that --context names, the
+environment, the context that KVCTL_CONTEXT names, or the default, in this order."""
 
 from __future__ import annotations
 
 import os
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -22,6 +23,10 @@ if TYPE_CHECKING:
 DEFAULT_ENDPOINTS = "127.0.0.1:7401"
 DEFAULT_TIMEOUT_S = 5.0
 _UNITS_S = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0}
+DURATION_S_MAX = 1e9
+"""Over 30 years, and within what the system's timers take."""
+
+_Value = TypeVar("_Value")
 
 
 class Duration(click.ParamType):  # type: ignore[type-arg]  # generic from click 8.4 on
@@ -33,8 +38,6 @@ class Duration(click.ParamType):  # type: ignore[type-arg]  # generic from click
         self._may_be_zero = may_be_zero
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        if isinstance(value, int | float):
-            return float(value)
         text = str(value).strip()
         unit = next((unit for unit in ("ms", "s", "m", "h") if text.endswith(unit)), "")
         try:
@@ -43,8 +46,8 @@ class Duration(click.ParamType):  # type: ignore[type-arg]  # generic from click
             self.fail(f'{value!r}: expected a duration like "750ms", "5s" or "1m"', param, ctx)
         if self._may_be_zero and seconds == 0:
             return 0.0
-        if not 0 < seconds < float("inf"):
-            self.fail(f"{value!r}: expected a duration above zero", param, ctx)
+        if not 0 < seconds <= DURATION_S_MAX:
+            self.fail(f"{value!r}: expected a duration above zero, and at most 30 years", param, ctx)
         return seconds
 
 
@@ -77,10 +80,13 @@ class Settings:
         a malformed one comes from."""
         from kvstore.client.routes import address_of, speaks_tls
 
-        found, named_by = self.endpoints, self.named_by.get("endpoints", "--endpoints")
+        found, named_by = (
+            self._given("endpoints", self.endpoints),
+            self.named_by.get("endpoints", "--endpoints"),
+        )
         if found is None:
             in_context = self._from_context().get("endpoints", DEFAULT_ENDPOINTS)
-            found = ",".join(map(str, in_context)) if isinstance(in_context, list) else str(in_context)
+            found = ",".join(in_context) if isinstance(in_context, list) else in_context
             named_by = f"endpoints of [{self.context}] in {contexts_file()}"
         try:
             addresses = [
@@ -95,10 +101,11 @@ class Settings:
         return addresses
 
     def timeout(self, default_s: float = DEFAULT_TIMEOUT_S) -> float:
-        if self.timeout_s is not None:
-            return self.timeout_s
-        in_context = self._from_context().get("timeout")
-        return default_s if in_context is None else DURATION.convert(in_context, None, None)
+        return self._given("timeout", self.timeout_s) or self._from_context().get("timeout") or default_s
+
+    def timeout_if_given(self) -> float | None:
+        """For work that has no deadline by default. A context's timeout is for single requests."""
+        return self._given("timeout", self.timeout_s)
 
     def client(self, *, is_long: bool = False) -> Client:
         """Return a client for a call or two: it asks any node and does not fetch routes. `is_long`: for a
@@ -138,8 +145,8 @@ class Settings:
 
     def token(self) -> str | None:
         """What says who asks: never an option, for others see those."""
-        found = os.environ.get("KVCTL_TOKEN") or self._from_context().get("token")
-        return None if found is None else str(found).strip()
+        found = self._given("token", os.environ.get("KVCTL_TOKEN")) or self._from_context().get("token")
+        return None if found is None else found.strip()
 
     def tls(self, endpoints: list[str]) -> ssl.SSLContext | None:
         """What a client needs for these endpoints; None if they are plain. Raises Failure."""
@@ -156,11 +163,19 @@ class Settings:
             raise Failure(str(error), exit_codes.USAGE) from error
 
     def _file(self, name: str) -> str | None:
-        found = getattr(self, f"{name}_file")
+        found: str | None = self._given(name, getattr(self, f"{name}_file"))
         if name == "key" and self.named_by.get(name) == "KVCTL_KEY" and "KVCTL_EVENT" in os.environ:
             found = None  # `watch --exec` has put the name of a changed key there
-        in_context = self._from_context().get(name)
-        return found if found is not None or in_context is None else str(in_context)
+        return self._from_context().get(name) if found is None else found
+
+    def _given(self, name: str, value: _Value | None) -> _Value | None:
+        """The value of an option or variable; None for a variable that gives way to --context."""
+        if self.named_by.get(name) == f"--{name}" or self.named_by.get("context") != "--context":
+            return value
+        context = self._from_context()
+        # A key belongs to its certificate.
+        has_own_key = name == "key" and "cert" in context and self.named_by.get("cert") != "--cert"
+        return None if name in context or has_own_key else value
 
     def _from_context(self) -> dict[str, Any]:
         if self._context is None:
@@ -194,6 +209,8 @@ def read_context(name: str) -> dict[str, Any]:
         raise Failure(f"context {name!r}: there is no {path}", exit_codes.USAGE, step) from None
     except (OSError, ValueError) as error:
         raise Failure(f"{path}: {error}", exit_codes.USAGE, step) from error
+    except RecursionError:
+        raise Failure(f"{path}: nested too deeply", exit_codes.USAGE, step) from None
     context = contexts.get(name)
     if not isinstance(context, dict):
         known = ", ".join(sorted(contexts)) or "none"
@@ -203,4 +220,15 @@ def read_context(name: str) -> dict[str, Any]:
         raise Failure(
             f"{path}: [{name}] has unknown settings: {', '.join(sorted(unknown))}", exit_codes.USAGE
         )
+    for setting, value in context.items():
+        where = f"{path}: {setting} of [{name}]"
+        if setting == "timeout":
+            try:
+                context[setting] = DURATION.convert(value, None, None)
+            except click.BadParameter as error:
+                raise Failure(f"{where}: {error.message}", exit_codes.USAGE) from None
+            continue
+        texts = value if setting == "endpoints" and isinstance(value, list) else [value]
+        if not all(isinstance(each, str) and "\0" not in each for each in texts):
+            raise Failure(f"{where}: expected text in quotes", exit_codes.USAGE)
     return context
