@@ -39,6 +39,10 @@ class Directory(msgspec.Struct, frozen=True):
     roles: dict[str, tuple[str, ...]] = {}
     """Grants as text."""
 
+    def __post_init__(self) -> None:
+        if self.mode not in MODES:
+            raise ValueError(f"mode must be one of {', '.join(MODES)}")
+
     # ---- asking ----------------------------------------------------------------------------------
 
     def user_of(self, token: str) -> str | None:
@@ -120,6 +124,32 @@ class Directory(msgspec.Struct, frozen=True):
         held = () if name not in self.users else self.users[name].roles
         grants = self.roles.get(ADMIN, ())
         return self.with_role(ADMIN, dict.fromkeys((*grants, ADMIN))).with_user(name, (*held, ADMIN), tokens)
+
+    def merged(self, backup: Directory) -> Directory:
+        """Add the users, roles and tokens of a backup, and take the stricter of the two modes.
+
+        Raises: AccessRefused, if a name has different rights on the two sides: either choice would give
+            somebody rights that nobody has granted."""
+        differing = [
+            f"role {name}"
+            for name, grants in backup.roles.items()
+            if {*self.roles.get(name, grants)} != {*grants}
+        ] + [
+            f"user {name}"
+            for name, user in backup.users.items()
+            if {*self.users.get(name, user).roles} != {*user.roles}
+        ]
+        if differing:
+            raise AccessRefused(
+                f"this cluster and the backup give different rights to {', '.join(differing[:10])}: "
+                "remove these from this cluster, or set them as in the backup, and restore again"
+            )
+        users = backup.users | {
+            name: User(user.roles, backup.users.get(name, user).tokens | user.tokens)
+            for name, user in self.users.items()
+        }
+        mode = max(self.mode, backup.mode, key=MODES.index)
+        return self._checked(Directory(mode, users, backup.roles | self.roles))
 
     def _user(self, name: str) -> User:
         user = self.users.get(name)

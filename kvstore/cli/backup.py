@@ -5,10 +5,9 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
-from hashlib import sha256
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -25,18 +24,19 @@ from kvstore.backup.manifest import (
     Manifest,
     Part,
     ShardPart,
-    encode,
 )
 from kvstore.backup.pace import Pace
 from kvstore.cli import backup_files, exit_codes, output
+from kvstore.cli.backup_calls import SENT_MAX, page, records, restore_step
 from kvstore.cli.backup_files import PartFile
 from kvstore.cli.command import LazyGroup, pass_settings
 from kvstore.cli.failures import Failure
-from kvstore.cli.item_lines import TTL_MS_MIN
 from kvstore.cli.progress import Progress
+from kvstore.cli.restoring import Restorer
 from kvstore.cli.settings import Settings
 from kvstore.client import codec, operations
 from kvstore.client.blocking.driver import Driver
+from kvstore.client.item import Item
 from kvstore.client.plan import Call, Kind
 from kvstore.errors import Compacted, Corrupt, OutcomeUnknown, Unsupported
 
@@ -45,11 +45,6 @@ REQUEST_S = 30.0
 ABORT_S = 600.0
 KEEPALIVE_S = 30.0
 """A quarter of the time for which shards keep a backup's revisions."""
-CLOCK_RATE_MAX = 1.1
-"""Of a shard clock, against the wall clock here."""
-LARGE_BYTES = 1 << 20
-SENT_MAX = 8
-"""Requests under way at a time."""
 
 _Part = TypeVar("_Part", bound=Part)
 _Read = TypeVar("_Read")
@@ -157,12 +152,12 @@ class _Copier:
         self._unread = deque(begun.shards)
         self._rest(0.0)
         leases = self._copy_present(begun.leases, self._leases())
-        records = self._copy_present(begun.records, self._records())
+        kept = self._copy_present(begun.records, records(self._driver))
         shards = []
         while self._unread:
             shards.append(self._copy_shard(self._unread[0]))
             self._unread.popleft()
-        return replace(begun, leases=leases, records=records, shards=shards)
+        return replace(begun, leases=leases, records=kept, shards=shards)
 
     def _rest(self, seconds: float) -> None:
         """Sleep, and keep the revisions of unread shards alive meanwhile."""
@@ -203,18 +198,10 @@ class _Copier:
         """A lease that has ended since the beginning takes its keys with it."""
         cursor: str | None = None
         while True:
-            page = self._driver.call(operations.fetch("GET", codec.query("/v1/leases", cursor=cursor)), None)
-            yield [_lease_row(each) for each in page["leases"]]
-            cursor = page.get("next")
+            found = self._driver.call(operations.fetch("GET", codec.query("/v1/leases", cursor=cursor)), None)
+            yield [_lease_row(each) for each in found["leases"]]
+            cursor = found.get("next")
             if cursor is None:
-                return
-
-    def _records(self) -> Iterator[list[Any]]:
-        after: bytes | None = None
-        while True:
-            rows, after = self._driver.call(_page("meta", after), None)
-            yield [row[:2] for row in rows]
-            if after is None:
                 return
 
     def _copy_shard(self, part: ShardPart) -> ShardPart:
@@ -223,7 +210,7 @@ class _Copier:
             after = None if file.last is None else file.last[0]
             while not file.is_finished:
                 asked_at = time.monotonic()
-                rows, after = self._driver.call(_page(part.shard, after, part.revision), None)
+                rows, after = self._driver.call(page(part.shard, after, part.revision), None)
                 took_s = time.monotonic() - asked_at
                 size = file.add(rows) if rows else 0
                 self._progress.add(len(rows), size)
@@ -236,17 +223,6 @@ class _Copier:
 def _lease_row(listed: dict[str, Any]) -> list[Any]:
     row = [listed["lease"].encode(), listed["ttl_ms"]]
     return [*row, listed["owner"].encode()] if "owner" in listed else row
-
-
-def _page(
-    shard: int | str, after: bytes | None, revision: int | None = None
-) -> Call[tuple[list[Any], bytes | None]]:
-    def decode(reply: Any) -> tuple[list[Any], bytes | None]:
-        fields = codec.document(reply)
-        return fields["items"], fields["next"]
-
-    target = codec.query(f"/v1/backup/{shard}", revision=revision, after=after)
-    return Call(Kind.READ, "GET", target, decode, headers=(operations.ACCEPT_MSGPACK,), is_anywhere=True)
 
 
 def _summed(part: _Part, file: PartFile) -> _Part:
@@ -263,7 +239,7 @@ def restore(settings: Settings, directory: Path | None, abort: bool, rate: float
     all is there the cluster answers nobody else, whatever restarts.
 
     If it is interrupted, the same command goes on, and --abort gives it up. A time to live counts from the
-    restore, leases have their full TTL, locks are free.
+    restore, leases have their full TTL, locks are free. Users and roles are added to the cluster's own.
 
     \b
     Examples:
@@ -274,92 +250,21 @@ def restore(settings: Settings, directory: Path | None, abort: bool, rate: float
         raise click.UsageError("give either DIRECTORY or --abort")
     with _driver(settings) as driver, Progress("restored", is_quiet=settings.is_quiet) as progress:
         if directory is None:
-            driver.call(_step("abort"), ABORT_S)
+            driver.call(restore_step("abort"), ABORT_S)
             return
         whole = _manifest(directory)
         damaged = backup_files.damage(directory, whole, lambda rows, size: None)
         if damaged:
             raise _damaged(damaged)
-        _restore(driver, directory, whole, progress, rate)
+        Restorer(driver, directory, whole, progress).run(_stored(settings), rate)
     if settings.output is not None:
         output.show(settings.form(), _facts(whole))
     output.hint(progress.text(), is_quiet=settings.is_quiet)
 
 
-def _restore(
-    driver: Driver, directory: Path, whole: Manifest, progress: Progress, rate: float | None
-) -> None:
-    backup_id = sha256(encode(whole)).digest()[:16]
-    now = datetime.now(UTC)
-    highest = max(part.revision for part in whole.shards)
-    # No store writes so often that it has come so far, even since the backup.
-    revision = max(highest + 1, int(now.timestamp()) << 20)
-    age_s = max(1.0, (now - datetime.fromisoformat(whole.created)).total_seconds())
-    clock_ms = max(part.clock_ms for part in whole.shards) + int(age_s * 1000 * CLOCK_RATE_MAX)
-    begun = driver.call(_step("begin", id=backup_id, revision=revision, clock_ms=clock_ms), None)
-    restore_id = begun["id"]
-    if begun["state"] == "open":
-        progress.say("kvctl: this backup was restored before, and the store is open: nothing was changed")
-        return
-    if begun["state"] == "filling":
-        leases = [
-            rows for rows in backup_files.rows_of(directory, whole.leases, lambda rows, size: None) if rows
-        ]
-
-        def send(step: str, rows: list[Any]) -> None:
-            driver.call(_step(step, id=restore_id, rows=rows), None)
-
-        def on_block(row_count: int, byte_count: int) -> None:
-            progress.add(row_count, byte_count)
-            if rate is not None:
-                time.sleep(byte_count / (rate * 1e6))
-
-        for rows in leases:
-            send("leases", rows)
-        with ThreadPoolExecutor(SENT_MAX, "kvctl-restore") as threads:
-            sent = deque[Future[None]]()
-            for part in whole.shards:
-                for block in backup_files.rows_of(directory, part, on_block):
-                    for rows in _slices(block):
-                        if len(sent) == SENT_MAX:
-                            sent.popleft().result()
-                        filled = [_with_ttl(row, part.clock_ms) for row in rows]
-                        sent.append(threads.submit(send, "keys", filled))
-            for each in sent:
-                each.result()
-        # Their time begins when the store opens.
-        for rows in leases:
-            send("leases", rows)
-    blocks = backup_files.rows_of(directory, whole.records, lambda rows, size: None)
-    driver.call(_step("end", id=restore_id, rows=[row for rows in blocks for row in rows]), None)
-
-
-def _slices(rows: list[Any]) -> Iterator[list[Any]]:
-    """A large value goes alone: with others it may be more than one request can hold."""
-    small = [row for row in rows if len(row[1]) < LARGE_BYTES]
-    if small:
-        yield small
-    for row in rows:
-        if len(row[1]) >= LARGE_BYTES:
-            yield [row]
-
-
-def _with_ttl(row: list[Any], clock_ms: int) -> list[Any]:
-    """What a key had yet to live, in place of the clock at which it was due."""
-    *rest, due_ms = row
-    return [*rest, None if due_ms is None else max(TTL_MS_MIN, due_ms - clock_ms)]
-
-
-def _step(step: str, **fields: Any) -> Call[Any]:
-    return Call(
-        Kind.REPEATABLE,
-        "POST",
-        "/v1/restore",
-        codec.content,
-        body=codec.pack({"step": step, **fields}),
-        headers=(("Content-Type", codec.MSGPACK), operations.ACCEPT_MSGPACK),
-        is_long=True,
-    )
+def _stored(settings: Settings) -> Iterator[Item]:
+    with settings.client(is_long=True) as client:
+        yield from client.scan(timeout=settings.timeout(REQUEST_S))
 
 
 @backup.command("verify")

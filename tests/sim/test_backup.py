@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 import pytest
 
 from kvstore.config.settings import History
 from kvstore.node.features import ACCESS_KEY
+from kvstore.node.meta import access
 from kvstore.store import commands
 from kvstore.store.txn_commands import DECIDE, Pause
 from kvstore.types import NodeId
@@ -226,3 +228,33 @@ def test_the_retry_of_a_write_that_is_in_the_backup_is_not_applied_again() -> No
     assert {script.get(N1, key).body for key in ("n", "key0", "key7")} == {b"1"}
     script.run(3.0)
     assert {script.get(N1, key).status for key in ("n", "key0", "key7")} == {404}
+
+
+def strangers_get(seed: int) -> set[int]:
+    """The statuses that requests without a token get from all nodes while a secured store is opened."""
+    records = _decode(secured().ask(N1, "GET", "/v1/backup/meta", b"", ACCEPT).body)["items"]
+    script = Script(seed=seed, nodes=5)
+    script.start()
+    assert script.ask(N1, "PUT", "/v1/roles/monitoring", b'{"grants": ["metrics"]}', JSON).status == 200
+    begun = restore_step(script, N1, "begin", id=b"backup", revision=1 << 50)["id"]
+    restore_step(script, N1, "keys", id=begun, rows=[[b"a", b"secret", None, None, None]])
+    body = msgspec.msgpack.encode({"step": "end", "id": begun, "rows": records})
+    end = script.send(N1, "POST", "/v1/restore", body, {"Content-Type": "application/msgpack"})
+    asked = []
+    while not end.is_done or len(asked) < 200:
+        asked += [script.send(at, "GET", "/v1/kv/a", b"", {}) for at in script.cluster.processes]
+        script.run(0.005)
+    script.run(1.0)
+    assert end.status == 200
+    assert script.ask(N2, "GET", "/v1/kv/a", b"", bearer(ANN)).body == b"secret"
+    return {each.status for each in asked}
+
+
+@pytest.mark.parametrize("seed", few(range(6), 1))
+def test_no_node_serves_a_stranger_what_the_backups_users_protect(seed: int) -> None:
+    assert strangers_get(seed) == {401, 503}
+
+
+def test_a_store_that_opens_before_all_nodes_know_the_users_is_found_out() -> None:
+    with patch.object(access, "IN_FORCE_S", 0.0):
+        assert any(200 in strangers_get(seed) for seed in range(6))

@@ -394,7 +394,8 @@ class FakeCluster:
     def _restore(self, step: dict[str, Any]) -> Answer:
         self.restore_steps.append(step)
         if step["step"] == "begin":
-            return Answer(200, {"id": step["id"], "state": "open" if self.keys else "filling"})
+            state = "open" if self.keys else "filling"
+            return Answer(200, {"id": step["id"], "state": state, "merges_users": True})
         if step["step"] == "keys":
             for key, value, content_type, *_ in step["rows"]:
                 self._put(key, value, content_type)

@@ -12,13 +12,13 @@ from typing import Annotated, Any, Final, NamedTuple, TypeVar
 import msgspec
 
 from kvstore.access import directory
+from kvstore.access.directory import ON, Directory
 from kvstore.errors import InvalidArgument, KvError, NotFound, Unavailable
 from kvstore.http.messages import Request
 from kvstore.node.api.context import Context
 from kvstore.node.api.leases import lease_id_of
 from kvstore.node.features import ACCESS_KEY
 from kvstore.node.leases.keepalive import TIES_MAX
-from kvstore.node.meta import cluster_map
 from kvstore.node.runtime.promises import gather, spawn
 from kvstore.store import commands
 from kvstore.store.backup_commands import BeginRestore, EndRestore, Restore
@@ -27,7 +27,7 @@ from kvstore.store.lease_commands import Grant, LeaseId, Own, Owner, Renew
 from kvstore.store.ops import Key
 from kvstore.store.restore import EMPTYING, FILLING, WHOLE
 from kvstore.store.results import REFUSED, error_of
-from kvstore.types import META_SHARD, ShardId
+from kvstore.types import ShardId
 from kvstore.wire import api, bodies
 from kvstore.wire.bodies import RestoreStep
 
@@ -101,8 +101,9 @@ async def _begin(context: Context, step: RestoreStep, deadline: float) -> dict[s
         )
         raise
     # Shards are opened when everything is there: one that is open says so of all.
-    is_filled = any(stand.state == WHOLE for stand in stands.values())
-    return {"id": restore_id, "state": "filled" if is_filled else "filling"}
+    if any(stand.state == WHOLE for stand in stands.values()):
+        return {"id": restore_id, "state": "filled"}
+    return {"id": restore_id, "state": "filling", "merges_users": True}
 
 
 def _check_free(restore_id: bytes, stands: dict[ShardId, Stand]) -> None:
@@ -165,33 +166,33 @@ async def _put(context: Context, restore_id: bytes, shard: ShardId, ops: list[An
 
 
 async def _end(context: Context, step: RestoreStep, deadline: float) -> dict[str, Any]:
-    """Open all shards. The caller has all answers to what it sent before. Users are there first: what they
-    keep others from is never open to all."""
-    rows = _rows(step, list[RecordRow])
-    for number, (key, value) in enumerate(rows):
+    """Open all shards. The caller has all answers to what it sent before. The users are restored first, so
+    that keys which they protect are never open to everybody."""
+    for number, (key, value) in enumerate(_rows(step, list[RecordRow])):
         if key == ACCESS_KEY:
-            _check_users(value, f"$.rows[{number}][1]")
-    puts = [
-        commands.put(key, value, if_absent=True)
-        for key, value in rows
-        if key.startswith(cluster_map.IN_BACKUPS)
-    ]
-    if puts:
-        stands = await _stands(context, deadline)
-        if not any(stand.restore_id == step.id for stand in stands.values()):
-            raise NotFound("this backup is not being restored: begin first")
-        await context.router.write(META_SHARD, commands.encode(None, puts), True, deadline)
+            await _merge_users(context, step.id, _users(value, f"$.rows[{number}][1]"), deadline)
     results = await _tell_all(context, EndRestore(step.id, True), deadline)
     if any(state != WHOLE for _, state in results.values()):
         raise NotFound("this backup is not being restored: begin first")
     return {}
 
 
-def _check_users(record: bytes, where: str) -> None:
+def _users(record: bytes, where: str) -> Directory:
     try:
-        directory.decode(record)
+        return directory.decode(record)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise InvalidArgument(f"{where}: expected the record of users and roles: {error}") from error
+
+
+async def _merge_users(context: Context, restore_id: bytes, backup: Directory, deadline: float) -> None:
+    """Only while all shards are closed: a late copy of the step must not bring back a removed user.
+
+    Raises: AccessRefused; the store then stays closed."""
+    stands = await _stands(context, deadline)
+    if all((stand.restore_id, stand.state) == (restore_id, FILLING) for stand in stands.values()):
+        await context.access.change(lambda held: held.merged(backup), deadline)
+        if backup.mode == ON:
+            await context.access.until_in_force()
 
 
 async def _abort(context: Context, step: RestoreStep, deadline: float) -> dict[str, Any]:

@@ -24,7 +24,7 @@ from kvstore.node.meta.records import MetaRecords
 from kvstore.node.meta.refusals import NO_NAME, Refusals
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.node.router import Router
-from kvstore.node.runtime.promises import Promise
+from kvstore.node.runtime.promises import Promise, sleep
 from kvstore.node.runtime.protocols import Runtime
 from kvstore.types import META_SHARD, NodeId
 
@@ -32,6 +32,8 @@ log = logging.getLogger(__name__)
 
 ASK_EVERY_S: Final = 0.1
 ASK_S: Final = 2.0
+IN_FORCE_S: Final = 1.0
+"""Every connected node knows a change within this time."""
 CALLERS_MAX: Final = 20_000
 """Callers that are remembered; more than connections that a node takes."""
 
@@ -257,6 +259,10 @@ class Access:
         if revision > self._as_of:
             self._take(directories.encode(made), revision)
         return made
+
+    async def until_in_force(self) -> None:
+        """Wait until the other nodes judge by the last change too."""
+        await sleep(self._runtime, IN_FORCE_S)
 
     def check_peers(self) -> None:
         """Whoever passes for a node is trusted wholly. Raises: AccessRefused, if anybody could."""

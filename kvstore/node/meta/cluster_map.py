@@ -29,7 +29,7 @@ from kvstore.node.features import ACCESS_KEY, LEVEL_KEY, NODE_PREFIX, SETTINGS_K
 from kvstore.types import NodeId, ShardId
 
 IN_BACKUPS: Final[tuple[bytes, ...]] = (ACCESS_KEY,)
-"""How keys of the meta shard begin that a backup holds, and a restore writes where there are none."""
+"""How keys of the meta shard begin that a backup holds. `api/restore.py` must restore each of them."""
 
 JOINING: Final = "joining"
 """Expected, or started for the first time: gets no replicas yet."""

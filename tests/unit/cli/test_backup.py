@@ -202,7 +202,7 @@ def test_a_restore_keeps_its_rate(
     run("backup", "create", str(tmp_path / "b"))
     cluster.keys.clear()
     slept: list[float] = []
-    monkeypatch.setattr(backup, "time", SimpleNamespace(sleep=slept.append))
+    monkeypatch.setattr("kvstore.cli.restoring.time", SimpleNamespace(sleep=slept.append))
     assert run("backup", "restore", str(tmp_path / "b"), "--rate", "0.1").exit_code == 0
     assert sum(slept) == pytest.approx(5.0, rel=0.01)
 
@@ -213,3 +213,64 @@ def test_an_overloaded_store_is_named_with_what_to_do(run: Run, cluster: FakeClu
     assert failed.exit_code == 6
     assert "overloaded" in failed.stderr
     assert "the same command goes on" in failed.stderr
+
+
+@pytest.mark.parametrize("change", [("del", "k07"), ("put", "k07", "other"), ("put", "new", "v")])
+def test_a_second_restore_into_a_changed_store_fails(
+    run: Run, filled: FakeCluster, tmp_path: Path, change: tuple[str, ...]
+) -> None:
+    run("backup", "create", str(tmp_path / "b"))
+    run(*change)
+    refused = run("backup", "restore", str(tmp_path / "b"))
+    assert refused.exit_code == 2
+    assert "has changed since: nothing was restored" in refused.stderr
+
+
+def with_roles(cluster: FakeCluster, *, merges: bool = True, **roles: list[str]) -> None:
+    def answer(seen: Seen) -> Answer | None:
+        if seen.target == "/v1/backup/meta":
+            return Answer(200, {"items": [[b"access", json.dumps({"roles": roles}).encode()]], "next": None})
+        if not merges and b"begin" in seen.body:
+            return Answer(200, {"id": b"r", "state": "filling"})
+        return None
+
+    cluster.before = answer
+
+
+def test_a_second_restore_fails_if_a_role_is_gone(run: Run, filled: FakeCluster, tmp_path: Path) -> None:
+    with_roles(filled, shop=["read"])
+    run("backup", "create", str(tmp_path / "b"))
+    with_roles(filled)
+    assert run("backup", "restore", str(tmp_path / "b")).exit_code == 2
+
+
+def test_a_restore_names_the_roles_that_the_cluster_keeps(
+    run: Run, cluster: FakeCluster, tmp_path: Path
+) -> None:
+    with_roles(cluster, shop=["read"])
+    run("backup", "create", str(tmp_path / "b"))
+    with_roles(cluster, shop=["read"], monitoring=["metrics"])
+    done = run("backup", "restore", str(tmp_path / "b"))
+    assert (done.exit_code, done.stderr) == (0, "kvctl: this cluster also keeps its own role monitoring\n")
+
+
+def test_a_role_with_other_grants_stops_a_restore_before_it_begins(
+    run: Run, cluster: FakeCluster, tmp_path: Path
+) -> None:
+    with_roles(cluster, shop=["read"])
+    run("backup", "create", str(tmp_path / "b"))
+    with_roles(cluster, shop=["admin"])
+    refused = run("backup", "restore", str(tmp_path / "b"))
+    assert (refused.exit_code, cluster.restore_steps) == (7, [])
+    assert "role shop" in refused.stderr
+
+
+def test_a_node_that_would_drop_the_users_is_not_opened(
+    run: Run, cluster: FakeCluster, tmp_path: Path
+) -> None:
+    with_roles(cluster, shop=["read"])
+    run("backup", "create", str(tmp_path / "b"))
+    with_roles(cluster, merges=False, monitoring=["metrics"])
+    refused = run("backup", "restore", str(tmp_path / "b"))
+    assert (refused.exit_code, cluster.restore_steps) == (7, [])
+    assert "stays closed" in refused.stderr

@@ -6,6 +6,8 @@ from typing import Any
 
 import pytest
 
+from kvstore.access import directory
+from kvstore.access.directory import ON, Directory, User
 from kvstore.errors import NoLeader
 from kvstore.node.watch.positions import behind, seal_one
 from tests.support.api_node import ApiNode, Reply
@@ -16,10 +18,15 @@ ROWS = [
     [b"typed", b"\xff", "a/b", None, 60_000],
     *([b"leased%d" % number, b"1", None, b"w7", None] for number in range(8)),
 ]
+SECURED = Directory(ON, {"root": User(("admin",), {"root.1": "0" * 64})}, {"admin": ("admin",)})
+RECORDS = [[b"access", directory.encode(SECURED)]]
 
 
 def step(node: ApiNode, name: str, restore_id: bytes = b"backup", **fields: Any) -> Reply:
-    return node.ask_msgpack("POST", "/v1/restore", {"step": name, "id": restore_id, **fields})
+    reply = node.ask_msgpack("POST", "/v1/restore", {"step": name, "id": restore_id, **fields})
+    if not reply.is_there:
+        node.runtime.run(1.0)
+    return reply
 
 
 def done(node: ApiNode, name: str, restore_id: bytes = b"backup", **fields: Any) -> Any:
@@ -178,6 +185,7 @@ def test_shards_that_were_not_opened_are_opened_by_the_next_run() -> None:
         ("leases", [b"w8", 1000, b"ann", b"more"]),
         ("end", [b"access", b"torn"]),
         ("end", [7, b"{}"]),
+        ("end", [b"access", b'{"mode": "maybe"}']),
     ],
 )
 def test_a_malformed_row_is_named_and_reaches_no_log(name: str, row: list[Any]) -> None:
@@ -188,3 +196,38 @@ def test_a_malformed_row_is_named_and_reaches_no_log(name: str, row: list[Any]) 
     assert "$.rows[0]" in refused.content["detail"]
     done(node, "end", restore_id)
     assert node.ask("GET", "/v1/kv?count_only=1").content["count"] == len(ROWS)
+
+
+def test_the_users_of_a_backup_are_added_to_the_clusters_own() -> None:
+    node = ApiNode()
+    node.ask_json("PUT", "/v1/roles/monitoring", {"grants": ["metrics"]})
+    node.ask_json("PUT", "/v1/roles/admin", {"grants": ["admin"]})
+    node.ask_json("PUT", "/v1/users/root", {"roles": ["admin"], "tokens": {"root.2": "1" * 64}})
+    done(node, "end", filled(node), rows=RECORDS)
+    node.problem(node.ask("GET", "/v1/kv/plain"), 401, "unauthenticated")
+    assert set(node.access.directory.roles) == {"admin", "monitoring"}
+    assert set(node.access.directory.users["root"].tokens) == {"root.1", "root.2"}
+
+
+@pytest.mark.parametrize(
+    ("target", "body", "named"),
+    [("/v1/roles/admin", {"grants": ["read"]}, "role admin"), ("/v1/users/root", {"roles": []}, "user root")],
+)
+def test_the_store_stays_closed_while_a_name_has_other_rights(target: str, body: Any, named: str) -> None:
+    node = ApiNode()
+    restore_id = filled(node)
+    node.ask_json("PUT", target, body)
+    assert named in node.problem(step(node, "end", restore_id, rows=RECORDS), 409, "access-refused")["detail"]
+    node.problem(node.ask("GET", "/v1/kv/plain"), 503, "not-ready")
+    node.ask("DELETE", target)
+    done(node, "end", restore_id, rows=RECORDS)
+    assert node.access.directory == SECURED
+
+
+def test_a_late_end_brings_no_removed_role_back() -> None:
+    node = ApiNode()
+    restore_id, rows = filled(node), [[b"access", b'{"roles": {"shop": ["read"]}}']]
+    done(node, "end", restore_id, rows=rows)
+    node.ask("DELETE", "/v1/roles/shop")
+    done(node, "end", restore_id, rows=rows)
+    assert node.access.directory.roles == {}

@@ -1,0 +1,46 @@
+"""The requests of backups and restores, for which the client has no methods."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from kvstore.client import codec, operations
+from kvstore.client.blocking.driver import Driver
+from kvstore.client.plan import Call, Kind
+
+SENT_MAX = 8
+"""Requests under way at a time."""
+
+
+def records(driver: Driver) -> Iterator[list[Any]]:
+    """The records of the meta shard that belong in a backup, as pages of `[key, value]`."""
+    after: bytes | None = None
+    while True:
+        rows, after = driver.call(page("meta", after), None)
+        yield [row[:2] for row in rows]
+        if after is None:
+            return
+
+
+def page(
+    shard: int | str, after: bytes | None, revision: int | None = None
+) -> Call[tuple[list[Any], bytes | None]]:
+    def decode(reply: Any) -> tuple[list[Any], bytes | None]:
+        fields = codec.document(reply)
+        return fields["items"], fields["next"]
+
+    target = codec.query(f"/v1/backup/{shard}", revision=revision, after=after)
+    return Call(Kind.READ, "GET", target, decode, headers=(operations.ACCEPT_MSGPACK,), is_anywhere=True)
+
+
+def restore_step(step: str, **fields: Any) -> Call[Any]:
+    return Call(
+        Kind.REPEATABLE,
+        "POST",
+        "/v1/restore",
+        codec.content,
+        body=codec.pack({"step": step, **fields}),
+        headers=(("Content-Type", codec.MSGPACK), operations.ACCEPT_MSGPACK),
+        is_long=True,
+    )
