@@ -61,7 +61,7 @@ def read(file: IO[bytes], name: str) -> Iterator[Block]:
             raise Corrupt(f"{name}: damaged between byte {at} and {at + _HEAD.size + length}")
         try:
             rows = _decode(content)
-        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise Corrupt(f"{name}: no rows at byte {at}: {error}") from None
         yield Block(rows, head + content)
         at += len(head) + length

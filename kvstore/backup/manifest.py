@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
@@ -21,7 +21,7 @@ RECORDS: Final = "records"
 class Part(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A file, and what must be in it."""
 
-    file: str
+    file: Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9-]{1,64}\Z")]
     rows: int = 0
     bytes: int = 0
     sha256: str = ""
@@ -44,7 +44,7 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """When the revisions were named: ISO 8601, UTC."""
     leases: Part
     records: Part
-    shards: list[ShardPart]
+    shards: Annotated[list[ShardPart], msgspec.Meta(min_length=1)]
 
     @property
     def parts(self) -> list[Part]:
@@ -79,5 +79,7 @@ def decode(content: bytes, name: str) -> Manifest:
         if written != FORMAT:
             raise Unsupported(f"{name}: has format {written}; this release reads {FORMAT}")
         return msgspec.json.decode(text, type=Manifest)
-    except msgspec.MsgspecError as error:
+    except RecursionError:
+        raise Corrupt(f"{name}: nested too deeply") from None
+    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise Corrupt(f"{name}: {error}") from None

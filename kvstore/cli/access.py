@@ -9,7 +9,7 @@ from urllib.parse import quote
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import Command, LazyGroup, pass_settings
+from kvstore.cli.command import Command, LazyGroup, pass_settings, warn_unused
 from kvstore.cli.failures import Failure
 from kvstore.cli.settings import Settings
 from kvstore.errors import KvError, NotFound
@@ -66,6 +66,13 @@ def new_token(name: str) -> tuple[str, dict[str, str]]:
     return token, {tokens.id_of(token) or "": tokens.hash_of(token)}
 
 
+def print_secret(settings: Settings, secret: str) -> None:
+    """Alone on stdout in every form, because scripts capture it."""
+    if settings.output in ("json", "jsonl"):
+        warn_unused("here: the token is printed as plain text", "output")
+    click.echo(secret)
+
+
 # ---- auth ----------------------------------------------------------------------------------------
 
 
@@ -89,7 +96,7 @@ def enable(settings: Settings, is_observed: bool) -> None:
             body["admin"] = {"name": FIRST_ADMIN, "tokens": hashes}
         found = client.fetch("PUT", "/v1/auth", body)
     if token is not None and found["admin_made"]:
-        click.echo(token)
+        print_secret(settings, token)
         output.hint("the token of the user 'admin': it is not shown again", is_quiet=settings.is_quiet)
     output.hint(f"administrators: {', '.join(found['admins']) or 'none'}", is_quiet=settings.is_quiet)
     if is_observed:
@@ -141,7 +148,7 @@ def status(settings: Settings) -> None:
     else:
         output.show(settings.form(), {**facts, "refused": refused})
     if silent:
-        output.hint(f"no answer from {', '.join(silent)}", is_quiet=settings.is_quiet)
+        output.warn(f"no answer from {', '.join(silent)}: their refusals are not listed")
 
 
 @auth.command("reset", cls=Command, short_help="Enter a new administrator on a stopped node's machine.")
@@ -172,7 +179,7 @@ def reset(settings: Settings, directory: str, name: str) -> None:
     files = OsFiles()
     with held_by_its_owner(directory), stopped_node(files, directory):
         leave(files, directory, NewAdmin(name, hashes))
-    click.echo(token)
+    print_secret(settings, token)
     output.hint(f"start the node: then {name!r} is an administrator", is_quiet=settings.is_quiet)
 
 
@@ -307,5 +314,5 @@ def _found(client: Client, method: str, path: str, body: Any = None) -> Any:
 
 
 def _print_token(settings: Settings, made: str, hashes: dict[str, str]) -> None:
-    click.echo(made)
+    print_secret(settings, made)
     output.hint(f"token {', '.join(hashes)}: it is not shown again", is_quiet=settings.is_quiet)

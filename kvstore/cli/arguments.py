@@ -16,7 +16,7 @@ def options_first(arguments: Sequence[str], parameters: Iterable[click.Parameter
 
     Where the last option lacks its value they come back as they are, for click to say so.
     """
-    options = {name: each for each in parameters if isinstance(each, click.Option) for name in each.opts}
+    options = _by_name(parameters)
     first, rest = list[str](), list[str]()
     words = iter(arguments)
     for word in words:
@@ -34,6 +34,54 @@ def options_first(arguments: Sequence[str], parameters: Iterable[click.Parameter
     return [*first, "--", *rest]
 
 
+def repeated(arguments: Sequence[str], parameters: Iterable[click.Parameter]) -> list[click.Option]:
+    """The options that take one value and were given different ones; click would keep only the last.
+
+    Only the options before the first other word are looked at."""
+    options = _by_name(parameters)
+    values: dict[click.Option, set[str]] = {}
+    words = iter(arguments)
+    for word in words:
+        if not _is_option(word, options):
+            break
+        if word.startswith("--"):
+            name, _, value = word.partition("=")
+        else:
+            at = _taking_letter(word, options) or len(word) - 1
+            name, value = f"-{word[at]}", word[at + 1 :]
+        if _takes_value(options.get(name)):
+            values.setdefault(options[name], set()).add(
+                next(words, "") if _awaits_value(word, options) else value
+            )
+    return [option for option, given in values.items() if len(given) > 1 and not option.multiple]
+
+
+def doubt_about_command(arguments: Sequence[str], parameters: Sequence[click.Parameter]) -> str | None:
+    """For a command that ends with the words of a CMD: how these may have been misread."""
+    leading = [each for each in parameters if isinstance(each, click.Argument)]
+    if not leading or leading.pop().type is not click.UNPROCESSED:
+        return None
+    options, count = _by_name(parameters), 0
+    words = iter(arguments)
+    for word in words:
+        if word == "--":
+            # A name or value that begins with a dash has to stand behind it.
+            if 0 < count < len(leading) and not next(words, "-").startswith("-"):
+                return f"the first word after -- is taken as {leading[count].human_readable_name}, not as CMD"
+            return None
+        if not _is_option(word, options):
+            count += 1
+        elif count > len(leading):
+            return f"{word.partition('=')[0]} is taken as an option of kvctl, not of CMD: put -- before CMD"
+        elif _awaits_value(word, options):
+            next(words, None)
+    return None
+
+
+def _by_name(parameters: Iterable[click.Parameter]) -> dict[str, click.Option]:
+    return {name: each for each in parameters if isinstance(each, click.Option) for name in each.opts}
+
+
 def _is_option(word: str, options: dict[str, click.Option]) -> bool:
     """`-n5` is one too, where -n takes a value."""
     has_value = _takes_value(options.get(word[:2])) and len(word.split()) == 1
@@ -44,9 +92,12 @@ def _awaits_value(word: str, options: dict[str, click.Option]) -> bool:
     """Whether the next word is the option's value."""
     if word.startswith("--"):
         return _takes_value(options.get(word))
-    # Of letters that share a dash the first that takes a value takes what follows it, or the next word.
-    taking = next((at for at, letter in enumerate(word) if _takes_value(options.get(f"-{letter}"))), None)
-    return taking == len(word) - 1
+    return _taking_letter(word, options) == len(word) - 1
+
+
+def _taking_letter(word: str, options: dict[str, click.Option]) -> int | None:
+    """Of letters that share a dash the first that takes a value takes what follows it, or the next word."""
+    return next((at for at, letter in enumerate(word) if _takes_value(options.get(f"-{letter}"))), None)
 
 
 def _takes_value(option: click.Option | None) -> bool:

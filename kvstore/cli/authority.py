@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import re
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NamedTuple
@@ -16,6 +17,7 @@ from kvstore.tls.certificates import node_uri
 
 CLOCKS_DIFFER: Final = timedelta(minutes=5)
 """A new certificate counts from so long ago: other machines' clocks may be behind."""
+_HOST_NAME: Final = re.compile(r"(\*\.)?[\w.-]+", re.ASCII)
 _SERVER, _CLIENT = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
 
 
@@ -53,7 +55,10 @@ def issue(
         ValueError: these are no files of an authority, or a host is none.
     """
     authority = x509.load_pem_x509_certificate(ca_certificate)
-    signer = serialization.load_pem_private_key(ca_key, None)
+    try:
+        signer = serialization.load_pem_private_key(ca_key, None)
+    except TypeError:
+        raise ValueError("ca.key is encrypted: expected a key without a password") from None
     if not isinstance(signer, ec.EllipticCurvePrivateKey) or signer.public_key() != authority.public_key():
         raise ValueError("ca.key is not the key of ca.crt")
     cluster = _first(authority.subject, NameOID.ORGANIZATION_NAME)
@@ -139,6 +144,10 @@ def _host(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:
+        if not _HOST_NAME.fullmatch(host):
+            raise ValueError(
+                f"{host!r} is no host: expected one name or IP address, without scheme or port"
+            ) from None
         return x509.DNSName(host)
 
 

@@ -29,8 +29,9 @@ from kvstore.backup.pace import Pace
 from kvstore.cli import backup_files, exit_codes, output
 from kvstore.cli.backup_calls import SENT_MAX, page, records, restore_step
 from kvstore.cli.backup_files import PartFile
-from kvstore.cli.command import LazyGroup, pass_settings
+from kvstore.cli.command import LazyGroup, pass_settings, warn_unused
 from kvstore.cli.failures import Failure
+from kvstore.cli.places import LocalDirectory
 from kvstore.cli.progress import Progress
 from kvstore.cli.restoring import Restorer
 from kvstore.cli.settings import Settings
@@ -45,13 +46,20 @@ REQUEST_S = 30.0
 ABORT_S = 600.0
 KEEPALIVE_S = 30.0
 """A quarter of the time for which shards keep a backup's revisions."""
+RATE_MIN = 1e-6
 
 _Part = TypeVar("_Part", bound=Part)
 _Read = TypeVar("_Read")
-_DIRECTORY = click.Path(file_okay=False, path_type=Path)
-_rate = click.option(
-    "--rate", type=click.FloatRange(0, min_open=True), metavar="MB", help="At most so many MB/s."
-)
+_DIRECTORY = LocalDirectory(is_written=False)
+
+
+def _checked_rate(context: click.Context, option: click.Parameter, rate: float | None) -> float | None:
+    if rate is not None and not rate >= RATE_MIN:
+        raise click.BadParameter(f"expected a number of at least {RATE_MIN:f}")
+    return rate
+
+
+_rate = click.option("--rate", type=float, callback=_checked_rate, metavar="MB", help="At most so many MB/s.")
 
 
 @click.group(cls=LazyGroup, short_help="Keep a copy of the whole store in files.")
@@ -60,7 +68,7 @@ def backup() -> None:
 
 
 @backup.command("create")
-@click.argument("directory", type=_DIRECTORY)
+@click.argument("directory", type=LocalDirectory(is_written=True))
 @_rate
 @pass_settings
 def create(settings: Settings, directory: Path, rate: float | None) -> None:
@@ -250,6 +258,7 @@ def restore(settings: Settings, directory: Path | None, abort: bool, rate: float
         raise click.UsageError("give either DIRECTORY or --abort")
     with _driver(settings) as driver, Progress("restored", is_quiet=settings.is_quiet) as progress:
         if directory is None:
+            warn_unused("with --abort", "rate")
             driver.call(restore_step("abort"), ABORT_S)
             return
         whole = _manifest(directory)

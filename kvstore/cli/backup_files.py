@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from datetime import datetime
 from pathlib import Path
 
 from kvstore.backup import blocks, manifest
@@ -62,15 +63,23 @@ def is_vacant(directory: Path) -> bool:
 
 def read_manifest(directory: Path) -> Manifest:
     """Raises: Corrupt; FileNotFoundError, if the backup was not finished or there is none."""
-    return manifest.decode((directory / MANIFEST).read_bytes(), MANIFEST)
+    return _read(directory / MANIFEST)
 
 
 def read_unfinished(directory: Path) -> Manifest | None:
     """What an earlier run has begun. One that died before it had even written that has begun nothing."""
     try:
-        return manifest.decode((directory / UNFINISHED).read_bytes(), UNFINISHED)
+        return _read(directory / UNFINISHED)
     except FileNotFoundError:
         return None
+
+
+def _read(path: Path) -> Manifest:
+    found = manifest.decode(path.read_bytes(), path.name)
+    with suppress(ValueError):
+        if datetime.fromisoformat(found.created).tzinfo is not None:
+            return found
+    raise Corrupt(f"{path.name}: created: expected a time in ISO 8601, with its zone")
 
 
 def write_unfinished(directory: Path, begun: Manifest) -> None:
@@ -107,6 +116,12 @@ def rows_of(directory: Path, part: Part, on_block: Callable[[int, int], None]) -
         raise Corrupt(f"{part.file}: missing") from None
     if (found.rows, found.bytes, found.sha256) != (part.rows, part.bytes, part.sha256):
         raise Corrupt(f"{part.file}: whole, but not the file that the manifest names")
+
+
+def incomplete(directory: Path, whole: Manifest) -> list[str]:
+    """The files that are missing or have another size than the manifest says. None of them is read."""
+    sizes = {each.name: each.stat().st_size for each in directory.iterdir() if each.is_file()}
+    return [part.file for part in whole.parts if sizes.get(part.file) != part.bytes]
 
 
 def damage(directory: Path, whole: Manifest, on_block: Callable[[int, int], None]) -> list[str]:

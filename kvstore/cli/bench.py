@@ -10,7 +10,7 @@ import click
 
 from kvstore.cli import exit_codes, output
 from kvstore.cli.child import ended_in_order
-from kvstore.cli.command import Command, pass_settings
+from kvstore.cli.command import Command, pass_settings, warn_unused
 from kvstore.cli.failures import Failure
 from kvstore.cli.settings import DURATION, Settings
 from kvstore.cli.workload import Load, Measured
@@ -117,6 +117,8 @@ def bench(
     """
     if duration is not None and count is not None:
         raise click.UsageError("give either --duration or --count")
+    if operation != "batch":
+        warn_unused(f"on `bench {operation}`", "batch_count")
     load = Load(
         operation,
         connections,
@@ -158,7 +160,7 @@ def _run(settings: Settings, load: Load, keep: bool) -> Measured:
                 remove_keys(endpoints, load.key_count, tls, token)
             except (KvError, KeyboardInterrupt) as error:
                 prefix = prefix_of_keys(load.key_count)
-                click.echo(f"kvctl: keys are left behind: kvctl del --prefix {prefix} --yes", err=True)
+                output.say(f"kvctl: keys are left behind: kvctl del --prefix {prefix} --yes")
                 if not isinstance(error, KvError):
                     raise
 

@@ -14,6 +14,7 @@ from kvstore.cli import exit_codes, output
 from kvstore.cli.command import Command, LazyGroup, pass_settings
 from kvstore.cli.failures import Failure
 from kvstore.cli.output import hint
+from kvstore.cli.places import LocalDirectory
 from kvstore.cli.settings import Settings
 
 if TYPE_CHECKING:
@@ -22,7 +23,13 @@ if TYPE_CHECKING:
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
 _DIRECTORY = click.option(
-    "--dir", "directory", default="certs", show_default=True, metavar="DIR", help="Where the files are."
+    "--dir",
+    "directory",
+    type=LocalDirectory(is_written=True),
+    default="certs",
+    show_default=True,
+    metavar="DIR",
+    help="Where the files are.",
 )
 _FORCE = click.option("-f", "--force", is_flag=True, help="Replace the files if they exist.")
 
@@ -50,7 +57,7 @@ def cert() -> None:
 @_DIRECTORY
 @_FORCE
 @pass_settings
-def ca(settings: Settings, cluster: str, days: int, directory: str, force: bool) -> None:
+def ca(settings: Settings, cluster: str, days: int, directory: Path, force: bool) -> None:
     """Make the cluster's authority: ca.crt, which everybody gets, and ca.key, which makes certificates. Keep
     that one off the nodes.
 
@@ -58,7 +65,11 @@ def ca(settings: Settings, cluster: str, days: int, directory: str, force: bool)
     Example:
       kvctl cert ca --cluster orders
     """
-    _write(settings, directory, "ca", authority().make_ca(cluster, days), force=force)
+    try:
+        made = authority().make_ca(cluster, days)
+    except ValueError as error:
+        raise click.UsageError(f"--cluster: {error}") from error
+    _write(settings, directory, "ca", made, force=force)
 
 
 @cert.command("node", cls=Command)
@@ -75,7 +86,7 @@ def ca(settings: Settings, cluster: str, days: int, directory: str, force: bool)
 @_FORCE
 @pass_settings
 def node(
-    settings: Settings, node: str, hosts: tuple[str, ...], days: int, directory: str, force: bool
+    settings: Settings, node: str, hosts: tuple[str, ...], days: int, directory: Path, force: bool
 ) -> None:
     """Make ID.crt and ID.key for a node, for clients and for the other nodes.
 
@@ -92,7 +103,7 @@ def node(
 @_DIRECTORY
 @_FORCE
 @pass_settings
-def client(settings: Settings, name: str, days: int, directory: str, force: bool) -> None:
+def client(settings: Settings, name: str, days: int, directory: Path, force: bool) -> None:
     """Make NAME.crt and NAME.key for a client.
 
     \b
@@ -135,7 +146,7 @@ def authority() -> Any:
     return found
 
 
-def _issue(directory: str, name: str, days: int, hosts: Sequence[str] = ()) -> Made:
+def _issue(directory: Path, name: str, days: int, hosts: Sequence[str] = ()) -> Made:
     if name == "ca":
         raise click.UsageError("'ca' is the authority's own name")
     maker = authority()
@@ -149,7 +160,7 @@ def _issue(directory: str, name: str, days: int, hosts: Sequence[str] = ()) -> M
     return made
 
 
-def _write(settings: Settings, directory: str, name: str, made: Made, *, force: bool) -> None:
+def _write(settings: Settings, directory: Path, name: str, made: Made, *, force: bool) -> None:
     """The key first, so that no certificate is ever without its own for longer than it takes to rename."""
     if not name or Path(name).name != name:
         raise click.UsageError(f"{name!r}: expected a name that can be a file's")
@@ -159,7 +170,7 @@ def _write(settings: Settings, directory: str, name: str, made: Made, *, force: 
         raise Failure(
             f"{' and '.join(there)} exist already", exit_codes.USAGE, "repeat with --force to replace them"
         )
-    Path(directory).mkdir(parents=True, exist_ok=True)
+    directory.mkdir(parents=True, exist_ok=True)
     for path, content in files.items():
         _replace(path, content, mode=0o600 if path.suffix == ".key" else 0o644)
     hint(f"wrote {' and '.join(map(str, files))}", is_quiet=settings.is_quiet)

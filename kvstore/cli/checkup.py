@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
+from kvstore.cli.answers import shard_name
 from kvstore.cli.survey import Survey, quantile
 
 OK, WARNING, FAILED = "ok", "warning", "FAILED"
@@ -19,6 +20,7 @@ SYNC_S_STALLED = 1.0
 LAG_ENTRIES_MAX = 1000
 LOOP_LAG_S_MAX = 0.1
 FILES_SHARE_MAX = 0.8
+BACKUP_AHEAD_S_MAX = 3600.0
 NAMED_MAX = 5
 
 
@@ -31,22 +33,47 @@ class Finding(NamedTuple):
 
 
 def examine(before: Survey, now: Survey) -> list[Finding]:
-    return [check(before, now) for check in _CHECKS]
+    """A check that finds nothing wrong passes only if it has seen all nodes."""
+    started = [str(each["id"]) for each in now.nodes if not _is_reserved(each)]
+    measured = dict(before.figures()).keys() & dict(now.figures()).keys()
+    # A node that has not told its level has not told its troubles either.
+    silent = [node for node, level in (now.cluster.get("feature_levels") or {}).items() if level is None]
+    findings = []
+    for check in _CHECKS:
+        finding = check(before, now)
+        lacking = [
+            node
+            for node in started
+            if (check in _BY_FIGURES and node not in measured) or (check in _BY_TROUBLES and node in silent)
+        ]
+        if finding.state == OK and lacking:
+            found = f"not checked on {_some(lacking)}"
+            finding = Finding(finding.check, WARNING, found, "run doctor again when all nodes answer")
+        findings.append(finding)
+    return findings
 
 
 def _nodes(_before: Survey, now: Survey) -> Finding:
-    down = [each["id"] for each in now.nodes if not each.get("up", True)]
+    reserved = [each["id"] for each in now.nodes if _is_reserved(each)]
+    down = [node for node in _down(now) if node not in reserved]
     if down:
         return Finding("nodes", FAILED, f"down: {_some(down)}", "start them; their logs say why they ended")
-    unseen = [f"{node} ({each.error})" for node, each in now.seen.items() if each.figures is None]
+    unseen = [
+        f"{node} ({each.error})"
+        for node, each in now.seen.items()
+        if each.figures is None and node not in reserved
+    ]
     if unseen:
         found = f"up, but not to be reached from here, so that some checks lack them: {_some(unseen)}"
         return Finding("nodes", WARNING, found, "run doctor where the addresses of `kvctl node ls` are known")
+    if reserved:
+        step = f"start them, or give the id up: kvctl node rm {reserved[0]}"
+        return Finding("nodes", WARNING, f"added, but not started yet: {_some(reserved)}", step)
     return Finding("nodes", OK, f"all {len(now.nodes)} answer")
 
 
 def _leaders(_before: Survey, now: Survey) -> Finding:
-    without = now.cluster.get("shards_without_leader") or []
+    without = _leaderless(now)
     if without:
         return Finding(
             "leaders",
@@ -54,23 +81,54 @@ def _leaders(_before: Survey, now: Survey) -> Finding:
             f"no leader: shard {_some(without)}",
             "start the nodes that hold them: kvctl shard ls",
         )
+    cut_off = _troubles(now, "leaders_known")
+    if cut_off:
+        return Finding("leaders", WARNING, _some(cut_off), "if it lasts, look at the network of these nodes")
     counts = Counter(str(each["leader"]) for each in now.shards)
     shares = ", ".join(f"{node} {count}" for node, count in sorted(counts.items()))
     return Finding("leaders", OK, f"every shard has one: {shares}")
 
 
+def _serving(_before: Survey, now: Survey) -> Finding:
+    closed = [each for each in _all_troubles(now) if _name(each) == "restored"]
+    if closed:
+        step = "repeat `kvctl backup restore DIR`, or give it up with `kvctl backup restore --abort`"
+        if "recover" in _told(closed[0]):
+            step = "repeat `kvctl cluster recover` with --yes"
+        found = f"the store is closed: {closed[0].get('detail')}"
+        return Finding("serving", FAILED, found, f"unless that command still runs, {step}")
+    return Finding("serving", OK, "the store is open")
+
+
 def _replicas(_before: Survey, now: Survey) -> Finding:
-    lost, copying = list[str](), list[str]()
-    for shard in now.shards:
-        for replica in shard.get("replicas") or []:
-            if replica.get("role") == "quarantined":
-                lost.append(f"{shard['id']} {replica['node']}")
-            elif replica.get("role") == "learner":
-                copying.append(f"{shard['id']} {replica['node']}")
+    rows = [
+        (f"{shard_name(shard['id'])} {replica['node']}", replica)
+        for shard in _all_shards(now)
+        for replica in shard.get("replicas") or []
+    ]
+    lost = {name: replica["node"] for name, replica in rows if replica.get("role") == "quarantined"}
+    copying = [name for name, replica in rows if replica.get("role") == "learner"]
     waiting = [each for each in lost if each not in copying]
     if waiting:
         step = f"look at the disk, then: kvctl shard rebuild {waiting[0]}"
         return Finding("replicas", FAILED, f"damaged or lost (shard, node): {_some(waiting)}", step)
+    # Only a leader tells the roles. Without one, the nodes still say what is damaged.
+    damaged = [
+        _told(each)
+        for each in _all_troubles(now)
+        if _name(each) == "no_quarantine" and each.get("node") not in lost.values()
+    ]
+    if damaged:
+        step = "look at the disk, then: kvctl shard rebuild, or without a leader kvctl quarantine lift"
+        return Finding("replicas", FAILED, f"damaged: {_some(damaged)}", step)
+    down = {*_down(now)}
+    if away := [name for name, replica in rows if replica["node"] in down]:
+        found = f"on nodes that are down (shard, node): {_some(away)}"
+        return Finding("replicas", WARNING, found, "start these nodes")
+    if without := _leaderless(now):
+        return Finding(
+            "replicas", WARNING, f"not checked for shard {_some(without)}", "they need a leader first"
+        )
     if copying:
         return Finding("replicas", WARNING, f"being copied (shard, node): {_some(copying)}", "wait")
     return Finding("replicas", OK, "all in service")
@@ -82,6 +140,23 @@ def _state_hashes(_before: Survey, now: Survey) -> Finding:
         step = "replace the replica that differs from all others: docs/operations.md, Replicas that differ"
         return Finding("state hashes", FAILED, _some(differing), step)
     return Finding("state hashes", OK, "no replica is known to differ from the others")
+
+
+def _copies(_before: Survey, now: Survey) -> Finding:
+    wanted = now.cluster.get("replication")
+    if wanted == 1:
+        found = "replication is 1: each shard has one copy, and the loss of a disk loses its keys"
+        step = "make backups; for more copies, restore one into a cluster founded with replication: 3"
+        return Finding("copies", WARNING, found, step)
+    short = []
+    for shard in _all_shards(now):
+        count = len({each["node"] for each in shard.get("replicas") or [] if each.get("role") != "learner"})
+        if count < (wanted or 0):
+            short.append(f"{shard_name(shard['id'])} has {count}")
+    if short:
+        found = f"fewer replicas than the replication of {wanted}: shard {_some(short)}"
+        return Finding("copies", WARNING, found, "add nodes, and they get their replicas: kvctl node add")
+    return Finding("copies", OK, "every shard has all of its replicas")
 
 
 def _lag(before: Survey, now: Survey) -> Finding:
@@ -183,9 +258,9 @@ def _versions(_before: Survey, now: Survey) -> Finding:
     if len(releases) > 1:
         found = "; ".join(f"{release}: {_some(nodes)}" for release, nodes in sorted(releases.items()))
         return Finding("versions", WARNING, found, "renew the nodes of the earlier release, one at a time")
-    levels = [level for level in (now.cluster.get("feature_levels") or {}).values() if level is not None]
+    levels = list((now.cluster.get("feature_levels") or {}).values())
     in_force = now.cluster.get("feature_level", 0)
-    if levels and min(levels) > in_force:
+    if levels and None not in levels and min(levels) > in_force:
         found = f"feature level {in_force} is in force, all nodes know {min(levels)}"
         return Finding("versions", WARNING, found, "when no node will go back: kvctl cluster upgrade")
     return Finding("versions", OK, ", ".join(releases) or "one")
@@ -208,6 +283,7 @@ def _others(_before: Survey, now: Survey) -> Finding:
         "log_disk",
         "no_quarantine",
         "leaders_known",
+        "restored",
         "state_hash",
     }
     found = [f"{_name(each)}: {_told(each)}" for each in _all_troubles(now) if each.get("name") not in told]
@@ -219,8 +295,10 @@ def _others(_before: Survey, now: Survey) -> Finding:
 _CHECKS: Final[tuple[Callable[[Survey, Survey], Finding], ...]] = (
     _nodes,
     _leaders,
+    _serving,
     _replicas,
     _state_hashes,
+    _copies,
     _lag,
     _transactions,
     _disk_space,
@@ -232,15 +310,48 @@ _CHECKS: Final[tuple[Callable[[Survey, Survey], Finding], ...]] = (
     _settings,
     _others,
 )
+_BY_FIGURES: Final = (_lag, _disk_space, _syncs, _processor, _files, _clocks)
+_BY_TROUBLES: Final = (
+    _serving,
+    _replicas,
+    _state_hashes,
+    _transactions,
+    _disk_space,
+    _syncs,
+    _versions,
+    _settings,
+    _others,
+)
+"""The checks that need each node's metrics, and those that need what each node reports of itself."""
 
 
 def backup_age(created: datetime, now: datetime, age_s_max: float) -> Finding:
     """Whether the newest backup is new enough."""
     age_s = (now - created).total_seconds()
     found = f"the last one was begun {age_s / 3600:,.1f} h ago"
+    if age_s < -BACKUP_AHEAD_S_MAX:
+        return Finding("backup", FAILED, f"the last one is dated {created}, in the future", "set the clocks")
     if age_s > age_s_max:
         return Finding("backup", FAILED, found, "kvctl backup create DIR")
     return Finding("backup", OK, found)
+
+
+def _is_reserved(node: Mapping[str, Any]) -> bool:
+    """`kvctl node add` has entered its id, and it has not joined yet. It holds nothing."""
+    return node.get("state") == "joining" and not node.get("up", True)
+
+
+def _down(now: Survey) -> list[str]:
+    return [each["id"] for each in now.nodes if not each.get("up", True)]
+
+
+def _all_shards(now: Survey) -> list[Mapping[str, Any]]:
+    return now.shards if now.meta is None else [now.meta, *now.shards]
+
+
+def _leaderless(now: Survey) -> list[int | str]:
+    meta = ["meta"] if now.cluster.get("meta_leader", "") is None else []
+    return [*meta, *(now.cluster.get("shards_without_leader") or [])]
 
 
 def _all_troubles(now: Survey) -> list[Mapping[str, Any]]:

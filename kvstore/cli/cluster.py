@@ -41,10 +41,8 @@ def status(settings: Settings) -> None:
         ]
     if "moving" in found:
         shown["moving"] = [f"shard {shard_name(each['id'])} {moves_of(each)}" for each in found["moving"]]
-    if settings.has_color and output.is_terminal() and isinstance(shown.get("health"), str):
-        color = "green" if shown["health"] in ("ok", "healthy") else "red"
-        shown["health"] = click.style(shown["health"], fg=color)
-    output.facts(shown)
+    color = "green" if shown.get("health") in ("ok", "healthy") else "red"
+    output.facts(shown, {"health": color} if settings.has_color and output.is_terminal() else None)
 
 
 @cluster.command("upgrade")

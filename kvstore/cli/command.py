@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import importlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import click
 from click.core import ParameterSource
 
 from kvstore.cli import exit_codes, failures, output
-from kvstore.cli.arguments import options_first
+from kvstore.cli.arguments import doubt_about_command, options_first, repeated
 from kvstore.cli.output import FORMS
 from kvstore.cli.settings import DURATION, Settings
 from kvstore.errors import KvError
@@ -102,6 +103,28 @@ def _named_by(context: click.Context, parameter: str) -> str:
     return f"KVCTL_{name.upper()}" if is_variable else f"--{name}"
 
 
+def _check_repeats(context: click.Context, arguments: list[str]) -> None:
+    """A global option may come from an alias and be overridden, so a repeated one is only a warning."""
+    for option in () if context.resilient_parsing else repeated(arguments, context.command.params):
+        name = max(option.opts, key=len)
+        if not isinstance(option, _Option):
+            raise click.UsageError(f"{name} is given more than once, but takes only one value.", context)
+        output.warn(f"{name} is given more than once: only the last value counts")
+
+
+def warn_unused(where: str, *parameters: str) -> None:
+    """Say that these options of the running command have no effect, if the user has typed them."""
+    context = click.get_current_context()
+    typed = {
+        max(each.opts, key=len): None
+        for level in (context, context.find_root())
+        for each in level.command.params
+        if each.name in parameters and level.get_parameter_source(each.name) is ParameterSource.COMMANDLINE
+    }
+    for name in typed:
+        output.warn(f"{name} has no effect {where}")
+
+
 class _Option(click.Option):
     def get_error_hint(self, ctx: click.Context | None) -> str:
         """Name the variable if that is where a wrong value is."""
@@ -123,8 +146,13 @@ class Command(click.Command):
         """Whatever is wrong, no error repeats an argument that may be a value."""
         # Else click would print the arguments that are too many.
         context.allow_extra_args = True
+        parameters = self.get_params(context)
+        ordered = options_first(args, parameters)
+        _check_repeats(context, ordered)
+        if not context.resilient_parsing and (doubt := doubt_about_command(args, parameters)):
+            output.warn(doubt)
         try:
-            rest = super().parse_args(context, options_first(args, self.get_params(context)))
+            rest = super().parse_args(context, ordered)
         except click.NoSuchOption as error:
             dashes = "A key or value that begins with a dash goes behind --"
             raise click.UsageError(f"{error.format_message()} {dashes}.", context) from None
@@ -196,10 +224,22 @@ class LazyGroup(click.Group):
 class Root(LazyGroup):
     """The program: turns our errors into messages and exit codes."""
 
+    def parse_args(self, context: click.Context, args: list[str]) -> list[str]:
+        _check_repeats(context, args)
+        with _escaping_errors():
+            return super().parse_args(context, args)
+
     def invoke(self, context: click.Context) -> Any:
         take_globals(context)
         try:
-            return super().invoke(context)
+            with _escaping_errors():
+                return super().invoke(context)
+        except UnicodeEncodeError as error:
+            raise failures.Failure(
+                "a name or other text in the input is not UTF-8", exit_codes.USAGE
+            ) from error
+        except RecursionError:
+            raise failures.Failure("the input is nested too deeply", exit_codes.USAGE) from None
         except KeyboardInterrupt:
             raise failures.Quiet(exit_codes.INTERRUPTED) from None
         except BrokenPipeError:
@@ -210,6 +250,18 @@ class Root(LazyGroup):
             # A file, or where our output goes: what the network does to us is a KvError.
             output.abandon()
             raise failures.Failure(f"{error.filename or 'stdout'}: {error.strerror or error}") from error
+
+
+@contextmanager
+def _escaping_errors() -> Iterator[None]:
+    """click prints the errors of usage itself, and they may quote what the user gave."""
+    try:
+        yield
+    except click.UsageError as error:
+        text = error.format_message()
+        if output.escaped(text) == text:
+            raise
+        raise click.UsageError(output.escaped(text), error.ctx) from None
 
 
 def pass_settings(function: Callable[..., Any]) -> Callable[..., Any]:

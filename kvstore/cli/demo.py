@@ -105,7 +105,7 @@ def demo(
         raise _no_place(error) from error
     finally:
         if keep:
-            click.echo(f"kept {directory}", err=True)
+            output.say(f"kept {directory}")
         else:
             shutil.rmtree(directory, ignore_errors=True)
 
@@ -250,7 +250,7 @@ class _Cluster:
             for node in self.nodes:
                 if node.process.poll() is not None and not node.is_reported:
                     node.is_reported = True
-                    click.echo(f"node {node.id} ended with {_how(node.process.returncode)}", err=True)
+                    output.say(f"node {node.id} ended with {_how(node.process.returncode)}")
             time.sleep(0.2)
 
     def stop(self) -> None:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import IO, TYPE_CHECKING, Any
+from urllib.parse import quote
 
 import click
 
@@ -31,6 +32,12 @@ LINES_AT_ONCE = 500
 LINE_BYTES_MAX = 100 << 20
 """The largest value that a store can be set to take, with each of its bytes escaped."""
 LEASES_KNOWN_MAX = 10_000
+DOCUMENT_ROUTES = {
+    b"_caches/": "/v1/caches/",
+    b"_experiments/": "/v1/experiments/",
+    b"_limits/": "/v1/limits/policies/",
+}
+"""Keys with these prefixes are written only through a route of their own."""
 
 
 @click.command(cls=Command, short_help="Write keys as lines of JSON.")
@@ -81,11 +88,12 @@ def _items(client: Client, prefix: bytes, timeout_s: float, progress: Progress) 
     """All keys that clients have written. Where history is compacted faster than this reads, the rest is read
     at a later moment."""
     start, last = prefix, None
+    # A scan beyond the prefix would be denied to a user who may read only the prefix.
+    stem = prefix.rstrip(b"\xff")
+    end = stem[:-1] + bytes((stem[-1] + 1,)) if stem else None
     while True:
         try:
-            for item in client.scan(start=start, with_ttl=True, timeout=timeout_s):
-                if not item.key.startswith(prefix):
-                    return
+            for item in client.scan(start=start, end=end, with_ttl=True, timeout=timeout_s):
                 last = item.key
                 if not last.startswith((LOCKS, ELECTIONS)):
                     yield item
@@ -103,7 +111,8 @@ def _items(client: Client, prefix: bytes, timeout_s: float, progress: Progress) 
 @pass_settings
 def import_(settings: Settings, file: IO[bytes], from_line: int) -> None:
     """Write the keys of FILE (stdin by default), which has a JSON object on each line, as `export` and
-    `ls -o jsonl` write them. Keys that exist are overwritten, others stay.
+    `ls -o jsonl` write them. Keys that exist are overwritten, others stay. So are policies of rate limits,
+    experiments and caches.
 
     Lines that can't be stored are named on stderr and left out; the exit code is 1 then. If the store can't
     be reached for longer than --timeout (here 30s), the last line says how to go on.
@@ -156,12 +165,14 @@ class _Writer:
         return f"go on with the same input: kvctl import --from-line {self.next_line}"
 
     def run(self, file: IO[bytes], from_line: int) -> None:
-        self.next_line = from_line
+        self.next_line, number = from_line, 0
         for number, text in _lines(file):
             if number < from_line or not text.strip():
                 continue
             try:
                 line = item_lines.parse(text)
+                if self._put_document(line):
+                    continue
                 if line.lease is not None and line.lease_ttl_ms is not None:
                     self._grant(line.lease, line.lease_ttl_ms)
             except (InvalidArgument, TooLarge) as error:
@@ -175,6 +186,26 @@ class _Writer:
             self._batch[line.put.key] = number, line
             self._batch_bytes += size
         self._send()
+        if from_line > number + 1:
+            output.warn(f"--from-line {from_line} is beyond the input, which has {number} line(s)")
+
+    def _put_document(self, line: Line) -> bool:
+        """Write a policy, experiment or cache by its route. False: the line is an ordinary key."""
+        group, slash, name = line.put.key.partition(b"/")
+        route = DOCUMENT_ROUTES.get(group + slash)
+        if route is None or not self._has_documents:
+            return False
+        if line.lease is not None or "ttl" in line.put.fields:
+            raise InvalidArgument(f"a key below {group.decode()}/ takes no lease and no time to live")
+        document = item_lines.object_of(line.put.fields["value"], "a JSON object as the value")
+        self._client.fetch("PUT", route + quote(name, safe=""), document, timeout=self._timeout_s)
+        self._progress.add(1, line.put.bytes_count)
+        return True
+
+    @cached_property
+    def _has_documents(self) -> bool:
+        """Before feature level 1 their keys are ordinary ones."""
+        return bool(self._client.fetch("GET", "/v1/cluster", timeout=self._timeout_s).get("feature_level"))
 
     def _grant_once(self, lease: str, ttl_ms: int) -> None:
         with suppress(Conflict):  # It lives.

@@ -7,7 +7,7 @@ from typing import IO, Any
 
 import click
 
-from kvstore.cli import exit_codes
+from kvstore.cli import exit_codes, output
 from kvstore.errors import (
     Conflict,
     KvError,
@@ -41,7 +41,7 @@ class Failure(click.ClickException):
             lines.append(f"next: {self.next_step}")
         # The exit code says it too, where stderr goes to a full disk.
         with suppress(OSError):
-            click.echo("\n".join(lines), file=file, err=True)
+            click.echo(output.escaped("\n".join(lines)), file=file, err=True)
 
 
 class Quiet(click.ClickException):

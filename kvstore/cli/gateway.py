@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.cli import exit_codes, output
+from kvstore.cli.access import print_secret
 from kvstore.cli.command import Command, LazyGroup, pass_settings
 from kvstore.cli.failures import Failure
 from kvstore.cli.kv import value_of
@@ -61,7 +62,7 @@ def create(settings: Settings, routes: tuple[str, ...], rate: str | None, expire
     """
     with settings.client() as client:
         secret, record = new_token(client, routes or ("/*",), rate, expires)
-    click.echo(secret)
+    print_secret(settings, secret)
     output.hint(f"token {record.id}: its secret is not shown again", is_quiet=settings.is_quiet)
 
 
@@ -101,7 +102,7 @@ def ls(settings: Settings) -> None:
 
     with settings.client() as client:
         rows = [
-            {"id": item.key.decode()[len(PREFIX) :][:ID_CHARS], **_fields(item.value)}
+            {"id": item.key.decode(errors="replace")[len(PREFIX) :][:ID_CHARS], **_fields(item.value)}
             for item in client.scan(prefix=PREFIX)
         ]
     columns = ("id", "rate_limit", "period", "expires_at", "allowed_routes")
@@ -187,7 +188,7 @@ def _fields(value: bytes) -> dict[str, Any]:
     """Of a record, also of one that somebody else wrote."""
     try:
         found = json.loads(value)
-    except ValueError:
+    except (ValueError, RecursionError):
         return {}
     return found if isinstance(found, dict) else {}
 

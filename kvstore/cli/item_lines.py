@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from base64 import b64decode
 from typing import Any, NamedTuple
 
@@ -18,8 +19,9 @@ from kvstore.wire.bodies import json_number
 TTL_MS_MIN = 1000
 """The store takes no time to live of a few milliseconds, which may be all that a key had left."""
 _TEXTS = ("key", "key_b64", "value", "value_b64", "content_type", "lease")
+_SURROGATE = re.compile(r"[\ud800-\udfff]")
 _NUMBERS = ("ttl_ms", "lease_ttl_ms")
-_IGNORED = ("revision", "create_revision", "version")
+_IGNORED = ("revision", "create_revision", "version", "staleness_ms")
 """Of lines that `ls -o jsonl` has written: the store gives new ones."""
 
 
@@ -45,26 +47,17 @@ def fields_of(item: Item, lease_ttl_ms: int | None) -> dict[str, Any]:
 
 def parse(text: bytes) -> Line:
     """Raises InvalidArgument that says what is wrong, without a value: it may be a secret."""
-    try:
-        fields = json.loads(text, parse_float=json_number)
-    except UnicodeDecodeError:
-        raise InvalidArgument("not UTF-8") from None
-    except RecursionError:
-        raise InvalidArgument("nested too deeply") from None
-    except json.JSONDecodeError as error:
-        raise InvalidArgument(f"not JSON: {error.msg} at character {error.pos + 1}") from None
-    except ValueError:
-        raise InvalidArgument("a number of too many digits") from None
-    if not isinstance(fields, dict):
-        raise InvalidArgument('expected an object like {"key": "a", "value": "1"}')
+    fields = object_of(text, 'an object like {"key": "a", "value": "1"}')
     unknown = sorted(set(fields).difference(_TEXTS, _NUMBERS, _IGNORED))
     if unknown:
         known = ", ".join((*_TEXTS, *_NUMBERS))
-        raise InvalidArgument(f"unknown field {output.printable(unknown[0].encode())!r}; known: {known}")
+        raise InvalidArgument(f"unknown field {unknown[0]!r:.80}; known: {known}")
     given = {name: value for name, value in fields.items() if value is not None}
     for name, value in given.items():
         if name in _TEXTS and not isinstance(value, str):
             raise InvalidArgument(f"{name}: expected text")
+        if name in _TEXTS and _SURROGATE.search(value):
+            raise InvalidArgument(f"{name}: half of a surrogate pair is no text")
         if name in _NUMBERS and (type(value) is not int or not 0 <= value <= INT64_MAX):
             raise InvalidArgument(f"{name}: expected a number of milliseconds")
     ttl_ms, lease = given.get("ttl_ms"), given.get("lease")
@@ -78,15 +71,29 @@ def parse(text: bytes) -> Line:
     return Line(put, lease, given.get("lease_ttl_ms"))
 
 
+def object_of(text: bytes, expected: str) -> dict[str, Any]:
+    """Raises InvalidArgument."""
+    try:
+        fields = json.loads(text, parse_float=json_number)
+    except UnicodeDecodeError:
+        raise InvalidArgument("not UTF-8") from None
+    except RecursionError:
+        raise InvalidArgument("nested too deeply") from None
+    except json.JSONDecodeError as error:
+        raise InvalidArgument(f"not JSON: {error.msg} at character {error.pos + 1}") from None
+    except ValueError:
+        raise InvalidArgument("a number of too many digits") from None
+    if not isinstance(fields, dict):
+        raise InvalidArgument(f"expected {expected}")
+    return fields
+
+
 def _octets(given: dict[str, Any], name: str) -> bytes:
     name_b64 = f"{name}_b64"
     if (name in given) == (name_b64 in given):
         raise InvalidArgument(f"expected either {name} or {name_b64}")
     if name in given:
-        try:
-            return str(given[name]).encode()
-        except UnicodeEncodeError:
-            raise InvalidArgument(f"{name}: half of a surrogate pair is no text") from None
+        return str(given[name]).encode()
     try:
         return b64decode(given[name_b64], validate=True)
     except ValueError:

@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import Command, pass_settings
+from kvstore.cli.command import Command, pass_settings, warn_unused
 from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.settings import DURATION, Settings
 from kvstore.client.item import Item
@@ -114,8 +114,8 @@ def put(
 def get(
     settings: Settings, key: str, revision: int | None, consistency: str, max_staleness: float | None
 ) -> None:
-    """Print the value of KEY, byte for byte (a newline follows on a terminal only). Exits 3 if the key
-    does not exist.
+    """Print the value of KEY, byte for byte. On a terminal a newline follows, and control characters are
+    spelled out unless you add -o raw. Exits 3 if the key does not exist.
 
     \b
     Examples:
@@ -135,7 +135,7 @@ def get(
         shown = f"{key} holds {len(item.value)} bytes that are no text"
         raise Failure(shown, next_step="send them to a file with >, or add -o json or -o raw")
     if form == "raw":
-        output.raw(item.value)
+        output.bare(item.value, settings.output)
     else:
         output.show(form, item_fields(item))
 
@@ -197,7 +197,7 @@ def _report(settings: Settings, fields: dict[str, Any], prev: Item | None) -> No
     """A write's result: by default only the value before, if it was asked for."""
     if settings.output in (None, "raw"):
         if prev is not None:
-            output.raw(prev.value)
+            output.bare(prev.value, settings.output)
     else:
         output.show(settings.form(), fields)
 
@@ -247,6 +247,7 @@ def ls(
     }
     with settings.client() as client:
         if is_count:
+            warn_unused("with --count", "limit")
             count = client.count(**bounds, timeout=settings.timeout_if_given())
             if settings.form("raw") in ("table", "raw"):
                 click.echo(count)

@@ -12,7 +12,7 @@ import click
 
 from kvstore.cli import exit_codes, output
 from kvstore.cli.child import ended_in_order, run_while_held
-from kvstore.cli.command import Command, pass_settings
+from kvstore.cli.command import Command, pass_settings, warn_unused
 from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.kv import key_of, value_of
 from kvstore.cli.settings import DURATION, DURATION_OR_ZERO, Settings
@@ -128,6 +128,7 @@ def elect(
     if observe or value is None:
         if value is not None:
             raise click.UsageError("--observe takes no VALUE and no CMD: it only looks")
+        warn_unused("without VALUE", "ttl", "wait", "grace")
         _look(settings, _text(name), observe)
         return
     patience = math.inf if wait is None else wait
@@ -163,6 +164,8 @@ def _hold(
     if command:
         found = variables | {"KVCTL_FENCE": str(held.fence)}
         return run_while_held(command, found, held.lost, grace_s, what)
+
+    warn_unused("without CMD", "grace")
 
     def announce() -> None:
         if settings.form("raw") == "raw":
@@ -219,7 +222,7 @@ def _look(settings: Settings, name: str, observe: bool) -> None:
 def _show(settings: Settings, leader: Any, default: str = "raw") -> None:
     form = settings.form(default)
     if form == "raw":
-        click.echo(b"" if leader is None else leader.value)
+        output.bare(b"" if leader is None else leader.value, settings.output, is_line=True)
     elif leader is None:
         output.show(form, {"value": None, "fence": None})
     else:

@@ -68,7 +68,7 @@ def add(settings: Settings, node_id: str) -> None:
     if added.pop("needs_token", False):
         added["join"] += f" --token {token}"
     if settings.form() in ("table", "raw"):
-        click.echo(str(added.get("join")))
+        click.echo(output.cell(added.get("join")))
         output.hint(f"run this on the machine of {node_id}", is_quiet=settings.is_quiet)
     else:
         output.show(settings.form(), {name: value for name, value in added.items() if value is not None})

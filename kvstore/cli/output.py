@@ -1,6 +1,7 @@
 """Forms of output: `table` for people, `json` and `jsonl` for programs, `raw` for bytes as they are.
 
-A form never depends on whether a terminal reads it; only the newline after a raw value does.
+Users' text must not control a terminal, so tables and messages spell control characters out. A value that is
+printed bare is exact in a pipe; on a terminal it is exact only if the user has asked for `-o raw`.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import re
 import sys
 from base64 import b64encode
 from collections.abc import Iterable, Mapping, Sequence
@@ -20,6 +22,11 @@ FORMS = ("table", "json", "jsonl", "raw")
 CELL_WIDTH_MAX = 60
 WIDTH_SAMPLE_ROWS = 500
 """A table's columns are as wide as these many first rows need; longer cells later just stick out."""
+_BEYOND_ASCII = r"\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff"
+"""Controls, what ends a line or turns its direction, and bytes of arguments that are not UTF-8."""
+_UNSAFE_IN_CELL = re.compile(rf"[\x00-\x1f{_BEYOND_ASCII}]")
+_UNSAFE_IN_TEXT = re.compile(rf"[\x00-\x08\x0b\x0c\x0e-\x1f{_BEYOND_ASCII}]|\r(?!\n)")
+_UNSAFE_IN_JSON = re.compile(f"[{_BEYOND_ASCII}]")
 
 
 def prepare() -> None:
@@ -52,12 +59,34 @@ def has_listener(*, is_quiet: bool) -> bool:
 def hint(text: str, *, is_quiet: bool) -> None:
     """Say something that is not data: on stderr, and only to a person."""
     if has_listener(is_quiet=is_quiet):
-        click.echo(text, err=True)
+        say(text)
 
 
-def raw(value: bytes) -> None:
-    """Write bytes exactly; on a terminal a newline follows, so that the prompt starts a line of its own."""
-    click.echo(value, nl=is_terminal())
+def say(text: str) -> None:
+    """Write a message on stderr, whoever reads it."""
+    click.echo(escaped(text), err=True)
+
+
+def warn(text: str) -> None:
+    say(f"kvctl: warning: {text}")
+
+
+def escaped(text: str) -> str:
+    """Spell out control characters, except for tabs and the ends of lines."""
+    return _UNSAFE_IN_TEXT.sub(_spelled, text)
+
+
+def _spelled(found: re.Match[str]) -> str:
+    return ascii(found[0])[1:-1]
+
+
+def bare(value: bytes, form: str | None, *, is_line: bool = False) -> None:
+    """Write a key or value by itself. `form` is the one that the user has asked for, if any. On a terminal a
+    newline always follows, so that the prompt starts a line of its own."""
+    if not is_terminal():
+        click.echo(value, nl=is_line)
+    else:
+        click.echo(value if form == "raw" else escaped(value.decode("utf-8", "backslashreplace")))
 
 
 def is_binary(value: bytes) -> bool:
@@ -78,7 +107,8 @@ def line(content: Any) -> None:
 
 def _json(content: Any, indent: int | None) -> None:
     """JSON is UTF-8, whatever the terminal's encoding is."""
-    click.echo(json.dumps(content, indent=indent, ensure_ascii=False).encode("utf-8", "backslashreplace"))
+    text = json.dumps(content, indent=indent, ensure_ascii=False)
+    click.echo(_UNSAFE_IN_JSON.sub(lambda found: f"\\u{ord(found[0]):04x}", text).encode())
 
 
 def named_bytes(name: str, value: bytes) -> dict[str, str]:
@@ -98,6 +128,7 @@ def printable(value: bytes, width_max: int = CELL_WIDTH_MAX) -> str:
 
 
 def cell(value: Any) -> str:
+    """Return any value as text for one line."""
     if value is None:
         return "-"
     if isinstance(value, bool):
@@ -106,15 +137,17 @@ def cell(value: Any) -> str:
         return ", ".join(cell(each) for each in value) or "-"
     if isinstance(value, Mapping):
         return (
-            ", ".join(f"{name}={'none' if each is None else cell(each)}" for name, each in value.items())
+            ", ".join(
+                f"{cell(name)}={'none' if each is None else cell(each)}" for name, each in value.items()
+            )
             or "-"
         )
-    return str(value)
+    return _UNSAFE_IN_CELL.sub(_spelled, str(value))
 
 
-def table(headers: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+def table(headers: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
     """Write aligned columns, streaming: a million rows need no memory."""
-    lines = iter(rows)
+    lines = ([cell(each) for each in row] for row in rows)
     sample = list(islice(lines, WIDTH_SAMPLE_ROWS))
     widths = [max(len(each[at]) for each in [headers, *sample]) for at in range(len(headers))]
     for row in chain([[name.upper() for name in headers]], sample, lines):
@@ -122,11 +155,12 @@ def table(headers: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
         click.echo("  ".join(cells).rstrip())
 
 
-def facts(content: Mapping[str, Any]) -> None:
-    """Write one thing as lines of name and value."""
+def facts(content: Mapping[str, Any], colors: Mapping[str, str] | None = None) -> None:
+    """Write one thing as lines of name and value. `colors` are those of the values, by name."""
     width = max((len(name) for name in content), default=0)
     for name, value in content.items():
-        click.echo(f"{name.replace('_', ' '):<{width}}  {cell(value)}")
+        shown = click.style(cell(value), fg=colors[name]) if colors and name in colors else cell(value)
+        click.echo(f"{cell(name).replace('_', ' '):<{width}}  {shown}")
 
 
 def show(form: str, content: Mapping[str, Any]) -> None:
@@ -151,5 +185,5 @@ def show_rows(form: str, name: str, rows: Iterable[Mapping[str, Any]], columns: 
         present = [column for column in columns if any(column in row for row in found)] or list(columns)
         table(
             [column.replace("_", " ") for column in present],
-            ([cell(row.get(column)) for column in present] for row in found),
+            ([row.get(column) for column in present] for row in found),
         )

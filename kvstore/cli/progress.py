@@ -46,7 +46,7 @@ class Progress:
     def say(self, text: str) -> None:
         """Write a line of its own on stderr, whoever reads it."""
         self._clear()
-        click.echo(text, err=True)
+        output.say(text)
 
     def _clear(self) -> None:
         if self._is_shown:

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from kvstore.cli import output
+from kvstore.cli import exit_codes, output
 from kvstore.cli.answers import as_object, rows_of, shard_name
 from kvstore.cli.command import Command, pass_settings
 from kvstore.cli.failures import Failure, of_error
@@ -20,15 +20,17 @@ from kvstore.errors import OutcomeUnknown
 PATH = "/v1/cluster/recover"
 TAKE_S = 300.0
 """Of --timeout. Copies are made of hard links; what takes time is what a copy had not applied yet."""
+_RESTORE = "bring one of the dead nodes back, or fill a new cluster: kvctl backup restore DIR"
 _SHARD_COLUMNS = ("shard", "goes_on_from", "keys", "complete_until", "put_aside")
 _TORN_COLUMNS = ("transaction", "done_in", "lost_in", "keys", "certain")
 
 
 @click.command(cls=Command, short_help="Go on without nodes that are lost with a majority.")
-@click.option("--dead", required=True, metavar="NODE,…", help="Nodes that never come back.")
+@click.option("--dead", required=True, multiple=True, metavar="NODE,…",
+              help="Nodes that never come back; may be repeated.")  # fmt: skip
 @click.option("--yes", "is_sure", is_flag=True, help="Do it; else only say what would be done.")
 @pass_settings
-def recover(settings: Settings, dead: str, is_sure: bool) -> None:
+def recover(settings: Settings, dead: tuple[str, ...], is_sure: bool) -> None:
     """Have shards serve again that have lost the majority of their replicas for good. Each goes on from its
     best copy on the nodes that are left. What only the dead nodes had is lost: writes that were acknowledged
     after the time that the plan names, if there were any.
@@ -43,7 +45,7 @@ def recover(settings: Settings, dead: str, is_sure: bool) -> None:
       kvctl cluster recover --dead n2,n3
       kvctl cluster recover --dead n2,n3 --yes
     """
-    nodes = [name for name in dead.split(",") if name]
+    nodes = list(dict.fromkeys(" ".join(dead).replace(",", " ").split()))
     names, is_table = ", ".join(nodes), settings.form() == "table"
     driver = settings.driver(TAKE_S, is_long=False)
     torn: list[dict[str, Any]] = []
@@ -52,7 +54,8 @@ def recover(settings: Settings, dead: str, is_sure: bool) -> None:
         is_needed = bool(plan["shards"] or plan["unsettled"])
         if is_table:
             _show_plan(plan)
-        if is_sure and is_needed:
+        gone = ", ".join(str(shard_name(each["shard"])) for each in plan["shards"] if each["node"] is None)
+        if is_sure and is_needed and not gone:
             _step(driver, "take", dead=nodes)
             torn = rows_of(_step(driver, "settle"), "torn", PATH)
             _step(driver, "open")
@@ -60,13 +63,18 @@ def recover(settings: Settings, dead: str, is_sure: bool) -> None:
         output.show(settings.form(), {**plan, "torn": torn})
     elif torn:
         output.show_rows("table", "torn", map(_torn_row, torn), _TORN_COLUMNS)
-    if not is_needed:
-        click.echo(f"nothing to recover: every shard has a majority without {names}", err=True)
+    if gone:
+        found = f"no copy is left of shard {gone}: nothing was changed"
+        if is_sure:
+            raise Failure(found, exit_codes.CHECK_FAILED, _RESTORE)
+        output.say(f"{found}; {_RESTORE}")
+    elif not is_needed:
+        output.say(f"nothing to recover: every shard has a majority without {names}")
     elif not is_sure:
-        click.echo(f"nothing is changed yet: switch off {names} for good, then add --yes", err=True)
+        output.say(f"nothing is changed yet: switch off {names} for good, then add --yes")
     else:
         if torn:
-            click.echo(f"{len(torn)} transactions have lost a part: see to their keys", err=True)
+            output.say(f"{len(torn)} transactions have lost a part: see to their keys")
         output.hint("all shards serve; add nodes, and they get their replicas", is_quiet=settings.is_quiet)
 
 

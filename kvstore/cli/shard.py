@@ -41,8 +41,10 @@ def shard_ls(settings: Settings, leader: str | None) -> None:
     """
     with settings.client() as client:
         found = rows_of(client.fetch("GET", "/v1/shards"), "shards", "/v1/shards")
-    if leader is not None:
-        found = [each for each in found if each.get("leader") == leader]
+        if leader is not None:
+            found = [each for each in found if each.get("leader") == leader]
+            if not found and all(each["id"] != leader for each in client.fetch("GET", "/v1/routes")["nodes"]):
+                output.warn(f"there is no node {leader}: see kvctl node ls")
     if settings.form() == "table":
         found = [{**each, "replicas": replicas_of(each), "moves": moves_of(each)} for each in found]
     output.show_rows(settings.form(), "shards", found, _SHARD_COLUMNS)

@@ -72,6 +72,8 @@ class Survey(NamedTuple):
     shards: list[Mapping[str, Any]]
     seen: Mapping[str, NodeSeen]
     """By the nodes' ids."""
+    meta: Mapping[str, Any] | None = None
+    """The row of the meta shard, which is not among `shards`."""
 
     def figures(self) -> Iterable[tuple[str, Figures]]:
         """Of the nodes that could be reached."""
@@ -85,11 +87,12 @@ def take(client: Client, settings: Settings) -> Survey:
     cluster = client.fetch("GET", "/v1/cluster")
     nodes = client.fetch("GET", "/v1/nodes")["nodes"]
     shards = client.fetch("GET", "/v1/shards")["shards"]
+    meta = client.fetch("GET", "/v1/shards/meta")
     at_s = time.monotonic()
     with ThreadPoolExecutor(min(THREADS_MAX, len(nodes))) as threads:
         found = threads.map(lambda each: look_at(each["client"], timeout_s, tls, token), nodes)
         seen = {node["id"]: each for node, each in zip(nodes, found, strict=True)}
-    return Survey(at_s, cluster, nodes, shards, seen)
+    return Survey(at_s, cluster, nodes, shards, seen, meta)
 
 
 def look_at(

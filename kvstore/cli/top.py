@@ -49,7 +49,7 @@ def top(settings: Settings, every_s: float, count: int | None) -> None:
             except KvError as error:
                 if count is not None:
                     raise
-                click.echo(f"kvctl: {error.detail}", err=True)
+                output.say(f"kvctl: {error.detail}")
                 continue
             _show(settings, now, node_rows(before, now), shard_rows(before, now))
             before = now
@@ -129,7 +129,7 @@ def _show(settings: Settings, now: Survey, nodes: list[Row], shards: list[Row]) 
         room = shutil.get_terminal_size().lines - len(nodes) - _LINES_AROUND
         shards = shards[: max(1, room)]
         click.echo(_HOME + _REST_CLEARED, nl=False)
-    click.echo(f"{now.cluster.get('name')}: {now.cluster.get('health')}")
+    click.echo(output.cell(f"{now.cluster.get('name')}: {now.cluster.get('health')}"))
     _table(nodes)
     click.echo()
     _table(shards)

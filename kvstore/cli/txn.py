@@ -99,7 +99,7 @@ def txn(
         )
     with settings.client() as client:
         done = client.commit(*parts)
-    _show(settings.form("raw"), done, parts[1] if done.succeeded else parts[2])
+    _show(settings, done, parts[1] if done.succeeded else parts[2])
     if not done.succeeded:
         output.hint("the compares do not hold", is_quiet=settings.is_quiet)
         raise Quiet(exit_codes.PRECONDITION_FAILED)
@@ -140,6 +140,8 @@ def _op_of_words(words: list[str], value_of: Callable[[str], bytes]) -> Operatio
     match words:
         case ["put", key, value, *options]:
             given = dict(zip(options[::2], options[1::2], strict=True))
+            if 2 * len(given) < len(options):
+                raise ValueError("repeated option")
             ttl, lease = given.pop("--ttl", None), given.pop("--lease", None)
             if given:
                 raise ValueError("unknown option")
@@ -195,10 +197,13 @@ def _document_op(parsed: BatchOp, where: str) -> Operation[Any]:
     return Operation(name, key, fields)
 
 
-def _show(form: str, done: Committed, operations: Sequence[Operation[Any]]) -> None:
+def _show(settings: Settings, done: Committed, operations: Sequence[Operation[Any]]) -> None:
+    form = settings.form("raw")
     if form == "raw":
         for result in done.results:
-            if isinstance(result, Item | IncrResult):
+            if isinstance(result, Item):
+                output.bare(result.value, settings.output, is_line=True)
+            elif isinstance(result, IncrResult):
                 click.echo(result.value)
             elif result is None:
                 click.echo()

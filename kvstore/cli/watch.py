@@ -10,7 +10,7 @@ import click
 
 from kvstore.cli import exit_codes, output
 from kvstore.cli.child import run
-from kvstore.cli.command import Command, pass_settings
+from kvstore.cli.command import Command, pass_settings, warn_unused
 from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.kv import item_fields, key_of
 from kvstore.cli.settings import DURATION, Settings
@@ -63,6 +63,8 @@ def watch(
         raise click.UsageError("give either --from or --snapshot")
     if settings.output == "json":
         raise click.UsageError("changes have no end: use -o jsonl")
+    if command is not None or settings.form() != "jsonl":
+        warn_unused("except in the lines of -o jsonl", "prev")
     with settings.client(is_long=True) as client, client.watch(
         key=None if key is None else key_of(key),
         prefix=None if prefix is None else key_of(prefix),
@@ -150,5 +152,5 @@ def _run(command: str, change: Change) -> None:
         raise Failure("the key holds a NUL byte, which KVCTL_KEY can't", exit_codes.FAILURE) from error
     if ended.code or ended.told:
         how = "CMD failed" if ended.code else "interrupted"
-        click.echo(f"kvctl: {how}; go on after this change with --from {change.pos}", err=True)
+        output.say(f"kvctl: {how}; go on after this change with --from {change.pos}")
         raise Quiet(ended.code or 128 + ended.told[0])

@@ -221,8 +221,10 @@ class NodeView:
         down = [node for node in names if self._map.nodes[node].state != JOINING and not self._is_up(node)]
         damaged = any(status.damaged for status in statuses.values())
         troubles = [each for node in sorted(statuses) for each in _troubles_of(node, statuses)]
-        health = "unavailable" if leaderless else "degraded" if down or damaged or troubles else "ok"
         meta = led.get(META_SHARD)
+        is_closed = any(each.name == "restored" for each in troubles)
+        is_degraded = down or damaged or troubles or meta is None
+        health = "unavailable" if leaderless or is_closed else "degraded" if is_degraded else "ok"
         cluster_id = self._node.boot.identity.cluster_id
         return ClusterRow(
             self._config.cluster,

@@ -86,6 +86,7 @@ class FakeCluster:
         """Answers as the first release did: batches without the time that keys have yet to live, no requests
         inside another, and counts whole."""
         self.health = "ok"
+        self.meta_replicas = [{"node": "n1", "role": "leader"}]
         self.restore_steps: list[dict[str, Any]] = []
         self.metrics = ""
         """What every node answers to a scrape."""
@@ -473,6 +474,8 @@ class FakeCluster:
             return Answer(200, {"nodes": nodes})
         if path == "/v1/shards":
             return Answer(200, {"shards": shards})
+        if path == "/v1/shards/meta":
+            return Answer(200, {"id": 65535, "leader": "n1", "replicas": self.meta_replicas})
         if path.startswith("/v1/shards/") and path.count("/") == 3:
             return Answer(200, shards[int(path.split("/")[3])])
         if path == "/v1/cluster":

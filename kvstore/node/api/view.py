@@ -137,8 +137,8 @@ class ClusterRow(msgspec.Struct, frozen=True):
     id: str | None
     meta_leader: NodeId | None
     health: str
-    """ok; degraded: every shard has a leader, but a node is down or in trouble; unavailable: a shard has no
-    leader."""
+    """ok; degraded: keys are served, but a node is down or in trouble, or the meta shard has no leader;
+    unavailable: a shard of keys has no leader, or is closed by a restore or a recovery."""
     shards_without_leader: list[ShardId]
     shards: int
     nodes: int

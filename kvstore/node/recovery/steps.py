@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from kvstore.errors import InvalidArgument, NodeRefused, NotReady, Unavailable, Unsupported
+from kvstore.errors import InvalidArgument, NodeRefused, NotReady, Unsupported
 from kvstore.node.features import WISH_PREFIX
 from kvstore.node.meta.cluster_map import (
     JOINING,
@@ -145,12 +145,12 @@ class Recovery:
         """Have every lost shard go on from one copy, and remove the dead nodes. Where none is lost nothing is
         done.
 
-        Raises: as `plan`; Unavailable, if a shard has no copy left, or a node can not take one; NoLeader,
-            OutcomeUnknown: ask again."""
+        Raises: as `plan`; NodeRefused, if a shard has no copy left; Unavailable, if a node can not take one;
+            NoLeader, OutcomeUnknown: ask again."""
         plan = await self.plan(dead, deadline)
         gone = [each.shard for each in plan.losses if each.copy is None]
         if gone:
-            raise Unavailable(
+            raise NodeRefused(
                 f"no copy is left of {_names(gone)}: only a backup brings the store back", shards=gone
             )
         if not plan.losses:

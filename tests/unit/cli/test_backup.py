@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+from hashlib import sha256
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -274,3 +276,49 @@ def test_a_node_that_would_drop_the_users_is_not_opened(
     refused = run("backup", "restore", str(tmp_path / "b"))
     assert (refused.exit_code, cluster.restore_steps) == (7, [])
     assert "stays closed" in refused.stderr
+
+
+@pytest.mark.parametrize(
+    "place", ["s3://bucket/monday", "file:///b", "ann@vault:b", "vault:/b", "-", "~/b", ""]
+)
+def test_what_is_no_local_directory_does_not_become_one(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for words in (("backup", "create"), ("cert", "ca", "--dir")):
+        refused = run(*words, place)
+        assert (refused.exit_code, list(tmp_path.iterdir())) == (2, [])
+        assert "expected a local directory" in refused.stderr
+
+
+def test_a_backup_in_a_directory_with_an_odd_name_can_be_read(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert run("backup", "create", "2026-01-01T10:00").exit_code == 0
+    assert run("backup", "verify", "s3://bucket/monday").exit_code == 2
+    assert run("backup", "create", "./s3://bucket/monday").exit_code == 0
+    assert run("backup", "verify", "s3://bucket/monday").exit_code == 0
+
+
+@pytest.mark.parametrize(
+    ("pattern", "odd"),
+    [
+        (rb'"release"', b'"deep": ' + b"[" * 100_000 + b"]" * 100_000 + b', "release"'),
+        (rb'"fake"', b'"\xff"'),
+        (rb'"created": "[^"]*"', b'"created": "monday"'),
+        (rb"\+00:00", b""),
+        (rb'"shard-0"', b'"../shard-0"'),
+        (rb'(?s)"shards": \[.*\]', b'"shards": []'),
+    ],
+    ids=["deep", "no text", "no time", "no zone", "outside", "no shards"],
+)
+def test_an_odd_manifest_is_named(run: Run, tmp_path: Path, pattern: bytes, odd: bytes) -> None:
+    run("backup", "create", str(tmp_path))
+    path = tmp_path / "manifest.json"
+    text = re.sub(pattern, lambda _: odd, path.read_bytes().rsplit(b"\n", 2)[0])
+    path.write_bytes(text + b"\n" + sha256(text).hexdigest().encode() + b"\n")
+    for command in ("inspect", "verify", "restore"):
+        refused = run("backup", command, str(tmp_path))
+        assert refused.exit_code == 7
+        assert "manifest.json: " in refused.stderr

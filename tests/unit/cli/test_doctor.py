@@ -8,8 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
+from kvstore.backup.manifest import encode
 from kvstore.cli import checkup, doctor
+from kvstore.cli.backup_files import read_manifest
 from kvstore.cli.checkup import FAILED, OK, WARNING, Finding
 from kvstore.cli.survey import Figures, NodeSeen, Survey, quantile
 from tests.support.fake_cluster import FakeCluster
@@ -21,6 +24,7 @@ kv_event_loop_lag_seconds 0.01
 process_open_fds 100
 process_max_fds 1000
 """
+RESERVED = {"id": "n3", "up": False, "state": "joining"}
 
 
 def sync_buckets(quick: int, slow: int) -> str:
@@ -58,6 +62,10 @@ def findings(before: Survey, now: Survey) -> dict[str, Finding]:
     return {each.check: each for each in checkup.examine(before, now)}
 
 
+def is_unchecked(finding: Finding) -> bool:
+    return finding.found.startswith("not checked")
+
+
 def test_a_healthy_cluster_has_nothing_to_do() -> None:
     found = findings(survey(), survey())
     assert {each.state for each in found.values()} == {OK}
@@ -70,6 +78,13 @@ def test_a_healthy_cluster_has_nothing_to_do() -> None:
         ("nodes", FAILED, "n2", survey(nodes={"n2": {"up": False}}, n2=NodeSeen(None, "refused"))),
         ("nodes", WARNING, "refused", survey(n2=NodeSeen(None, "refused"))),
         ("leaders", FAILED, "3", survey(shards_without_leader=[3])),
+        ("nodes", WARNING, "not started yet: n3", survey()._replace(nodes=[*survey().nodes, RESERVED])),
+        ("leaders", FAILED, "meta", survey(meta_leader=None)),
+        ("leaders", WARNING, "it is so", survey(**trouble("leaders_known"))),
+        ("serving", FAILED, "closed", survey(**trouble("restored"))),
+        ("replicas", FAILED, "it is so", survey(**trouble("no_quarantine"))),
+        ("copies", WARNING, "one copy", survey(replication=1)),
+        ("copies", WARNING, "shard 0 has 2", survey(replication=3)),
         ("replicas", FAILED, "0 n2", survey(role="quarantined")),
         ("replicas", WARNING, "0 n2", survey(role="learner")),
         ("state hashes", FAILED, "it is so", survey(**trouble("state_hash"))),
@@ -90,8 +105,8 @@ def test_a_healthy_cluster_has_nothing_to_do() -> None:
 )  # fmt: skip
 def test_what_is_wrong_is_told_by_one_check(check: str, state: str, told: str, now: Survey) -> None:
     found = findings(survey(), now)
-    assert {name for name, each in found.items() if each.state != OK} == {check}
-    assert found[check].state == state
+    assert {name for name, each in found.items() if each.state == state and not is_unchecked(each)} == {check}
+    assert FAILED not in {each.state for name, each in found.items() if name != check}
     assert told in found[check].found
     assert found[check].next
 
@@ -165,3 +180,45 @@ def test_doctor_knows_the_age_of_the_newest_backup(
     created = datetime(2026, 1, 1, tzinfo=UTC)
     late = checkup.backup_age(created, created + timedelta(hours=3), 7200.0)
     assert (late.state, late.found) == (FAILED, "the last one was begun 3.0 h ago")
+
+
+def unchecked(now: Survey) -> set[str]:
+    return {name for name, each in findings(survey(), now).items() if is_unchecked(each)}
+
+
+def test_no_check_passes_for_lack_of_answers() -> None:
+    by_figures = {"lag", "disk space", "syncs", "processor", "open files", "clocks"}
+    assert unchecked(survey(n2=NodeSeen(None, "refused"))) == by_figures
+    silent = survey(feature_level=0, feature_levels={"n1": 1, "n2": None})
+    assert unchecked(silent) >= {"serving", "replicas", "transactions", "versions", "settings", "health"}
+    assert unchecked(survey(shards_without_leader=[0])) == {"replicas"}
+    assert unchecked(survey()._replace(nodes=[*survey().nodes, RESERVED])) == set()
+    assert findings(survey(), survey(nodes={"n2": {"up": False}}))["replicas"].state == WARNING
+
+
+def test_doctor_looks_at_the_meta_shard(
+    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(doctor, "LOOK_S", 0.0)
+    cluster.meta_replicas.append({"node": "n3", "role": "quarantined"})
+    done = run("doctor")
+    assert done.exit_code == 7
+    assert "kvctl shard rebuild meta n3" in done.stdout
+
+
+@pytest.mark.parametrize("fault", ["gone", "cut", "foreign", "future"])
+def test_doctor_fails_a_backup_that_would_not_bring_this_store_back(
+    run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, fault: str
+) -> None:
+    monkeypatch.setattr(doctor, "LOOK_S", 0.0)
+    directory = tmp_path / "monday"
+    run("backup", "create", str(directory))
+    if fault == "gone":
+        (directory / "shard-1").unlink()
+    elif fault == "cut":
+        (directory / "shard-1").write_bytes(b"")
+    else:
+        changed = {"cluster_id": "other"} if fault == "foreign" else {"created": "2999-01-01T00:00:00+00:00"}
+        (directory / "manifest.json").write_bytes(encode(replace(read_manifest(directory), **changed)))
+    done = run("doctor", "--backups", str(tmp_path))
+    assert (done.exit_code, done.stdout.splitlines()[-1].split()[:2]) == (7, [FAILED, "backup"])

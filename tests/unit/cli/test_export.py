@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from kvstore.cli import export
+from tests.support.api_node import ApiNode
 from tests.support.fake_cluster import Answer, FakeCluster, Seen, problem
 from tests.unit.cli.conftest import Run
 
@@ -159,3 +160,43 @@ def test_a_line_without_end_is_not_held_in_memory(run: Run, monkeypatch: pytest.
 def test_a_file_that_is_not_there_is_wrong_usage(run: Run, cluster: FakeCluster) -> None:
     assert run("import", "/nowhere/at/all").exit_code == 2
     assert not cluster.seen
+
+
+def test_policies_experiments_and_caches_come_back(run: Run, cluster: FakeCluster) -> None:
+    documents = {
+        "/v1/limits/policies/api": {"by": "user", "rate": 3, "period": "hour"},
+        "/v1/experiments/button": {"variants": {"old": 50, "green": 50}},
+        "/v1/caches/pages": {"capacity": "1MiB"},
+    }
+    old, new = ApiNode(), ApiNode()
+    for target, document in documents.items():
+        assert old.ask_json("PUT", target, document).status == 200
+    keys = [b"_limits/api", b"_experiments/button", b"_caches/pages"]
+    for key in keys:
+        cluster._put(key, old.value(key.decode()))
+    cluster._put(b"_limits/wrong", b'{"by": "nobody"}')
+    taken = run("export").stdout_bytes
+
+    def answer(seen: Seen) -> Answer:
+        if seen.target == "/v1/cluster":
+            return Answer(200, {"feature_level": 1})
+        reply = new.ask(seen.method, seen.target, seen.body, dict(seen.headers))
+        return Answer(reply.status, reply.content, dict(reply.headers))
+
+    cluster.before = lambda seen: None if seen.target == "/v1/routes" else answer(seen)
+    done = run("import", "-o", "json", stdin=taken)
+    assert json.loads(done.stdout) == {"imported": 3, "refused": 1}
+    assert done.stderr.startswith("line 4: ")
+    assert [new.value(key.decode()) for key in keys] == [old.value(key.decode()) for key in keys]
+
+
+def test_an_export_asks_for_nothing_beyond_its_prefix(run: Run, cluster: FakeCluster) -> None:
+    exported(run, "shop/")
+    assert all("end=shop0" in seen.target for seen in cluster.requests("GET", "/v1/kv"))
+
+
+@pytest.mark.parametrize("field", [{"\ud800": 1}, {"lease": "\ud800", "lease_ttl_ms": 5000}])
+def test_half_a_character_costs_only_its_line(run: Run, cluster: FakeCluster, field: dict[str, Any]) -> None:
+    stale = {"key": "b", "value": "2", "staleness_ms": 3}
+    done = run("import", stdin=lines({"key": "a", "value": "1", **field}, stale))
+    assert (done.exit_code, done.stderr[:8], set(cluster.keys)) == (1, "line 1: ", {b"b"})

@@ -5,6 +5,8 @@ import json
 import pytest
 
 from kvstore.cli import output
+from tests.support.fake_cluster import Answer, FakeCluster
+from tests.unit.cli.conftest import Run
 
 
 def test_bytes_that_are_no_text_are_base64_under_their_own_name() -> None:
@@ -52,3 +54,47 @@ def test_rows_are_one_document_or_one_line_each(capsys: pytest.CaptureFixture[st
     assert json.loads(capsys.readouterr().out) == {"things": [{"id": 1}, {"id": 2}]}
     output.show_rows("jsonl", "things", [{"id": 1}, {"id": 2}], ("id",))
     assert capsys.readouterr().out == '{"id": 1}\n{"id": 2}\n'
+
+
+NASTY = "a\x1b]0;title\x07\x9b2J\rb\u202e"
+
+
+@pytest.fixture
+def nasty(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(output, "is_terminal", lambda: True)
+    cluster._put(b"k", NASTY.encode())
+    elected = Answer(200, {"value": NASTY, "fence": 1})
+    cluster.before = lambda seen: elected if seen.target.startswith("/v1/elections/") else None
+
+
+@pytest.mark.usefixtures("nasty")
+@pytest.mark.parametrize(
+    "words",
+    [
+        *((*words, *form) for words in (("get", "k"), ("txn", "--then", "get k"), ("elect", "boss"))
+          for form in ((), ("-o", "table"), ("-o", "json"))),
+        ("put", "k", "v", "--prev"),
+        ("explain", NASTY),
+        ("get", NASTY),
+        ("put", "k", f"@{NASTY}"),
+    ],
+    ids=ascii,
+)  # fmt: skip
+def test_users_text_does_not_control_a_terminal(run: Run, words: tuple[str, ...]) -> None:
+    done = run(*words)
+    shown = done.stdout + done.stderr
+    assert "title" in shown
+    assert shown.replace("\n", "").isprintable()
+
+
+@pytest.mark.usefixtures("nasty")
+def test_a_value_is_exact_in_json_in_a_pipe_and_with_raw(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert json.loads(run("get", "k", "-o", "json").stdout)["value"] == NASTY
+    assert run("get", "k", "-o", "raw").stdout_bytes == NASTY.encode() + b"\n"
+    monkeypatch.setattr(output, "is_terminal", lambda: False)
+    assert run("get", "k").stdout_bytes == NASTY.encode()
+
+
+def test_text_keeps_its_lines_and_a_cell_has_one() -> None:
+    assert output.escaped("a\tb\r\nü\u00a0\n") == "a\tb\r\nü\u00a0\n"
+    assert output.cell({"a\n": ["b\n"]}) == r"a\n=b\n"

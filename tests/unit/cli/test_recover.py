@@ -74,3 +74,18 @@ def test_a_refusal_exits_7(run: Run, cluster: FakeCluster) -> None:
     assert refused.exit_code == 7
     assert "n2 answers" in refused.stderr
     assert run("cluster", "recover").exit_code == 2
+
+
+def test_all_nodes_of_a_repeated_option_are_dead(run: Run, cluster: FakeCluster) -> None:
+    steps = Steps(cluster)
+    run("cluster", "recover", "--dead", "n2", "--dead", "n3, n4")
+    assert steps.seen[0]["dead"] == ["n2", "n3", "n4"]
+
+
+def test_a_shard_without_a_copy_is_refused_and_points_to_a_backup(run: Run, cluster: FakeCluster) -> None:
+    steps = Steps(cluster, lost=[*LOST, {"shard": 3, "node": None, "keys": 0, "silent_s": None, "aside": []}])
+    refused = run("cluster", "recover", "--dead", "n2", "--yes")
+    assert (refused.exit_code, steps.names()) == (7, ["plan"])
+    assert "no copy is left of shard 3" in refused.stderr
+    assert "backup restore" in refused.stderr
+    assert "--yes" not in run("cluster", "recover", "--dead", "n2").stderr

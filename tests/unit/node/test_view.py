@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import msgspec
 import pytest
 
@@ -119,6 +121,20 @@ class TestCluster:
         assert row.health == "unavailable"  # type: ignore[attr-defined]
         assert row.shards_without_leader  # type: ignore[attr-defined]
 
+    def test_a_restore_makes_it_unavailable(self, script: Script) -> None:
+        begin = msgspec.msgpack.encode({"step": "begin", "id": b"backup"})
+        assert (
+            script.ask(N1, "POST", "/v1/restore", begin, {"Content-Type": "application/msgpack"}).status
+            == 200
+        )
+        assert wait(script, view_of(script).cluster()).health == "unavailable"  # type: ignore[attr-defined]
+
+    def test_a_meta_shard_without_a_leader_degrades_it(self, script: Script) -> None:
+        for process in script.cluster.processes.values():
+            process.node.status.mine = partial(_without_meta, process.node.status.mine)  # type: ignore[method-assign]
+        row = wait(script, view_of(script).cluster())
+        assert (row.health, row.meta_leader) == ("degraded", None)  # type: ignore[attr-defined]
+
     def test_a_damaged_replica_degrades_it_and_is_named_in_its_shard(self, script: Script) -> None:
         name, shard = _a_follower(script)
         script.process(name).node.host.halt(script.replica(name, shard), "bad block")
@@ -129,6 +145,11 @@ class TestCluster:
         roles = {replica.node: replica.role for replica in rows[shard].replicas}
         assert roles[name] == "quarantined"
         assert sorted(roles.values()) == ["follower", "leader", "quarantined"]
+
+
+def _without_meta(mine, number=0):
+    status = mine(number)
+    return msgspec.structs.replace(status, led=tuple(each for each in status.led if each.shard != META_SHARD))
 
 
 def _a_follower(script: Script) -> tuple[NodeId, ShardId]:

@@ -1,0 +1,88 @@
+"""No option or argument is dropped or misread without a word."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.fake_cluster import Answer, FakeCluster
+from tests.unit.cli.conftest import Run
+
+
+@pytest.mark.parametrize(
+    ("typed", "named"),
+    [
+        ("del --prefix a --prefix=b --yes", "--prefix"),
+        ("put k --ttl 1s v --ttl 1h", "--ttl"),
+        ("ls -n1 --limit 2", "--limit"),
+        ("ls -rn 1 -n 2", "--limit"),
+        ("shard transfer 0 --to n1 --to n2", "--to"),
+    ],
+)
+def test_a_second_value_of_an_option_is_refused(
+    run: Run, cluster: FakeCluster, typed: str, named: str
+) -> None:
+    refused = run(*typed.split())
+    assert (refused.exit_code, cluster.seen) == (2, [])
+    assert f"{named} is given more than once" in refused.stderr
+
+
+@pytest.mark.parametrize(
+    ("typed", "warning"),
+    [
+        ("-o raw -o json ls", "--output is given more than once"),
+        ("ls --timeout 9s --timeout 8s", "--timeout is given more than once"),
+        ("ls --count --limit 1", "--limit has no effect"),
+        ("elect boss --wait 5s", "--wait has no effect"),
+        ("watch k --prev --idle 10ms", "--prev has no effect"),
+        ("backup restore --abort --rate 1", "--rate has no effect"),
+        ("-o json user add ann", "--output has no effect"),
+        ("shard ls --leader n9", "there is no node n9"),
+        ("import --from-line 7", "beyond the input"),
+        ("lock job true -q", "-q is taken as an option of kvctl"),
+        ("elect boss -- echo true", "is taken as VALUE"),
+    ],
+)
+def test_what_does_not_do_what_it_seems_to_gets_a_warning(
+    run: Run, cluster: FakeCluster, typed: str, warning: str
+) -> None:
+    cluster.before = lambda seen: Answer(200, {}) if seen.target.startswith("/v1/users") else None
+    assert warning in run(*typed.split()).stderr
+
+
+@pytest.mark.parametrize(
+    "typed",
+    [
+        "put k v --ttl 5s --ttl=5s",
+        "put -- --ttl --ttl",
+        "-o json ls -o raw -q -q",
+        "txn --if k.version=0 --if j.version=0",
+        "lock job --ttl 5s -- true -q",
+        "lock --ttl 5s job true",
+        "elect boss me -- true",
+        "elect boss -- -me true",
+    ],
+)
+def test_what_is_clear_gets_no_warning(run: Run, typed: str) -> None:
+    done = run(*typed.split())
+    assert (done.exit_code, done.stderr) == (0, "")
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("txn", "--then", "put k v --ttl 1s --ttl 1h"),
+        ("backup", "create", "b", "--rate", "nan"),
+        ("user", "rm", "\udcff"),
+        ("cert", "ca", "--force", "--cluster", "x" * 100),
+        ("cert", "node", "n1", "--host", "a,b"),
+        ("cert", "node", "n1", "--host", "10.0.0.1:7401"),
+    ],
+)
+def test_an_odd_argument_is_wrong_usage(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    run("cert", "ca")
+    assert run(*words).exit_code == 2
