@@ -145,7 +145,11 @@ class Settings:
 
     def token(self) -> str | None:
         """What says who asks: never an option, for others see those."""
-        found = self._given("token", os.environ.get("KVCTL_TOKEN")) or self._from_context().get("token")
+        exported = self._given("token", os.environ.get("KVCTL_TOKEN"))
+        if self.endpoints is not None and self._given("endpoints", self.endpoints) is None:
+            # The token was exported for the cluster of KVCTL_ENDPOINTS, which the context replaces.
+            exported = None
+        found = exported or self._from_context().get("token")
         return None if found is None else found.strip()
 
     def tls(self, endpoints: list[str]) -> ssl.SSLContext | None:

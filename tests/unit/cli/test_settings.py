@@ -61,6 +61,16 @@ def test_the_option_context_wins_over_variables_with_its_token(
         assert {seen.headers["authorization"] for seen in lab.seen} == {"Bearer own"}
 
 
+def test_the_token_of_the_exported_cluster_is_not_sent_to_that_of_the_context(
+    run: Run, contexts: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KVCTL_TOKEN", "exported")
+    with FakeCluster(1) as lab:
+        contexts.write_text(f'[lab]\nendpoints = ["{lab.endpoints[0]}"]\n')
+        assert run("--context", "lab", "del", "a").exit_code == 0
+        assert {seen.headers.get("authorization") for seen in lab.seen} == {None}
+
+
 def test_options_win_over_the_context_and_variables_fill_it_in(
     contexts: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
