@@ -1,42 +1,159 @@
-"""Patterns of endpoints, as policies, tokens and routes write them: `POST /api/*`, `/users/*/orders`.
+"""Patterns of endpoints, as policies, tokens and routes write them: `POST /api/*`, `/users/{id}/orders`.
 
-An optional method, then a path. `*` is one segment; at the end it is any number of them, also none:
-`/users/*` covers `/users` and `/users/7/orders`, not `/users2`. A slash at the end makes no difference."""
+A pattern is an optional method, then a path. `{name}` is one segment. So is `*`, but at the end it is any
+number of them, also none: `/users/*` covers `/users` and `/users/7/orders`, not `/users2`. A slash at the end
+makes no difference, and `GET` covers `HEAD`.
+
+Patterns and requests are compared in one canonical form, in which a path is read as web frameworks read it.
+"""
 
 from __future__ import annotations
 
 import re
+from binascii import a2b_qp
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from kvstore.errors import InvalidArgument
 
 PATTERN_CHARS_MAX: Final = 1024
+METHODS: Final = frozenset(
+    """GET HEAD POST PUT PATCH DELETE OPTIONS QUERY TRACE CONNECT
+    ACL BIND CHECKIN CHECKOUT COPY LABEL LINK LOCK MERGE MKACTIVITY MKCALENDAR MKCOL MKREDIRECTREF MKWORKSPACE
+    MOVE ORDERPATCH PROPFIND PROPPATCH REBIND REPORT SEARCH UNBIND UNCHECKOUT UNLINK UNLOCK UPDATE
+    UPDATEREDIRECTREF BAN NOTIFY PURGE SOURCE SUBSCRIBE UNSUBSCRIBE""".split()  # noqa: SIM905
+)
+"""The methods of HTTP and WebDAV, and the unregistered ones that caches and servers commonly know."""
 
 _PATTERN: Final = re.compile(r"(?:(?P<method>[A-Za-z]+)\s+)?(?P<path>/\S*|\*)", re.ASCII)
+_PLACEHOLDER: Final = re.compile(r"\{[\w.-]+\}")
+_FOREIGN_SYNTAX: Final = re.compile(r"^:|[{}<>\[\]\\^|]|\.\+")
+"""Parameters and regular expressions of other routers: `:id`, `<int:id>`, `{id:int}`, `[0-9]+`."""
+_ENDPOINT: Final = re.compile(r"(?:([A-Za-z-]+) +)?(/.*)", re.DOTALL)
+_CANONICAL: Final = re.compile(r"(?:[A-Z]+ )?/[!-$&->@-~]*")
+_KEPT_ESCAPES: Final = (b"%25", b"%2F", b"%2f", b"%3F", b"%3f")
+_STRAY_PERCENT: Final = re.compile(r"%(?![0-9A-Fa-f]{2})")
+_SLASHES: Final = re.compile(r"//+")
+_ANY: Final = "?"
+"""Stands for any method or segment in examples. No canonical pattern contains it."""
 
 
 class Pattern:
-    __slots__ = ("_covers", "text")
+    __slots__ = ("_covers", "_segments", "is_open_ended", "method", "path", "prefix", "text")
 
     def __init__(self, text: Any, where: str = "a pattern") -> None:
-        """`where` names it in errors."""
+        """`where` names it in errors. A pattern with a `flaw` is accepted, because it may be stored."""
         match = _PATTERN.fullmatch(text.strip()) if isinstance(text, str) else None
         if match is None or len(text) > PATTERN_CHARS_MAX or "//" in text:
             raise InvalidArgument(f'{where} must be like "POST /api/*" or "/api/*", got {text!r:.80}')
-        method, path = (match["method"] or "").upper(), "/" + match["path"].strip("/")
-        *segments, last = path[1:].split("/")
-        if any("*" in each and each != "*" for each in (*segments, last)):
+        self.method = method = (match["method"] or "").upper()
+        """Empty if it covers all methods."""
+        self.path = path = "/" + match["path"].strip("/")
+        written = path.split("/")[1:] if path != "/" else []
+        if any("*" in each and each != "*" for each in written):
             raise InvalidArgument(f"{where}: '*' stands for a whole segment of the path, got {text!r:.80}")
         if any(mark in path for mark in "?#"):
             raise InvalidArgument(f"{where} must be a path without '?' and '#', got {text!r:.80}")
         self.text = f"{method} {path}".strip()
-        """The one spelling of this pattern."""
-        inner = "".join("/[^/]+" if each == "*" else f"/{re.escape(each)}" for each in segments)
-        end = "(?:/.*)?" if last == "*" else f"/{re.escape(last)}/?" if last else "/?"
-        start = f"{method} " if method else "(?:[^ /]+ )?"
+        """The spelling that is stored and shown."""
+        self.is_open_ended = path.endswith("/*")
+        self._segments = segments = [
+            _ANY if each == "*" or is_placeholder(each) else _decoded(each)
+            for each in (written[:-1] if self.is_open_ended else written)
+        ]
+        self.prefix = "".join(f"/{each}" for each in segments).partition(_ANY)[0]
+        """What all canonical paths that it covers begin with."""
+        start = "(?:GET|HEAD) " if method == "GET" else f"{method} " if method else "(?:[^ /]+ )?"
+        inner = "".join("/[^/]+" if each == _ANY else f"/{re.escape(each)}" for each in segments)
+        end = "(?:/.*)?" if self.is_open_ended else "/?"
         self._covers = re.compile(start + inner + end, re.DOTALL).fullmatch
 
     def covers(self, endpoint: str) -> bool:
-        """Whether it covers an endpoint like `POST /api/x`: the method in capitals, the path without a
-        query."""
+        """Whether it covers an endpoint like `POST /api/x`, which must be in the form of `canonical`."""
         return self._covers(endpoint) is not None
+
+    @property
+    def has_placeholder(self) -> bool:
+        return any(map(is_placeholder, self.path.split("/")))
+
+    @property
+    def flaw(self) -> str | None:
+        """Why it cannot match the requests that it was written for, as a sentence; None if it can."""
+        reason = next(self._flaws(), None)
+        return reason and f"{self.text!r:.80} cannot match: {reason}"
+
+    def _flaws(self) -> Iterator[str]:
+        if self.method and self.method not in METHODS:
+            yield f"{self.method:.20} is no HTTP method; write one like GET or POST, or none for all methods"
+        if not self.path.isprintable():
+            yield "it contains an invisible character"
+        if "." in self._segments or ".." in self._segments:
+            yield "clients remove the segments '.' and '..' from a path"
+        for each in self.path.split("/"):
+            if _FOREIGN_SYNTAX.search(each) and not is_placeholder(each):
+                yield (
+                    f"{each!r:.40} is taken literally; write {{name}} or * for one whole segment, * at the "
+                    f"end for the rest of the path, and an escape like %3A for the character itself"
+                )
+
+    def is_hidden_by(self, earlier: Sequence[Pattern]) -> bool:
+        """Whether the earlier patterns together cover everything that this one covers."""
+        example = f"{self.method or _ANY} " + "".join(f"/{each}" for each in self._segments)
+        # Beyond the longest pattern, one more segment makes no difference.
+        depth = max((len(each._segments) for each in earlier), default=0) + 1 if self.is_open_ended else 0
+        return all(
+            any(each.covers(example + f"/{_ANY}" * more) for each in earlier) for more in range(depth + 1)
+        )
+
+
+def is_placeholder(segment: str) -> bool:
+    return _PLACEHOLDER.fullmatch(segment) is not None
+
+
+def flaws_of(texts: Iterable[str]) -> list[str]:
+    """The flaws of well-formed patterns."""
+    return [flaw for text in texts if (flaw := Pattern(text).flaw)]
+
+
+# --- the canonical form of requests --------------------------------------------------------------
+
+
+def canonical(endpoint: str) -> str:
+    """`get //caf%C3%A9?x=1` as `GET /café`. Text that is not a path only loses its query."""
+    if "//" not in endpoint and _CANONICAL.fullmatch(endpoint):
+        return endpoint
+    endpoint = endpoint.partition("?")[0]
+    match = _ENDPOINT.fullmatch(endpoint)
+    if match is None:
+        return endpoint
+    path = canonical_path(match[2])
+    return f"{match[1].upper()} {path}" if match[1] else path
+
+
+def canonical_path(path: str) -> str:
+    """A path as it is sent, with all escapes decoded except `%25`, `%2F` and `%3F`.
+
+    Flask serves `//login` as `/login`, and routers whose regular expressions end with `$` serve `/login%0A`
+    so. Therefore repeated slashes are merged, and line feeds at the end are dropped."""
+    return _SLASHES.sub("/", _decoded(path).rstrip("\n"))
+
+
+def escaped(path: str) -> str:
+    """A path that a server has decoded already, protected from being decoded or cut a second time."""
+    return path.replace("%", "%25").replace("?", "%3F")
+
+
+def _decoded(text: str) -> str:
+    if "%" not in text and text.isascii():
+        return text
+    raw = text.encode("utf-8", "surrogatepass")
+    if _STRAY_PERCENT.search(text):
+        raw = raw.replace(b"%", b"%25")  # it was decoded before
+    else:
+        # Quoted-printable has the same escapes with `=`. Its decoder is many times as fast as `unquote`,
+        # which matters because a node reads all endpoints of a request on its loop.
+        raw = raw.replace(b"=", b"=3D")
+        for escape in _KEPT_ESCAPES:
+            raw = raw.replace(escape, b"=25" + escape[1:].upper())
+        raw = a2b_qp(raw.replace(b"%", b"="))
+    return raw.decode("utf-8", "replace")

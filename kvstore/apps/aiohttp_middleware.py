@@ -13,6 +13,7 @@ from kvstore.apps.async_limiter import AsyncLimiter
 from kvstore.apps.middleware import UNKNOWN, Requests, refusal
 from kvstore.apps.verdict import Verdict
 from kvstore.errors import Unavailable
+from kvstore.patterns import canonical
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -52,10 +53,11 @@ def limit_aiohttp(
 
     @web.middleware
     async def limited(request: web.Request, handler: Handler) -> web.StreamResponse:
-        endpoint = f"{request.method} {request.path}"
+        # aiohttp routes before it decodes `%2F`, so that is no separator here.
+        endpoint = f"{request.method} {request.rel_url.path_safe.replace('?', '%3F')}"
         if requests.is_skipped(endpoint):
             return await handler(request)
-        verdict = await check(request, endpoint)
+        verdict = await check(request, canonical(endpoint))
         if not verdict.allowed:
             headers, body = refusal(verdict)
             return web.Response(status=verdict.status, headers=headers, body=body)

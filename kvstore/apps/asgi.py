@@ -8,7 +8,7 @@ from inspect import isawaitable
 from typing import Any
 
 from kvstore.apps.async_limiter import AsyncLimiter
-from kvstore.apps.middleware import UNKNOWN, Requests, refusal
+from kvstore.apps.middleware import UNKNOWN, Requests, endpoint_of, refusal
 from kvstore.apps.verdict import Verdict
 from kvstore.errors import Unavailable
 
@@ -43,6 +43,9 @@ class LimitASGI:
         if not isinstance(limiter, AsyncLimiter):
             raise TypeError(f"limiter must be an AsyncLimiter, not {type(limiter).__name__}")
         self._app = app
+        root_path = getattr(app, "root_path", "")
+        self._root_path = root_path if isinstance(root_path, str) else ""
+        """`FastAPI(root_path=…)` puts it into the scope only after a middleware around it has run."""
         self._limiter = limiter
         self._user = user
         self._requests = Requests(trusted_proxies, skip)
@@ -50,7 +53,8 @@ class LimitASGI:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] not in ("http", "websocket"):
             return await self._app(scope, receive, send)
-        endpoint = f"{scope.get('method', 'GET')} {scope['path']}"
+        root = self._root_path or scope.get("root_path", "")
+        endpoint = endpoint_of(scope.get("method", "GET"), scope["path"], root)
         if self._requests.is_skipped(endpoint):
             return await self._app(scope, receive, send)
         verdict = await self._check(scope, endpoint)

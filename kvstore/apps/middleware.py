@@ -1,20 +1,33 @@
-"""What the middlewares share: whom a request is counted for, and how it is refused."""
+"""What the middlewares share: how a request is read, whom it is counted for, and how it is refused."""
 
 from __future__ import annotations
 
 import json
+import logging
+import re
 from collections.abc import Iterable
 from typing import Final
 
-from kvstore.apps.callers import Callers, Hops, Network, network_of
+from kvstore.apps.callers import Callers, Network, network_of
 from kvstore.apps.verdict import Verdict
 from kvstore.errors import InvalidArgument
-from kvstore.limiter.subject import parse_address
-from kvstore.patterns import Pattern
+from kvstore.limiter.subject import MOUNTED, parse_address, read_endpoint
+from kvstore.patterns import Pattern, canonical, escaped
+
+log = logging.getLogger(__name__)
 
 UNIX: Final = "unix"
 UNKNOWN: Final = Verdict(False, 1.0, is_outage=True)
 """The cluster cannot be asked, and nobody knows the policies."""
+_AMBIGUOUS: Final = re.compile(r"//|\n|%0[Aa]")
+"""Not every framework reads `//livez` as `/livez`. If it were skipped, another handler might run freely."""
+
+
+def endpoint_of(method: str, path: str, root: str = "") -> str:
+    """The endpoint of a request whose path the server has decoded. `root` is the prefix of that path at which
+    the application is mounted."""
+    endpoint = f"{method} {escaped(path) or '/'}"
+    return f"{endpoint}{MOUNTED}{escaped(root)}" if root else endpoint
 
 
 class Requests:
@@ -31,19 +44,44 @@ class Requests:
         self._callers = Callers([_network(each) for each in trusted if each != UNIX])
         self._trusts_sockets = UNIX in trusted
         self._skipped = [Pattern(each, "skip") for each in _several("skip", skip)]
+        self._has_warned = False
+        for pattern in self._skipped:
+            if pattern.flaw:
+                log.warning("skip: %s", pattern.flaw)
 
     def is_skipped(self, endpoint: str) -> bool:
-        return any(each.covers(endpoint) for each in self._skipped)
+        if not self._skipped or _AMBIGUOUS.search(endpoint):
+            return False
+        routed, full = read_endpoint(endpoint)
+        if any(each.covers(routed) for each in self._skipped):
+            return True
+        if full is None:
+            return False
+        # A header can set the prefix, so the prefix alone must not exempt a request.
+        root = canonical(f"{endpoint.partition(' ')[0]} {endpoint.partition(MOUNTED)[2]}")
+        return any(each.covers(full) and not each.covers(root) for each in self._skipped)
 
     def address_of(self, peer: str | None, forwarded_for: str) -> str | None:
-        """None if nobody who is believed names one. Connections over Unix sockets have no `peer`."""
-        hops = self._callers.peer(peer) if peer else Hops("", "", self._trusts_sockets)
-        if hops.is_trusted and forwarded_for:
-            hops = self._callers.behind(hops, forwarded_for)
-        try:
-            return str(parse_address(hops.caller))
-        except InvalidArgument:
-            return None
+        """The caller's address, or None if no trusted party names one. For a connection over a Unix socket,
+        servers give no `peer`, or a word in place of an address."""
+        hops = self._callers.peer(peer or "")
+        address = _address(hops.caller)
+        if forwarded_for and (hops.is_trusted if address else self._trusts_sockets):
+            address = _address(self._callers.behind(hops, forwarded_for).caller)
+        if address is None and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "a request has no client address, so policies with `by: ip` do not limit it. Behind a Unix "
+                'socket, pass trusted_proxies=["unix"] and let the proxy set X-Forwarded-For'
+            )
+        return address
+
+
+def _address(text: str) -> str | None:
+    try:
+        return str(parse_address(text))
+    except InvalidArgument:
+        return None
 
 
 def _several(name: str, given: Iterable[str]) -> list[str]:

@@ -8,7 +8,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
 from kvstore.apps.blocking_limiter import BlockingLimiter
-from kvstore.apps.middleware import UNKNOWN, Requests, refusal
+from kvstore.apps.middleware import UNKNOWN, Requests, endpoint_of, refusal
 from kvstore.apps.verdict import Verdict
 from kvstore.errors import Unavailable
 
@@ -43,8 +43,9 @@ class LimitWSGI:
         self._requests = Requests(trusted_proxies, skip)
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        path = environ.get("SCRIPT_NAME", "") + environ.get("PATH_INFO", "")
-        endpoint = f"{environ['REQUEST_METHOD']} {path.encode('latin-1').decode('utf-8', 'replace') or '/'}"
+        root, path = _text(environ.get("SCRIPT_NAME", "")).rstrip("/"), _text(environ.get("PATH_INFO", ""))
+        # Flask routes `login` as `/login`, and SCRIPT_NAME can end in the middle of a segment.
+        endpoint = endpoint_of(environ["REQUEST_METHOD"], f"{root}/{path.removeprefix('/')}", root)
         if self._requests.is_skipped(endpoint):
             return self._app(environ, start_response)
         verdict = self._check(environ, endpoint)
@@ -68,3 +69,8 @@ class LimitWSGI:
             return self._limiter.check(user=user, ip=ip, endpoint=endpoint)
         except Unavailable:
             return UNKNOWN
+
+
+def _text(value: str) -> str:
+    """WSGI passes the bytes of a path as Latin-1."""
+    return value.encode("latin-1").decode("utf-8", "replace")

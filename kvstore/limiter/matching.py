@@ -48,9 +48,7 @@ class Rule:
         a rate of none."""
         pattern = None
         if self._patterns:
-            if caller.endpoint is None:
-                return None
-            pattern = next((each for each in self._patterns if each.covers(caller.endpoint)), None)
+            pattern = self._covering(caller.endpoint) or self._covering(caller.full_endpoint)
             if pattern is None:
                 return None
         limit = self._limit_for(caller) if self._limits else self.limit
@@ -66,6 +64,13 @@ class Rule:
                 return None
             names.append(name)
         return Match(self.name, "\0".join(names), limit)
+
+    def _covering(self, endpoint: str | None) -> Pattern | None:
+        if endpoint is not None:
+            for pattern in self._patterns:
+                if pattern.covers(endpoint):
+                    return pattern
+        return None
 
     def match_subject(self, subject: str) -> Match | None:
         """The counter of a subject that was given by name (`parse_subject`), None if it has a rate of none.

@@ -16,7 +16,7 @@ from kvstore.documents import check_names, refuse, share_of, shown
 from kvstore.errors import InvalidArgument
 from kvstore.limiter.limit import BUCKETS, PERIOD_MS_MAX, RATE_MAX, Algorithm, Limit
 from kvstore.limiter.subject import IDENTITIES, Identity, hashed_key
-from kvstore.patterns import Pattern
+from kvstore.patterns import Pattern, flaws_of
 
 OnOutage = Literal["open", "closed", "local"]
 Network = IPv4Network | IPv6Network
@@ -71,7 +71,15 @@ def parse_policies(document: Any) -> dict[str, Policy]:
         raise InvalidArgument(f"expected policies by name, got {shown(document)}")
     for name in document:
         check_name(name)
-    return {name: parse_policy(each, f"{name}.") for name, each in document.items()}
+    return {name: parse_new_policy(each, f"{name}.") for name, each in document.items()}
+
+
+def parse_new_policy(document: Any, at: str = "") -> Policy:
+    """A policy that is about to be written. Unlike a stored one, it may have no pattern that cannot match."""
+    policy = parse_policy(document, at)
+    for flaw in flaws_of(policy.endpoints):
+        raise InvalidArgument(f"{at}endpoints: {flaw}", field=f"{at}endpoints")
+    return policy
 
 
 def check_name(name: Any, field: str = "name") -> str:
@@ -127,6 +135,12 @@ def parse_limit(document: Any, at: str = "", revision: int = 0) -> Limit:
     """Only the numbers: `{"rate": 100, "period": "minute", "algorithm": "token-bucket", "burst": 20}`."""
     rate, period_ms, algorithm, burst = _numbers(_Fields(document, at, _NUMBERS))
     return Limit(algorithm, rate, period_ms, burst, revision)
+
+
+def parse_rate(document: Mapping[str, Any], at: str = "") -> Limit:
+    """For settings that name no algorithm: a sliding log, or above its bound a sliding counter."""
+    limit = parse_limit({**document, "algorithm": "sliding-counter"}, at)
+    return limit if limit.rate > LOG_RATE_MAX else parse_limit(document, at)
 
 
 def _period(period_ms: int) -> str:

@@ -10,6 +10,7 @@ from typing import Any, Final, Literal, get_args
 import msgspec
 
 from kvstore.errors import InvalidArgument
+from kvstore.patterns import canonical, canonical_path
 
 Identity = Literal["user", "key", "ip", "endpoint", "all"]
 IDENTITIES: Final[tuple[Identity, ...]] = get_args(Identity)
@@ -17,6 +18,9 @@ Address = IPv4Address | IPv6Address
 
 NAME_CHARS_MAX: Final = 200
 """A longer name is counted by its hash, so that no caller can be too long to be counted."""
+MOUNTED: Final = "? under "
+"""`GET /api/hello? under /api` is `/hello` of an application that is mounted at `/api`. No request target
+contains this text, and a node that does not know it drops it as a query."""
 _HASHED: Final = re.compile(r"sha256:[0-9a-f]{64}", re.ASCII)
 
 
@@ -28,7 +32,10 @@ class Caller(msgspec.Struct, frozen=True):
     """As `sha256:` and 64 hexadecimal digits."""
     address: Address | None = None
     endpoint: str | None = None
+    """In canonical form, and without the prefix at which its application is mounted."""
     tier: str | None = None
+    full_endpoint: str | None = None
+    """The endpoint with that prefix, if there is one."""
 
 
 def caller(
@@ -40,13 +47,27 @@ def caller(
 ) -> Caller:
     """`endpoint` is like `POST /api/x`; `key` is an API key in clear, or hashed already. Raises
     `InvalidArgument`."""
+    endpoint, full_endpoint = read_endpoint(endpoint) if endpoint else (None, None)
     return Caller(
         user or None,
         hashed_key(key) if key else None,
         parse_address(ip) if ip else None,
-        endpoint.partition("?")[0] if endpoint else None,
+        endpoint,
         tier or None,
+        full_endpoint,
     )
+
+
+def read_endpoint(text: str) -> tuple[str, str | None]:
+    """The canonical endpoint as its application routes it and, if that is mounted, with its prefix."""
+    text, _, root = text.partition(MOUNTED)
+    full = canonical(text)
+    if root:
+        method, slash, rest = full.partition("/")
+        path, root = slash + rest, canonical_path(root).rstrip("/")
+        if root and f"{path}/".startswith(f"{root}/"):
+            return method + (path[len(root) :] or "/"), full
+    return full, None
 
 
 def subject_of(identity: Identity, caller: Caller) -> str | None:
@@ -61,6 +82,8 @@ def subject_of(identity: Identity, caller: Caller) -> str | None:
             name = None if caller.address is None else _counted_address(caller.address)
         case "endpoint":
             name = caller.endpoint
+            if name is not None and name.startswith("HEAD /"):
+                name = f"GET{name[4:]}"  # the same handler runs for both
         case "all":
             return "all"
     return None if name is None else named(identity, name)

@@ -37,6 +37,7 @@ from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.node.router import Router
 from kvstore.node.runtime.protocols import Runtime
 from kvstore.node.watch import Watches
+from kvstore.patterns import flaws_of
 from kvstore.store import commands, counter_commands
 from kvstore.store.counter_commands import CHARGE
 from kvstore.store.counters import VERDICT_FIELDS, newer_limit
@@ -139,6 +140,8 @@ class Limits:
             # Of a later release, or written before the prefix was reserved.
             log.error("the policy %s is not in force here: %s", text, error)
             return
+        for flaw in flaws_of(policy.endpoints):
+            log.warning("the policy %s: %s", text, flaw)
         self.rules[text] = Rule(text, policy, document.revision)
         # A kept result lists verdicts by position, and a retry may read it at another node.
         self.rules = dict(sorted(self.rules.items()))

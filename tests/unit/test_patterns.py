@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from hypothesis import given as for_all
+from hypothesis import strategies
 
 from kvstore.errors import InvalidArgument
-from kvstore.patterns import Pattern
+from kvstore.patterns import Pattern, canonical, canonical_path, escaped
 
 
 @pytest.mark.parametrize(
@@ -23,6 +25,10 @@ from kvstore.patterns import Pattern
             ["GET /users/orders", "GET /users/7/8/orders", "GET /users//orders"],
         ),
         ("/login", ["GET /login", "/login", "GET /login/"], ["GET /login/x", "GET /Login", "GET /x/login"]),
+        ("/users/{id}", ["GET /users/7", "PUT /users/7/"], ["GET /users", "GET /users/", "GET /users/7/x"]),
+        ("/{tenant}/a/*", ["GET /x/a", "GET /x/a/b/c"], ["GET /a", "GET /x/y/a"]),
+        ("GET /a", ["GET /a", "HEAD /a"], ["POST /a"]),
+        ("HEAD /a", ["HEAD /a"], ["GET /a"]),
         ("/a.c", ["GET /a.c"], ["GET /abc"]),
         ("/", ["GET /"], ["GET /x"]),
         ("*", ["GET /", "GET /x/y", "PUT /a\nb"], []),
@@ -46,3 +52,80 @@ def test_one_spelling(given, text):
 def test_what_is_no_pattern(given):
     with pytest.raises(InvalidArgument, match="^endpoints"):
         Pattern(given, "endpoints")
+
+
+@pytest.mark.parametrize(
+    ("pattern", "endpoint"),
+    [
+        ("/café/*", "GET /caf%C3%A9/x"),
+        ("/caf%c3%a9", "GET /café"),
+        ("/%7Eann/a%20b", "GET /~ann/a b"),
+        ("/@me/a:b", "GET /%40me/a%3ab"),
+        ("/a=41/b%3D", "GET /%61=41/b="),
+        ("/100%", "GET /100%25"),
+        ("/a%2fb", "GET /a%2Fb"),
+        ("/%2A", "GET /*"),
+        ("/files/*/raw", "GET /files/a%2Fb%3Fc/raw?x=1"),
+        ("POST /login", "post //login%0A"),
+        ("/a/*", "GET /a/\ud800%FF"),
+    ],
+)
+def test_patterns_and_requests_meet_in_one_form(pattern, endpoint):
+    assert Pattern(pattern).covers(canonical(endpoint))
+    assert canonical(endpoint).partition(" ")[2].startswith(Pattern(pattern).prefix)
+
+
+def test_an_escape_is_decoded_once_and_means_no_wildcard():
+    assert not Pattern("/a").covers(canonical("GET /%2561"))
+    assert not Pattern("/%2A").covers("GET /x")
+    assert not Pattern("/a%3F").covers("GET /ab")
+
+
+def test_an_endpoint_that_is_no_path_stays_as_it_is():
+    assert canonical("send mail 100%") == "send mail 100%"
+
+
+@for_all(strategies.lists(strategies.sampled_from(["/", "%", "2", "5", "F", "f", "3", "?", "\n", "0A", "é"])))
+def test_the_canonical_form_does_not_change_again(pieces):
+    once = canonical("GET /" + "".join(pieces))
+    assert canonical(once) == once
+    path = escaped("/x" + "".join(pieces).replace("/", "") + "x")
+    assert canonical_path(path) == path
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["/u/:id", "/u/<int:id>", "/u/{id:int}", "/u/{id}.json", "/u/{}", "/u/[0-9]+", r"/u/\d", "/u/.+",
+     "PSOT /u", "ANY /u", "/u/../v", "/u/%2E", "/u\x1b[2J", "/u\u200b"],
+)  # fmt: skip
+def test_a_pattern_that_cannot_match_loads_and_has_a_flaw(text):
+    flaw = Pattern(text).flaw
+    assert "cannot match" in flaw
+    assert flaw.isprintable()
+
+
+@pytest.mark.parametrize(
+    "text", ["/u/{user-id}", "HEAD /u", "PROPFIND /*", "/jobs:cancel", "/%3Aid", "/café", "/Items(1)/$count"]
+)
+def test_unusual_patterns_that_can_match_have_no_flaw(text):
+    assert Pattern(text).flaw is None
+
+
+@pytest.mark.parametrize(
+    ("earlier", "later", "is_hidden"),
+    [
+        (["/*"], "POST /a/{id}", True),
+        (["/a/{x}"], "/a/{y}", True),
+        (["/"], "/", True),
+        (["GET /a"], "HEAD /a", True),
+        (["/a", "/a/{x}/*"], "/a/*", True),
+        (["/a", "/a/{x}", "/a/{x}/{y}"], "/a/*", False),
+        (["/a/{x}/*"], "/a/*", False),
+        (["HEAD /a"], "GET /a", False),
+        (["GET /*", "POST /*"], "/a", False),
+        (["/a/me"], "/a/{id}", False),
+        ([], "/*", False),
+    ],
+)
+def test_a_pattern_is_hidden_if_earlier_ones_cover_all_of_it(earlier, later, is_hidden):
+    assert Pattern(later).is_hidden_by([Pattern(each) for each in earlier]) == is_hidden

@@ -15,7 +15,7 @@ from kvstore.limiter.allowance import outstanding_limit
 from kvstore.limiter.headers import Judged, headers_of, tightest_of
 from kvstore.limiter.limit import RATE_MAX, Algorithm
 from kvstore.limiter.matching import Rule
-from kvstore.limiter.policy import LOG_COST_MAX, check_name, document_of, parse_own_limit, parse_policy
+from kvstore.limiter.policy import LOG_COST_MAX, check_name, document_of, parse_new_policy, parse_own_limit
 from kvstore.limiter.subject import Caller, caller, parse_subject
 from kvstore.node.api.body_mark import mark_body
 from kvstore.node.api.context import Context
@@ -46,7 +46,7 @@ POLICIES: Final = DocumentRoutes(
     "policy",
     "policies",
     POLICIES_MAX,
-    lambda document: document_of(parse_policy(document)),
+    lambda document: document_of(parse_new_policy(document)),
     lambda context: context.rate_limits.policies,
 )
 

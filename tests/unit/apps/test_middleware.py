@@ -175,6 +175,21 @@ async def test_a_connection_over_a_unix_socket_has_no_address(before):
     assert [who["ip"] for who in before.judge.asked] == [None, "198.51.100.1", None]
 
 
+@pytest.mark.parametrize("peer", [None, "", "localhost"])
+def test_a_request_without_an_address_is_warned_of_once(peer, caplog):
+    assert Requests(["unix"], []).address_of(peer, "198.51.100.1") == "198.51.100.1"
+    assert not caplog.records
+    requests = Requests([], [])
+    assert [requests.address_of(peer, "198.51.100.1") for _ in range(3)] == [None] * 3
+    [warning] = caplog.messages
+    assert 'trusted_proxies=["unix"]' in warning
+
+
+def test_a_skipped_pattern_that_cannot_match_is_warned_of(caplog):
+    Requests([], ["/static/<path:name>"])
+    assert "skip: '/static/<path:name>' cannot match" in caplog.text
+
+
 async def test_a_leaky_bucket_holds_requests_back(before, monkeypatch):
     slept = []
 

@@ -95,3 +95,10 @@ def test_of_a_policy_that_does_not_exist_nothing_is_left_or_forgotten(run, node)
 def test_a_rate_of_none_is_shown_as_it_is_written(run, node):
     run("limit", "apply", "-", stdin=b'x: {by: user, rate: 5/minute, rates: {"user:bob": none}}')
     assert "user:bob=none" in run("limit", "get", "x").stdout
+
+
+def test_apply_refuses_a_pattern_that_cannot_match(run: Run) -> None:
+    refused = run("limit", "apply", "-", stdin=b'p: {by: ip, rate: 1/hour, endpoints: ["/users/<int:id>"]}')
+    assert refused.exit_code == 2
+    assert "p.endpoints: '/users/<int:id>' cannot match" in refused.stderr
+    assert "write {name} or *" in refused.stderr

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
@@ -388,6 +389,22 @@ def test_a_bad_policy_is_refused_by_field(node: ApiNode) -> None:
         assert node.problem(reply, 400, "invalid-argument")["field"] == field
     reply = node.ask_json("PUT", "/v1/limits/policies/a%20b", {})
     assert node.problem(reply, 400, "invalid-argument")["field"] == "name"
+
+
+def test_a_pattern_that_cannot_match_is_refused_but_stays_in_force_if_stored(
+    node: ApiNode, caplog: pytest.LogCaptureFixture
+) -> None:
+    document = {"by": "all", "rate": "1/hour", "endpoints": ["/a/:id", "GET /users/{id}"]}
+    reply = node.ask_json("PUT", "/v1/limits/policies/api", document)
+    assert node.problem(reply, 400, "invalid-argument")["field"] == "endpoints"
+    node.view.level = 0
+    node.put("_limits/api", json.dumps(document))
+    node.view.level = 1
+    assert [check(node, endpoint=each)["allowed"] for each in ("GET /users/7", "HEAD //users/8")] == [
+        True,
+        False,
+    ]
+    assert "'/a/:id' cannot match" in caplog.text
 
 
 def test_policies_are_written_by_their_routes_only(node: ApiNode) -> None:
