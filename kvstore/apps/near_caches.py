@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from types import TracebackType
@@ -28,6 +30,9 @@ OUTAGE_READ_S: Final = 0.5
 """How long a read may take where what is kept will do instead."""
 OUTAGE_PAUSE_S: Final = 1.0
 """After a read that failed so, none is tried for so long."""
+FIRST_WATCH_S: Final = 2.0
+"""How long the first reads wait for the watch to begin, if their values must be kept for an outage."""
+FIRST_WATCH_LOOK_S: Final = 0.005
 
 
 class _Copies:
@@ -46,6 +51,7 @@ class _Copies:
         self.values: Cache[bytes, bytes | None] = Cache(self._capacity, policy="sieve")
         self.loads: Loads[bytes, bytes] = Loads()
         self._confirmed_at = self._failed_at = -math.inf
+        self._first_read_at = math.inf
 
     def name(self, key: str | bytes) -> bytes:
         name = arguments.octets(key, "key")
@@ -69,6 +75,12 @@ class _Copies:
     @property
     def are_current(self) -> bool:
         return claim_s() - self._confirmed_at < SILENCE_S_MAX
+
+    def awaits_first_watch(self) -> bool:
+        """Asked after the store has answered a read. Nothing can be kept before the watch has begun."""
+        self._first_read_at = min(self._first_read_at, claim_s())
+        is_early = claim_s() - self._first_read_at < FIRST_WATCH_S
+        return is_early and self._outage_s > 0 and self._confirmed_at == -math.inf
 
     def for_outage(self, name: bytes) -> bytes | None | Absent:
         """What may be shown if the store cannot be asked."""
@@ -147,7 +159,10 @@ class NearCache:
     def _read_anew(self, name: bytes) -> bytes | None:
         copies, kept = self._copies, self._copies.for_outage(name)
         if kept is ABSENT:
-            return self._read(name)
+            value = self._read(name)
+            while copies.awaits_first_watch():
+                time.sleep(FIRST_WATCH_LOOK_S)
+            return copies.values.get_or_load(name, self._read) if copies.are_current else value
         if copies.may_ask:
             try:
                 item = self._kv.get(name, timeout=OUTAGE_READ_S)
@@ -248,7 +263,10 @@ class AsyncNearCache:
     async def _read_anew(self, name: bytes) -> bytes | None:
         copies, kept = self._copies, self._copies.for_outage(name)
         if kept is ABSENT:
-            return await self._read(name)
+            value = await self._read(name)
+            while copies.awaits_first_watch():  # noqa: ASYNC110 - `_Copies` also serves threads
+                await asyncio.sleep(FIRST_WATCH_LOOK_S)
+            return await copies.values.get_or_await(name, self._read) if copies.are_current else value
         if copies.may_ask:
             try:
                 item = await self._kv.get(name, timeout=OUTAGE_READ_S)

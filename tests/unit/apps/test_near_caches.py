@@ -254,3 +254,11 @@ def test_a_forked_child_follows_by_itself(cluster, other):
             finally:
                 os._exit(status)
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
+
+
+def test_the_first_key_that_is_read_is_kept_for_an_outage(make, other, cluster):
+    other.put("cfg/a", "1")
+    near = make(outage="10m")
+    assert near.get("cfg/a") == b"1"
+    cluster.before = lambda seen: problem(503, "unavailable")
+    assert near.get("cfg/a") == b"1"
