@@ -40,12 +40,15 @@ def doctor(settings: Settings, backups: Path | None, age_s: float) -> None:
       kvctl doctor -o json | jq '.checks[] | select(.state != "ok")'
       kvctl doctor --backups /backups || notify-somebody
     """
+    from kvstore.cli import stored_patterns  # loads the limiter, which `kvctl --help` does not need
+
     if backups is None:
         warn_unused("without --backups: no backup is checked", "age_s")
     with settings.client() as client:
         before = survey.take(client, settings)
         time.sleep(LOOK_S)
         findings = checkup.examine(before, survey.take(client, settings))
+        findings.append(stored_patterns.check(client))
     if backups is not None:
         findings.append(_newest_backup(backups, before.cluster.get("id"), age_s))
     if settings.form() == "table":

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import secrets
+import sys
 import time
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
@@ -70,13 +72,11 @@ def new_token(
     client: Client, routes: Sequence[str], rate: str | None, expires: str | None
 ) -> tuple[str, Record]:
     """Write a token to the store; the secret is nowhere else. Raises as commands do."""
-    from kvstore.gateway.tokens import parse_record
-
     secret = SECRET_PREFIX + secrets.token_urlsafe(32)
     count, _, period = (rate or "").partition("/")
-    if rate is not None and not (count.strip().isdecimal() and period.strip()):
+    if rate is not None and not (_is_number(count.strip()) and period.strip()):
         raise click.UsageError(f"--rate must be like 100/minute or 5/10s, got {rate!r:.80}")
-    record = parse_record(
+    record = _new_record(
         {
             "api_key": secret,
             "rate_limit": int(count) if count else None,
@@ -106,7 +106,14 @@ def ls(settings: Settings) -> None:
             for item in client.scan(prefix=PREFIX)
         ]
     columns = ("id", "rate_limit", "period", "expires_at", "allowed_routes")
+    if settings.form() == "table":
+        rows = [{name: _printable(row[name]) for name in columns if name in row} for row in rows]
     output.show_rows(settings.form(), "tokens", rows, columns)
+
+
+def _printable(value: Any) -> str:
+    text = output.cell(value).encode("utf-8", "backslashreplace")
+    return output.printable(text, sys.maxsize)
 
 
 @token.command("revoke", cls=Command, is_write=True, short_help="End a token.")
@@ -141,25 +148,43 @@ def import_(settings: Settings, file: str) -> None:
       kvctl gateway token ls -o json | kvctl gateway token import -
     """
     try:
-        found = json.loads(value_of(file if file == "-" else f"@{file}"))
-    except (ValueError, RecursionError):
-        raise Failure(f"{file}: expected JSON, a list of tokens", exit_codes.USAGE) from None
+        found = json.loads(value_of(file if file == "-" else f"@{file}"), object_pairs_hook=_object)
+    except (ValueError, RecursionError) as error:
+        raise Failure(
+            f"{file}: expected JSON, a list of tokens: {_mistake(error)}", exit_codes.USAGE
+        ) from None
     records = _records(found, file)
     with settings.client() as client:
         _write(client, records)
     output.hint(f"{len(records)} tokens written", is_quiet=settings.is_quiet)
 
 
-def _records(found: Any, file: str) -> list[Record]:
-    from kvstore.gateway.tokens import parse_record
+def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Refuses a repeated field, of which `json` would silently take the last."""
+    for name, count in Counter(name for name, _ in pairs).items():
+        if count > 1:
+            raise ValueError(f"the field {name!r:.80} is given twice")
+    return dict(pairs)
 
+
+def _mistake(error: Exception) -> str:
+    """Where and what it is. The text around it is not shown, because it may be a key."""
+    if isinstance(error, json.JSONDecodeError):
+        return f"line {error.lineno}, column {error.colno}: {error.msg}"
+    if isinstance(error, UnicodeDecodeError):
+        line = error.object.count(b"\n", 0, error.start) + 1
+        return f"line {line} is not UTF-8"
+    return "it is nested too deeply" if isinstance(error, RecursionError) else str(error)
+
+
+def _records(found: Any, file: str) -> list[Record]:
     if isinstance(found, Mapping):
         found = found.get("tokens", [found])
     if not isinstance(found, list):
         raise Failure(f"{file}: expected a list of tokens", exit_codes.USAGE)
     try:
         return [
-            parse_record(
+            _new_record(
                 {name: value for name, value in each.items() if name != "id"}
                 if isinstance(each, Mapping)
                 else each,
@@ -169,6 +194,19 @@ def _records(found: Any, file: str) -> list[Record]:
         ]
     except InvalidArgument as error:
         raise Failure(f"{file}: {error.detail}", exit_codes.USAGE) from error
+
+
+def _new_record(document: Any, at: str = "") -> Record:
+    """Unlike a stored token, a new one may have no route that cannot match. Raises: InvalidArgument."""
+    from kvstore.gateway.steps.paths import flaw_of
+    from kvstore.gateway.tokens import parse_record
+    from kvstore.patterns import Pattern
+
+    record = parse_record(document, at)
+    for route in record.allowed_routes:
+        if flaw := flaw_of(Pattern(route)):
+            raise InvalidArgument(f"{at}allowed_routes: {flaw}")
+    return record
 
 
 def _write(client: Client, records: Iterable[Record]) -> None:
@@ -193,11 +231,15 @@ def _fields(value: bytes) -> dict[str, Any]:
     return found if isinstance(found, dict) else {}
 
 
+def _is_number(text: str) -> bool:
+    return text.isdecimal() and len(text) < 20
+
+
 def _end(expires: str) -> str:
     from kvstore.wire.api import duration_ms
 
     # The API knows no days.
     days = expires.removesuffix("d")
-    text = f"{int(days) * 24}h" if expires.endswith("d") and days.isdecimal() else expires
+    text = f"{int(days) * 24}h" if expires.endswith("d") and _is_number(days) else expires
     end_s = time.time() + duration_ms(text, "--expires", 1000, EXPIRES_MS_MAX) / 1000  # noqa: TID251
     return datetime.fromtimestamp(end_s, UTC).isoformat(timespec="seconds")

@@ -10,7 +10,8 @@ from collections.abc import Sequence
 
 from kvstore import __version__
 from kvstore.config import ConfigError
-from kvstore.gateway.loading import Source, load
+from kvstore.gateway.loading import Source, as_config_error, load
+from kvstore.gateway.reading import printable
 from kvstore.node.runtime.log_lines import LogLines
 
 OK, USAGE = 0, 2
@@ -35,19 +36,28 @@ def run(arguments: Sequence[str]) -> int:
     if options.config is None and not os.environ.get("KVGATEWAY_ROUTES"):
         parser.error("expected --config FILE, or KVGATEWAY_ROUTES='/api/*=http://127.0.0.1:9000'")
     source = Source(options.config, dict(os.environ))
-    try:
-        loaded = load(source)
-    except ConfigError as error:
-        print(f"kvgateway: {error}", file=sys.stderr)  # noqa: T201
-        return USAGE
-    if options.check:
-        for warning in loaded.settings.warnings():
-            print(f"kvgateway: warning: {warning}", file=sys.stderr)  # noqa: T201
-        print(f"{loaded.settings.file}: good")  # noqa: T201
-        return OK
     from kvstore.gateway import server
 
-    return server.run(source, loaded)
+    try:
+        with as_config_error(source):
+            loaded = load(source)
+        if not options.check:
+            return server.run(source, loaded)
+        server.check(source, loaded)
+    except ConfigError as error:
+        _complain(str(error))
+        return USAGE
+    settings = loaded.settings
+    for warning in settings.warnings():
+        _complain(f"{settings.file}: {warning}" if warning in settings.flaws else f"warning: {warning}")
+    if settings.flaws:
+        return USAGE
+    print(f"{settings.file}: good")  # noqa: T201
+    return OK
+
+
+def _complain(text: str) -> None:
+    print(f"kvgateway: {printable(text)}", file=sys.stderr)  # noqa: T201
 
 
 if __name__ == "__main__":

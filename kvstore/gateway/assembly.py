@@ -20,6 +20,7 @@ from kvstore.gateway.steps.idempotency import Idempotency, without_store
 from kvstore.gateway.steps.identity import Identity
 from kvstore.gateway.steps.limits import AddressLimit, SharedLimits
 from kvstore.gateway.steps.pages import ASKED_FOR_WHOLE, Page, Section
+from kvstore.gateway.steps.preflights import answer_options
 from kvstore.gateway.steps.proxy import Proxy
 from kvstore.gateway.steps.routes import Routes
 from kvstore.gateway.steps.shedder import Shedder
@@ -78,7 +79,8 @@ def assemble(settings: Settings, parts: Parts, jwt: Verifier | None) -> Chain:
             for name, each in page.sections.items()
         }
         last = Page(sections, page.budget, parts.now, parts.call_later)
-        routes.append((Pattern(f"GET {path}"), [*steps(settings.auth_of(page), ASKED_FOR_WHOLE), last]))
+        before = steps(settings.auth_of(page), ASKED_FOR_WHOLE)
+        routes.append((Pattern(f"GET {path}"), [*before, answer_options, last]))
     for route in settings.routes:
         place = places[route.backend]
         if route.streams is not UNSET:

@@ -93,8 +93,8 @@ class Call:
 
     @property
     def endpoint(self) -> str:
-        """As patterns cover it: HEAD is allowed, and counts, where GET does."""
-        return f"{'GET' if self.method == 'HEAD' else self.method} {self.path}"
+        """Method and path as they are sent on. Patterns cover its `canonical` form."""
+        return f"{self.method} {self.path}"
 
     def respond(self, response: Response) -> None:
         self.status = response.status

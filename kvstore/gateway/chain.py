@@ -27,6 +27,7 @@ from kvstore.errors import InvalidArgument, MethodNotAllowed
 from kvstore.gateway.call import Call, Step
 from kvstore.gateway.steps.limits import AddressLimit
 from kvstore.gateway.steps.paths import host_of, one_form
+from kvstore.gateway.steps.preflights import asked_method
 from kvstore.gateway.steps.routes import Routes
 from kvstore.gateway.steps.trace import next_traceparent
 from kvstore.wire.api import split_target
@@ -66,7 +67,7 @@ class Chain:
         if self._address_limit is not None:
             self._address_limit(call)
         call.path = path = one_form(path)
-        pattern, steps = self._routes.find(call.method, path)
+        pattern, steps = self._routes.find(call.method, path, asked_method(call))
         call.route = pattern.text
         return steps
 

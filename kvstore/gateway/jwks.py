@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
@@ -56,15 +57,18 @@ class TokenKeys:
         # Only who uses tokens needs the package behind it.
         from kvstore.gateway.steps.jwt import JwtVerifier
 
-        self._verifier = verifier = JwtVerifier(
-            wanted.algorithms, wanted.issuer, wanted.audience, self._on_unknown_key
-        )
+        self._verifier = verifier = JwtVerifier(wanted.algorithms, wanted.issuer, wanted.audience)
         if jwks is not None:
             verifier.set_keys(jwks)
         else:
             self._refresher = _Refresher(wanted.keys, self._target_of, verifier, self._now, self._call_later)
-            self._refresher.refresh()
+            verifier.fetch_keys = self._refresher.refresh_if_due
         return verifier
+
+    def fetch(self) -> None:
+        """Begin to fetch the keys that `take_over` was given a URL for."""
+        if self._refresher is not None:
+            self._refresher.start()
 
     @property
     def are_here(self) -> bool:
@@ -78,10 +82,6 @@ class TokenKeys:
     def stop(self) -> None:
         if self._refresher is not None:
             self._refresher.stop()
-
-    def _on_unknown_key(self) -> None:
-        if self._refresher is not None:
-            self._refresher.refresh_if_due()
 
 
 class _Refresher:
@@ -103,21 +103,25 @@ class _Refresher:
         self._call_later = call_later
         self._timer: Timer | None = None
         self._is_stopped = False
-        self._asked_s = -UNKNOWN_KEY_S
+        self._demanded_s = -math.inf
+        """When a token last caused a fetch."""
+        self._fetched: Promise[None] | None = None
+        """Of the latest fetch."""
         self.problem = "not fetched yet"
 
-    def refresh(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer = self._call_later(REFRESH_S, self.refresh)
-        self._asked_s = self._now()
-        accept = "Accept: application/json\r\n"
-        _, answer = ask([self._proxy], self._path, accept, "jwks", self._now(), TIMEOUT_S)
-        answer.on_done(self._take)
+    def start(self) -> None:
+        if self._fetched is None:
+            self._refresh()
 
-    def refresh_if_due(self) -> None:
-        if self._now() - self._asked_s >= UNKNOWN_KEY_S:
-            self.refresh()
+    def refresh_if_due(self) -> Promise[None] | None:
+        """The fetch that a token with an unknown key may wait for."""
+        if self._fetched is not None and not self._fetched.is_done:
+            return self._fetched
+        if self._is_stopped or self._now() - self._demanded_s < UNKNOWN_KEY_S:
+            return None
+        self._demanded_s = self._now()
+        self._refresh()
+        return self._fetched
 
     def stop(self) -> None:
         self._is_stopped = True
@@ -125,15 +129,26 @@ class _Refresher:
             self._timer.cancel()
         self._target.retire()
 
+    def _refresh(self) -> None:
+        self._fetched = fetched = Promise[None]()
+        accept = "Accept: application/json\r\n"
+        call, answer = ask([self._proxy], self._path, accept, "jwks", self._now(), TIMEOUT_S)
+        self._set_timer(TIMEOUT_S, call.time_out)  # requests wait for it, however slowly the answer trickles
+        answer.on_done(self._take)
+        answer.on_done(lambda _: fetched.resolve(None))
+
     def _take(self, answer: Promise[bytes]) -> None:
-        if self._is_stopped:
-            return
         try:
             self._verifier.set_keys(answer.result())
-            self.problem = ""
+            self.problem, pause_s = self._verifier.flaw or "", REFRESH_S
         except (KvError, ValueError) as error:
-            self.problem = str(error)
-            log.warning("cannot get the keys of tokens from %s: %s", self._url, error)
-            if self._timer is not None:
-                self._timer.cancel()
-            self._timer = self._call_later(RETRY_S, self.refresh)
+            self.problem, pause_s = str(error), RETRY_S
+        if not self._is_stopped:
+            if self.problem:
+                log.warning("cannot get the keys of tokens from %s: %s", self._url, self.problem)
+            self._set_timer(pause_s, self._refresh)
+
+    def _set_timer(self, delay_s: float, callback: Callable[[], None]) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self._call_later(delay_s, callback)

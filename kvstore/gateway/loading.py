@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import ssl
-from collections.abc import Mapping
-from typing import NamedTuple
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Final, NamedTuple
+
+import msgspec
 
 from kvstore.config import ConfigError
 from kvstore.gateway.reading import parse
 from kvstore.gateway.settings import Settings
 from kvstore.tls.certificates import Certificate, CertificateError, Files, client_context
+
+log = logging.getLogger(__name__)
+
+FILE_BYTES_MAX: Final = 16 << 20
 
 
 class Source(NamedTuple):
@@ -36,21 +44,25 @@ def load(source: Source) -> Loaded:
     name = source.file or "environment"
     content = None if source.file is None else _content(source.file, name, "")
     settings = parse(content, name, source.environment)
-    return Loaded(settings, content, _jwks(settings), _certificate(settings), _store_tls(settings))
+    jwks = None
+    if (path := _keys_file(settings)) is not None:
+        jwks = _content(path, name, "jwt.keys")
+        settings = _with_flaw_of_keys(settings, path, jwks)
+    return Loaded(settings, content, jwks, _certificate(settings), _store_tls(settings))
 
 
-def _jwks(settings: Settings) -> bytes | None:
-    path = _keys_file(settings)
-    if path is None:
-        return None
-    jwks = _content(path, settings.file, "jwt.keys")
+def _with_flaw_of_keys(settings: Settings, path: str, jwks: bytes) -> Settings:
     from kvstore.gateway.steps.jwt import JwtVerifier
 
+    assert settings.jwt is not None
+    verifier = JwtVerifier(settings.jwt.algorithms, None, None)
     try:
-        JwtVerifier([], None, None).set_keys(jwks)
+        verifier.set_keys(jwks)
     except ValueError as error:
         raise ConfigError(settings.file, "jwt.keys", f"{path}: {error}") from None
-    return jwks
+    if verifier.flaw is None:
+        return settings
+    return msgspec.structs.replace(settings, flaws=(*settings.flaws, f"jwt.keys: {path}: {verifier.flaw}"))
 
 
 def _certificate(settings: Settings) -> Certificate | None:
@@ -103,6 +115,23 @@ def _resolved(settings: Settings, path: str) -> str:
 def _content(path: str, name: str, where: str) -> bytes:
     try:
         with open(path, "rb") as file:
-            return file.read()
+            content = file.read(FILE_BYTES_MAX + 1)
     except OSError as error:
         raise ConfigError(name, where, f"cannot read {path}: {error.strerror or error}") from None
+    except ValueError:
+        raise ConfigError(name, where, f"expected the name of a file, found {path!r}") from None
+    if len(content) > FILE_BYTES_MAX:
+        raise ConfigError(name, where, f"expected at most {FILE_BYTES_MAX} bytes in {path}")
+    return content
+
+
+@contextmanager
+def as_config_error(source: Source) -> Iterator[None]:
+    """Whatever fails while a configuration is loaded or built is an error of that configuration."""
+    try:
+        yield
+    except ConfigError:
+        raise
+    except Exception as error:
+        log.debug("the configuration cannot be built", exc_info=True)
+        raise ConfigError(source.file or "environment", "", f"cannot be used: {error!r:.200}") from error

@@ -8,7 +8,7 @@ import msgspec
 
 from kvstore import __version__
 from kvstore.gateway.settings import Settings
-from kvstore.patterns import Pattern
+from kvstore.patterns import Pattern, is_placeholder
 
 Schema = dict[str, Any]
 
@@ -48,7 +48,9 @@ def document(settings: Settings) -> bytes:
                 "sections": {"type": "object", "properties": dict.fromkeys(page.sections, _SECTION)}
             },
         }
-        paths[path] = {"get": _operation(f"The page {path}.", settings.auth_of(page), _json(answer))}
+        template, parameters = _template(path)
+        operation = _operation(f"The page {path}.", settings.auth_of(page), _json(answer))
+        paths[template] = {"get": operation | ({"parameters": parameters} if parameters else {})}
     for route in settings.routes:
         method, _, path = Pattern(route.match).text.rpartition(" ")
         template, parameters = _template(path)
@@ -86,11 +88,11 @@ def _json(schema: Schema) -> Schema:
 
 
 def _template(path: str) -> tuple[str, list[Schema]]:
-    """`/users/*/x` as `/users/{part1}/x`."""
+    """`/users/*/x` and `/users/{id}/x` as `/users/{part1}/x`: OpenAPI allows one spelling of a path."""
     segments: list[str] = []
     parameters: list[Schema] = []
     for segment in path.split("/"):
-        if segment == "*":
+        if segment == "*" or is_placeholder(segment):
             name = f"part{len(parameters) + 1}"
             parameters.append({"name": name, "in": "path", "required": True, "schema": {"type": "string"}})
             segment = f"{{{name}}}"

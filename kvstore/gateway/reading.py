@@ -19,8 +19,9 @@ from kvstore.config.reading import friendly
 from kvstore.config.yaml_text import read_yaml, shown
 from kvstore.errors import InvalidArgument
 from kvstore.gateway import passport, settings
+from kvstore.gateway.flaws import flaws_in
 from kvstore.gateway.settings import Seconds, Settings
-from kvstore.limiter.policy import parse_limit
+from kvstore.limiter.policy import parse_rate
 from kvstore.patterns import Pattern
 from kvstore.wire.api import duration_ms
 
@@ -42,7 +43,7 @@ _TEXTS: Final = (
     "store_tls_key",
 )
 _LISTS: Final = ("store", "trusted_proxies", "jwt_algorithms")
-_NOT_IN_FILES: Final = ("file", "passport_keys", "unused")
+_NOT_IN_FILES: Final = ("file", "passport_keys", "unused", "flaws")
 _ROUTE: Final = re.compile(r"(.+?)=(https?://[^,]+)")
 _NESTED: Final[dict[str, type[settings.Section]]] = {
     "breaker": settings.Breaker,
@@ -72,7 +73,13 @@ def parse(content: bytes | str | None, file: str, environment: Mapping[str, str]
     parsed = msgspec.structs.replace(parsed, file=file, unused=tuple(unused))
     for path, problem in _contradictions(parsed):
         raise ConfigError(file, path, problem)
-    return parsed
+    flaws = tuple(printable(f"{path}: {problem}") for path, problem in flaws_in(parsed))
+    return msgspec.structs.replace(parsed, flaws=flaws)
+
+
+def printable(text: str) -> str:
+    """A message with escapes in place of control characters, which names in the file may contain."""
+    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
 
 
 def _override(
@@ -87,7 +94,7 @@ def _override(
         if name == variable.lower() or not value:
             continue
         if name == "routes":
-            _set_routes(tree, variable, value)
+            _set_routes(tree, variable, value, file)
         elif name in known:
             converted: Any = value if name in _TEXTS else [each.strip() for each in value.split(",")]
             section, _, field = name.rpartition("_")
@@ -103,9 +110,9 @@ def _override(
     return tree, unused
 
 
-def _set_routes(tree: dict[str, Any], variable: str, value: str) -> None:
+def _set_routes(tree: dict[str, Any], variable: str, value: str, file: str) -> None:
     """`PATTERN=URL,PATTERN=URL`: in place of the file's routes, each with a backend of its own."""
-    backends, routes = dict(tree.get("backends") or {}), []
+    backends, routes = dict(_mapping(tree, "backends", file, "backends")), []
     for pair in value.split(","):
         match = _ROUTE.fullmatch(pair.strip())
         if match is None:
@@ -165,24 +172,35 @@ def _mapping(tree: Any, name: str, file: str, path: str) -> Iterator[tuple[str, 
 
 
 def _convert(tree: Any, wanted: type[T], file: str, path: str) -> T:
+    _check_names(tree, wanted, file, path)
     try:
         return msgspec.convert(tree, wanted, dec_hook=_duration)
+    except UnicodeEncodeError as error:
+        raise ConfigError(file, path, f"expected valid Unicode, found {shown(error.object)}") from None
     except msgspec.ValidationError as error:
-        message, _, quoted = str(error).partition(" - at ")
-        inner = quoted.strip("`").removeprefix("$").removeprefix(".")
+        # The message may quote a value, so only its end tells the place.
+        place = re.search(r" - at `\$\.?([\w.\[\]]*)`\Z", str(error))
+        message, inner = (str(error)[: place.start()], place[1]) if place else (str(error), "")
         where = ".".join(each for each in (path, inner) if each)
     struct, found = _at(wanted, tree, inner)
-    if unknown := re.fullmatch(r"Object contains unknown field `(.*)`", message, re.DOTALL):
-        known = [each for each in struct.__struct_fields__ if each not in _NOT_IN_FILES]
-        close = get_close_matches(unknown[1], known, n=1)
-        hint = f"did you mean {close[0]!r}?" if close else f"known are {', '.join(known)}"
-        raise ConfigError(file, where, f"no such setting {unknown[1]!r}: {hint}")
     if missing := re.fullmatch(r"Object missing required field `(.*)`", message):
         raise ConfigError(file, where, f"expected {missing[1]!r}, which is missing")
     if message.startswith("Invalid enum value"):
         choices = ", ".join(map(repr, _choices(struct, inner)))
         raise ConfigError(file, where, f"expected one of {choices}, found {shown(found)}")
     raise ConfigError(file, where, f"{friendly(message, None)}, found {shown(found)}")
+
+
+def _check_names(tree: Any, struct: type[settings.Section], file: str, path: str) -> None:
+    """Done before msgspec sees them: a name can be any text, which could not be found in its message."""
+    known = [each for each in struct.__struct_fields__ if each not in _NOT_IN_FILES]
+    for name, value in tree.items() if isinstance(tree, dict) else ():
+        if name not in struct.__struct_fields__:
+            close = get_close_matches(str(name), known, n=1)
+            hint = f"did you mean {close[0]!r}?" if close else f"known are {', '.join(known)}"
+            raise ConfigError(file, path, f"no such setting {shown(name)}: {hint}")
+        if name in _NESTED:
+            _check_names(value, _NESTED[name], file, f"{path}.{name}" if path else name)
 
 
 def _at(struct: type[settings.Section], tree: Any, inner: str) -> tuple[type[settings.Section], Any]:
@@ -220,7 +238,9 @@ def _contradictions(parsed: Settings) -> Iterator[tuple[str, str]]:
     """Path and problem of everything that cannot work."""
     for name, address in (("listen", parsed.listen), ("admin", parsed.admin)):
         try:
-            split_address(address)
+            split_address(address)[0].encode("idna")
+        except UnicodeError:
+            yield name, f"expected a valid host name, found {address!r}"
         except ValueError as error:
             yield name, str(error)
     yield from _wrong_in_store(parsed)
@@ -231,7 +251,7 @@ def _contradictions(parsed: Settings) -> Iterator[tuple[str, str]]:
             yield f"trusted_proxies[{number}]", f'expected a network like "10.0.0.0/8", found {network!r}'
     if parsed.address_limit is not None:
         try:
-            parse_limit({"rate": parsed.address_limit})
+            parse_rate({"rate": parsed.address_limit})
         except InvalidArgument as error:
             yield "address_limit", f'expected a limit like "100/second": {error.detail}'
     if parsed.passport_keys:
@@ -241,6 +261,11 @@ def _contradictions(parsed: Settings) -> Iterator[tuple[str, str]]:
             yield "passport_keys", str(error)
     if parsed.jwt is not None and importlib.util.find_spec("jwt") is None:
         yield "jwt", "needs a package that is not installed: pip install 'kvstore[auth]'"
+    if parsed.jwt is not None and "://" in parsed.jwt.keys:
+        try:
+            origin_of("{}://{}".format(*urlsplit(parsed.jwt.keys)))
+        except ValueError:
+            yield "jwt.keys", f"expected a file, or an http(s) URL without a user, found {parsed.jwt.keys!r}"
     for name, backend in parsed.backends.items():
         yield from _wrong_in_backend(f"backends.{name}", backend)
     for number, route in enumerate(parsed.routes):
@@ -266,10 +291,12 @@ def _contradictions(parsed: Settings) -> Iterator[tuple[str, str]]:
 
 def _wrong_in_store(parsed: Settings) -> Iterator[tuple[str, str]]:
     try:
-        _, is_tls = addresses_of(parsed.store_endpoints)
+        addresses, is_tls = addresses_of(parsed.store_endpoints)
     except InvalidArgument as error:
         yield "store", error.detail
         return
+    if parsed.store and not addresses:
+        yield "store", 'expected addresses like "127.0.0.1:7401", found only empty ones'
     if parsed.store_tls is not None:
         if not is_tls:
             yield "store_tls", "expected addresses in store, with https:// or without a scheme"
@@ -294,7 +321,7 @@ def _wrong_in_backend(where: str, backend: settings.Backend) -> Iterator[tuple[s
 
 
 def _wrong_in_page(where: str, path: str, page: settings.Page, parsed: Settings) -> Iterator[tuple[str, str]]:
-    if not path.startswith("/") or "*" in path:
+    if not path.startswith("/") or "*" in path or not _is_pattern(f"GET {path}"):
         yield where, f'expected a path like "/home", found {path!r}'
     if not page.sections:
         yield f"{where}.sections", "expected at least one section"
@@ -303,6 +330,14 @@ def _wrong_in_page(where: str, path: str, page: settings.Page, parsed: Settings)
         if not section.path.startswith("/"):
             yield f"{where}.sections.{name}.path", f'expected a path like "/top", found {section.path!r}'
         yield from _wrong_references(f"{where}.sections.{name}", section.backend, parsed)
+
+
+def _is_pattern(text: str) -> bool:
+    try:
+        Pattern(text)
+    except InvalidArgument:
+        return False
+    return True
 
 
 def _wrong_references(where: str, backend: str, parsed: Settings) -> Iterator[tuple[str, str]]:

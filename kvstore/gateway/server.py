@@ -26,10 +26,10 @@ from kvstore.gateway.chain import Chain
 from kvstore.gateway.gateway import DateLine, Gateway
 from kvstore.gateway.journal import Entry, Journal
 from kvstore.gateway.jwks import TokenKeys
-from kvstore.gateway.loading import Contents, Loaded, Source, contents, load
+from kvstore.gateway.loading import Contents, Loaded, Source, as_config_error, contents, load
 from kvstore.gateway.metrics import GatewayMetrics
 from kvstore.gateway.openapi import document
-from kvstore.gateway.reading import origin_of
+from kvstore.gateway.reading import origin_of, printable
 from kvstore.gateway.registry import Registry
 from kvstore.gateway.settings import Settings
 from kvstore.gateway.steps.body import BodyHolder
@@ -86,11 +86,7 @@ class Server:
             idempotency=None if self._store is None else Idempotency(self._store, wall_s, random.getrandbits),
             scheme="http" if loaded.certificate is None else "https",
         )
-        self._keys = TokenKeys(
-            lambda url: Target(loop, origin_of(url), Breaker(failures_max=sys.maxsize, open_s=0, probe_s=0)),
-            time.monotonic,
-            loop.call_later,
-        )
+        self._keys = _token_keys(loop)
         self._metrics = GatewayMetrics()
         self._metrics.on_scrape = self._on_scrape
         self._access_log = AccessLog(STDOUT)
@@ -116,6 +112,7 @@ class Server:
             self._loop.add_signal_handler(number, self._stopping.set)
         self._loop.add_signal_handler(signal.SIGHUP, self._hangup.set)
         settings = self._loaded.settings
+        self._keys.fetch()
         tls = None if self._certificate is None else TlsPort(self._certificate.accepting)
         await _listen(self._http, "listen", settings.listen, is_shared=True, tls=tls)
         # Last: who hears there that this is ready may come at once.
@@ -177,11 +174,12 @@ class Server:
 
     async def _load_again(self, is_asked: bool, seen: Contents) -> None:
         try:
-            loaded = await asyncio.to_thread(load, self._source)
+            loaded = await asyncio.to_thread(self._load_and_try)
         except ConfigError as error:
-            if is_asked or str(error) != self._config_problem:
-                log.error("the configuration stays as it was: %s", error)
-            self._config_problem = str(error)
+            problem = printable(str(error))
+            if is_asked or problem != self._config_problem:
+                log.error("the configuration stays as it was: %s", problem)
+            self._config_problem = problem
             return
         if not is_asked and loaded.content != seen[0]:
             return  # it has changed again
@@ -189,10 +187,22 @@ class Server:
         if (loaded.settings, loaded.jwks) == (self._loaded.settings, self._loaded.jwks):
             return
         self._gateway.chain = self._assemble(loaded)
+        self._keys.fetch()
         self._loaded = loaded
         log.info("took over a changed configuration")
         for warning in self._warnings(loaded.settings):
             log.warning("%s", warning)
+
+    def _load_and_try(self) -> Loaded:
+        """Build the chain once with keys and backends of its own, so that a failure changes nothing.
+
+        Blocks. Raises: ConfigError."""
+        with as_config_error(self._source):
+            loaded = load(self._source)
+            if loaded.settings != self._loaded.settings:
+                verifier = _token_keys(self._loop).take_over(loaded.settings.jwt, loaded.jwks)
+                assemble(loaded.settings, self._parts._replace(registry=Registry(self._loop)), verifier)
+        return loaded
 
     def _assemble(self, loaded: Loaded) -> Chain:
         verifier = self._keys.take_over(loaded.settings.jwt, loaded.jwks)
@@ -246,6 +256,14 @@ class Server:
         metrics.log_lost.of().value = self._access_log.lost_count
 
 
+def _token_keys(loop: asyncio.AbstractEventLoop) -> TokenKeys:
+    return TokenKeys(
+        lambda url: Target(loop, origin_of(url), Breaker(failures_max=sys.maxsize, open_s=0, probe_s=0)),
+        time.monotonic,
+        loop.call_later,
+    )
+
+
 async def _listen(
     server: HttpServer, name: str, address: str, *, is_shared: bool, tls: TlsPort | None = None
 ) -> None:
@@ -256,8 +274,18 @@ async def _listen(
         raise Fatal(f"{name}: cannot listen on {address}: {error.strerror or error}") from error
 
 
+async def _build(source: Source, loaded: Loaded) -> Server:
+    with as_config_error(source):
+        return Server(source, loaded)
+
+
+def check(source: Source, loaded: Loaded) -> None:
+    """Build all that `run` builds, without listening or connecting. Raises: ConfigError."""
+    asyncio.run(_build(source, loaded))
+
+
 def run(source: Source, loaded: Loaded) -> int:
-    """Run the gateway until it is told to stop."""
+    """Run the gateway until it is told to stop. Raises: ConfigError."""
     keep_large_blocks()
     try:
         import uvloop
@@ -267,7 +295,8 @@ def run(source: Source, loaded: Loaded) -> int:
         runner = uvloop.run
 
     async def main() -> int:
-        return await Server(source, loaded).run()
+        server = await _build(source, loaded)
+        return await server.run()
 
     try:
         return runner(main())

@@ -106,6 +106,8 @@ class Settings(Section, frozen=True):
     """Only from the environment: no secrets in the file."""
     unused: tuple[str, ...] = ()
     """What to tell of variables that look like settings and are none."""
+    flaws: tuple[str, ...] = ()
+    """Settings that cannot take effect. `--check` refuses them; a gateway runs with them, and warns."""
 
     @property
     def store_endpoints(self) -> list[str]:
@@ -119,7 +121,7 @@ class Settings(Section, frozen=True):
 
     def warnings(self) -> list[str]:
         """What works, but perhaps not as meant."""
-        found = list(self.unused)
+        found = [*self.flaws, *self.unused]
         places = [each.match for each in self.routes if self.auth_of(each) == "token"]
         places += [path for path, each in self.pages.items() if self.auth_of(each) == "token"]
         if places and not self.store:

@@ -12,8 +12,9 @@ from typing import Any, Final
 import msgspec
 
 from kvstore.errors import InvalidArgument
-from kvstore.limiter.policy import LOG_RATE_MAX, OwnLimit, parse_limit
-from kvstore.patterns import Pattern
+from kvstore.limiter.limit import RATE_MAX
+from kvstore.limiter.policy import OwnLimit, parse_rate
+from kvstore.patterns import Pattern, canonical
 
 PREFIX: Final = "_gateway/tokens/"
 ID_CHARS: Final = 16
@@ -21,6 +22,8 @@ ID_CHARS: Final = 16
 SECRET_CHARS_MIN: Final = 16
 """A shorter key could be found from its hash."""
 ROUTES_MAX: Final = 100
+PERIOD: Final = "minute"
+"""Of a `rate_limit` that names none."""
 LIMIT: Final = "token"
 """What the limit of a token is called in answers."""
 _HASHED: Final = re.compile(r"sha256:([0-9a-f]{64})", re.ASCII)
@@ -59,18 +62,20 @@ def parse_record(document: Any, at: str = "") -> Record:
     fields = Record.__struct_fields__
     for name in document:
         if name not in fields:
-            raise InvalidArgument(f"{at}{name}: no such field: known are {', '.join(fields)}")
+            shown = f"{name!r:.80}".strip("'")
+            raise InvalidArgument(f"{at}{shown}: no such field: known are {', '.join(fields)}")
     rate, period = document.get("rate_limit"), document.get("period")
     if rate is None and period is not None:
         raise InvalidArgument(f"{at}rate_limit is missing, and there is a period")
     if rate is not None:
-        if type(rate) is not int or not 1 <= rate <= LOG_RATE_MAX:
-            raise InvalidArgument(f"{at}rate_limit must be a whole number from 1 to {LOG_RATE_MAX}")
-        parse_limit({"rate": rate, "period": period}, at)
+        if type(rate) not in (int, float) or not 1 <= rate <= RATE_MAX or rate != int(rate):
+            raise InvalidArgument(f"{at}rate_limit must be a whole number from 1 to {RATE_MAX}")
+        rate, period = int(rate), PERIOD if period is None else period
+        parse_rate({"rate": rate, "period": period}, at)
     return Record(
         _hashed(document.get("api_key"), f"{at}api_key"),
         rate,
-        None if period is None else str(period),
+        None if period is None else str(period).strip(),
         _utc(document.get("expires_at"), f"{at}expires_at"),
         _routes(document.get("allowed_routes"), f"{at}allowed_routes"),
     )
@@ -81,7 +86,8 @@ def _hashed(key: Any, where: str) -> str:
     if isinstance(key, str):
         if _HASHED.fullmatch(key):
             return key
-        if len(key) >= SECRET_CHARS_MIN and not key.startswith("sha256:") and not re.search(r"\s", key):
+        is_visible = key.isprintable() and " " not in key
+        if len(key) >= SECRET_CHARS_MIN and not key.startswith("sha256:") and is_visible:
             return f"sha256:{hash_of(key)}"
     raise InvalidArgument(
         f"{where} must be sha256: and 64 hexadecimal digits in lower case, or a key in clear of at least "
@@ -121,11 +127,12 @@ class Token:
         self.limits: tuple[OwnLimit, ...] = ()
         """What a check of the cluster brings with it."""
         if record.rate_limit is not None:
-            limit = parse_limit({"rate": record.rate_limit, "period": record.period})
+            limit = parse_rate({"rate": record.rate_limit, "period": record.period})
             self.limits = (OwnLimit(LIMIT, record.api_key, limit),)
         self._routes = [Pattern(each) for each in record.allowed_routes]
 
     def allows(self, endpoint: str) -> bool:
+        endpoint = canonical(endpoint)
         return any(each.covers(endpoint) for each in self._routes)
 
 
@@ -133,6 +140,6 @@ def read_token(value: bytes) -> Token:
     """From a value of the store. Raises: InvalidArgument."""
     try:
         document = msgspec.json.decode(value)
-    except msgspec.DecodeError:
+    except (ValueError, RecursionError):
         raise InvalidArgument("the record of the token is no JSON") from None
     return Token(parse_record(document))

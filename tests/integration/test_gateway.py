@@ -63,6 +63,15 @@ def test_changed_file_is_taken_over_and_a_bad_one_is_not(tmp_path):
         assert running.readiness()["warnings"] == []
 
 
+def test_a_mistyped_url_of_keys_does_not_end_a_running_gateway(tmp_path):
+    with service("a") as behind, gateway(tmp_path, to(behind.url)) as running:
+        running.file.write_text(to(behind.url) + "jwt: {keys: 'htp://127.0.0.1/jwks'}")
+        until(
+            lambda: running.process.poll() is not None or b"jwt.keys" in running.admin("/readyz?verbose=1")[1]
+        )
+        assert running.ask("/") == (200, b"a")
+
+
 def test_file_that_is_being_written_is_left_alone(tmp_path):
     with service("a") as behind, gateway(tmp_path, to(behind.url)) as running:
         with running.file.open("w") as file:
@@ -127,6 +136,9 @@ def test_keys_come_from_a_url(tmp_path):
             token = jwt.encode(claims, key, "ES256", {"kid": "a"})
             assert running.ask("/", Authorization=f"Bearer {token}") == (200, b"api")
             assert running.ask("/")[0] == 401
+            api.jwks = json.dumps({"keys": [jwk | {"kid": "rotated"}]}).encode()
+            token = jwt.encode(claims, key, "ES256", {"kid": "rotated"})
+            assert running.ask("/", Authorization=f"Bearer {token}") == (200, b"api")
 
 
 def run(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
@@ -138,10 +150,13 @@ def run(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]
 
 def test_exit_codes(tmp_path):
     good, bad = tmp_path / "good.yaml", tmp_path / "bad.yaml"
-    [port] = free_ports(1)
-    good.write_text(f"listen: '127.0.0.1:{port}'\nadmin: '127.0.0.1:{port}'\n" + to("http://127.0.0.1"))
     bad.write_text("lisen: 1")
-    assert (run("--config", str(good), "--check").returncode, run("--config", str(good)).returncode) == (0, 1)
+    [admin] = free_ports(1)
+    with service("holds the port") as other:
+        addresses = f"listen: '127.0.0.1:{other.server_port}'\nadmin: '127.0.0.1:{admin}'\n"
+        good.write_text(addresses + to("http://127.0.0.1"))
+        assert run("--config", str(good), "--check").returncode == 0
+        assert run("--config", str(good)).returncode == 1
     refused = run("--config", str(bad), "--check")
     assert refused.returncode == 2
     assert refused.stderr == f"kvgateway: {bad}: no such setting 'lisen': did you mean 'listen'?\n"

@@ -7,13 +7,23 @@ from typing import Protocol
 
 from kvstore.errors import Unauthenticated
 from kvstore.gateway.call import Call, Principal
-from kvstore.gateway.problems import StoreUnavailable
+from kvstore.gateway.problems import CallerGone, StoreUnavailable
+from kvstore.gateway.steps.preflights import is_preflight
 from kvstore.http.messages import Headers
+from kvstore.node.runtime.promises import Promise, spawn
+
+
+class UnknownKey(Unauthenticated):
+    """None of the known keys has signed the token. The issuer may have a new one."""
 
 
 class Verifier(Protocol):
     def verify(self, token: str, now_s: float) -> Principal:
-        """`now_s` is wall time. Raises: Unauthenticated, StoreUnavailable."""
+        """`now_s` is wall time. Raises: Unauthenticated, StoreUnavailable while there are no keys."""
+        ...
+
+    def fetch_keys(self) -> Promise[None] | None:
+        """Resolves when the keys were fetched again, or that has failed. None if they are not fetched now."""
         ...
 
 
@@ -22,14 +32,24 @@ class Authentication:
         self._verifier = verifier
         self._wall_s = wall_s
 
-    def __call__(self, call: Call) -> None:
-        if not is_preflight(call):
-            call.principal = self._verifier.verify(bearer_token(call.request.headers), self._wall_s())
+    def __call__(self, call: Call) -> Promise[None] | None:
+        if is_preflight(call):
+            return None
+        token = bearer_token(call.request.headers)
+        try:
+            call.principal = self._verifier.verify(token, self._wall_s())
+        except (UnknownKey, StoreUnavailable):
+            fetched = self._verifier.fetch_keys()
+            if fetched is None:
+                raise
+            verified = spawn(self._verify_after(fetched, call, token))
+            call.on_gone = lambda: verified.fail(CallerGone("the caller left while keys were fetched"))
+            return verified
+        return None
 
-
-def is_preflight(call: Call) -> bool:
-    """A browser asks without credentials whether it may send them (Fetch 4.8)."""
-    return call.method == "OPTIONS" and "Access-Control-Request-Method" in call.request.headers
+    async def _verify_after(self, fetched: Promise[None], call: Call, token: str) -> None:
+        await fetched
+        call.principal = self._verifier.verify(token, self._wall_s())
 
 
 def bearer_token(headers: Headers) -> str:
@@ -47,3 +67,6 @@ class NoTokens:
 
     def verify(self, token: str, now_s: float) -> Principal:
         raise StoreUnavailable("tokens cannot be looked up: the gateway has no store")
+
+    def fetch_keys(self) -> None:
+        return None

@@ -6,39 +6,43 @@ found to be good is remembered until it expires.
 
 from __future__ import annotations
 
+import json
 from collections import OrderedDict
 from collections.abc import Callable, Collection
 from hashlib import blake2b
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import jwt
 
 from kvstore.errors import Unauthenticated
 from kvstore.gateway.call import Principal
 from kvstore.gateway.problems import StoreUnavailable
+from kvstore.gateway.steps.authentication import UnknownKey
+from kvstore.node.runtime.promises import Promise
 
 LEEWAY_S: Final = 10
 """How much the clocks of the issuer and the gateway may differ."""
 REMEMBERED_MAX: Final = 10_000
 TOKEN_CHARS_MAX: Final = 8192
+_FAMILIES: Final = {"RSA": ("RS", "PS"), "EC": ("ES",), "OKP": ("Ed",), "oct": ("HS",)}
+"""How the algorithms for each type of key begin: a public key must never be taken for a shared secret."""
+
+
+class _Key(NamedTuple):
+    id: Any
+    material: Any
+    algorithms: list[str]
+    """The configured algorithms whose signatures this key may verify."""
 
 
 class JwtVerifier:
-    """`on_unknown_key` is told that a token names a key that is not among ours: the issuer may have a new
-    one."""
-
-    def __init__(
-        self,
-        algorithms: Collection[str],
-        issuer: str | None,
-        audience: str | None,
-        on_unknown_key: Callable[[], None] = lambda: None,
-    ) -> None:
+    def __init__(self, algorithms: Collection[str], issuer: str | None, audience: str | None) -> None:
         self._algorithms = list(algorithms)
         self._issuer = issuer
         self._audience = audience
-        self._on_unknown_key = on_unknown_key
-        self._keys: dict[str | None, jwt.PyJWK] | None = None
+        self.fetch_keys: Callable[[], Promise[None] | None] = lambda: None
+        """As in the protocol `Verifier`. It is replaced if the keys come from a URL."""
+        self._keys: list[_Key] | None = None
         self._good: OrderedDict[bytes, tuple[Principal, float, float]] = OrderedDict()
         """With the times from and until which each is good."""
 
@@ -46,13 +50,29 @@ class JwtVerifier:
     def has_keys(self) -> bool:
         return self._keys is not None
 
+    @property
+    def flaw(self) -> str | None:
+        """Why the keys that were taken can verify no token; None if they can."""
+        if self._keys is None or self._keys:
+            return None
+        return (
+            f"no key is for signatures by {' or '.join(self._algorithms) or 'any algorithm'}, so every token "
+            f"is refused: compare jwt.algorithms with the keys' kty, alg, use and key_ops"
+        )
+
     def set_keys(self, jwks: bytes) -> None:
         """Take a JWKS document. Raises: ValueError, and then the earlier keys stay."""
         try:
-            keys = jwt.PyJWKSet.from_json(jwks.decode()).keys
-        except (jwt.PyJWTError, ValueError, KeyError, TypeError, AttributeError) as error:
-            raise ValueError(f"expected a JWKS document with usable keys: {error}") from None
-        self._keys = {key.key_id: key for key in keys}
+            document = json.loads(jwks)
+        except (ValueError, RecursionError) as error:
+            raise ValueError(f"expected a JWKS document, which is JSON: {error}") from None
+        listed = document.get("keys") if isinstance(document, dict) else None
+        if not isinstance(listed, list):
+            raise ValueError('expected a JWKS document, which has a list "keys"')
+        keys = [key for each in listed if (key := _read_key(each, self._algorithms))]
+        if not keys:
+            raise ValueError(f"expected a JWKS document with usable keys: none of its {len(listed)} is one")
+        self._keys = [key for key in keys if key.algorithms]
         self._good.clear()
 
     def verify(self, token: str, now_s: float) -> Principal:
@@ -77,22 +97,7 @@ class JwtVerifier:
         if len(token) > TOKEN_CHARS_MAX:
             raise _refused(f"it has more than {TOKEN_CHARS_MAX} characters")
         try:
-            key_id = jwt.get_unverified_header(token).get("kid")
-            key = self._key(key_id)
-            claims: dict[str, Any] = jwt.decode(
-                token,
-                key.key,
-                algorithms=[each for each in self._algorithms if _fits(each, key)],
-                issuer=self._issuer,
-                audience=self._audience,
-                options={
-                    "require": ["exp", "sub"],
-                    "verify_aud": self._audience is not None,
-                    "verify_exp": False,
-                    "verify_nbf": False,
-                    "verify_iat": False,
-                },
-            )
+            claims = self._claims(token, self._keys)
             from_s, until_s = float(claims.get("nbf", 0)), float(claims["exp"])
         except jwt.PyJWTError as error:
             raise _refused(str(error)[:200]) from None
@@ -104,22 +109,48 @@ class JwtVerifier:
         told = {name: _text(claims.get(name)) for name in ("scope", "tier", "country")}
         return Principal(subject, "jwt", **told), from_s, until_s
 
-    def _key(self, key_id: Any) -> jwt.PyJWK:
-        """The one that the token names; if it names none, the only one there is."""
-        assert self._keys is not None
-        if key_id is None and len(self._keys) == 1:
-            return next(iter(self._keys.values()))
-        key = self._keys.get(key_id) if isinstance(key_id, str) else None
-        if key is None:
-            self._on_unknown_key()
-            raise _refused("it is signed with a key that is not known here")
-        return key
+    def _claims(self, token: str, keys: list[_Key]) -> dict[str, Any]:
+        """Try each key that the token may mean: a `kid` need not be unique, or present (RFC 7517 4.5)."""
+        header = jwt.get_unverified_header(token)
+        key_id, algorithm = header.get("kid"), header.get("alg")
+        if algorithm not in self._algorithms:
+            raise _refused("its algorithm is not allowed here")
+        is_only_key_meant = key_id is None and len(keys) == 1
+        for key in keys:
+            if algorithm not in key.algorithms or not (key.id in (key_id, None) or is_only_key_meant):
+                continue
+            try:
+                return jwt.decode(
+                    token,
+                    key.material,
+                    algorithms=key.algorithms,
+                    issuer=self._issuer,
+                    audience=self._audience,
+                    options={
+                        "require": ["exp", "sub"],
+                        "verify_aud": self._audience is not None,
+                        "verify_exp": False,
+                        "verify_nbf": False,
+                        "verify_iat": False,
+                    },
+                )
+            except (jwt.InvalidSignatureError, jwt.InvalidKeyError):
+                continue
+        raise UnknownKey("the token is not good: no key that is known here signed it", error="invalid_token")
 
 
-def _fits(algorithm: str, key: jwt.PyJWK) -> bool:
-    """Whether an algorithm is for such a key: a public key must never be taken for a shared secret."""
-    families = {"RSA": ("RS", "PS"), "EC": ("ES",), "OKP": ("Ed",), "oct": ("HS",)}
-    return algorithm[:2] in families.get(key.key_type or "", ())
+def _read_key(jwk: Any, allowed: list[str]) -> _Key | None:
+    """None for a key that cannot be read, which does not spoil the others (RFC 7517 5)."""
+    try:
+        material = jwt.PyJWK(jwk).key
+        is_for_signatures = jwk.get("use") in (None, "sig") and "verify" in (jwk.get("key_ops") or ["verify"])
+        family = _FAMILIES.get(jwk["kty"], ()) if is_for_signatures else ()
+    except (jwt.PyJWTError, ValueError, KeyError, TypeError, AttributeError):
+        return None
+    if hasattr(material, "public_key"):  # the document has the private key
+        material = material.public_key()
+    algorithms = [each for each in allowed if each[:2] in family and (jwk.get("alg") or each) == each]
+    return _Key(jwk.get("kid"), material, algorithms)
 
 
 def _text(value: object) -> str:

@@ -12,6 +12,8 @@ from kvstore.errors import Unavailable
 from kvstore.gateway.call import Call
 from kvstore.gateway.problems import CallerGone, LimitReached, StoreUnavailable
 from kvstore.gateway.store import Store
+from kvstore.limiter.limit import Algorithm
+from kvstore.limiter.policy import parse_rate
 from kvstore.limiter.subject import caller, subject_of
 from kvstore.node.runtime.promises import Promise
 
@@ -20,7 +22,8 @@ class AddressLimit:
     """Comes before everything that costs more, for callers who are nobody yet."""
 
     def __init__(self, limit: str) -> None:
-        self._limiter = Limiter(limit)
+        is_exact = parse_rate({"rate": limit}).algorithm is Algorithm.SLIDING_LOG
+        self._limiter = Limiter(limit if is_exact else {"rate": limit, "algorithm": "sliding-counter"})
 
     def __call__(self, call: Call) -> None:
         """Raises: LimitReached."""

@@ -10,6 +10,7 @@ from typing import Final
 from urllib.parse import quote
 
 from kvstore.errors import InvalidArgument
+from kvstore.patterns import Pattern
 from kvstore.wire.api import plain_path
 
 _USUAL: Final = re.compile(r"(?:/(?!\.\.?(?:/|$))[A-Za-z0-9._~!$&'()*+,=:@-]+)*/?", re.ASCII)
@@ -35,7 +36,22 @@ def one_form(path: str) -> str:
         raise InvalidArgument("the path holds '//', which servers read in different ways")
     if "." in segments or ".." in segments:
         raise InvalidArgument("the path holds a segment '.' or '..': send the path that is meant")
+    if path.endswith("%0A"):
+        raise InvalidArgument("the path ends with '%0A', which servers read in different ways")
     return path
+
+
+def flaw_of(pattern: Pattern) -> str | None:
+    """`Pattern.flaw` for a route or a token, which also cannot match what the gateway refuses."""
+    if pattern.flaw:
+        return pattern.flaw
+    if pattern.method in ("TRACE", "CONNECT"):
+        return f"{pattern.text!r:.80} cannot match: the gateway refuses {pattern.method}"
+    try:
+        one_form(pattern.path)
+    except InvalidArgument as error:
+        return f"{pattern.text!r:.80} cannot match, because the gateway refuses such requests: {error.detail}"
+    return None
 
 
 def host_of(target: str) -> str:

@@ -7,7 +7,7 @@ from typing import Generic, TypeVar
 
 from kvstore.errors import MethodNotAllowed
 from kvstore.gateway.problems import NoRoute
-from kvstore.patterns import Pattern
+from kvstore.patterns import Pattern, canonical_path
 
 T = TypeVar("T")
 
@@ -16,35 +16,31 @@ class Routes(Generic[T]):
     """Pairs of a pattern, like `POST /api/*`, and what is behind it."""
 
     def __init__(self, routes: Iterable[tuple[Pattern, T]]) -> None:
-        self._routes = [(pattern, _fixed_part(pattern), behind) for pattern, behind in routes]
+        self._routes = list(routes)
 
-    def find(self, method: str, path: str) -> tuple[Pattern, T]:
-        """HEAD takes the route of GET. Raises: NoRoute, MethodNotAllowed."""
-        asked = "GET" if method == "HEAD" else method
-        endpoint = f"{asked} {path}"
-        for pattern, fixed, behind in self._routes:
-            if path.startswith(fixed) and pattern.covers(endpoint):
-                return pattern, behind
-        others = self._methods(path)
+    def find(self, method: str, path: str, asked_method: str | None = None) -> tuple[Pattern, T]:
+        """A preflight takes the route of its `asked_method`, unless it meets a route that names OPTIONS.
+
+        Raises: NoRoute, MethodNotAllowed."""
+        if "%" in path:
+            path = canonical_path(path)
+        found = self._first(method, path)
+        if asked_method is not None and (found is None or not found[0].method):
+            method = asked_method
+            found = self._first(method, path)
+        if found is not None:
+            return found
+        others = {each.method for each, _ in self._routes if each.covers(f"{each.method} {path}")}
         if not others:
             raise NoRoute("no route of this gateway covers the path")
-        if method == "OPTIONS":
-            # A browser asks before it sends one of the others: the backend knows what it allows.
-            return self.find(others[0], path)
-        allow = ", ".join([*others, "HEAD"] if "GET" in others else others)
+        if method == "OPTIONS" and (found := self._first(min(others), path)):
+            return found  # the backend knows which methods it allows
+        allow = ", ".join([*sorted(others - {"HEAD"}), *(["HEAD"] if others & {"GET", "HEAD"} else [])])
         raise MethodNotAllowed(f"no route covers {method} here; allowed: {allow}", allow=allow)
 
-    def _methods(self, path: str) -> list[str]:
-        methods = {pattern.text.partition(" /")[0] for pattern, _, _ in self._routes}
-        return sorted(
-            method
-            for method in methods
-            if not method.startswith("/")
-            and any(pattern.covers(f"{method} {path}") for pattern, _, _ in self._routes)
-        )
-
-
-def _fixed_part(pattern: Pattern) -> str:
-    """What all its paths begin with: most routes are passed over by that."""
-    path = "/" + pattern.text.partition("/")[2]
-    return path.partition("*")[0].rstrip("/") if "*" in path else path
+    def _first(self, method: str, path: str) -> tuple[Pattern, T] | None:
+        endpoint = f"{method} {path}"
+        for route in self._routes:
+            if path.startswith(route[0].prefix) and route[0].covers(endpoint):
+                return route
+        return None

@@ -4,39 +4,29 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from functools import lru_cache, partial
+from functools import lru_cache
 from hmac import compare_digest
-from typing import Final
 
-from kvstore.apps.caches import Cache
-from kvstore.apps.limiter import Limiter
 from kvstore.errors import Denied, InvalidArgument, KvError, Unauthenticated
 from kvstore.gateway.call import Call, Principal
 from kvstore.gateway.problems import CallerGone, LimitReached, StoreUnavailable
-from kvstore.gateway.steps.authentication import bearer_token, is_preflight
-from kvstore.gateway.store import TOKENS_MAX, Store
+from kvstore.gateway.steps.authentication import bearer_token
+from kvstore.gateway.steps.lookups import Lookups
+from kvstore.gateway.steps.paths import flaw_of
+from kvstore.gateway.steps.preflights import is_preflight
+from kvstore.gateway.store import Store
 from kvstore.gateway.tokens import ID_CHARS, PREFIX, Token, hash_of, read_token
-from kvstore.limiter.subject import caller, subject_of
 from kvstore.node.runtime.promises import Promise
+from kvstore.patterns import Pattern
 
 log = logging.getLogger(__name__)
-
-UNKNOWN_MAX: Final = 20_000
-UNKNOWN_S: Final = 10
-LOOKUPS: Final = "10/second"
-"""Of tokens that this process has not seen yet, for each address: nobody shall find one by trying, or keep
-the store busy."""
 
 
 class TokenAuthentication:
     def __init__(self, store: Store, wall_s: Callable[[], float]) -> None:
         self._store = store
         self._wall_s = wall_s
-        self._unknown: Cache[str, bool] = Cache(UNKNOWN_MAX, ttl=UNKNOWN_S)
-        self._seen: Cache[str, bool] = Cache(TOKENS_MAX, policy="sieve")
-        """Those that were good once: the near cache forgets all when its watch begins anew."""
-        self._lookups = Limiter(LOOKUPS)
-        self._running: dict[str, Promise[bytes | None]] = {}
+        self._lookups = Lookups(store)
 
     def __call__(self, call: Call) -> Promise[None] | None:
         """Raises, or the promise fails with: Unauthenticated, Denied, LimitReached, StoreUnavailable."""
@@ -47,31 +37,18 @@ class TokenAuthentication:
         if value is not None and is_current:
             self._judge(call, digest, value)
             return None
-        if value is None:
-            if self._unknown.get(digest):
-                raise _unknown()
-            if not (digest in self._running or self._seen.get(digest) or self._may_look_up(call.address)):
-                raise LimitReached("too many unknown tokens came from this address", {"Retry-After": "1"})
+        if value is None and self._lookups.is_unknown(digest):
+            raise _unknown()
         judged: Promise[None] = Promise()
         call.on_gone = lambda: judged.fail(CallerGone("the caller left while its token was looked up"))
-        self._look_up(digest).on_done(lambda found: self._found(call, digest, found, judged))
+        looked_up = self._lookups.look_up(digest, call.address)
+        looked_up.on_done(lambda found: self._found(call, digest, found, judged))
         return judged
 
-    def _may_look_up(self, address: str) -> bool:
-        return self._lookups.allow(subject_of("ip", caller(ip=address)) or "")
-
-    def _look_up(self, digest: str) -> Promise[bytes | None]:
-        """All who come with a token meanwhile wait for the same answer."""
-        running = self._running.get(digest)
-        if running is None:
-            running = self._running[digest] = self._store.run(self._store.tokens.get(PREFIX + digest))
-            running.on_done(partial(self._end_lookup, digest))
-        return running
-
-    def _end_lookup(self, digest: str, _: Promise[bytes | None]) -> None:
-        del self._running[digest]
-
     def _found(self, call: Call, digest: str, found: Promise[bytes | None], judged: Promise[None]) -> None:
+        if isinstance(found.error, LimitReached):
+            judged.fail(found.error)
+            return
         if found.error is not None:
             log.debug("a token cannot be looked up: %s", found.error)
             judged.fail(StoreUnavailable("the token cannot be looked up at the moment", retry_after=1))
@@ -79,10 +56,7 @@ class TokenAuthentication:
         value = found.result()
         try:
             if value is None:
-                self._unknown.put(digest, True)
-                self._seen.delete(digest)
                 raise _unknown()
-            self._seen.put(digest, True)
             self._judge(call, digest, value)
         except KvError as error:
             judged.fail(error)
@@ -105,9 +79,13 @@ class TokenAuthentication:
 @lru_cache(10_000)
 def _token(value: bytes) -> Token | None:
     try:
-        return read_token(value)
+        token = read_token(value)
     except InvalidArgument:
         return None
+    for route in token.record.allowed_routes:
+        if flaw := flaw_of(Pattern(route)):
+            log.warning("the token %s: %s", token.record.id, flaw)
+    return token
 
 
 def _unknown() -> Unauthenticated:

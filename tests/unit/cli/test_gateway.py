@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from datetime import UTC, datetime, timedelta
 
+import pytest
+
 from kvstore.gateway.tokens import PREFIX, hash_of, parse_record
 from tests.support.fake_cluster import Answer, FakeCluster
 from tests.unit.cli.conftest import Run
@@ -47,6 +49,8 @@ def test_create_names_what_is_wrong_and_writes_nothing(run: Run, cluster: FakeCl
         (("--rate", "100/fortnight"), "period"),
         (("--expires", "soon"), "--expires must be"),
         (("--routes", "api"), "allowed_routes"),
+        (("--routes", "/users/:id"), "allowed_routes: '/users/:id' cannot match"),
+        (("--rate", "9" * 5000 + "/day"), "--rate must be like"),
     ):
         refused = run("gateway", "token", "create", *arguments)
         assert (refused.exit_code, refused.stdout) == (2, "")
@@ -84,6 +88,10 @@ def test_import_takes_all_or_nothing(run: Run, cluster: FakeCluster) -> None:
     for content, named in (
         (json.dumps([good, {**good, "api_key": "short"}]), "tokens[1].api_key"),
         ("{", "expected JSON"),
+        ('[\n{"a": 1,}]', "line 2, column"),
+        ('{"api_key": 1, "api_key": 2}', "'api_key' is given twice"),
+        ("[" * 100_000, "nested too deeply"),
+        (json.dumps({**good, "allowed_routes": ["PSOT /a"]}), "tokens[0].allowed_routes: 'PSOT /a' cannot"),
         ("3", "a list of tokens"),
         ("[3]", "tokens[0]"),
     ):
@@ -91,3 +99,19 @@ def test_import_takes_all_or_nothing(run: Run, cluster: FakeCluster) -> None:
         assert refused.exit_code == 2
         assert named in refused.stderr
     assert not cluster.keys
+
+
+def test_a_stored_record_cannot_command_the_terminal(run: Run, cluster: FakeCluster) -> None:
+    run("put", PREFIX + "\x1b[2J", json.dumps({"period": "\x07", "allowed_routes": ["/\x1b]0;x"]}))
+    listed = run("gateway", "token", "ls", "-o", "table").stdout
+    assert r"/\x1b]0;x" in listed
+    assert listed.replace("\n", "").isprintable()
+
+
+def test_doctor_names_a_token_with_a_placeholder(
+    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.cli.doctor.LOOK_S", 0.0)
+    record = {"api_key": "sha256:" + "a" * 64, "allowed_routes": ["/users/{id}"]}
+    run("put", PREFIX + "a" * 64, json.dumps(record))
+    assert f"token {'a' * 16} '/users/{{id}}'" in run("doctor").stdout

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import hmac
 import json
 from base64 import b64decode, urlsafe_b64encode
+from contextlib import asynccontextmanager
 
 import jwt
 import pytest
@@ -13,8 +15,11 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from jwt.algorithms import ECAlgorithm, RSAAlgorithm
 
 from kvstore.errors import KvError, Unauthenticated
-from kvstore.gateway import passport
+from kvstore.gateway import passport, settings
+from kvstore.gateway.backends.breaker import Breaker
+from kvstore.gateway.backends.target import Target
 from kvstore.gateway.call import Principal
+from kvstore.gateway.jwks import TokenKeys
 from kvstore.gateway.problems import StoreUnavailable
 from kvstore.gateway.steps.identity import proxy_state
 from kvstore.gateway.steps.jwt import JwtVerifier
@@ -101,15 +106,42 @@ def test_remembered_token_still_ends(verifier):
         verifier.verify(token(), NOW)
 
 
-def test_unknown_key_makes_it_ask_for_new_ones():
-    asked = []
-    verifier = JwtVerifier(["RS256"], None, "api", lambda: asked.append(1))
-    with pytest.raises(StoreUnavailable):
-        verifier.verify(token(), NOW)
-    verifier.set_keys(JWKS)
-    with pytest.raises(Unauthenticated):
-        verifier.verify(token(kid="r2"), NOW)
-    assert asked == [1]
+OTHER_KEY = rsa.generate_private_key(65537, 2048)
+
+
+def jwk(key, **fields):
+    made = json.loads(RSAAlgorithm.to_jwk(key.public_key()))
+    return {name: value for name, value in made.items() if name != "key_ops"} | fields
+
+
+def is_accepted(keys, bearer):
+    verifier = JwtVerifier(["RS256", "PS256"], None, None)
+    verifier.set_keys(json.dumps({"keys": keys}).encode())
+    try:
+        return verifier.verify(bearer, NOW).subject == "ann"
+    except Unauthenticated:
+        return False
+
+
+@pytest.mark.parametrize(
+    "fields", [{"use": "enc"}, {"key_ops": ["encrypt"]}, {"alg": "PS256"}, {"alg": "RSA-OAEP"}]
+)
+def test_a_key_for_another_purpose_verifies_nothing_and_hides_no_other(fields):
+    keys = [jwk(RSA_KEY, kid="r1", use="sig", alg="RS256"), jwk(OTHER_KEY, kid="r1", **fields)]
+    assert is_accepted(keys, token())
+    assert not is_accepted(keys, token(key=OTHER_KEY))
+    assert not is_accepted(keys, token(algorithm="PS256"))
+
+
+@pytest.mark.parametrize(("of_keys", "of_token"), [({"kid": "k"}, "k"), ({}, None), ({}, "k")])
+def test_keys_with_the_same_id_or_none_are_all_tried(of_keys, of_token):
+    keys = [jwk(RSA_KEY, **of_keys), {"kty": "RSA", "n": 3}, jwk(OTHER_KEY, **of_keys)]
+    assert is_accepted(keys, token(kid=of_token))
+    assert is_accepted(keys, token(key=OTHER_KEY, kid=of_token))
+
+
+def test_a_private_key_in_the_document_verifies_by_its_public_half():
+    assert is_accepted([json.loads(RSAAlgorithm.to_jwk(RSA_KEY)) | {"key_ops": None}], token())
 
 
 @pytest.mark.parametrize(
@@ -199,6 +231,51 @@ async def test_service_gets_a_passport_and_no_credentials():
             )
             assert status_of(await running.exchange(preflight + last + b"\r\n")) == 200
             assert b64decode(behind.fields()["x-proxy-state"]).startswith(b"anonymous:")
+
+
+def published(*keys):
+    body = json.dumps({"keys": keys}).encode()
+    return b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
+
+
+@asynccontextmanager
+async def with_issuer(*answers):
+    """A gateway whose keys come from a URL: gives the status for a token, and the issuer."""
+    loop = asyncio.get_running_loop()
+    keys = TokenKeys(lambda url: Target(loop, url, Breaker(99, 0, 0)), loop.time, loop.call_later)
+    async with backend(*answers) as issuer, backend() as behind:
+        verifier = keys.take_over(settings.Jwt(keys=issuer.url), None)
+        config = to(behind.url).replace("auth: none", "auth: jwt") + "jwt: {keys: x}\n"
+        async with gateway(config, verifier) as running:
+
+            async def status(**how):
+                fields = f"Connection: close\r\nAuthorization: Bearer {token(exp=2**40, **how)}\r\n"
+                return status_of(await running.exchange(get(more=fields.encode())))
+
+            keys.fetch()
+            yield status, issuer
+        keys.stop()
+
+
+@pytest.mark.parametrize("kid", ["r2", "r1"])
+async def test_the_first_tokens_of_a_rotated_key_wait_for_one_fetch(kid, monkeypatch):
+    monkeypatch.setattr("kvstore.gateway.jwks.UNKNOWN_KEY_S", 3600)
+    answers = published(jwk(RSA_KEY, kid="r1")), published(jwk(OTHER_KEY, kid=kid))
+    async with with_issuer(*answers) as (status, issuer):
+        assert await status() == 200
+        assert await asyncio.gather(*(status(key=OTHER_KEY, kid=kid) for _ in range(5))) == [200] * 5
+        assert [await status(kid=f"made-up-{number}") for number in range(3)] == [401] * 3
+        assert len(issuer.requests) == 2
+
+
+async def test_an_issuer_that_hangs_holds_up_no_token_for_ever(monkeypatch):
+    async def hang(reader, writer):
+        await reader.read()
+
+    async with with_issuer(published(jwk(RSA_KEY, kid="r1")), hang) as (status, _):
+        assert await status() == 200
+        monkeypatch.setattr("kvstore.gateway.jwks.TIMEOUT_S", 0.05)
+        assert (await status(kid="r2"), await status()) == (401, 200)
 
 
 async def test_without_a_store_tokens_let_nobody_through():

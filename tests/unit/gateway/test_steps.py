@@ -53,6 +53,7 @@ def test_path_has_one_form(sent, judged):
         "/a\\b",
         "/a;b",
         "/a%00",
+        "/a%0a",
         "/a%",
         "/a%2",
         "/a%zz",

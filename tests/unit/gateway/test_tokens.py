@@ -52,7 +52,9 @@ def test_a_record_is_stored_in_one_form_without_the_key():
         ({"api_key": "sha256:" + "A" * 64}, "api_key"),
         ({"api_key": None}, "api_key"),
         ({"rate_limit": 0, "period": "minute"}, "rate_limit"),
-        ({"rate_limit": 100}, "period"),
+        ({"rate_limit": 1.5}, "rate_limit"),
+        ({"api_key": "\ud800" * 16}, "api_key"),
+        ({"\x1b[2J": 1}, r"\x1b[2J: no such field"),
         ({"rate_limit": 100, "period": "fortnight"}, "period"),
         ({"period": "minute"}, "rate_limit"),
         ({"expires_at": "2027-01-31T00:00:00"}, "expires_at"),
@@ -67,6 +69,20 @@ def test_a_bad_record_names_the_field_and_shows_no_key(changed, named):
         parse_record(record() | changed, "tokens[0].")
     assert f"tokens[0].{named}" in caught.value.detail
     assert SECRET not in caught.value.detail
+
+
+@pytest.mark.parametrize(
+    ("given", "rate", "period_ms", "algorithm"),
+    [
+        ({"rate_limit": 100}, 100, 60_000, "SLIDING_LOG"),
+        ({"rate_limit": 10_000.0, "period": "hour"}, 10_000, 3_600_000, "SLIDING_LOG"),
+        ({"rate_limit": 100_000, "period": "minute"}, 100_000, 60_000, "SLIDING_COUNTER"),
+        ({"rate_limit": 50_000, "period": "day"}, 50_000, 86_400_000, "SLIDING_COUNTER"),
+    ],
+)
+def test_a_rate_may_be_high_and_is_per_minute_by_default(given, rate, period_ms, algorithm):
+    [own] = read_token(json.dumps(record(**given)).encode()).limits
+    assert (own.limit.rate, own.limit.period_ms, own.limit.algorithm.name) == (rate, period_ms, algorithm)
 
 
 def test_what_somebody_else_wrote_is_refused():
@@ -148,7 +164,7 @@ async def test_a_known_token_is_not_asked_for_again_and_ends_when_it_is_revoked(
 
 
 async def test_unknown_tokens_are_remembered_and_few_are_looked_up(cluster, monkeypatch):
-    monkeypatch.setattr("kvstore.gateway.steps.tokens.LOOKUPS", "10/hour")
+    monkeypatch.setattr("kvstore.gateway.steps.lookups.MISSES", "10/hour")
     async with protected(cluster) as (running, _, behind):
         for _ in range(20):
             assert status_of(await ask(running, "unknown")) == 401
@@ -159,12 +175,46 @@ async def test_unknown_tokens_are_remembered_and_few_are_looked_up(cluster, monk
 
 
 async def test_good_tokens_are_looked_up_as_often_as_needed(cluster, monkeypatch):
-    monkeypatch.setattr("kvstore.gateway.steps.tokens.LOOKUPS", "1/hour")
+    monkeypatch.setattr("kvstore.gateway.steps.lookups.MISSES", "1/hour")
     async with protected(cluster) as (running, store, _):
         await put(store)
         answers = await asyncio.gather(*(ask(running) for _ in range(20)))
         assert [status_of(each) for each in answers] == [200] * 20
         store.tokens._copies.begun()
+        assert status_of(await ask(running)) == 200
+
+
+async def test_many_valid_tokens_from_one_address_all_pass(cluster):
+    secrets = [f"{SECRET}{number}" for number in range(30)]
+    async with protected(cluster) as (running, store, _):
+        for each in secrets:
+            await put(store, each)
+        answers = await asyncio.gather(*(ask(running, each) for each in secrets))
+        assert [status_of(each) for each in answers] == [200] * 30
+
+
+async def test_guesses_that_come_at_once_do_not_outrun_their_limit(cluster, monkeypatch):
+    monkeypatch.setattr("kvstore.gateway.steps.lookups.MISSES", "10/hour")
+    async with protected(cluster) as (running, _, _):
+        answers = await asyncio.gather(*(ask(running, f"guess{number}") for number in range(60)))
+        statuses = [status_of(each) for each in answers]
+        assert 10 <= statuses.count(401) < 20
+        assert set(statuses) == {401, 429}
+
+
+async def test_a_stored_token_with_a_route_that_cannot_match_opens_its_other_routes(cluster, caplog):
+    async with protected(cluster) as (running, store, _):
+        await put(store, allowed_routes=["/users/:id", "/café/{id}"])
+        assert status_of(await ask(running, line="GET /caf%C3%A9/7")) == 200
+        assert status_of(await ask(running, line="GET /users/7")) == 403
+        assert "'/users/:id' cannot match" in caplog.text
+
+
+async def test_the_first_token_that_was_seen_is_good_in_an_outage(cluster):
+    async with protected(cluster) as (running, store, _):
+        await put(store)
+        assert status_of(await ask(running)) == 200
+        cluster.before = lambda seen: problem(503, "unavailable")
         assert status_of(await ask(running)) == 200
 
 

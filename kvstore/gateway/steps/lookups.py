@@ -1,0 +1,87 @@
+"""Reads tokens from the store, so that nobody can find one by guessing, or keep the store busy.
+
+Only tokens that turn out not to exist count against an address: an office may bring any number of valid ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+from weakref import WeakValueDictionary
+
+from kvstore.apps.caches import Cache
+from kvstore.apps.limiter import Limiter
+from kvstore.gateway.problems import LimitReached
+from kvstore.gateway.store import TOKENS_MAX, Store
+from kvstore.gateway.tokens import PREFIX
+from kvstore.limiter.subject import caller, subject_of
+from kvstore.node.runtime.promises import Promise
+
+UNKNOWN_MAX: Final = 20_000
+UNKNOWN_S: Final = 10
+MISSES: Final = "10/second"
+"""How many unknown tokens an address may bring before its new tokens are refused without a look."""
+AT_ONCE: Final = 10
+"""Lookups of new tokens for one address. Others wait, so that a burst of guesses cannot outrun `MISSES`."""
+TURN_S: Final = 5.0
+"""How long they wait at most."""
+
+
+class Lookups:
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._unknown: Cache[str, bool] = Cache(UNKNOWN_MAX, ttl=UNKNOWN_S)
+        self._seen: Cache[str, bool] = Cache(TOKENS_MAX, policy="sieve")
+        """Tokens that existed once: the near cache forgets all when its watch begins anew."""
+        self._misses = Limiter({"rate": MISSES, "algorithm": "fixed-window"})
+        self._paused: Cache[str, bool] = Cache(UNKNOWN_MAX)
+        """Addresses that have used up their misses."""
+        self._turns: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        self._running: dict[tuple[str, str | None], Promise[bytes | None]] = {}
+
+    def is_unknown(self, digest: str) -> bool:
+        """Whether the store said a moment ago that there is no such token."""
+        return bool(self._unknown.get(digest))
+
+    def look_up(self, digest: str, address: str) -> Promise[bytes | None]:
+        """The record of a token, or None. Requests that are alike wait for the same answer.
+
+        Raises, or the promise fails with: LimitReached. It also fails if the store cannot be asked."""
+        source = None if self._seen.get(digest) else subject_of("ip", caller(ip=address)) or ""
+        running = self._running.get((digest, source))
+        if running is None:
+            if source is not None:
+                self._check(source)
+            reading = self._read(digest) if source is None else self._read_in_turn(digest, source)
+            running = self._running[digest, source] = self._store.run(reading)
+            running.on_done(lambda _: self._end(digest, source))
+        return running
+
+    def _end(self, digest: str, source: str | None) -> None:
+        del self._running[digest, source]
+
+    def _check(self, source: str) -> None:
+        if self._paused.get(source):
+            raise LimitReached("too many unknown tokens came from this address", {"Retry-After": "1"})
+
+    async def _read_in_turn(self, digest: str, source: str) -> bytes | None:
+        turns = self._turns.setdefault(source, asyncio.Semaphore(AT_ONCE))
+        async with asyncio.timeout(TURN_S):
+            await turns.acquire()
+        try:
+            self._check(source)
+            value = await self._read(digest)
+            if value is None and not (verdict := self._misses.judge(source)).remaining:
+                self._paused.put(source, True, ttl=max(1, verdict.reset_ms) / 1000)
+            return value
+        finally:
+            turns.release()
+
+    async def _read(self, digest: str) -> bytes | None:
+        value = await self._store.tokens.get(PREFIX + digest)
+        if value is None:
+            self._unknown.put(digest, True)
+            self._seen.delete(digest)
+        else:
+            self._seen.put(digest, True)
+        return value

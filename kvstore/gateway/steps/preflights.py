@@ -1,0 +1,38 @@
+"""CORS preflights: a browser asks, without credentials, whether it may send a request (Fetch 4.8)."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from kvstore.errors import InvalidArgument
+from kvstore.gateway.call import Call
+from kvstore.http.messages import Response
+
+_METHOD: Final = re.compile(r"[A-Za-z-]{1,32}")
+
+
+def asked_method(call: Call) -> str | None:
+    """The method that a preflight asks about; None for any other request. Raises: InvalidArgument.
+
+    A request with a body is no preflight: a backend that ignores the method would act on that body."""
+    request = call.request
+    if call.method != "OPTIONS" or request.body or request.upload is not None:
+        return None
+    method = request.headers.get("Access-Control-Request-Method")
+    if method is None:
+        return None
+    if not _METHOD.fullmatch(method):
+        raise InvalidArgument("Access-Control-Request-Method must be one method, like POST")
+    return method.upper()
+
+
+def is_preflight(call: Call) -> bool:
+    return call.method == "OPTIONS" and asked_method(call) is not None
+
+
+def answer_options(call: Call) -> None:
+    """The step before a page. A preflight has passed no authentication, so OPTIONS never runs a section."""
+    if call.method == "OPTIONS":
+        head = f"Allow: GET, HEAD, OPTIONS\r\nX-Request-Id: {call.id}\r\n{call.answer_fields}"
+        call.respond(Response(204, head.encode()))

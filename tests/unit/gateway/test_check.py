@@ -1,0 +1,133 @@
+"""`kvgateway --check` refuses what cannot start, and what would start without doing what it says."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from kvstore.gateway import __main__ as main
+from kvstore.gateway import server
+from kvstore.gateway.loading import Source, load
+
+GOOD = {
+    "auth": "none",
+    "backends": {"b": {"urls": ["http://b"]}},
+    "routes": [{"match": "/*", "backend": "b"}],
+}
+SECRET_KEY = {"kty": "oct", "k": "c2VjcmV0" * 6}
+
+
+def routes(*matches):
+    return {"routes": [{"match": each, "backend": "b"} for each in matches]}
+
+
+def page(path, section="/x"):
+    return {"pages": {path: {"sections": {"s": {"backend": "b", "path": section}}}}}
+
+
+@pytest.fixture
+def check(tmp_path, capsys, monkeypatch):
+    """Takes what differs from a good file, and gives the exit code and the standard error."""
+    monkeypatch.setattr(main.logging, "basicConfig", lambda **_: None)
+    monkeypatch.setattr(server, "raise_limit", lambda _: None)
+    (tmp_path / "jwks.json").write_text(json.dumps({"keys": [SECRET_KEY]}))
+
+    def check(changed):
+        (tmp_path / "gateway.yaml").write_text(json.dumps(GOOD | changed))
+        return main.run(["--config", str(tmp_path / "gateway.yaml"), "--check"]), capsys.readouterr().err
+
+    return check
+
+
+@pytest.mark.parametrize(
+    "changed",
+    [
+        routes("/users/me", "/users/{id}", "HEAD /a", "GET /a", "/café/*", "/*"),
+        {"address_limit": "100000/minute"},
+        {"jwt": {"keys": "jwks.json", "algorithms": ["HS256"]}},
+        {"jwt": {"keys": "http://127.0.0.1:1/jwks?a=b"}, "store": ["127.0.0.1:1"]},
+    ],
+)
+def test_a_good_file_passes_without_a_word(check, changed):
+    assert check(changed) == (0, "")
+
+
+@pytest.mark.parametrize(
+    ("changed", "said"),
+    [
+        (routes("/users/:id"), "routes[0].match: '/users/:id' cannot match"),
+        (routes("PSOT /a"), "PSOT is no HTTP method"),
+        (routes("TRACE /a"), "the gateway refuses TRACE"),
+        (routes("/a%2Fb"), "the gateway refuses such requests"),
+        (routes("/a;v=1"), "the gateway refuses such requests"),
+        (
+            routes("/*", "/admin/*"),
+            "routes[1].match: '/admin/*' is never taken, because its requests go to '/*'",
+        ),
+        (routes("GET /home") | page("/home"), "routes[0].match: 'GET /home' is never taken"),
+        (page("/users/<id>"), "pages./users/<id>: 'GET /users/<id>' cannot match"),
+        (page("/users/{id}", "/users/{id}"), "is sent literally"),
+        (page("/home", "/a b"), "pages./home.sections.s.path"),
+        ({"admin": "127.0.0.1:8080"}, "admin: expected another port"),
+        ({"backends": {"b": {"urls": ["http://a..b"]}}}, "backends.b.urls[0]"),
+        ({"backends": {"b": {"urls": ["http://b:0"]}}}, "backends.b.urls[0]"),
+        ({"jwt": {"keys": "jwks.json"}}, "no key is for signatures by RS256"),
+        ({"jwt": {"keys": "http://id/a b"}}, "jwt.keys"),
+    ],
+)
+def test_what_cannot_take_effect_is_refused_and_still_loads_with_a_warning(check, tmp_path, changed, said):
+    code, err = check(changed)
+    assert code == 2
+    assert said in err
+    assert said in load(Source(str(tmp_path / "gateway.yaml"), {})).settings.warnings()[0]
+
+
+@pytest.mark.parametrize(
+    ("changed", "said"),
+    [
+        ({"jwt": {"keys": "htp://id/jwks"}}, "jwt.keys: expected a file, or an http(s) URL"),
+        ({"jwt": {"keys": "https://id:port/jwks"}}, "jwt.keys: expected a file"),
+        ({"jwt": {"keys": "https://[::1/jwks"}}, "jwt.keys: expected a file"),
+        ({"jwt": {"keys": "a\0b"}}, "jwt.keys: expected the name of a file"),
+        ({"tls": {"certificate": "a\0b", "key": "k"}}, "gateway.yaml"),
+        ({"store": [""]}, "store: expected addresses"),
+        ({"listen": "a..b:80"}, "listen: expected a valid host name"),
+        (page("/a b"), "pages./a b: expected a path"),
+        (page("/a?b"), "pages./a?b: expected a path"),
+        ({"a - at `$.b`": 1}, "no such setting 'a - at `$.b`'"),
+        ({"jwt": {"keys": "k", "\ud800": 1}}, r"jwt: no such setting '\ud800'"),
+        ({"auth": "a - at `$.b`"}, "auth: expected one of"),
+        ({"auth": "\ud800"}, "gateway.yaml"),
+        ({"backends": {"\x1b[2J": {}}}, r"backends.\x1b[2J: expected 'urls'"),
+    ],
+)
+def test_what_cannot_start_is_refused_by_name(check, changed, said):
+    code, err = check(changed)
+    assert code == 2
+    assert said in err
+    assert err.strip().isprintable()
+
+
+def test_check_builds_what_starting_builds(check, monkeypatch):
+    def assemble(*_):
+        raise ValueError("no chain")
+
+    monkeypatch.setattr(server, "assemble", assemble)
+    code, err = check({})
+    assert code == 2
+    assert "no chain" in err
+
+
+async def test_a_change_that_cannot_be_built_leaves_the_running_gateway_as_it_was(tmp_path, monkeypatch):
+    monkeypatch.setattr(server, "raise_limit", lambda _: None)
+    file = tmp_path / "gateway.yaml"
+    file.write_text(json.dumps(GOOD))
+    source = Source(str(file), {})
+    running = server.Server(source, load(source))
+    chain, targets = running._gateway.chain, running._parts.registry.targets
+    file.write_text(json.dumps(GOOD | {"backends": {"b": {"urls": ["http://other"]}}}))
+    monkeypatch.setattr("kvstore.gateway.assembly.Chain", None)  # its last step fails
+    await running._load_again(True, (None, None))
+    assert (running._gateway.chain, running._parts.registry.targets) == (chain, targets)
+    assert "the configuration stays as it was" in running._readiness().warnings[0]

@@ -1,0 +1,95 @@
+"""Which route a request takes, and what a browser's preflight reaches."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from kvstore.gateway.openapi import document
+from kvstore.gateway.reading import parse
+from tests.support.gateway import backend, gateway
+from tests.support.http_socket import status_of
+
+
+def routes(url, *matches, auth="none"):
+    listed = [{"match": each, "backend": "b"} for each in matches]
+    return json.dumps({"auth": auth, "backends": {"b": {"urls": [url]}}, "routes": listed})
+
+
+async def ask(running, line, *fields, body=""):
+    head = "".join(f"{each}\r\n" for each in (f"{line} HTTP/1.1", "Host: x", "Connection: close", *fields))
+    return await running.exchange(f"{head}Content-Length: {len(body)}\r\n\r\n{body}".encode())
+
+
+def preflight(method):
+    return "Origin: https://app.example", f"Access-Control-Request-Method: {method}"
+
+
+@pytest.mark.parametrize(
+    ("match", "line"),
+    [
+        ("/users/{id}", "GET /users/7"),
+        ("/café/*", "GET /caf%c3%a9/orders"),
+        ("/%7Eann", "GET /~ann"),
+        ("/users/@me", "GET /users/%40me"),
+        ("/a|b", "GET /a%7Cb"),
+        ("HEAD /a", "HEAD /a"),
+    ],
+)
+async def test_a_request_does_not_slip_past_its_route_to_the_next(match, line):
+    async with backend() as behind, gateway(routes(behind.url, match, "/*")) as running:
+        await ask(running, line)
+        assert running.calls[-1].route == match
+
+
+@pytest.mark.parametrize(
+    ("matches", "method", "taken"),
+    [
+        (["GET /a", "POST /a"], "POST", "POST /a"),
+        (["POST /a", "/*"], "POST", "POST /a"),
+        (["POST /a", "/*"], "PUT", "/*"),
+        (["DELETE /a", "GET /a"], "HEAD", "GET /a"),
+        (["POST /a", "OPTIONS /*"], "POST", "OPTIONS /*"),
+    ],
+)
+async def test_a_preflight_takes_the_route_of_the_method_that_it_asks_about(matches, method, taken):
+    async with backend() as behind, gateway(routes(behind.url, *matches, auth="token")) as running:
+        assert status_of(await ask(running, "OPTIONS /a", *preflight(method))) == 200
+        assert running.calls[-1].route == taken
+        assert behind.requests[-1].startswith(b"OPTIONS /a ")
+
+
+async def test_what_only_looks_like_a_preflight_reaches_no_protected_backend():
+    async with backend() as behind, gateway(routes(behind.url, "POST /a", auth="token")) as running:
+        assert status_of(await ask(running, "OPTIONS /a", *preflight("PUT"))) == 405
+        assert status_of(await ask(running, "OPTIONS /a", *preflight("POST /a"))) == 400
+        assert status_of(await ask(running, "OPTIONS /a", *preflight("POST"), body="{}")) == 401
+        assert not behind.requests
+
+
+@pytest.mark.parametrize(
+    ("auth", "fields", "status"),
+    [
+        ("token", preflight("GET"), 204),
+        ("token", preflight("HEAD"), 204),
+        ("token", preflight("OPTIONS"), 204),
+        ("token", preflight("POST"), 405),
+        ("token", (), 401),
+        ("none", (), 204),
+    ],
+)
+async def test_options_never_runs_a_page(auth, fields, status):
+    async with backend() as behind:
+        config = f"""
+            backends: {{b: {{urls: ["{behind.url}"]}}}}
+            pages: {{/home: {{auth: {auth}, sections: {{me: {{backend: b, path: /me}}}}}}}}
+        """
+        async with gateway(config) as running:
+            assert status_of(await ask(running, "OPTIONS /home", *fields)) == status
+            assert not behind.requests
+
+
+def test_a_placeholder_is_a_declared_parameter_in_openapi():
+    paths = json.loads(document(parse(routes("http://b", "GET /users/{id}"), "gateway.yaml", {})))["paths"]
+    assert [each["name"] for each in paths["/users/{part1}"]["get"]["parameters"]] == ["part1"]
