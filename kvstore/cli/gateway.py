@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import secrets
-import sys
 import time
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -106,14 +105,7 @@ def ls(settings: Settings) -> None:
             for item in client.scan(prefix=PREFIX)
         ]
     columns = ("id", "rate_limit", "period", "expires_at", "allowed_routes")
-    if settings.form() == "table":
-        rows = [{name: _printable(row[name]) for name in columns if name in row} for row in rows]
     output.show_rows(settings.form(), "tokens", rows, columns)
-
-
-def _printable(value: Any) -> str:
-    text = output.cell(value).encode("utf-8", "backslashreplace")
-    return output.printable(text, sys.maxsize)
 
 
 @token.command("revoke", cls=Command, is_write=True, short_help="End a token.")
