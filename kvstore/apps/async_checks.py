@@ -6,8 +6,9 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
+from kvstore import forks
 from kvstore.apps.limit_requests import CHECKS_MAX, Check, Outcome, Told, fitting
-from kvstore.errors import KvError, Unavailable
+from kvstore.errors import Unavailable
 
 HOLD_S: Final = 0.01
 """For so long checks wait for the answer to those before them, to leave together."""
@@ -16,18 +17,24 @@ Send = Callable[[list[Check], Told], Awaitable[None]]
 """Sends checks in one request, and tells the outcome of each as soon as it is known."""
 
 
-class AsyncChecks:
+class AsyncChecks(forks.PerProcess):
     def __init__(self, send: Send) -> None:
+        super().__init__()
         self._send = send
-        self._waiting: list[tuple[Check, asyncio.Future[Outcome]]] = []
+        self._on_fork()
+
+    def _on_fork(self) -> None:
+        """A child has nothing under way, whatever its parent had."""
+        self._waiting: list[tuple[Check, asyncio.Future[Outcome | Exception]]] = []
         self._busy_count = 0
         self._timer: asyncio.TimerHandle | None = None
         self._tasks = set[asyncio.Task[None]]()
 
     async def ask(self, check: Check) -> Mapping[str, Any]:
-        """What the cluster says to one check. Raises the `KvError` it ended with."""
+        """What the cluster says to one check. Raises the error that it ended with."""
+        self._notice_fork()
         loop = asyncio.get_running_loop()
-        waiter: asyncio.Future[Outcome] = loop.create_future()
+        waiter: asyncio.Future[Outcome | Exception] = loop.create_future()
         self._waiting.append((check, waiter))
         if len(self._waiting) == 1:
             # Those that are made in this pass of the loop go with it.
@@ -37,7 +44,7 @@ class AsyncChecks:
         elif len(self._waiting) >= CHECKS_MAX:
             self._leave()
         outcome = await waiter
-        if isinstance(outcome, KvError):
+        if isinstance(outcome, Exception):
             raise outcome
         return outcome
 
@@ -54,16 +61,16 @@ class AsyncChecks:
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _carry(self, leaving: list[tuple[Check, asyncio.Future[Outcome]]]) -> None:
-        def told(number: int, outcome: Outcome) -> None:
+    async def _carry(self, leaving: list[tuple[Check, asyncio.Future[Outcome | Exception]]]) -> None:
+        def told(number: int, outcome: Outcome | Exception) -> None:
             waiter = leaving[number][1]
             if not waiter.done():
                 waiter.set_result(outcome)
 
-        error: KvError = Unavailable("no verdict in time")
+        error: Exception = Unavailable("no verdict in time")
         try:
             await self._send([check for check, _ in leaving], told)
-        except KvError as failure:
+        except Exception as failure:  # noqa: BLE001 - the callers raise it, and take only a KvError for an outage
             error = failure
         finally:
             for number in range(len(leaving)):

@@ -5,7 +5,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Mapping
 from contextlib import suppress
 from types import TracebackType
@@ -13,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.apps.async_checks import AsyncChecks
 from kvstore.apps.contact import ELECTION_S, SILENCE_S, ask
+from kvstore.apps.following import AsyncFollowing, Copy
 from kvstore.apps.limit_requests import Check, Told, packed
 from kvstore.apps.policy_copy import PREFIX
 from kvstore.apps.shared_limits import Asked, Holding, Own, SharedLimits, check_cost
@@ -21,12 +21,11 @@ from kvstore.client.aio.client import AsyncClient
 from kvstore.client.aio.driver import event
 from kvstore.client.clock import claim_s
 from kvstore.client.plan import Call
-from kvstore.errors import KvError, NotApplied, Unavailable
+from kvstore.errors import KvError, NotApplied
 
 if TYPE_CHECKING:
+    from kvstore.client import Change
     from kvstore.client.arguments import Duration
-
-log = logging.getLogger(__name__)
 
 
 class AsyncLimiter:
@@ -41,11 +40,15 @@ class AsyncLimiter:
     def __init__(self, kv: AsyncClient) -> None:
         if not isinstance(kv, AsyncClient):
             raise TypeError(f"expected an AsyncClient, not {type(kv).__name__}")
-        self._kv = kv
         self._driver = kv._driver
-        self._limits = SharedLimits(claim_s)
         self._checks = AsyncChecks(self._send)
-        self._follower: asyncio.Task[None] | None = None
+        self._forked()
+        copy = Copy(self._take_change, self._forked, self._cut)
+        self._following = AsyncFollowing(kv, copy, prefix=PREFIX, snapshot=True)
+
+    def _forked(self) -> None:
+        """A child holds nothing in advance: what its parent took is the parent's."""
+        self._limits = SharedLimits(claim_s)
         self._has_policies = asyncio.Event()
         self._tasks = set[asyncio.Task[None]]()
         """They take something in advance while nobody waits for it."""
@@ -65,11 +68,13 @@ class AsyncLimiter:
 
     async def close(self) -> None:
         """End what goes on in the background. The client stays open."""
-        tasks = [*self._tasks, *([] if self._follower is None else [self._follower])]
-        for task in tasks:
+        self._following.close()
+        self._limits.stop_following()
+        for task in self._tasks:
             task.cancel()
-        if tasks:
-            await asyncio.wait(tasks)
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+        await self._following.wait_closed()
 
     async def check(
         self,
@@ -95,9 +100,11 @@ class AsyncLimiter:
         Raises:
             InvalidArgument: an argument is wrong, or the cost is above what a policy ever admits.
             Unavailable: no node has answered since this limiter was made.
+            RuntimeError: this is another event loop than that of the client.
         """
+        self._following.start()
         if not self._has_policies.is_set():
-            await self._begin()
+            await self._wait_for_policies()
         asked = self._limits.asked((user, key, ip, endpoint, tier), own)
         if cost != 1 or type(cost) is not int:
             check_cost(cost)
@@ -122,6 +129,7 @@ class AsyncLimiter:
         own: Own = (),
     ) -> Verdict | None:
         """The verdict of `check` if nothing has to be waited for. None: nothing was charged, ask `check`."""
+        self._following.check()
         if not self._has_policies.is_set():
             return None
         asked = self._limits.asked((user, key, ip, endpoint, tier), own)
@@ -152,28 +160,22 @@ class AsyncLimiter:
         plan = ask(self._driver.core, self._limits.contact, checks, told, ELECTION_S, event())
         await self._driver.drive(plan)
 
-    async def _begin(self) -> None:
-        """Follow the policies, and wait for them as long as for a check."""
-        self._driver.check_loop()
+    async def _wait_for_policies(self) -> None:
+        """For as long as for a check, counted from the first one."""
         loop = asyncio.get_running_loop()
-        if self._follower is None or self._follower.done():
-            self._follower = loop.create_task(self._follow(), name="kvstore-policies")
-            self._wait_until = loop.time() + SILENCE_S
+        self._wait_until = self._wait_until or loop.time() + SILENCE_S
         if loop.time() < self._wait_until:
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(self._wait_until):
                     await self._has_policies.wait()
 
-    async def _follow(self) -> None:
-        try:
-            async for change in self._kv.watch(prefix=PREFIX, snapshot=True):
-                self._limits.learn(change)
-                self._has_policies.set()
-        except Unavailable:
-            pass  # the client was closed
-        except KvError as error:
-            log.warning("each check is sent to the cluster, for its policies cannot be read: %s", error)
-            self._has_policies.set()  # nobody need wait for them
+    def _take_change(self, change: Change) -> None:
+        self._limits.learn(change)
+        self._has_policies.set()
+
+    def _cut(self, error: KvError) -> None:
+        self._limits.stop_following()
+        self._has_policies.set()  # nobody need wait for them
 
     def _take_soon(self, asked: Asked) -> None:
         for holding, call in self._limits.takes(asked):

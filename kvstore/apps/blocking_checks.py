@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from kvstore import forks
 from kvstore.apps.limit_requests import Check, Outcome, Told, fitting
-from kvstore.client import forks
 from kvstore.errors import KvError, Unavailable
 
 HOLD_S: Final = 0.01
@@ -29,15 +29,15 @@ class _Waiter:
         self.outcome: Outcome | None = None
 
 
-class BlockingChecks:
+class BlockingChecks(forks.PerProcess):
     """One of the threads that wait carries the checks of all that have as much time as it has."""
 
     def __init__(self, send: Send) -> None:
+        super().__init__()
         self._send = send
-        self.forked()
-        forks.tell(self)
+        self._on_fork()
 
-    def forked(self) -> None:
+    def _on_fork(self) -> None:
         """A child has nothing under way, whatever its parent had."""
         self._changed = threading.Condition(threading.Lock())
         self._waiting: list[_Waiter] = []
@@ -45,6 +45,7 @@ class BlockingChecks:
 
     def ask(self, check: Check, limit_s: float) -> Mapping[str, Any]:
         """What the cluster says to one check. Raises the `KvError` it ended with."""
+        self._notice_fork()
         mine = _Waiter(check, limit_s)
         deadline = time.monotonic() + limit_s
         with self._changed:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections.abc import Mapping
@@ -11,20 +10,20 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.apps.blocking_checks import BlockingChecks
 from kvstore.apps.contact import SILENCE_S, ask
+from kvstore.apps.following import Copy, Following
 from kvstore.apps.limit_requests import Check, Told, packed
 from kvstore.apps.policy_copy import PREFIX
 from kvstore.apps.shared_limits import Asked, Holding, SharedLimits, check_cost
 from kvstore.apps.verdict import Verdict
-from kvstore.client import Client, forks
+from kvstore.client import Client
 from kvstore.client.blocking.driver import event
 from kvstore.client.clock import claim_s
 from kvstore.client.plan import Call
-from kvstore.errors import KvError, NotApplied, Unavailable
+from kvstore.errors import KvError, NotApplied
 
 if TYPE_CHECKING:
+    from kvstore.client import Change
     from kvstore.client.arguments import Duration
-
-log = logging.getLogger(__name__)
 
 
 class BlockingLimiter:
@@ -39,20 +38,11 @@ class BlockingLimiter:
     def __init__(self, kv: Client) -> None:
         if not isinstance(kv, Client):
             raise TypeError(f'expected a limit like "100/minute" or a Client, not {type(kv).__name__}')
-        self._kv = kv
         self._driver = kv._driver
         self._checks = BlockingChecks(self._send)
-        self.forked()
-        forks.tell(self)
-
-    def forked(self) -> None:
-        """A child holds nothing in advance: what its parent took is the parent's."""
-        self._limits = SharedLimits(claim_s)
-        self._lock = threading.Lock()
-        """Held while something is decided, never while anybody waits."""
-        self._has_policies = threading.Event()
-        self._follower: threading.Thread | None = None
-        self._wait_until = 0.0
+        self._forked()
+        copy = Copy(self._take_change, self._forked, self._cut)
+        self._following = Following(kv, copy, prefix=PREFIX, snapshot=True)
 
     def check(
         self,
@@ -67,8 +57,9 @@ class BlockingLimiter:
     ) -> Verdict:
         """Charge all policies that count the request or, if one of them refuses, none. Arguments and errors
         are those of `AsyncLimiter.check`."""
+        self._following.start()
         if not self._has_policies.is_set():
-            self._begin()
+            self._wait_for_policies()
         check_cost(cost)
         with self._lock:
             asked = self._limits.asked((user, key, ip, endpoint, tier))
@@ -104,26 +95,10 @@ class BlockingLimiter:
         plan = ask(self._driver.core, self._limits.contact, checks, told, limit_s, event())
         self._driver.drive(plan, is_shared=True)
 
-    def _begin(self) -> None:
-        """Follow the policies, and wait for them as long as for a check."""
-        with self._lock:
-            if self._follower is None or not self._follower.is_alive():
-                self._follower = threading.Thread(target=self._follow, name="kvstore-policies", daemon=True)
-                self._follower.start()
-                self._wait_until = time.monotonic() + SILENCE_S
+    def _wait_for_policies(self) -> None:
+        """For as long as for a check, counted from the first one."""
+        self._wait_until = self._wait_until or time.monotonic() + SILENCE_S
         self._has_policies.wait(max(0.0, self._wait_until - time.monotonic()))
-
-    def _follow(self) -> None:
-        try:
-            for change in self._kv.watch(prefix=PREFIX, snapshot=True):
-                with self._lock:
-                    self._limits.learn(change)
-                self._has_policies.set()
-        except Unavailable:
-            pass  # the client was closed
-        except KvError as error:
-            log.warning("each check is sent to the cluster, for its policies cannot be read: %s", error)
-            self._has_policies.set()  # nobody need wait for them
 
     def _take(self, holding: Holding, call: Call[Mapping[str, Any]]) -> None:
         answer: Mapping[str, Any] = {}
@@ -134,3 +109,23 @@ class BlockingLimiter:
         finally:
             with self._lock:
                 self._limits.granted(holding, answer, asked_ms)
+
+    # The copy of the policies.
+
+    def _forked(self) -> None:
+        """A child holds nothing in advance: what its parent took is the parent's."""
+        self._limits = SharedLimits(claim_s)
+        self._lock = threading.Lock()
+        """Held while something is decided, never while anybody waits."""
+        self._has_policies = threading.Event()
+        self._wait_until: float = 0.0
+
+    def _take_change(self, change: Change) -> None:
+        with self._lock:
+            self._limits.learn(change)
+        self._has_policies.set()
+
+    def _cut(self, error: KvError) -> None:
+        with self._lock:
+            self._limits.stop_following()
+        self._has_policies.set()  # nobody need wait for them

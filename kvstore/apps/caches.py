@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import functools
 import inspect
+import threading
 import time
 from collections.abc import Awaitable, Callable, Hashable
-from threading import RLock
+from types import CoroutineType
 from typing import Any, Final, Generic, NamedTuple, TypeVar, cast, overload
 
+from kvstore.apps.functions import FunctionCall, not_cached, qualified_name, unwrapped
 from kvstore.apps.loads import ABSENT, Absent, Loads
 from kvstore.cache.entries import Entries
 from kvstore.errors import InvalidArgument
@@ -51,12 +53,12 @@ class Cache(Generic[K, V]):
         ttl: float | str | None = None,
         weigh: Callable[[V], int] | None = None,
     ) -> None:
-        # Values may have finalizers that come back to this cache.
-        self._lock = RLock()
-        self._entries = Entries(capacity, policy, time.monotonic, self._lock)
+        self._loads: Loads[K, V] = Loads(self._find, self._keep, self._forked)
+        self._entries = Entries(capacity, policy, time.monotonic, self._loads.lock)
         self._ttl_s = _seconds(ttl)
         self._weigh = weigh
-        self._loads: Loads[K, V] = Loads(self._lock, self._find, self._keep)
+        self._decorated: set[str] = set()
+        """The qualified names of the functions."""
         if type(self).get is Cache.get:
             # The call in between would be a quarter of a hit.
             self.get = self._entries.get  # type: ignore[method-assign]
@@ -76,23 +78,23 @@ class Cache(Generic[K, V]):
         """`ttl` is for this entry, in place of the cache's. A value that is heavier than the capacity is not
         kept."""
         ttl_s = self._ttl_s if ttl is None else _seconds(ttl)
-        with self._lock:
+        with self._loads.lock:
             self._loads.forget(key)
             self._entries.put(key, value, self._weight(value), ttl_s)
 
     def delete(self, key: K) -> bool:
         """Whether it was there. What is being loaded for the key at this moment will not be kept."""
-        with self._lock:
+        with self._loads.lock:
             self._loads.forget(key)
             return self._entries.delete(key)
 
     def clear(self) -> None:
-        with self._lock:
+        with self._loads.lock:
             self._loads.forget_all()
             self._entries.clear()
 
     def stats(self) -> CacheStats:
-        with self._lock:
+        with self._loads.lock:
             entries = self._entries
             return CacheStats(len(entries), entries.weight, entries.hits, entries.misses, entries.evictions)
 
@@ -101,12 +103,14 @@ class Cache(Generic[K, V]):
     def get_or_load(self, key: K, load: Callable[[K], V]) -> V:
         """What is kept, or else what `load(key)` returns, which is kept then. Who asks for the key meanwhile
         waits for the same load; its exception reaches all of them and is not kept."""
-        return self._loads.get(key, load)
+        found: V | Absent = self._entries.get(key, ABSENT)
+        return self._loads.get(key, functools.partial(_loaded, load)) if found is ABSENT else found
 
     async def get_or_await(self, key: K, load: Callable[[K], Awaitable[V]]) -> V:
         """`get_or_load` with a `load` that is awaited. If the one who loads is cancelled, another of those
         who wait goes on."""
-        return await self._loads.get_async(key, load)
+        found: V | Absent = self._entries.get(key, ABSENT)
+        return await self._loads.get_async(key, load) if found is ABSENT else found
 
     def cached(self, function: F) -> F:
         """Decorate a function, `def` or `async def`: its results are kept by its arguments, which must be
@@ -116,8 +120,9 @@ class Cache(Generic[K, V]):
             def load_user(name): ...
         """
         calls = cast("Cache[Any, Any]", self)
+        self._decorated.add(qualified_name(function))
         made: Any
-        if inspect.iscoroutinefunction(function):
+        if inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__):
 
             async def made(*args: Any, **keywords: Any) -> Any:
                 return await calls.get_or_await(
@@ -133,11 +138,24 @@ class Cache(Generic[K, V]):
         return cast("F", functools.wraps(function)(made))
 
     def forget(self, cached: Callable[..., Any], *args: Any, **keywords: Any) -> bool:
-        """Forget what a decorated function returned for these arguments: `users.forget(load_user, "ann")`."""
-        return self.delete(cast("K", _call(getattr(cached, "__wrapped__", cached), args, keywords)))
+        """Forget what a decorated function or method returned for these arguments, and say whether it was
+        kept: `users.forget(load_user, "ann")`. Raises TypeError if this cache has not decorated it."""
+        layers = unwrapped(FunctionCall(cached, args, keywords))
+        calls = [each for each in layers if qualified_name(each.function) in self._decorated]
+        if not calls:
+            raise not_cached(cached)
+        # Wrappers have the name of what they wrap, so any of them may be the one whose results are kept.
+        keys = [_call(*each) for each in calls]
+        return sum(self.delete(cast("K", key)) for key in [*filter(_is_hashable, keys)] or keys) > 0
+
+    def _forked(self, lock: threading.RLock) -> None:
+        """The entries stay, unless a thread of the parent was in the middle of changing them."""
+        inherited, self._entries.alone = self._entries.alone, lock
+        if inherited is not None and not inherited.acquire(False):
+            self._entries.clear()
 
     def _find(self, key: K) -> V | Absent:
-        found: V | Absent = self._entries.get(key, ABSENT)
+        found: V | Absent = self._entries.peek(key, ABSENT)
         return found
 
     def _keep(self, key: K, value: V) -> None:
@@ -154,6 +172,25 @@ class Cache(Generic[K, V]):
 
 def _call(function: Callable[..., Any], args: tuple[Any, ...], keywords: dict[str, Any]) -> Hashable:
     return function, args, tuple(sorted(keywords.items()))
+
+
+def _is_hashable(key: Hashable) -> bool:
+    try:
+        hash(key)
+    except TypeError:
+        return False
+    return True
+
+
+def _loaded(load: Callable[[K], V], key: K) -> V:
+    value = load(key)
+    if isinstance(value, CoroutineType):
+        value.close()
+        raise TypeError(
+            "the function returned a coroutine, which cannot be kept: use get_or_await, or decorate the "
+            "`async def` itself"
+        )
+    return value
 
 
 def _seconds(ttl: float | str | None) -> float | None:

@@ -3,24 +3,36 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import json
 import logging
 import threading
-from collections.abc import Callable, Mapping
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Callable, Coroutine, Mapping
+from concurrent.futures import Future
+from contextlib import suppress
+from copy import copy
+from types import CoroutineType, TracebackType
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
-from kvstore.apps.following import AsyncFollowing, Following
+from kvstore.apps.following import AsyncFollowing, Copy, Following, is_refusal
 from kvstore.client import Delete, Expire, Put, Resynced, arguments
-from kvstore.errors import InvalidArgument, Unavailable
+from kvstore.errors import InvalidArgument, KvError, Unavailable
 from kvstore.experiments.document import parse_design
 from kvstore.experiments.experiment import UNKNOWN, Experiment, Variant
 
 if TYPE_CHECKING:
-    from kvstore.client import AsyncClient, AsyncWatch, Change, Client, Watch
+    from kvstore.client import AsyncClient, Change, Client
     from kvstore.client.arguments import Duration
 
+E = TypeVar("E", threading.Event, asyncio.Event)
+
 PREFIX: Final = b"_experiments/"
+FIRST_S: Final = 5.0
+"""How long the first call waits for the experiments."""
+EXPOSURES_MAX: Final = 10_000
+"""So many calls of an `async def` on_exposure may be under way. Further exposures are logged as lost."""
+EXPOSURES_S_MAX: Final = 5.0
+"""How long the end of an `async with` block waits for those calls."""
 
 log = logging.getLogger(__name__)
 
@@ -36,21 +48,49 @@ class Exposure(NamedTuple):
 OnExposure = Callable[[Exposure], object]
 
 
-class _Copy:
-    """All experiments of the cluster, as a watch tells of them."""
+class _Copy(Generic[E]):
+    """All experiments of the cluster, as a watch reports them."""
 
-    def __init__(self, on_exposure: OnExposure | None, whole: threading.Event | asyncio.Event) -> None:
-        self.whole = whole
-        """Set when all have been read."""
+    def __init__(self, on_exposure: OnExposure | None, new_event: Callable[[], E]) -> None:
+        self.is_current = False
+        """All have been read in this process, or it has given up waiting and uses its parent's."""
+        self.was_read = False
+        """All have been read, perhaps by the parent process."""
+        self._new_event: Callable[[], E] = new_event
+        self.answered: E = new_event()
+        """Set when the store has sent the experiments, or has refused to."""
+        self._error: KvError | None = None
         self._on_exposure = on_exposure
         self._experiments: dict[str, Experiment | None] = {}
+        self.callbacks = Copy(self.take, self.forked, self.cut)
+
+    def cut(self, error: KvError) -> None:
+        self._error = error
+        if is_refusal(error):
+            self.answered.set()
+        else:
+            self.answered.clear()
+
+    def forked(self) -> None:
+        self.is_current, self.answered, self._error = False, self._new_event(), None
+
+    def check_read(self) -> None:
+        """After the wait for `answered`, raise the reason why the experiments are not known."""
+        error = self._error
+        if self.is_current:
+            return
+        if error is not None and is_refusal(error):
+            raise copy(error)
+        cause = "" if error is None else f": {error}"
+        raise Unavailable(f"the experiments could not be read in time{cause}")
 
     def take(self, change: Change) -> None:
         match change:
             case Resynced(items):
                 read = {_name(item.key): self._read(item.key, item.value) for item in items}
                 self._experiments = read
-                self.whole.set()
+                self.is_current = self.was_read = True
+                self.answered.set()
             case Put(key, value):
                 self._experiments[_name(key)] = self._read(key, value)
             case Delete(key) | Expire(key):
@@ -75,8 +115,21 @@ class _Copy:
             return UNKNOWN
         variant = experiment.assign(user, attributes)
         if self._on_exposure is not None and variant.is_exposed:
-            self._on_exposure(Exposure(name, user, variant))
-        return variant
+            self._on_exposure(Exposure(name, user, _own(variant)))
+        return _own(variant)
+
+
+def _own(variant: Variant) -> Variant:
+    """The variant with a value that its receiver may change."""
+    if isinstance(variant.value, dict | list):
+        return Variant(variant.name, _copied(variant.value), variant.reason)
+    return variant
+
+
+def _copied(value: Any) -> Any:
+    if type(value) is dict:
+        return {name: _copied(each) for name, each in value.items()}
+    return [_copied(each) for each in value] if type(value) is list else value
 
 
 def _name(key: bytes) -> str:
@@ -94,9 +147,16 @@ class Experiments:
     """
 
     def __init__(self, kv: Client, *, on_exposure: OnExposure | None = None) -> None:
-        self._whole = threading.Event()
-        self._copy = _Copy(on_exposure, self._whole)
-        self._following = Following(kv, _watch, _nothing, self._copy.take)
+        advice = "use AsyncExperiments, or a plain `def`"
+        if inspect.iscoroutinefunction(on_exposure):
+            raise TypeError(f"on_exposure is an `async def`, which is not awaited here: {advice}")
+
+        def expose(exposure: Exposure) -> None:
+            assert on_exposure is not None
+            arguments.synchronous(on_exposure(exposure), "on_exposure", advice)
+
+        self._copy = _Copy(None if on_exposure is None else expose, lambda: threading.Event())
+        self._following = Following(kv, self._copy.callbacks, prefix=PREFIX, snapshot=True)
 
     def __enter__(self) -> Experiments:
         return self
@@ -113,18 +173,35 @@ class Experiments:
         """End the watch. Closing the client does so too."""
         self._following.close()
 
-    def ready(self, timeout: Duration = 5.0) -> None:
-        """Wait until all experiments have been read. The first `variant` does so too. Raises Unavailable."""
+    def ready(self, timeout: Duration = FIRST_S) -> None:
+        """Wait until all experiments have been read. The first `variant` of each process does so too.
+
+        Raises:
+            Unavailable: the store did not answer in time.
+            Unauthenticated, Denied: the client has no token, or no grant to read `_experiments/`.
+        """
         self._following.start()
-        if not self._whole.wait(arguments.seconds(timeout, "timeout", may_be_zero=True)):
-            raise Unavailable("the experiments could not be read in time")
+        limit_s = arguments.seconds(timeout, "timeout", may_be_zero=True)
+        if not self._copy.is_current:
+            self._copy.answered.wait(limit_s)
+            self._copy.check_read()
 
     def variant(self, experiment: str, /, user: str, **attributes: Any) -> Variant:
         """What the user gets. `user` is what is assigned: whoever has the same gets the same."""
         self._following.start()
-        if not self._whole.is_set():
-            self.ready()
+        if not self._copy.is_current:
+            self._read_first()
         return self._copy.assign(experiment, user, attributes)
+
+    def _read_first(self) -> None:
+        try:
+            self.ready(FIRST_S)
+        except Unavailable as error:
+            if not self._copy.was_read:
+                raise
+            # An outage, in which the parent goes on with these experiments too.
+            log.warning("%s, so those from before the fork stay in force until the store answers", error)
+            self._copy.is_current = True
 
 
 class AsyncExperiments:
@@ -132,15 +209,23 @@ class AsyncExperiments:
 
     async with AsyncExperiments(kv) as experiments:
         experiments.variant("button", user="ann").name
+
+    An `async def` on_exposure runs as a task of the client's event loop.
     """
 
     def __init__(self, kv: AsyncClient, *, on_exposure: OnExposure | None = None) -> None:
-        self._whole = asyncio.Event()
-        self._copy = _Copy(on_exposure, self._whole)
-        self._following = AsyncFollowing(kv, _watch_async, _nothing, self._copy.take)
+        self._on_exposure = on_exposure
+        self._copy = _Copy(None if on_exposure is None else self._expose, asyncio.Event)
+        self._following = AsyncFollowing(kv, self._copy.callbacks, prefix=PREFIX, snapshot=True)
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._exposing = set[Future[Any]]()
 
     async def __aenter__(self) -> AsyncExperiments:
-        await self.ready()
+        try:
+            await self.ready()
+        except BaseException:
+            self.close()
+            raise
         return self
 
     async def __aexit__(
@@ -150,34 +235,53 @@ class AsyncExperiments:
         trace: TracebackType | None,
     ) -> None:
         self.close()
+        if self._exposing:
+            await asyncio.wait([*map(asyncio.wrap_future, list(self._exposing))], timeout=EXPOSURES_S_MAX)
 
     def close(self) -> None:
         """End the watch. Closing the client does so too."""
         self._following.close()
 
-    async def ready(self, timeout: Duration = 5.0) -> None:  # noqa: ASYNC109 - as all calls of a client
-        """Wait until all experiments have been read. Raises Unavailable."""
+    async def ready(self, timeout: Duration = FIRST_S) -> None:  # noqa: ASYNC109 - as all calls of a client
+        """Wait until all experiments have been read, in each process. Raises as `Experiments.ready` does."""
         self._following.start()
-        try:
-            async with asyncio.timeout(arguments.seconds(timeout, "timeout", may_be_zero=True)):
-                await self._whole.wait()
-        except TimeoutError:
-            raise Unavailable("the experiments could not be read in time") from None
+        if self._loop is not asyncio.get_running_loop():
+            self._loop, self._exposing = asyncio.get_running_loop(), set()
+        limit_s = arguments.seconds(timeout, "timeout", may_be_zero=True)
+        if not self._copy.is_current:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(limit_s):
+                    await self._copy.answered.wait()
+            self._copy.check_read()
 
     def variant(self, experiment: str, /, user: str, **attributes: Any) -> Variant:
-        """What the user gets. Raises Unavailable before `ready`."""
-        if not self._whole.is_set():
-            raise Unavailable("the experiments have not been read: `await ready()` first")
+        """What the user gets. Raises Unavailable before `ready`, and RuntimeError if the event loop has ended
+        while this object and its client are still open."""
+        self._following.check()
+        if not self._copy.is_current:
+            raise Unavailable("the experiments have not been read in this process: `await ready()` first")
         return self._copy.assign(experiment, user, attributes)
 
+    def _expose(self, exposure: Exposure) -> None:
+        assert self._on_exposure is not None
+        result = self._on_exposure(exposure)
+        if isinstance(result, CoroutineType):
+            self._run(result)
 
-def _watch(kv: Client) -> Watch:
-    return kv.watch(prefix=PREFIX, snapshot=True)
+    def _run(self, exposing: Coroutine[Any, Any, Any]) -> None:
+        """From any thread: web frameworks run handlers that are a plain `def` beside the loop."""
+        assert self._loop is not None, "`ready` has run"
+        if len(self._exposing) >= EXPOSURES_MAX:
+            exposing.close()
+            log.warning("an exposure is lost: %d calls of on_exposure have not ended yet", EXPOSURES_MAX)
+            return
+        running = asyncio.run_coroutine_threadsafe(exposing, self._loop)
+        self._exposing.add(running)
+        running.add_done_callback(self._on_exposed)
 
-
-def _watch_async(kv: AsyncClient) -> AsyncWatch:
-    return kv.watch(prefix=PREFIX, snapshot=True)
-
-
-def _nothing() -> None:
-    """A watch that has begun tells everything."""
+    def _on_exposed(self, running: Future[Any]) -> None:
+        self._exposing.discard(running)
+        if running.cancelled():
+            log.warning("an exposure may be lost: its call of on_exposure was cancelled")
+        elif running.exception() is not None:
+            log.error("on_exposure has failed", exc_info=running.exception())

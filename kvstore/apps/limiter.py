@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Mapping
-from threading import Lock
 from typing import TYPE_CHECKING, Any, Final, overload
 
+from kvstore import forks
 from kvstore.errors import InvalidArgument
 from kvstore.limiter.algorithms import Verdict
 from kvstore.limiter.counters import Counters
@@ -18,6 +19,25 @@ if TYPE_CHECKING:
 
 BYTES_MAX: Final = 64 << 20
 BYTES_MAX_LEAST: Final = 1 << 20
+HELD_S_MAX: Final = 1.0
+"""No living thread holds the lock of the counters for so long."""
+
+
+class _Guard(forks.PerProcess):
+    """The lock of the counters. The pid costs a third of a check, so it is read only if the lock is held."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.lock = threading.Lock()
+
+    def _on_fork(self) -> None:
+        """Free the lock if a thread of the parent held it."""
+        self.lock.acquire(timeout=HELD_S_MAX)
+        self.lock.release()
+
+    def pause(self, seconds: float) -> None:
+        self._notice_fork()
+        time.sleep(seconds)
 
 
 class Limiter:
@@ -50,7 +70,8 @@ class Limiter:
         if bytes_max < BYTES_MAX_LEAST:
             raise InvalidArgument(f"bytes_max must be at least {BYTES_MAX_LEAST}, got {bytes_max}")
         self._limit = parse_limit({"rate": limit} if isinstance(limit, str) else limit)
-        self._counters = Counters(bytes_max, time.monotonic_ns, Lock(), time.sleep)
+        self._guard = _Guard()
+        self._counters = Counters(bytes_max, time.monotonic_ns, self._guard.lock, self._guard.pause)
 
     def allow(self, name: str = "", cost: int = 1) -> bool:
         """Whether a request of `name` may pass, which is then counted."""
@@ -66,6 +87,8 @@ class Limiter:
 
     def reset(self, name: str = "") -> None:
         """Forget what `name` has spent."""
+        if self._guard.lock.locked():
+            self._guard.pause(0)
         self._counters.reset(name)
 
     def _check(self, name: Any, cost: Any) -> None:

@@ -13,7 +13,7 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 from urllib.parse import unquote
 
 from limits.aio import storage as aio
@@ -26,11 +26,12 @@ from kvstore.apps.limit_requests import Check, Told, packed
 from kvstore.client import AsyncClient, Client
 from kvstore.errors import InvalidArgument, KvError
 from kvstore.limiter.limit import RATE_MAX
+from kvstore.wire.limit_bodies import STORAGE_NAME
 
 if TYPE_CHECKING:
     from kvstore.client.trust import Trust
 
-NAME: Final = "limits"
+NAME: Final = STORAGE_NAME
 """Of the limits that these checks bring; keys of `limits` are their subjects."""
 REVISION: Final = 1
 """Of all limits that charge. A counter is read by a later one, whose numbers hold for that reading alone."""
@@ -83,6 +84,11 @@ def _full(key: str, count: int, period_s: int) -> Fields:
     return _check(_log(key, count, period_s, REVISION + 1))
 
 
+def _filled(key: str, count: int, period_s: int) -> Fields:
+    """A sliding counter at `count`, by a limit of as many: it tells when it has room for one more."""
+    return _check(_counter(key, count, period_s, REVISION + 1))
+
+
 def _weighted(key: str, period_s: int) -> Fields:
     """All that a sliding counter counts, whatever its limit: what is left of the window before, too."""
     return _check(_counter(key, RATE_MAX, period_s, REVISION + 1))
@@ -92,7 +98,7 @@ def _weighted(key: str, period_s: int) -> Fields:
 
 
 def _spent(answer: Fields) -> int:
-    """What counts at the moment. Policies of the cluster that count everybody stand before our own limit."""
+    """What counts at the moment. Older nodes put policies that count everybody before our own limit."""
     found = answer["limits"][-1]
     return int(found["count"] if found["limit"] is None else found["limit"] - found["remaining"])
 
@@ -109,6 +115,17 @@ def _reset_s(answer: Fields) -> float:
 def _start_s(answer: Fields, count: int, period_s: int) -> float:
     """When the first of the entries was made; now if there is none."""
     return _wall_s() + (answer["retry_after_ms"] / 1000 - period_s if count else 0)
+
+
+def _windows(count: int, room_s: float, period_s: int) -> tuple[int, float, int, float]:
+    """Two windows, each as count and time to live, from which `limits` computes this count and `room_s` as
+    the time until the reset. It takes the current window's time modulo the period, or the previous one's
+    modulo the period divided by its count."""
+    if room_s < period_s:
+        return 0, 0.0, count, period_s + room_s
+    # The cluster rounds the previous window's share up, so room can be two periods away. Only a fraction of a
+    # hit lasts so long in that formula.
+    return cast("int", 0.25), 4 * period_s * count + room_s, 0, 0.0
 
 
 def _wall_s() -> float:
@@ -155,6 +172,8 @@ class KvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         return KvError
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
+        if amount == 0:
+            return self.get(key)
         return _counted(self._charge(_count(key, expiry), amount))
 
     def get(self, key: str) -> int:
@@ -164,21 +183,26 @@ class KvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         return _wall_s() + _reset_s(self._peek(_window(key)))
 
     def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        if amount == 0:
+            return True
         return amount <= limit and bool(self._charge(_log(key, limit, expiry), amount)["allowed"])
 
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
-        found = self._peek(_check(_log(key, limit, expiry)))
+        found = self._peek(_check(_log(key, max(1, limit), expiry)))
         count = _spent(found)
         if found["allowed"] and count:
             found = self._peek(_full(key, count, expiry))
         return _start_s(found, count, expiry), count
 
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        if amount == 0:
+            return True
         return amount <= limit and bool(self._charge(_counter(key, limit, expiry), amount)["allowed"])
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
-        found = self._peek(_weighted(key, expiry))
-        return 0, 0.0, _spent(found), _reset_s(found)
+        count = _spent(self._peek(_weighted(key, expiry)))
+        room_ms = self._peek(_filled(key, count, expiry))["retry_after_ms"] if count else 0
+        return _windows(count, room_ms / 1000, expiry)
 
     def clear(self, key: str) -> None:
         self._driver.call(limit_requests.reset(NAME, key), None)
@@ -195,6 +219,18 @@ class KvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
 
     def reset(self) -> int | None:
         raise NotImplementedError(NO_RESET)
+
+
+class _OfLoop:
+    """The client of one event loop."""
+
+    def __init__(self, kv: AsyncClient) -> None:
+        self.driver = kv._driver
+        self.checks = AsyncChecks(self._send)
+        self.lifetime = _open_with_loop(kv)
+
+    async def _send(self, checks: list[Check], told: Told) -> None:
+        await self.driver.call(limit_requests.check(checks, told), None)
 
 
 async def _open_with_loop(kv: AsyncClient) -> AsyncGenerator[None, None]:
@@ -217,39 +253,34 @@ class AsyncKvStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindowCoun
     ) -> None:
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
         self._new_client = partial(AsyncClient, *_endpoints(uri, tls), timeout=timeout, token=token, tls=tls)
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._connect()  # a URL that is wrong is told at once
+        self._new_client()  # a URL that is wrong is told at once
+        self._clients: dict[asyncio.AbstractEventLoop, _OfLoop] = {}
 
-    def _connect(self) -> AsyncClient:
-        kv = self._new_client()
-        self._driver, self._checks = kv._driver, AsyncChecks(self._send)
-        return kv
-
-    async def _enter(self) -> None:
-        """A client belongs to one event loop. Storages are made before there is any, and outlive those of
-        tests; nobody closes them."""
+    async def _client(self) -> _OfLoop:
+        """A client belongs to one event loop. Storages are made before there is any, outlive those of tests
+        and may serve the loops of several threads; nobody closes them."""
         loop = asyncio.get_running_loop()
-        if self._loop is not loop:
-            self._loop = loop
-            self._lifetime = _open_with_loop(self._connect())
-            await anext(self._lifetime)
-
-    async def _send(self, checks: list[Check], told: Told) -> None:
-        await self._driver.call(limit_requests.check(checks, told), None)
+        client = self._clients.get(loop)
+        if client is None:
+            for ended in [each for each in list(self._clients) if each.is_closed()]:
+                self._clients.pop(ended, None)
+            client = self._clients[loop] = _OfLoop(self._new_client())
+            await anext(client.lifetime)
+        return client
 
     async def _charge(self, limit: Fields, cost: int) -> Fields:
-        await self._enter()
-        return await self._checks.ask(packed(_check(limit, cost)))
+        return await (await self._client()).checks.ask(packed(_check(limit, cost)))
 
     async def _peek(self, check: Fields) -> Fields:
-        await self._enter()
-        return await self._driver.call(limit_requests.peek(check), None)
+        return await (await self._client()).driver.call(limit_requests.peek(check), None)
 
     @property
     def base_exceptions(self) -> type[Exception]:
         return KvError
 
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
+        if amount == 0:
+            return await self.get(key)
         return _counted(await self._charge(_count(key, expiry), amount))
 
     async def get(self, key: str) -> int:
@@ -259,25 +290,29 @@ class AsyncKvStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindowCoun
         return _wall_s() + _reset_s(await self._peek(_window(key)))
 
     async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        if amount == 0:
+            return True
         return amount <= limit and bool((await self._charge(_log(key, limit, expiry), amount))["allowed"])
 
     async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
-        found = await self._peek(_check(_log(key, limit, expiry)))
+        found = await self._peek(_check(_log(key, max(1, limit), expiry)))
         count = _spent(found)
         if found["allowed"] and count:
             found = await self._peek(_full(key, count, expiry))
         return _start_s(found, count, expiry), count
 
     async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        if amount == 0:
+            return True
         return amount <= limit and bool((await self._charge(_counter(key, limit, expiry), amount))["allowed"])
 
     async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
-        found = await self._peek(_weighted(key, expiry))
-        return 0, 0.0, _spent(found), _reset_s(found)
+        count = _spent(await self._peek(_weighted(key, expiry)))
+        room_ms = (await self._peek(_filled(key, count, expiry)))["retry_after_ms"] if count else 0
+        return _windows(count, room_ms / 1000, expiry)
 
     async def clear(self, key: str) -> None:
-        await self._enter()
-        await self._driver.call(limit_requests.reset(NAME, key), None)
+        await (await self._client()).driver.call(limit_requests.reset(NAME, key), None)
 
     async def clear_sliding_window(self, key: str, expiry: int) -> None:
         await self.clear(key)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from enum import Enum
-from threading import Lock, get_ident
 from typing import Any, Final, Generic, TypeVar
+
+from kvstore import forks
 
 K = TypeVar("K", bound=Hashable)
 V = TypeVar("V")
@@ -33,22 +35,36 @@ class _Load(Future[tuple[V] | None]):
         self.set_running_or_notify_cancel()
 
 
-class Loads(Generic[K, V]):
+class Loads(forks.PerProcess, Generic[K, V]):
     """Whoever wants a key that is being loaded waits for that load, in any thread and event loop. Its
     exception reaches all of them, and is not remembered."""
 
     def __init__(
         self,
-        alone: AbstractContextManager[Any] | None = None,
         find: Callable[[K], V | Absent] = lambda _: ABSENT,
         keep: Callable[[K, V], None] = lambda key, value: None,
+        forked: Callable[[threading.RLock], None] = lambda lock: None,
     ) -> None:
-        """`find` says what need not be loaded, `keep` is given what was. Both are called under the lock
-        `alone`, which `forget` leaves to its caller."""
-        self._alone = alone or Lock()
-        self._find = find
-        self._keep = keep
+        """`find` says what need not be loaded, `keep` is given what was. Both are called under `lock`, which
+        `forget` leaves to its caller. `forked` is given the new lock of a child process."""
+        super().__init__()
+        self._find, self._keep, self._forked = find, keep, forked
+        self._reset()
+
+    def _reset(self) -> None:
+        # Values may have finalizers that come back to their cache.
+        self._alone = threading.RLock()
         self._loads: dict[K, _Load[V]] = {}
+
+    def _on_fork(self) -> None:
+        """The threads that were loading have stayed with the parent."""
+        self._reset()
+        self._forked(self._alone)
+
+    @property
+    def lock(self) -> threading.RLock:
+        self._notice_fork()
+        return self._alone
 
     def forget(self, key: K) -> None:
         """What is being loaded is out of date: it will not be kept, and who comes from now on loads anew."""
@@ -59,7 +75,7 @@ class Loads(Generic[K, V]):
 
     def get(self, key: K, load: Callable[[K], V]) -> V:
         while True:
-            found, is_mine = self._join(key, get_ident())
+            found, is_mine = self._join(key, threading.get_ident())
             if not isinstance(found, _Load):
                 return found
             if is_mine:
@@ -87,7 +103,7 @@ class Loads(Generic[K, V]):
 
     def _join(self, key: K, owner: Any) -> tuple[V | _Load[V], bool]:
         """The value, or the load that brings it and whether the caller has to carry it out."""
-        with self._alone:
+        with self.lock:
             found = self._find(key)
             if found is not ABSENT:
                 return found, False
@@ -100,7 +116,7 @@ class Loads(Generic[K, V]):
         return load, False
 
     def _end(self, key: K, load: _Load[V], value: V) -> None:
-        with self._alone:
+        with self.lock:
             if self._loads.get(key) is load:
                 self._keep(key, value)
                 self._loads.pop(key, None)
@@ -112,7 +128,7 @@ class Loads(Generic[K, V]):
         try:
             yield
         except BaseException as error:
-            with self._alone:
+            with self.lock:
                 if self._loads.get(key) is load:
                     del self._loads[key]
             if isinstance(error, Exception):

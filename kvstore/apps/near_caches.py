@@ -11,14 +11,15 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Final, TypeVar, overload
 
 from kvstore.apps.caches import Cache
-from kvstore.apps.following import AsyncFollowing, Following
-from kvstore.apps.loads import ABSENT, Absent, Loads
-from kvstore.client import Client, Delete, Expire, Put, arguments, forks
+from kvstore.apps.following import AsyncFollowing, Copy, Following
+from kvstore.apps.loads import ABSENT, Absent
+from kvstore.apps.store_loads import loads_of
+from kvstore.client import Client, Delete, Expire, Put, arguments
 from kvstore.client.clock import claim_s
 from kvstore.errors import Conflict, InvalidArgument, ReadTimeout, Unavailable
 
 if TYPE_CHECKING:
-    from kvstore.client import AsyncClient, AsyncWatch, Change, Watch
+    from kvstore.client import AsyncClient, Change
     from kvstore.client.arguments import Duration
 
 D = TypeVar("D")
@@ -44,12 +45,11 @@ class _Copies:
         self._capacity = capacity
         self._outage_s = arguments.seconds(outage, "outage", may_be_zero=True, may_be_endless=True)
         self.forked()
-        forks.tell(self)
+        self.callbacks = Copy(self.take, self.forked, begun=self.begun)
 
     def forked(self) -> None:
         """The watch is the parent's, and its threads may have held locks."""
         self.values: Cache[bytes, bytes | None] = Cache(self._capacity, policy="sieve")
-        self.loads: Loads[bytes, bytes] = Loads()
         self._confirmed_at = self._failed_at = -math.inf
         self._first_read_at = math.inf
 
@@ -121,10 +121,10 @@ class NearCache:
     ) -> None:
         self._kv = kv
         self._copies = _Copies(prefix, capacity, outage)
-        self._following = Following(kv, self._watch, self._copies.begun, self._copies.take)
-
-    def _watch(self, kv: Client) -> Watch:
-        return kv.watch(prefix=self._copies.prefix, progress=True, resync=False)
+        self._following = Following(
+            kv, self._copies.callbacks, prefix=self._copies.prefix, progress=True, resync=False
+        )
+        self._loads = loads_of(kv)
 
     def __enter__(self) -> NearCache:
         return self
@@ -176,7 +176,8 @@ class NearCache:
         """Write it to the store."""
         name = self._copies.name(key)
         try:
-            self._kv.put(name, value, ttl=ttl)
+            with self._loads.writing(name):
+                self._kv.put(name, value, ttl=ttl)
         finally:
             self._copies.values.delete(name)
 
@@ -184,7 +185,8 @@ class NearCache:
         """Delete it in the store; False if it was not there."""
         name = self._copies.name(key)
         try:
-            return self._kv.delete(name).deleted > 0
+            with self._loads.writing(name):
+                return self._kv.delete(name).deleted > 0
         finally:
             self._copies.values.delete(name)
 
@@ -192,17 +194,18 @@ class NearCache:
         """What the store has, or else what `load(key)` returns, which is then written there unless another
         process was quicker. Who asks for the key in this process meanwhile waits for the same load."""
 
-        def load_and_put(name: bytes) -> bytes:
-            found = self.get(name)
-            if found is None:
-                found = arguments.octets(load(key), "what was loaded")
-                with suppress(Conflict):
-                    self._kv.put(name, found, if_absent=True)
-                self._copies.values.delete(name)
-            return found
+        def loaded() -> bytes:
+            value = arguments.synchronous(load(key), "load", "use an AsyncNearCache")
+            return arguments.octets(value, "what was loaded")
 
-        found = self.get(key)
-        return self._copies.loads.get(self._copies.name(key), load_and_put) if found is None else found
+        def put(value: bytes) -> None:
+            with suppress(Conflict):
+                self._kv.put(name, value, if_absent=True)
+            self._copies.values.delete(name)
+
+        name = self._copies.name(key)
+        found = self.get(name)
+        return self._loads.load_and_put(name, lambda: self.get(name), loaded, put) if found is None else found
 
 
 class AsyncNearCache:
@@ -213,10 +216,10 @@ class AsyncNearCache:
     ) -> None:
         self._kv = kv
         self._copies = _Copies(prefix, capacity, outage)
-        self._following = AsyncFollowing(kv, self._watch, self._copies.begun, self._copies.take)
-
-    def _watch(self, kv: AsyncClient) -> AsyncWatch:
-        return kv.watch(prefix=self._copies.prefix, progress=True, resync=False)
+        self._following = AsyncFollowing(
+            kv, self._copies.callbacks, prefix=self._copies.prefix, progress=True, resync=False
+        )
+        self._loads = loads_of(kv)
 
     async def __aenter__(self) -> AsyncNearCache:
         return self
@@ -250,6 +253,7 @@ class AsyncNearCache:
     def peek(self, key: str | bytes) -> tuple[bytes | None, bool]:
         """What is in memory, without asking the store: the value, None if none is, and whether `get` would
         show it unasked. For who cannot afford a coroutine where nothing has to be waited for."""
+        self._following.check()
         copies, name = self._copies, self._copies.name(key)
         if copies.are_current:
             return copies.values.get(name), True
@@ -280,7 +284,8 @@ class AsyncNearCache:
         """Write it to the store."""
         name = self._copies.name(key)
         try:
-            await self._kv.put(name, value, ttl=ttl)
+            async with self._loads.writing_async(name):
+                await self._kv.put(name, value, ttl=ttl)
         finally:
             self._copies.values.delete(name)
 
@@ -288,7 +293,8 @@ class AsyncNearCache:
         """Delete it in the store; False if it was not there."""
         name = self._copies.name(key)
         try:
-            return (await self._kv.delete(name)).deleted > 0
+            async with self._loads.writing_async(name):
+                return (await self._kv.delete(name)).deleted > 0
         finally:
             self._copies.values.delete(name)
 
@@ -297,16 +303,16 @@ class AsyncNearCache:
     ) -> bytes:
         """What the store has, or else what `await load(key)` returns, as `NearCache.get_or_load` does."""
 
-        async def load_and_put(name: bytes) -> bytes:
-            found = await self.get(name)
-            if found is None:
-                found = arguments.octets(await load(key), "what was loaded")
-                with suppress(Conflict):
-                    await self._kv.put(name, found, if_absent=True)
-                self._copies.values.delete(name)
-            return found
+        async def loaded() -> bytes:
+            return arguments.octets(await load(key), "what was loaded")
 
-        found = await self.get(key)
+        async def put(value: bytes) -> None:
+            with suppress(Conflict):
+                await self._kv.put(name, value, if_absent=True)
+            self._copies.values.delete(name)
+
+        name = self._copies.name(key)
+        found = await self.get(name)
         if found is not None:
             return found
-        return await self._copies.loads.get_async(self._copies.name(key), load_and_put)
+        return await self._loads.load_and_put_async(name, lambda: self.get(name), loaded, put)

@@ -19,17 +19,21 @@ class PolicyCopy:
         self.rules: dict[str, Rule] = {}
         self.is_whole = False
         """Whether it has been read once."""
+        self.is_followed = False
+        """Whether changes still reach it."""
         self._unread: set[str] = set()
 
     @property
     def is_understood(self) -> bool:
-        """False if a later release has written something that only the cluster can judge."""
-        return self.is_whole and not self._unread
+        """False if it may be out of date, or a later release has written something that only the cluster
+        can judge."""
+        return self.is_followed and not self._unread
 
     def learn(self, change: Change) -> None:
         match change:
             case Resynced(items):
                 self.rules, self._unread, self.is_whole = {}, set(), True
+                self.is_followed = True
                 for item in items:
                     self._put(item.key, item.value, item.revision)
             case Put(key, value, revision):

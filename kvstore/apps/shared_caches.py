@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import functools
-import hashlib
+import inspect
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Hashable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, overload
 
-from kvstore.apps.loads import Loads
+from kvstore.apps.following import check_client
+from kvstore.apps.functions import FunctionCall, Names, key_of
+from kvstore.apps.store_loads import loads_of
 from kvstore.client import arguments, cached, operations
 from kvstore.client.plan import Call, is_session_unknown
 from kvstore.errors import KvError, OutcomeUnknown
@@ -23,8 +25,6 @@ D = TypeVar("D")
 F = TypeVar("F", bound=Callable[..., Any])
 
 REPLICATED_TTL: Final = "10m"
-NAME_CHARS_MAX: Final = 1000
-"""Of a call that is a key; longer ones are hashed."""
 
 
 class _Entries(Protocol):
@@ -112,17 +112,21 @@ def _is_gone(error: OutcomeUnknown) -> bool:
     return is_session_unknown(error)
 
 
-def _call(function: Callable[..., Any], args: tuple[Any, ...], keywords: dict[str, Any]) -> str:
-    """The key of a decorated function's result: the same in every process."""
-    try:
-        given = json.dumps([args, keywords], sort_keys=True, separators=(",", ":"))
-    except TypeError as error:
-        raise TypeError(f"arguments of {function.__qualname__} must be what JSON knows: {error}") from None
-    name = f"{function.__module__}.{function.__qualname__}{given}"
-    return name if len(name) <= NAME_CHARS_MAX else hashlib.sha256(name.encode()).hexdigest()
+class _Shared:
+    """What the blocking cache and the one for asyncio have in common."""
+
+    def __init__(self, kv: Client | AsyncClient, name: str, replicated: bool, ttl: Duration | None) -> None:
+        self._entries = _entries(name, replicated, ttl)
+        self._cache = (name, replicated)
+        # Of the client, since a program may well make several objects for one cache.
+        self._loads = loads_of(kv)
+        self._names: Names = kv._driver.attached.setdefault((Names, self._cache), Names())
+
+    def _load_key(self, key: str | bytes) -> Hashable:
+        return self._cache, arguments.octets(key, "key")
 
 
-class SharedCache:
+class SharedCache(_Shared):
     """A cache for all programs that give it the same name. For any thread.
 
         pages = SharedCache(kv, "pages")
@@ -138,9 +142,9 @@ class SharedCache:
     def __init__(
         self, kv: Client, name: str, *, replicated: bool = False, ttl: Duration | None = None
     ) -> None:
+        check_client(kv, is_blocking=True)
+        super().__init__(kv, name, replicated, ttl)
         self._kv = kv
-        self._entries = _entries(name, replicated, ttl)
-        self._loads: Loads[str | bytes, bytes] = Loads()
 
     @overload
     def get(self, key: str | bytes) -> bytes | None: ...
@@ -154,7 +158,8 @@ class SharedCache:
     def put(self, key: str | bytes, value: str | bytes, *, ttl: Duration | None = None) -> None:
         """`ttl` is for this entry, in place of the cache's."""
         try:
-            self._kv._call(self._entries.put(key, value, ttl), None)
+            with self._loads.writing(self._load_key(key)):
+                self._kv._call(self._entries.put(key, value, ttl), None)
         except OutcomeUnknown as error:
             if not _is_gone(error):
                 raise
@@ -162,51 +167,72 @@ class SharedCache:
 
     def delete(self, key: str | bytes) -> bool:
         """Whether it was there."""
-        return self._entries.was_there(self._kv._call(self._entries.delete(key), None))
+        with self._loads.writing(self._load_key(key)):
+            return self._entries.was_there(self._kv._call(self._entries.delete(key), None))
 
     def get_or_load(self, key: str | bytes, load: Callable[[str | bytes], str | bytes]) -> bytes:
         """What is cached, or else what `load(key)` returns, which is cached then unless another process was
         quicker. Who asks for the key in this process meanwhile waits for the same load."""
 
-        def get_or_put(key: str | bytes) -> bytes:
-            found = self.get(key)
-            if found is None:
-                found = arguments.octets(load(key), "what was loaded")
-                # It is here, whatever becomes of the copy.
-                with suppress(KvError):
-                    self._kv._call(self._entries.put(key, found, None, if_absent=True), None)
+        def loaded() -> bytes:
+            value = arguments.synchronous(load(key), "load", "use an AsyncSharedCache")
+            return arguments.octets(value, "what was loaded")
+
+        def put(value: bytes) -> None:
+            # It is here, whatever becomes of the copy.
+            with suppress(KvError):
+                self._kv._call(self._entries.put(key, value, None, if_absent=True), None)
+
+        # First of all, because a load under way may be older than another process's put.
+        found = self.get(key)
+        if found is not None:
             return found
+        return self._loads.load_and_put(self._load_key(key), lambda: self.get(key), loaded, put)
 
-        return self._loads.get(key, get_or_put)
+    @overload
+    def cached(self, function: F, *, name: str | None = None) -> F: ...
+    @overload
+    def cached(self, *, name: str) -> Callable[[F], F]: ...
 
-    def cached(self, function: F) -> F:
-        """Decorate a function: its results are kept as JSON, by its arguments, for all programs.
+    def cached(self, function: Any = None, *, name: str | None = None) -> Any:
+        """Decorate a function: its results are kept as JSON, by its name and arguments, for all programs.
 
-        @pages.cached
-        def load_user(name): ...
+            @pages.cached
+            def load_user(name): ...
+
+        `name` stands for the function in the keys. Closures and bound methods need one if only the objects
+        that they use tell them apart: without it, the second of them raises TypeError.
         """
+        if function is None:
+            return functools.partial(self.cached, name=name)
+        if inspect.iscoroutinefunction(function):
+            raise TypeError("an `async def` is not awaited here: decorate it with an AsyncSharedCache")
 
         @functools.wraps(function)
         def made(*args: Any, **keywords: Any) -> Any:
-            key = _call(function, args, keywords)
-            return json.loads(self.get_or_load(key, lambda _: json.dumps(function(*args, **keywords))))
+            def load(_: str | bytes) -> str:
+                result = function(*args, **keywords)
+                return json.dumps(arguments.synchronous(result, named, "use an AsyncSharedCache"))
 
-        return cast("F", made)
+            return json.loads(self.get_or_load(key_of(named, args, keywords), load))
+
+        named = self._names.give(function, made, name)
+        return made
 
     def forget(self, cached: Callable[..., Any], *args: Any, **keywords: Any) -> bool:
         """Forget what a decorated function returned for these arguments: `pages.forget(load_user, "ann")`."""
-        return self.delete(_call(getattr(cached, "__wrapped__", cached), args, keywords))
+        return self.delete(self._names.key_to_forget(FunctionCall(cached, args, keywords)))
 
 
-class AsyncSharedCache:
+class AsyncSharedCache(_Shared):
     """`SharedCache` for an AsyncClient."""
 
     def __init__(
         self, kv: AsyncClient, name: str, *, replicated: bool = False, ttl: Duration | None = None
     ) -> None:
+        check_client(kv, is_blocking=False)
+        super().__init__(kv, name, replicated, ttl)
         self._kv = kv
-        self._entries = _entries(name, replicated, ttl)
-        self._loads: Loads[str | bytes, bytes] = Loads()
 
     @overload
     async def get(self, key: str | bytes) -> bytes | None: ...
@@ -220,7 +246,8 @@ class AsyncSharedCache:
     async def put(self, key: str | bytes, value: str | bytes, *, ttl: Duration | None = None) -> None:
         """`ttl` is for this entry, in place of the cache's."""
         try:
-            await self._kv._call(self._entries.put(key, value, ttl), None)
+            async with self._loads.writing_async(self._load_key(key)):
+                await self._kv._call(self._entries.put(key, value, ttl), None)
         except OutcomeUnknown as error:
             if not _is_gone(error):
                 raise
@@ -228,35 +255,46 @@ class AsyncSharedCache:
 
     async def delete(self, key: str | bytes) -> bool:
         """Whether it was there."""
-        return self._entries.was_there(await self._kv._call(self._entries.delete(key), None))
+        async with self._loads.writing_async(self._load_key(key)):
+            return self._entries.was_there(await self._kv._call(self._entries.delete(key), None))
 
     async def get_or_load(
         self, key: str | bytes, load: Callable[[str | bytes], Awaitable[str | bytes]]
     ) -> bytes:
         """What is cached, or else what `await load(key)` returns, as `SharedCache.get_or_load` does."""
 
-        async def get_or_put(key: str | bytes) -> bytes:
-            found = await self.get(key)
-            if found is None:
-                found = arguments.octets(await load(key), "what was loaded")
-                with suppress(KvError):
-                    await self._kv._call(self._entries.put(key, found, None, if_absent=True), None)
+        async def loaded() -> bytes:
+            return arguments.octets(await load(key), "what was loaded")
+
+        async def put(value: bytes) -> None:
+            with suppress(KvError):
+                await self._kv._call(self._entries.put(key, value, None, if_absent=True), None)
+
+        found = await self.get(key)
+        if found is not None:
             return found
+        return await self._loads.load_and_put_async(self._load_key(key), lambda: self.get(key), loaded, put)
 
-        return await self._loads.get_async(key, get_or_put)
+    @overload
+    def cached(self, function: F, *, name: str | None = None) -> F: ...
+    @overload
+    def cached(self, *, name: str) -> Callable[[F], F]: ...
 
-    def cached(self, function: F) -> F:
+    def cached(self, function: Any = None, *, name: str | None = None) -> Any:
         """Decorate an `async def`, as `SharedCache.cached` does a `def`."""
+        if function is None:
+            return functools.partial(self.cached, name=name)
 
         @functools.wraps(function)
         async def made(*args: Any, **keywords: Any) -> Any:
             async def load(_: str | bytes) -> str:
                 return json.dumps(await function(*args, **keywords))
 
-            return json.loads(await self.get_or_load(_call(function, args, keywords), load))
+            return json.loads(await self.get_or_load(key_of(named, args, keywords), load))
 
-        return cast("F", made)
+        named = self._names.give(function, made, name)
+        return made
 
     async def forget(self, cached: Callable[..., Any], *args: Any, **keywords: Any) -> bool:
         """Forget what a decorated function returned for these arguments."""
-        return await self.delete(_call(getattr(cached, "__wrapped__", cached), args, keywords))
+        return await self.delete(self._names.key_to_forget(FunctionCall(cached, args, keywords)))

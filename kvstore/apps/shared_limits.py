@@ -151,6 +151,11 @@ class SharedLimits:
         for name in self._alone.keys() - self._policies.rules.keys() - {_OWN}:
             del self._alone[name]
 
+    def stop_following(self) -> None:
+        """Changes of the policies arrive no more, so the cluster has to judge each request."""
+        self._policies.is_followed = False
+        self._asked.clear()
+
     # Before the cluster is asked.
 
     def asked(self, who: Who, own: Own = ()) -> Asked:
@@ -189,7 +194,14 @@ class SharedLimits:
         return holding
 
     def judge_here(self, asked: Asked, cost: int) -> Verdict | None:
-        """The verdict if it takes no question: nothing counts the request, or it was paid for in advance."""
+        """The verdict if it takes no question: nothing counts the request, it was paid for in advance, or
+        what passed in an outage leaves no room for it."""
+        if self._alone_ms is not None:
+            # Before anything is charged for it. A cost that can never pass is for the cluster to report.
+            possible = [each for each in self._since_outage(asked) if cost <= each.limit.capacity]
+            verdict = self._look_locally(possible, cost)
+            if not verdict.allowed:
+                return verdict
         if not asked.holdings:
             is_free = not asked.matches and self._policies.is_understood
             return asked.last if is_free else None
@@ -268,10 +280,14 @@ class SharedLimits:
         too. None: nothing here is against the request."""
         if self._alone_ms is None:
             return None
-        age_ms = self.clock_ms() - self._alone_ms
-        recent = [each for each in asked.matches if age_ms < each.limit.period_ms]
-        verdict = self._judge_locally(recent, cost)
+        verdict = self._judge_locally(self._since_outage(asked), cost)
         return None if verdict.allowed else verdict
+
+    def _since_outage(self, asked: Asked) -> list[Match]:
+        """The limits whose period has not passed since the last outage."""
+        assert self._alone_ms is not None
+        age_ms = self.clock_ms() - self._alone_ms
+        return [each for each in asked.matches if age_ms < each.limit.period_ms]
 
     def judge_alone(self, asked: Asked, cost: int) -> Verdict:
         """The verdict while the cluster does not answer, as each policy wants it. Raises Unavailable if the
@@ -284,6 +300,16 @@ class SharedLimits:
         return self._judge_locally(asked.matches, cost)
 
     def _judge_locally(self, found: list[Match], cost: int) -> Verdict:
+        """Charge all local counters or, if one of them refuses, none."""
+        verdict = self._look_locally(found, cost)
+        return self._ask_counters(Counters.charge, found, cost) if verdict.allowed else verdict
+
+    def _look_locally(self, found: list[Match], cost: int) -> Verdict:
+        return self._ask_counters(Counters.look, found, cost)
+
+    def _ask_counters(
+        self, judge: Callable[[Counters, str, Limit, int], algorithms.Verdict], found: list[Match], cost: int
+    ) -> Verdict:
         judged = []
         for each in found:
             if self._on_outage(each) != "local":
@@ -292,7 +318,7 @@ class SharedLimits:
             counters = self._alone.get(name)
             if counters is None:
                 counters = self._alone[name] = Counters(ALONE_BYTES_MAX, self._clock_ns, Lock(), time.sleep)
-            judged.append(Judged(each.policy, each.limit, counters.charge(subject, each.limit, cost)))
+            judged.append(Judged(each.policy, each.limit, judge(counters, subject, each.limit, cost)))
         after_ms = max((each.verdict.retry_after_ms for each in judged), default=0)
         delay_ms = max((each.verdict.delay_ms for each in judged), default=0)
         is_allowed = all(each.verdict.allowed for each in judged)

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
-from contextlib import AbstractContextManager
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from kvstore.cache.eviction import Entry, Eviction
 from kvstore.cache.expiry import Expiry
@@ -19,14 +18,23 @@ ENDED_AT_ONCE: Final = 4
 """So many that have ended are removed with each put, which adds one."""
 
 
+class Lock(Protocol):
+    """A reentrant lock."""
+
+    def acquire(self, blocking: bool, /) -> bool: ...
+
+    def release(self) -> None: ...
+
+
 class Entries:
     """`clock_s` never goes back. Entries that have ended are never shown, and go before others do: they
     take some room for a second more, and longer only while nothing is put.
 
-    With a lock as `alone` any thread may `get` while another, which has the lock, does anything else."""
+    With a lock as `alone` any thread may `get` while another, which has the lock, does anything else. A `get`
+    never waits for it: a hit at that moment does not change the order of evictions."""
 
     def __init__(
-        self, capacity: int, policy: str, clock_s: Callable[[], float], alone: AbstractContextManager[Any]
+        self, capacity: int, policy: str, clock_s: Callable[[], float], alone: Lock | None = None
     ) -> None:
         """`capacity` bounds the sum of the weights."""
         if type(capacity) is not int or capacity < 1:
@@ -40,7 +48,7 @@ class Entries:
         self.misses = 0
         self.evictions = 0
         self._clock_s = clock_s
-        self._alone = alone
+        self.alone = alone
         self.clear()
 
     def __len__(self) -> int:
@@ -55,13 +63,21 @@ class Entries:
             return default
         self.hits += 1
         entry.uses += 1
-        on_get = self._eviction.on_get
-        if on_get is not None:
-            try:
-                with self._alone:
-                    on_get(key)
-            except KeyError:  # another thread has just removed it
-                pass
+        on_get, alone = self._eviction.on_get, self.alone
+        if on_get is None:
+            return entry.value
+        try:
+            if alone is None or alone.acquire(False):
+                on_get(key)
+        except KeyError:  # another thread has just removed it
+            pass
+        finally:
+            # Whatever `acquire` said, since a signal's handler may raise before that is known.
+            if alone is not None:
+                try:  # noqa: SIM105 - `suppress` takes as long as a hit
+                    alone.release()
+                except RuntimeError:  # another thread has it
+                    pass
         return entry.value
 
     def peek(self, key: Hashable, default: Any = None) -> Any:

@@ -9,7 +9,8 @@ from __future__ import annotations
 import math
 import operator
 import re
-from typing import TYPE_CHECKING, Any
+from types import CoroutineType
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from kvstore.errors import InvalidArgument
 
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
 
     Duration = float | str | timedelta
     """Seconds, text as the HTTP API takes it ("750ms", "30s", "1.5m", "2h"), or a timedelta."""
+
+T = TypeVar("T")
 
 INT64_MAX = 2**63 - 1
 INT64_MIN = -(2**63)
@@ -115,3 +118,11 @@ def _seconds(given: Any, what: str) -> float:
 
 def _type(given: Any) -> str:
     return type(given).__name__
+
+
+def synchronous(result: T, what: str, advice: str) -> T:
+    """Return what a callback has returned, unless that is a coroutine, which nobody would run."""
+    if isinstance(result, CoroutineType):
+        result.close()
+        raise TypeError(f"{what} returned a coroutine, which is not awaited here: {advice}")
+    return result

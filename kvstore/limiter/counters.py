@@ -5,7 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from kvstore.limiter.algorithms import STEPS, TIME_BYTES, TIMES, Verdict, end_ms, judge, spent_permille
+from kvstore.limiter.algorithms import (
+    STEPS,
+    TIME_BYTES,
+    TIMES,
+    Charge,
+    Verdict,
+    end_ms,
+    judge,
+    look,
+    spent_permille,
+)
 from kvstore.limiter.limit import Algorithm, Limit, packed_rate
 
 if TYPE_CHECKING:
@@ -71,10 +81,14 @@ class Counters:
                         break
             except KeyError:  # it was removed meanwhile
                 continue
-        if now_ms >= self._next_look_ms:
+        if now_ms >= self._next_look_ms and not self._alone.locked():
             self._next_look_ms = now_ms + limit.period_ms // LOOKS_PER_PERIOD + 1
             self._remove_ended(now_ms)
         return verdict
+
+    def look(self, subject: str, limit: Limit, cost: int = 1) -> Verdict:
+        """Judge a request without a charge."""
+        return look(Charge(self._states.get(subject), limit, cost), self._clock_ns() // 1_000_000)
 
     def reset(self, subject: str) -> None:
         """Forget what was spent."""

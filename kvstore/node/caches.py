@@ -10,7 +10,6 @@ Each cache has one pool on a node, for all shards that the node leads.
 from __future__ import annotations
 
 import logging
-from contextlib import nullcontext
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -111,7 +110,7 @@ class Caches:
         if design.capacity > room:
             # The setting was lowered, or two caches were made at the same moment.
             log.error("the cache %s gets only %d bytes here: limits.cache_bytes_max is reached", text, room)
-        entries = Entries(max(1, min(design.capacity, room)), design.policy, self._runtime.now, nullcontext())
+        entries = Entries(max(1, min(design.capacity, room)), design.policy, self._runtime.now)
         self.pools[text] = Pool(design, document.revision, entries)
 
     async def look_up(self, name: str, deadline: float) -> Pool | None:

@@ -45,6 +45,7 @@ from kvstore.store.identity import Identity
 from kvstore.store.results import OK, error_of
 from kvstore.types import ShardId
 from kvstore.wire import api
+from kvstore.wire.limit_bodies import STORAGE_NAME
 
 log = logging.getLogger(__name__)
 
@@ -146,11 +147,12 @@ class Limits:
         # A kept result lists verdicts by position, and a retry may read it at another node.
         self.rules = dict(sorted(self.rules.items()))
 
-    def counted(self, caller: Caller, own: Iterable[OwnLimit]) -> list[Counted]:
+    def counted(self, caller: Caller, own: Sequence[OwnLimit]) -> list[Counted]:
         """Every counter that a request of this caller is charged to."""
+        is_storage = bool(own) and all(each.name == STORAGE_NAME for each in own) and caller == Caller()
         found = [
             self.policy_counter(match.policy, match.subject, match.limit)
-            for match in matches(self.rules.values(), caller)
+            for match in matches(() if is_storage else self.rules.values(), caller)
         ]
         for each in own:
             found.append(Counted(each.name, *self.own_place(each.name, each.subject), each.limit))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import ssl
+from typing import Any
 
 from kvstore.tls.failures import told_of_tls
 
@@ -14,6 +15,14 @@ class ClientTls:
 
     def wrap(self, connected: socket.socket, host: str) -> ssl.SSLSocket:
         """Shake hands within the socket's time limit. Raises OSError."""
+        if (
+            ssl.SSLSocket.__module__.startswith("gevent")
+            and self.context.sslsocket_class is not ssl.SSLSocket
+        ):
+            # The context is older than gevent's patch, so its own sockets would block all greenlets.
+            patched: Any = ssl.SSLSocket
+            made: ssl.SSLSocket = patched(connected, server_hostname=host, _context=self.context)
+            return made
         return self.context.wrap_socket(connected, server_hostname=host)
 
     @staticmethod

@@ -10,6 +10,10 @@ from kvstore.errors import InvalidArgument
 from kvstore.wire.api import HeaderLookup
 from kvstore.wire.bodies import decoded, is_msgpack
 
+STORAGE_NAME: Final = "limits"
+"""The name of the limits that the storage for the `limits` package brings. A check with only such limits and
+no caller describes no request, so no policy counts it, not even one `by: all`."""
+
 
 class CallerBody(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     """Who asks: what is known of it."""

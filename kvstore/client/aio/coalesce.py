@@ -6,6 +6,7 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from kvstore import forks
 from kvstore.client import coalesce
 from kvstore.client.aio.driver import Driver, event
 from kvstore.client.coalesce import Group, Lanes, Member, Place, Route, Shared
@@ -22,15 +23,21 @@ class _TimedGroup(Group):
     timer: asyncio.TimerHandle | None = None
 
 
-class Coalescer:
+class Coalescer(forks.PerProcess):
     def __init__(self, driver: Driver) -> None:
+        super().__init__()
         self._driver = driver
         self._lanes: Lanes[_TimedGroup] = Lanes(driver.core)
         self._tasks = set[asyncio.Task[None]]()
 
+    def _on_fork(self) -> None:
+        """A child has nothing under way, whatever its parent had."""
+        self._lanes = Lanes(self._driver.core)
+
     async def call(self, call: Call[T], within: Duration | None) -> T:
         limit_s = self._driver.limit(within)
         self._driver.check_loop()
+        self._notice_fork()
         now = asyncio.get_running_loop().time()
         route = coalesce.route_of(self._driver.core, call, limit_s, now)
         if route is None:

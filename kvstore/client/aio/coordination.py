@@ -6,8 +6,8 @@ import asyncio
 from types import TracebackType
 from typing import TYPE_CHECKING
 
+from kvstore import forks
 from kvstore.client import coordination as claim_plans
-from kvstore.client import forks
 from kvstore.client.aio.driver import Driver, event
 from kvstore.client.clock import claim_s
 from kvstore.client.coordination import Claim, Claimed, ClaimTerms, Granted, Queue, Taking
@@ -17,38 +17,51 @@ if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
 
 
-class Maintenance:
+class Maintenance(forks.PerProcess):
     """Renews one claim, in a task that ends with its owner's block, and gives it back."""
 
     def __init__(self, driver: Driver, claim: Claim, release: claim_plans.Release) -> None:
-        self.claim = claim
-        self.lost = asyncio.Event()
+        super().__init__()
+        self._claim = claim
+        self._lost = asyncio.Event()
         self._driver, self._release = driver, release
         self._renewals: asyncio.Task[None] | None = None
         self._giving_back: asyncio.Task[None] | None = None
         self._is_inherited = False
-        forks.tell(self)
+
+    @property
+    def claim(self) -> Claim:
+        self._notice_fork()
+        return self._claim
+
+    @property
+    def lost(self) -> asyncio.Event:
+        self._notice_fork()
+        return self._lost
 
     def start(self) -> None:
+        self._notice_fork()
+        if self._is_inherited:
+            return
         self._driver.kept.add(self)
         # Not of a TaskGroup: that would wrap whatever the block raises.
         self._renewals = asyncio.get_running_loop().create_task(self._renew(), name="kvstore-renewals")
 
     async def _renew(self) -> None:
         try:
-            await self._driver.drive(self.claim.keep(self._driver.core))
+            await self._driver.drive(self._claim.keep(self._driver.core))
         except KvError as error:
-            self.claim.end(error)
-        if self.claim.why_lost is not None:
-            self.lost.set()
+            self._claim.end(error)
+        if self._claim.why_lost is not None:
+            self._lost.set()
 
     async def leave(self) -> bool:
         """The block has ended: give it back. True if it was held until now. Goes on when whoever waits for it
         is cancelled, so nothing may be awaited before that."""
         is_lost = self.claim.is_lost
         if is_lost:
-            self.lost.set()
-        self.claim.end(self.claim.why_lost)
+            self._lost.set()
+        self._claim.end(self._claim.why_lost)
         if not self._is_inherited:
             await asyncio.shield(self._give_back())
         return not is_lost
@@ -59,23 +72,23 @@ class Maintenance:
             if self._renewals is not None:
                 self._renewals.cancel()
             driver = self._driver
-            plan = self.claim.give_back(driver.core, self._release, driver.timeout_s, event())
+            plan = self._claim.give_back(driver.core, self._release, driver.timeout_s, event())
             self._giving_back = driver.in_background(plan)
         return self._giving_back
 
     def client_closes(self) -> None:
         """Nothing can renew it any more."""
         if not self.claim.is_over:
-            self.claim.end(LockLost("its client was closed"))
-            self.lost.set()
+            self._claim.end(LockLost("its client was closed"))
+            self._lost.set()
             self._give_back()
 
-    def forked(self) -> None:
+    def _on_fork(self) -> None:
         """The parent has it, and gives it back. Its loop does not run here."""
         self._is_inherited = True
-        self.claim.inherit()
-        self.lost = asyncio.Event()
-        self.lost.set()
+        self._claim.inherit()
+        self._lost = asyncio.Event()
+        self._lost.set()
 
 
 class Lease:
@@ -93,7 +106,6 @@ class Lease:
         self.ttl = granted.ttl_s
         """Seconds that a renewal lasts."""
         self._driver = driver
-        self._claim = claim
         self._maintenance = Maintenance(driver, claim, claim_plans.revoke(self.id))
 
     @property
@@ -104,20 +116,20 @@ class Lease:
     @property
     def remaining(self) -> float:
         """Seconds for which it surely lasts, by this machine's clock."""
-        return self._claim.remaining_s
+        return self._maintenance.claim.remaining_s
 
     async def keep_alive(self, *, timeout: Duration | None = None) -> float:  # noqa: ASYNC109 - as all calls
         """Renew, and return for how long it surely lasts. Raises LeaseNotFound."""
-        if self._claim.why_lost is not None:
-            raise claim_plans.lost(self._claim, self.id, "lease")
+        if self._maintenance.claim.why_lost is not None:
+            raise claim_plans.lost(self._maintenance.claim, self.id, "lease")
         limit_s = self._driver.limit(timeout)
-        return await self._driver.drive(self._claim.renew(self._driver.core, limit_s, event()))
+        return await self._driver.drive(self._maintenance.claim.renew(self._driver.core, limit_s, event()))
 
     async def revoke(self, *, timeout: Duration | None = None) -> bool:  # noqa: ASYNC109 - as all calls
         """End it and delete its keys. False if it had ended before."""
-        self._claim.end()
+        self._maintenance.claim.end()
         was_there = await self._driver.call(claim_plans.revoke(self.id), timeout)
-        self._claim.gone()
+        self._maintenance.claim.gone()
         return was_there
 
     async def __aenter__(self) -> Lease:
@@ -131,7 +143,7 @@ class Lease:
         trace: TracebackType | None,
     ) -> None:
         if not await self._maintenance.leave() and error is None:
-            raise claim_plans.lost(self._claim, self.id, "lease")
+            raise claim_plans.lost(self._maintenance.claim, self.id, "lease")
 
 
 class Held:
@@ -143,7 +155,7 @@ class Held:
         self.fence = claimed.fence
         """Greater than that of every earlier holder. What the lock protects should refuse lower ones."""
         self.token = claimed.token
-        self._queue, self._claim, self._name = queue, claim, name
+        self._queue, self._name = queue, name
         self._maintenance = Maintenance(driver, claim, queue.release(self.token))
 
     @property
@@ -154,18 +166,18 @@ class Held:
     @property
     def remaining(self) -> float:
         """Seconds for which it is surely held, by this machine's clock."""
-        return self._claim.remaining_s
+        return self._maintenance.claim.remaining_s
 
     @property
     def is_held(self) -> bool:
         """Whether it is surely held now. Up to date even where a stopped process has just gone on and
         `lost` could not be set yet."""
-        return self._claim.remaining_s > 0
+        return self._maintenance.claim.remaining_s > 0
 
     def check(self) -> None:
         """Raise LockLost unless it is surely held now."""
         if not self.is_held:
-            raise claim_plans.lost(self._claim, self._name, self._queue.what)
+            raise claim_plans.lost(self._maintenance.claim, self._name, self._queue.what)
 
     async def __aenter__(self) -> Held:
         self._maintenance.start()
@@ -178,7 +190,7 @@ class Held:
         trace: TracebackType | None,
     ) -> None:
         if not await self._maintenance.leave() and error is None:
-            raise claim_plans.lost(self._claim, self._name, self._queue.what)
+            raise claim_plans.lost(self._maintenance.claim, self._name, self._queue.what)
 
 
 async def acquire(driver: Driver, queue: Queue, terms: ClaimTerms, name: str | bytes) -> Held:

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
 from weakref import WeakSet
 
+from kvstore import forks
 from kvstore.client import arguments
 from kvstore.client.aio.http import Connections, Stream
 from kvstore.client.exchange import Beside, Event, Failure, Open, Receive, Reply, Send, Sleep
@@ -32,7 +33,7 @@ class Kept(Protocol):
     def client_closes(self) -> None: ...
 
 
-class Driver:
+class Driver(forks.PerProcess):
     """What an `AsyncClient` shares with its watches, claims and transactions."""
 
     def __init__(
@@ -45,27 +46,54 @@ class Driver:
         trust: Trust | None = None,
         token: str | None = None,
     ) -> None:
+        super().__init__()
         self.timeout_s = time_limit_s(timeout)
         """Deadline of a call that does not name its own."""
-        self.core = Core(Routes(endpoints), Sessions(_mint), is_routing=is_routing, is_patient=is_patient)
-        self.connections = Connections(tls_of(self.core.routes, trust), arguments.token(token))
+        self.attached: dict[object, Any] = {}
+        """What the objects of `kvstore.apps` that use this client have in common."""
+        self._endpoints = endpoints
+        self._is_routing, self._is_patient = is_routing, is_patient
+        self._tls, self._token = tls_of(Routes(endpoints), trust), arguments.token(token)
+        self._inherited: list[object] = []
+        self._begin()
+
+    def _begin(self) -> None:
+        self._core = Core(
+            Routes(self._endpoints), Sessions(_mint), is_routing=self._is_routing, is_patient=self._is_patient
+        )
+        self.connections = Connections(self._tls, self._token)
         self.kept: WeakSet[Kept] = WeakSet()
         """Claims that are given back when the client is closed."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._background = set[asyncio.Task[None]]()
         self._closing: asyncio.Task[None] | None = None
 
+    def _on_fork(self) -> None:
+        """Begin anew: two processes with one session would take each other's writes for retries."""
+        parents = self.connections
+        # Their finalizers would take sockets out of the selector, which both processes share.
+        self._inherited += (parents, self._loop, self._background)
+        self._begin()
+        self.connections.is_closed = parents.is_closed
+
+    @property
+    def core(self) -> Core:
+        self._notice_fork()
+        return self._core
+
     def __reduce__(self) -> NoReturn:
         raise TypeError("a client can not be sent to another process: make one there")
 
     def check_loop(self) -> None:
         """Raise RuntimeError on any loop but the first: connections and waiting calls belong to that one."""
+        self._notice_fork()
         loop = asyncio.get_running_loop()
         if self._loop is None:
             self._loop = loop
         if self._loop is not loop:
             raise RuntimeError(
-                "an AsyncClient belongs to the event loop of its first call: make one in each asyncio.run"
+                "an AsyncClient belongs to the event loop of its first call: make one in each asyncio.run, "
+                "and use a web framework's test client in a `with` block"
             )
 
     async def close(self) -> None:
@@ -118,6 +146,8 @@ class Driver:
         if self.connections.is_closed:
             plan.close()
             raise Unavailable("the client is closed")
+        self.check_loop()
+        began_in = self._process
         begun: list[asyncio.Task[None]] = []
         stream: Stream | None = None
         happened: Event | None = None
@@ -136,6 +166,7 @@ class Driver:
                     case Beside():
                         begun.append(self._in_task(self.drive(effect.plan, effect.effect)))
                         happened = event()
+                forks.check_call(began_in)
         except StopIteration:
             return begun
         finally:
@@ -149,11 +180,14 @@ class Driver:
             plan.close()
             raise Unavailable("the client is closed")
         self.check_loop()
+        began_in = self._process
         try:
             if effect is None:
                 effect = next(plan)
             while True:
-                effect = plan.send(await self.carry_out(effect))
+                happened = await self.carry_out(effect)
+                forks.check_call(began_in)
+                effect = plan.send(happened)
         except StopIteration as end:
             result: T = end.value
             return result

@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager, suppress
 from enum import Enum
 from typing import TYPE_CHECKING, Any, cast
 
+from kvstore import forks
 from kvstore.client.exchange import Failure, Fault, Open, Reply, Send
 from kvstore.client.http1 import Answer, encode, told
 from kvstore.client.names import Names
@@ -145,6 +146,8 @@ class Stream:
         connection = self._connection
         if connection is None:
             return b""
+        if connection.is_inherited:
+            return Failure(Fault.LOST, "the connection belongs to the parent process")
         failure = await connection.wait(_Until.SOME, asyncio.get_running_loop().time() + timeout_s)
         if failure is not None:
             return failure
@@ -177,6 +180,7 @@ class _Connection(asyncio.Protocol):
         self.answer = Answer()
         self.idle_since = 0.0
         self._open_ones = open_ones
+        self._process = forks.process()
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
         self._pieces: list[bytes] = []
@@ -234,6 +238,10 @@ class _Connection(asyncio.Protocol):
             self._transport.pause_reading()
 
     @property
+    def is_inherited(self) -> bool:
+        return self._process != forks.process()
+
+    @property
     def is_usable(self) -> bool:
         return self._transport is not None and self._loop.time() - self.idle_since < IDLE_S_MAX
 
@@ -278,7 +286,8 @@ class _Connection(asyncio.Protocol):
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
     def close(self) -> None:
-        if self._transport is not None:
+        # A child would take the socket out of the selector that it shares with its parent.
+        if self._transport is not None and not self.is_inherited:
             self._transport.abort()
 
     def _is_there(self, what: _Until) -> bool:

@@ -7,7 +7,8 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from kvstore.client import coalesce, forks
+from kvstore import forks
+from kvstore.client import coalesce
 from kvstore.client.blocking.driver import Bell, Driver, event
 from kvstore.client.coalesce import Group, Lanes, Member, Place, Shared
 from kvstore.client.plan import Call
@@ -51,15 +52,15 @@ class _LedGroup(Group):
         self.may_leave = threading.Event()
 
 
-class Coalescer:
+class Coalescer(forks.PerProcess):
     """Everything here is guarded by the driver's lock."""
 
     def __init__(self, driver: Driver) -> None:
+        super().__init__()
         self._driver = driver
         self._lanes: Lanes[_LedGroup] | None = None
-        forks.tell(self)
 
-    def forked(self) -> None:
+    def _on_fork(self) -> None:
         """A child has nothing under way, whatever its parent had."""
         self._lanes = None
 
@@ -68,6 +69,7 @@ class Coalescer:
         if threading.current_thread() is threading.main_thread():
             # Exceptions of signals' handlers strike here, between any two steps: others must not rely on it.
             return driver.call_within(call, limit_s)
+        self._notice_fork()
         with driver.lock:
             now = time.monotonic()
             route = coalesce.route_of(driver.core, call, limit_s, now)

@@ -7,8 +7,8 @@ from contextlib import suppress
 from types import TracebackType
 from typing import TYPE_CHECKING
 
+from kvstore import forks
 from kvstore.client import coordination as claim_plans
-from kvstore.client import forks
 from kvstore.client.blocking.driver import Bell, Driver, event
 from kvstore.client.clock import claim_s
 from kvstore.client.coordination import Claim, Claimed, ClaimTerms, Granted, Queue, Taking
@@ -21,34 +21,50 @@ LEAVE_S_MAX = 2.5
 """How long the end of a block waits for the claim to be given back. That goes on without it."""
 
 
-class Maintenance:
+class Maintenance(forks.PerProcess):
     """Renews one claim and gives it back, in a thread of its own: nothing that strikes the block's thread, as
     a second Ctrl-C does while the block ends, leaves the claim to nobody."""
 
     def __init__(self, driver: Driver, claim: Claim, release: claim_plans.Release) -> None:
-        self.claim = claim
-        self.lost = threading.Event()
+        super().__init__()
+        self._claim = claim
+        self._lost = threading.Event()
         self._driver, self._release = driver, release
         self._end = Bell()
         self._thread: threading.Thread | None = None
-        forks.tell(self)
+        self._is_inherited = False
+
+    @property
+    def claim(self) -> Claim:
+        self._notice_fork()
+        return self._claim
+
+    @property
+    def lost(self) -> threading.Event:
+        self._notice_fork()
+        return self._lost
 
     def start(self) -> None:
-        self._thread = self._driver.in_thread(self._keep, self._end)
+        self._notice_fork()
+        if not self._is_inherited:
+            self._thread = self._driver.in_thread(self._keep, self._end)
 
     def _keep(self) -> None:
-        claim = self.claim
+        claim = self._claim
         try:
             self._driver.drive(claim.keep(self._driver.core), self._end)
         except KvError as error:
             if not self._end.wait(0):
                 claim.end(error)
         if claim.why_lost is not None:
-            self.lost.set()
+            self._lost.set()
         self._end.wait()
+        self._notice_fork()  # as a greenlet, this thread survives a fork
+        if self._is_inherited:
+            return
         if not claim.is_over:
             claim.end(LockLost("its client was closed"))
-            self.lost.set()
+            self._lost.set()
         with suppress(KvError):
             driver = self._driver
             driver.drive(claim.give_back(driver.core, self._release, driver.timeout_s, event()))
@@ -61,19 +77,19 @@ class Maintenance:
         """The block has ended: give it back. True if it was held until now."""
         is_lost = self.claim.is_lost
         if is_lost:
-            self.lost.set()
-        self.claim.end(self.claim.why_lost)
+            self._lost.set()
+        self._claim.end(self._claim.why_lost)
         self._end.ring()
         if self._thread is not None:
             self._thread.join(LEAVE_S_MAX)
         return not is_lost
 
-    def forked(self) -> None:
+    def _on_fork(self) -> None:
         """The parent has it, and gives it back. Whatever was waiting for the old event is not here."""
-        self._thread = None
-        self.claim.inherit()
-        self.lost = threading.Event()
-        self.lost.set()
+        self._thread, self._is_inherited = None, True
+        self._claim.inherit()
+        self._lost = threading.Event()
+        self._lost.set()
 
 
 class Lease:
@@ -91,7 +107,6 @@ class Lease:
         self.ttl = granted.ttl_s
         """Seconds that a renewal lasts."""
         self._driver = driver
-        self._claim = claim
         self._maintenance = Maintenance(driver, claim, claim_plans.revoke(self.id))
 
     def __del__(self) -> None:
@@ -105,20 +120,20 @@ class Lease:
     @property
     def remaining(self) -> float:
         """Seconds for which it surely lasts, by this machine's clock."""
-        return self._claim.remaining_s
+        return self._maintenance.claim.remaining_s
 
     def keep_alive(self, *, timeout: Duration | None = None) -> float:
         """Renew, and return for how long it surely lasts. Raises LeaseNotFound."""
-        if self._claim.why_lost is not None:
-            raise claim_plans.lost(self._claim, self.id, "lease")
+        if self._maintenance.claim.why_lost is not None:
+            raise claim_plans.lost(self._maintenance.claim, self.id, "lease")
         limit_s = self._driver.limit(timeout)
-        return self._driver.drive(self._claim.renew(self._driver.core, limit_s, event()))
+        return self._driver.drive(self._maintenance.claim.renew(self._driver.core, limit_s, event()))
 
     def revoke(self, *, timeout: Duration | None = None) -> bool:
         """End it and delete its keys. False if it had ended before."""
-        self._claim.end()
+        self._maintenance.claim.end()
         was_there = self._driver.call(claim_plans.revoke(self.id), timeout)
-        self._claim.gone()
+        self._maintenance.claim.gone()
         return was_there
 
     def __enter__(self) -> Lease:
@@ -132,7 +147,7 @@ class Lease:
         trace: TracebackType | None,
     ) -> None:
         if not self._maintenance.leave() and error is None:
-            raise claim_plans.lost(self._claim, self.id, "lease")
+            raise claim_plans.lost(self._maintenance.claim, self.id, "lease")
 
 
 class Held:
@@ -144,7 +159,7 @@ class Held:
         self.fence = claimed.fence
         """Greater than that of every earlier holder. What the lock protects should refuse lower ones."""
         self.token = claimed.token
-        self._queue, self._claim, self._name = queue, claim, name
+        self._queue, self._name = queue, name
         self._maintenance = Maintenance(driver, claim, queue.release(self.token))
         self._maintenance.start()
 
@@ -159,18 +174,18 @@ class Held:
     @property
     def remaining(self) -> float:
         """Seconds for which it is surely held, by this machine's clock."""
-        return self._claim.remaining_s
+        return self._maintenance.claim.remaining_s
 
     @property
     def is_held(self) -> bool:
         """Whether it is surely held now. Up to date even where a stopped process has just gone on and
         `lost` could not be set yet."""
-        return self._claim.remaining_s > 0
+        return self._maintenance.claim.remaining_s > 0
 
     def check(self) -> None:
         """Raise LockLost unless it is surely held now."""
         if not self.is_held:
-            raise claim_plans.lost(self._claim, self._name, self._queue.what)
+            raise claim_plans.lost(self._maintenance.claim, self._name, self._queue.what)
 
     def __enter__(self) -> Held:
         return self
@@ -182,7 +197,7 @@ class Held:
         trace: TracebackType | None,
     ) -> None:
         if not self._maintenance.leave() and error is None:
-            raise claim_plans.lost(self._claim, self._name, self._queue.what)
+            raise claim_plans.lost(self._maintenance.claim, self._name, self._queue.what)
 
 
 def acquire(driver: Driver, queue: Queue, terms: ClaimTerms, name: str | bytes) -> Held:

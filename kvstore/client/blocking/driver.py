@@ -10,7 +10,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
-from kvstore.client import arguments, forks
+from kvstore import forks
+from kvstore.client import arguments
 from kvstore.client.blocking.http import Pool, Stream
 from kvstore.client.exchange import Beside, Event, Failure, Fault, Open, Receive, Reply, Send, Sleep
 from kvstore.client.plan import Call, Core, Plan, execute, time_limit_s
@@ -51,7 +52,7 @@ class Bell:
         return True
 
 
-class Driver:
+class Driver(forks.PerProcess):
     """What a `Client` shares with its watches, claims and transactions. Threads may share it."""
 
     def __init__(
@@ -64,8 +65,11 @@ class Driver:
         trust: Trust | None = None,
         token: str | None = None,
     ) -> None:
+        super().__init__()
         self.timeout_s = time_limit_s(timeout)
         """Deadline of a call that does not name its own."""
+        self.attached: dict[object, Any] = {}
+        """What the objects of `kvstore.apps` that use this client have in common."""
         self._endpoints = endpoints
         self._token = arguments.token(token)
         self._is_routing, self._is_patient = is_routing, is_patient
@@ -76,30 +80,45 @@ class Driver:
 
             self._tls = tls_of(routes, trust)
         self._begin()
-        forks.tell(self)
 
     def _begin(self) -> None:
-        self.core = Core(
+        self._core = Core(
             Routes(self._endpoints), Sessions(_mint), is_routing=self._is_routing, is_patient=self._is_patient
         )
-        self.pool = Pool(self._tls, self._token)
-        self.lock = threading.RLock()
-        """Held while a plan thinks, never while it waits: plans share the routes and sessions. Reentrant: a
-        signal's handler may make a call of its own while the thread that it interrupts thinks."""
+        self._pool = Pool(self._tls, self._token)
+        self._lock = threading.RLock()
         self._threads: list[tuple[threading.Thread, Bell]] = []
 
-    def forked(self) -> None:
+    def _on_fork(self) -> None:
         """Begin anew: two processes with one session would take each other's writes for retries."""
-        parents = self.pool
+        parents = self._pool
         parents.abandon()
         self._begin()
-        self.pool.is_closed = parents.is_closed
+        self._pool.is_closed = parents.is_closed
+
+    @property
+    def core(self) -> Core:
+        self._notice_fork()
+        return self._core
+
+    @property
+    def pool(self) -> Pool:
+        self._notice_fork()
+        return self._pool
+
+    @property
+    def lock(self) -> threading.RLock:
+        """Held while a plan thinks, never while it waits: plans share the routes and sessions. Reentrant: a
+        signal's handler may make a call of its own while the thread that it interrupts thinks."""
+        self._notice_fork()
+        return self._lock
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a client can not be sent to another process: make one there")
 
     def close(self) -> None:
         """Say goodbye and close all connections, when what is done in the background has had its time."""
+        self._notice_fork()
         until = time.monotonic() + BACKGROUND_S_MAX
         try:
             for _, bell in self._threads:
@@ -159,6 +178,7 @@ class Driver:
     ) -> list[threading.Thread]:
         """`is_served` is None where nobody waits for the end."""
         begun: list[threading.Thread] = []
+        began_in = forks.process()
 
         def go_on(happened: Event) -> None:
             def share() -> None:
@@ -168,7 +188,8 @@ class Driver:
 
         try:
             while True:
-                with self.lock:
+                forks.check_call(began_in)
+                with self._lock:
                     effect = plan.send(happened) if happened is not None else next(plan)
                 try:
                     match effect:
@@ -218,12 +239,12 @@ class Driver:
         if self.pool.is_closed:
             plan.close()
             raise Unavailable("the client is closed")
-        is_left = False
+        is_left, began_in = False, self._process
         try:
             while True:
                 try:
                     if effect is None:
-                        with self.lock:
+                        with self._lock:
                             effect = plan.send(happened) if happened is not None else next(plan)
                 except StopIteration as end:
                     result: T = end.value
@@ -236,9 +257,10 @@ class Driver:
                         lost = Failure(Fault.LOST, "the thread that sent it was interrupted")
                         self.in_background(plan, event(lost if isinstance(effect, Send) else None))
                     raise
+                forks.check_call(began_in)
         finally:
             if not is_left:
-                with self.lock:
+                with self._lock:
                     plan.close()
 
     def carry_out(self, effect: Send | Sleep, interrupt: Bell | None = None) -> Event:

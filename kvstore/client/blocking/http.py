@@ -10,8 +10,9 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
+from kvstore import forks
 from kvstore.client.exchange import Failure, Fault, Open, Reply, Send
 from kvstore.client.http1 import Answer, encode, told
 
@@ -37,11 +38,13 @@ class Pool:
         self._token = token
         self._idle: dict[str, list[_Connection]] = {}
         self._streams: WeakSet[Stream] = WeakSet()
-        self._sockets: WeakSet[socket.socket] = WeakSet()
+        self._sockets: WeakKeyDictionary[socket.socket, Any] = WeakKeyDictionary()
+        """Each with its local address."""
         self._names: Names | None = None
         self._lock = threading.RLock()
         """Reentrant: a signal's handler may send something while the thread that it interrupts is here."""
         self.is_closed = False
+        _pools.add(self)
 
     def close(self) -> None:
         with self._lock:
@@ -56,9 +59,14 @@ class Pool:
 
     def abandon(self) -> None:
         """Let go of all connections without a word to the other end, which is the parent's."""
-        for held in list(self._sockets):
+        for held, address in list(self._sockets.items()):
             with suppress(OSError):
-                os.close(held.detach())
+                # A child that has closed all its files may use the number for something else by now.
+                if held.getsockname() == address:
+                    os.close(held.detach())
+            with suppress(OSError):
+                held.detach()
+        self._sockets.clear()
 
     def exchange(self, send: Send) -> Reply | Failure:
         deadline = time.monotonic() + send.timeout_s
@@ -129,14 +137,13 @@ class Pool:
         failure = OSError("its name stands for no address")
         for number, (family, kind, protocol, _, place) in enumerate(places):
             made = socket.socket(family, kind, protocol)
-            self._sockets.add(made)
             try:
                 made.settimeout(max(0.001, (deadline - time.monotonic()) / (len(places) - number)))
                 made.connect(place)
                 made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 if self._tls is not None:
                     made = self._tls.wrap(made, host.strip("[]"))
-                    self._sockets.add(made)
+                self._sockets[made] = made.getsockname()
             except OSError as error:
                 failure = error if self._tls is None else self._tls.readable(error)
                 made.close()
@@ -181,6 +188,18 @@ class Pool:
         connection.close()
 
 
+_pools: WeakSet[Pool] = WeakSet()
+
+
+def _abandon_pools() -> None:
+    """A child that never makes a call would keep its parent's connections open after the parent's end."""
+    for pool in list(_pools):
+        pool.abandon()
+
+
+forks.in_each_child(_abandon_pools)
+
+
 class _Connection:
     """One request at a time."""
 
@@ -188,12 +207,15 @@ class _Connection:
         self.answer = Answer()
         self.idle_since = 0.0
         self._socket = made
+        self._process = forks.process()
         self._piece = b""
         """Of the body, not taken yet."""
 
     @property
     def is_readable(self) -> bool:
         """An idle connection with something to read was closed by the server, or is out of step."""
+        if not hasattr(select, "poll"):  # Windows, whose `select` takes sockets of any number
+            return bool(select.select([self._socket], [], [], 0)[0])
         poll = select.poll()
         poll.register(self._socket, select.POLLIN)
         return bool(poll.poll(0))
@@ -225,6 +247,8 @@ class _Connection:
 
     def close(self) -> None:
         """Wakes up who reads, too."""
+        if self._process != forks.process():  # a shutdown would end it for the parent as well
+            return
         with suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
         self._socket.close()

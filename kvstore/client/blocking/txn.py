@@ -8,7 +8,7 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import TypeVar
 
-from kvstore.client import codec, operations, transactions
+from kvstore.client import arguments, codec, operations, transactions
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.item import Item
 from kvstore.client.transactions import OptimisticTxn, Runs
@@ -73,7 +73,7 @@ def transact(driver: Driver, body: Callable[[Transaction], T], limit_s: float) -
         runs.begin(time.monotonic())
         transaction = Transaction(driver, runs.deadline)
         try:
-            result = body(transaction)
+            result = arguments.synchronous(body(transaction), "body", "use an AsyncClient")
         except NotApplied as error:
             runs.check_refusal(error, time.monotonic())
             raise

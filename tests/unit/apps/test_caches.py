@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import gc
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -266,3 +267,53 @@ def test_many_threads_at_once():
         list(threads.map(work, range(1, 9)))
     stats = cache.stats()
     assert stats.entries == stats.weight <= 50
+
+
+def test_methods_and_wrapped_functions_are_forgotten():
+    cache = Cache(20)
+
+    def logged(function):
+        return functools.wraps(function)(lambda *args: function(*args))
+
+    class Stock:
+        @cache.cached
+        def left(self, article): ...
+
+        @classmethod
+        @cache.cached
+        def kinds(cls, article): ...
+
+        @logged
+        @cache.cached
+        @logged
+        def sold(self, article): ...
+
+        def plain(self, article): ...
+
+    stock = Stock()
+    for function in (
+        stock.left,
+        Stock.kinds,
+        stock.sold,
+        cache.cached(stock.plain),
+        functools.partial(Stock.left, stock),
+    ):
+        function("tea")
+        assert [cache.forget(function, "tea"), len(cache)] == [True, 0], function
+
+
+def test_forgetting_a_function_that_is_not_cached_is_refused():
+    cache = Cache(10)
+    cached = cache.cached(len)
+    with pytest.raises(TypeError, match="is not decorated by this cache"):
+        cache.forget(lambda text: cached(text), "tea")
+
+
+def test_a_coroutine_is_not_kept_as_a_value():
+    cache = Cache(10)
+
+    async def load(key): ...
+
+    with pytest.raises(TypeError, match="use get_or_await"):
+        cache.get_or_load("k", load)
+    assert len(cache) == 0

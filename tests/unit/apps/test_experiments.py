@@ -9,8 +9,8 @@ import time
 import pytest
 
 from kvstore.apps import AsyncExperiments, Experiments
-from kvstore.client import AsyncClient, Client, InvalidArgument, Unavailable
-from tests.support.fake_cluster import FakeCluster
+from kvstore.client import AsyncClient, Client, Denied, InvalidArgument, Unavailable
+from tests.support.fake_cluster import FakeCluster, problem
 from tests.support.processes import until
 
 ALL_NEW = {"variants": {"old": 0, "new": {"weight": 1, "value": 7}}, "target": {"country": {"eq": "de"}}}
@@ -89,3 +89,66 @@ def test_without_a_store_it_says_so(cluster):
 def test_who_is_no_user(kv, user, error):
     with Experiments(kv) as experiments, pytest.raises(error, match="^user must"):
         experiments.variant("button", user=user)
+
+
+def test_each_user_gets_a_value_of_their_own(kv):
+    write(kv, "page", {"variants": {"a": {"weight": 1, "value": {"tags": ["new"]}}}})
+    with Experiments(kv, on_exposure=lambda exposure: exposure.variant.value.clear()) as experiments:
+        experiments.variant("page", user="ann").value.setdefault("tags", []).append("ann")
+        assert experiments.variant("page", user="bob").value == {"tags": ["new"]}
+
+
+def test_an_async_callback_is_refused_where_nobody_would_run_it(kv):
+    async def record(exposure): ...
+
+    write(kv, "button", ALL_NEW)
+    with pytest.raises(TypeError, match="on_exposure is an `async def`"):
+        Experiments(kv, on_exposure=record)
+    with Experiments(kv, on_exposure=lambda each: record(each)) as experiments:  # noqa: SIM117
+        with pytest.raises(TypeError, match="on_exposure returned a coroutine"):
+            experiments.variant("button", user="ann", country="de")
+
+
+async def test_an_async_callback_is_run_and_its_failure_is_logged(cluster, kv, caplog):
+    write(kv, "button", ALL_NEW)
+    users = []
+
+    async def record(exposure):
+        await asyncio.sleep(0)
+        users.append(exposure.user)
+        if exposure.user == "ann":
+            raise OSError("no analytics")
+
+    async with (
+        AsyncClient(*cluster.endpoints) as client,
+        AsyncExperiments(client, on_exposure=record) as made,
+    ):
+        made.variant("button", user="ann", country="de")
+        await asyncio.to_thread(made.variant, "button", user="bob", country="de")
+    assert users == ["ann", "bob"]
+    assert "no analytics" in caplog.text
+
+
+def test_experiments_whose_event_loop_has_ended_do_not_freeze(cluster):
+    experiments = AsyncExperiments(AsyncClient(*cluster.endpoints))
+    asyncio.run(experiments.ready())
+    with pytest.raises(RuntimeError, match="event loop that followed the store's changes has ended"):
+        experiments.variant("button", user="ann")
+    with pytest.raises(RuntimeError, match="belongs to the event loop of its first call"):
+        asyncio.run(experiments.ready())
+
+
+async def test_a_missing_grant_is_named_until_it_is_given(cluster, kv, caplog):
+    write(kv, "button", ALL_NEW)
+    cluster.before = lambda seen: problem(403, "denied", detail="no grant for _experiments/")
+    async with AsyncClient(*cluster.endpoints) as client:
+        with pytest.raises(Denied, match="no grant for"):
+            async with AsyncExperiments(client):
+                pass
+    with Experiments(kv) as experiments:
+        with pytest.raises(Denied, match="no grant for"):
+            experiments.variant("button", user="ann")
+        assert "cannot be followed: no grant for" in caplog.text
+        cluster.before = lambda seen: None
+        until(lambda: experiments._copy.is_current)
+        assert experiments.variant("button", user="ann").name == "old"

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from limits import RateLimitItemPerMinute, parse
@@ -113,3 +115,63 @@ def test_a_storage_needs_nodes(uri):
 def test_all_counters_at_once_are_not_cleared(cluster):
     with pytest.raises(NotImplementedError, match="cleared by key"):
         storage_from_string(uri_of(cluster)).reset()
+
+
+@pytest.fixture(params=["kvstore", "async+kvstore"])
+def limiter_of(cluster, request):
+    """Makes a function that calls a method of a strategy, of either kind."""
+    storage = storage_from_string(uri_of(cluster, request.param))
+    with asyncio.Runner() as runner:
+
+        def make(strategy):
+            if request.param == "kvstore":
+                limiter = STRATEGIES[strategy](storage)
+                return lambda method, *args, **more: getattr(limiter, method)(*args, **more)
+            limiter = aio_strategies.STRATEGIES[strategy](storage)
+            return lambda method, *args, **more: runner.run(getattr(limiter, method)(*args, **more))
+
+        yield make
+
+
+@pytest.mark.parametrize("strategy", STRATEGIES)
+@pytest.mark.parametrize("limit", ["0/day", "2/day"])
+def test_a_rate_or_a_cost_of_zero_does_what_it_does_in_memory(limiter_of, strategy, limit):
+    ours, theirs, item = (
+        limiter_of(strategy),
+        STRATEGIES[strategy](storage_from_string("memory://")),
+        parse(limit),
+    )
+    for cost in (0, 1, 0, 1, 0, 1, 0):
+        assert ours("test", item, "ann", cost=cost) == theirs.test(item, "ann", cost=cost)
+        assert ours("hit", item, "ann", cost=cost) == theirs.hit(item, "ann", cost=cost)
+        assert (
+            ours("get_window_stats", item, "ann").remaining == theirs.get_window_stats(item, "ann").remaining
+        )
+
+
+@pytest.mark.parametrize("strategy", STRATEGIES)
+@pytest.mark.parametrize("rate", [1, 10])
+@pytest.mark.parametrize("hours", [0, 0.5, 1.2])
+def test_the_reset_time_is_when_the_next_hit_passes(cluster, limiter_of, strategy, rate, hours):
+    call, item, now_ms = limiter_of(strategy), parse(f"{rate}/hour"), 0
+    cluster.limits.clock_ms = lambda: now_ms
+    call("hit", item, "ann", cost=rate)
+    now_ms += int(hours * 3_600_000)
+    while call("hit", item, "ann"):
+        pass
+    stats = call("get_window_stats", item, "ann")
+    assert stats.remaining == 0
+    now_ms += int((stats.reset_time - time.time() - 30) * 1000)
+    assert not call("test", item, "ann")
+    now_ms += 60_000
+    assert call("hit", item, "ann")
+
+
+def test_a_storage_of_asyncio_serves_the_loops_of_several_threads(cluster):
+    limiter = aio_strategies.MovingWindowRateLimiter(storage_from_string(uri_of(cluster, "async+kvstore")))
+
+    async def hit_often():
+        return sum([await limiter.hit(FIVE, "ann") for _ in range(10)])
+
+    with ThreadPoolExecutor(4) as threads:
+        assert sum(threads.map(lambda _: asyncio.run(hit_often()), range(4))) == 5

@@ -245,7 +245,6 @@ def test_a_forked_child_follows_by_itself(cluster, other):
         if not child:
             status = 1
             try:
-                assert not near.near._copies.are_current
                 assert near.near.get("cfg/a") == b"1"
                 deadline = time.monotonic() + 10
                 while not near.near._copies.are_current and time.monotonic() < deadline:
@@ -262,3 +261,21 @@ def test_the_first_key_that_is_read_is_kept_for_an_outage(make, other, cluster):
     assert near.get("cfg/a") == b"1"
     cluster.before = lambda seen: problem(503, "unavailable")
     assert near.get("cfg/a") == b"1"
+
+
+def test_a_load_does_not_undo_a_delete(cluster, other):
+    with Client(*cluster.endpoints) as kv, NearCache(kv, prefix="cfg/") as near:
+        assert near.get_or_load("cfg/a", lambda key: (near.delete(key), "old")[1]) == b"old"
+    assert other.get("cfg/a") is None
+
+
+def test_a_second_event_loop_gets_nothing_that_no_watch_keeps_current(cluster):
+    near = AsyncNearCache(AsyncClient(*cluster.endpoints), prefix="cfg/")
+
+    async def keep():
+        while not len(near._copies.values):
+            await near.get("cfg/a")
+
+    asyncio.run(keep())
+    with pytest.raises(RuntimeError, match="belongs to the event loop of its first call"):
+        asyncio.run(near.get("cfg/a"))

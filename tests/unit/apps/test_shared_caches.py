@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import functools
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -13,6 +15,7 @@ from kvstore.errors import NotFound
 from kvstore.types import Term
 from tests.support.cached import serve_caches
 from tests.support.fake_cluster import Drop, FakeCluster
+from tests.support.processes import until
 
 
 @pytest.fixture
@@ -194,3 +197,137 @@ def test_what_it_refuses(kv):
         SharedCache(kv, "a/b", replicated=True)
     with pytest.raises(InvalidArgument, match="ttl must be a duration above 0"):
         SharedCache(kv, "pages", replicated=True, ttl=0)
+
+
+# Functions that have the same name.
+
+
+def closure(tenant):
+    def price(article):
+        return f"{article} at {tenant}"
+
+    return price
+
+
+def price_at(tenant, article):
+    return f"{article} at {tenant}"
+
+
+class Shop:
+    def __init__(self, tenant):
+        self.tenant = tenant
+
+    def price(self, article):
+        return price_at(self.tenant, article)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        closure,
+        lambda tenant: lambda article: price_at(tenant, article),
+        lambda tenant: lambda article, tenant=tenant: price_at(tenant, article),
+        lambda tenant: functools.partial(price_at, tenant),
+        {"north": lambda article: "tea at north", "south": lambda article: "tea at south"}.get,
+    ],
+)
+def test_functions_of_one_name_keep_their_own_results_in_all_programs(cluster, make):
+    for tenant in ("north", "south", "north", "south"):
+        with Client(*cluster.endpoints) as kv:
+            assert SharedCache(kv, "shop", replicated=True).cached(make(tenant))("tea") == f"tea at {tenant}"
+    assert len(cluster.requests("PUT")) == 2
+
+
+@pytest.mark.parametrize("make", [lambda tenant: Shop(tenant).price, lambda tenant: closure([tenant])])
+def test_functions_that_differ_only_in_objects_need_names(kv, make, caplog):
+    shop, north, south = SharedCache(kv, "shop", replicated=True), make("north"), make("south")
+    assert shop.cached(north)("tea") == shop.cached(north)("tea") == north("tea")
+    with pytest.raises(TypeError, match="another function of this cache is also called"):
+        SharedCache(kv, "shop", replicated=True).cached(south)
+    assert caplog.text.count("cannot be compared with that of another process") == 1
+    named = shop.cached(name="south")(south)
+    assert named("tea") == south("tea")
+    assert shop.forget(named, "tea")
+
+
+def test_a_function_at_the_top_of_a_module_has_its_name_as_the_key(kv):
+    shop = SharedCache(kv, "shop", replicated=True)
+    shop.cached(price_at)("north", "tea")
+    assert shop.get(f'{__name__}.price_at[["north","tea"],{{}}]') == b'"tea at north"'
+    assert shop.forget(price_at, "north", "tea")
+
+
+def test_a_function_is_forgotten_behind_its_wrappers(kv):
+    shop = SharedCache(kv, "shop", replicated=True)
+    cached = shop.cached(price_at)
+    north = functools.partial(cached, "north")
+    north("tea")
+    assert shop.forget(north, "tea")
+    with pytest.raises(TypeError, match="is not decorated by this cache"):
+        shop.forget(lambda article: north(article), "tea")
+
+
+# Loads that are overtaken.
+
+
+def test_a_call_after_a_put_does_not_get_what_an_earlier_load_brings(cluster, kv):
+    pages, begun, may_end = SharedCache(kv, "pages", replicated=True), threading.Event(), threading.Event()
+    with ThreadPoolExecutor(1) as threads, Client(*cluster.endpoints) as other:
+        threads.submit(pages.get_or_load, "k", lambda key: (begun.set(), may_end.wait(5), "old")[2])
+        begun.wait()
+        SharedCache(other, "pages", replicated=True).put("k", "new")
+        found = pages.get_or_load("k", lambda key: "loaded")
+        may_end.set()
+    assert found == b"new"
+
+
+def test_a_load_does_not_undo_a_delete_of_its_own_process(kv):
+    pages = SharedCache(kv, "pages", replicated=True)
+    pages.get_or_load("k", lambda key: (SharedCache(kv, "pages", replicated=True).delete(b"k"), "old")[1])
+    assert pages.get("k") is None
+
+
+async def test_a_load_does_not_undo_a_forget_on_asyncio(cluster):
+    async with AsyncClient(*cluster.endpoints) as kv:
+        pages, prices = AsyncSharedCache(kv, "pages", replicated=True), ["old", "new"]
+
+        @pages.cached
+        async def price(article):
+            found = prices.pop(0)
+            if found == "old":
+                await pages.forget(price, article)
+            return found
+
+        assert [await price("tea") for _ in range(3)] == ["old", "new", "new"]
+
+
+def test_a_delete_waits_for_the_put_of_a_load_that_is_on_its_way(cluster, kv):
+    pages, is_sent, may_arrive = (
+        SharedCache(kv, "pages", replicated=True),
+        threading.Event(),
+        threading.Event(),
+    )
+    cluster.before = lambda seen: (
+        (is_sent.set(), may_arrive.wait(10), None)[2] if seen.method == "PUT" else None
+    )
+    with ThreadPoolExecutor(2) as threads:
+        threads.submit(pages.get_or_load, "k", lambda key: "old")
+        is_sent.wait()
+        deleting = threads.submit(pages.delete, "k")
+        until(lambda: deleting.done() or not pages._loads._loads)
+        may_arrive.set()
+    assert pages.get("k") is None
+
+
+async def test_what_would_never_be_awaited_is_refused(cluster, kv):
+    async def load(key): ...
+
+    async with AsyncClient(*cluster.endpoints) as client:
+        with pytest.raises(TypeError, match="expected a Client, got AsyncClient"):
+            SharedCache(client, "pages")
+    with pytest.raises(TypeError, match="expected an AsyncClient, got Client"):
+        AsyncSharedCache(kv, "pages")
+    with pytest.raises(TypeError, match="decorate it with an AsyncSharedCache"):
+        SharedCache(kv, "pages").cached(load)
+    with pytest.raises(TypeError, match="body returned a coroutine"):
+        kv.transact(load)

@@ -291,13 +291,46 @@ def test_in_an_outage_a_policy_does_what_it_says(cluster, shared, outage, on_out
 
 
 def test_what_passed_in_an_outage_counts_for_a_period_after_it(cluster, shared, outage):
-    cluster.limits.put("all", {"by": "all", "rate": "5/minute"})
+    cluster.limits.put("users", {"by": "user", "rate": "5/minute"})
+    shared(user="ann")
+    outage()
+    assert [shared(user="ann").allowed for _ in range(6)] == [True] * 5 + [False]
+    outage()
+    names = (f"u{number}" for number in range(1 << 30))
+    until(lambda: shared(user=next(names)) and cluster.limits.charged > 1)
+    charged = cluster.limits.charged
+    assert not any(shared(user="ann").allowed for _ in range(3))
+    assert cluster.limits.charged == charged, "the cluster was charged for what this process refused"
+
+
+def test_in_an_outage_a_refused_request_is_charged_to_no_other_policy(cluster, shared, outage):
+    cluster.limits.put("posts", {"by": "user", "rate": "2/hour", "endpoints": ["POST /*"]})
+    cluster.limits.put("daily", {"by": "user", "rate": "5/day"})
+    shared(user="warm-up")
+    outage()
+    verdicts = [shared(user="ann", endpoint="POST /x") for _ in range(20)]
+    assert sum(verdict.allowed for verdict in verdicts) == 2
+    assert verdicts[-1].problem()["violated-policies"] == ["posts"]
+    assert [shared(user="ann", endpoint="GET /x").allowed for _ in range(4)] == [True, True, True, False]
+
+
+def test_a_second_event_loop_is_no_outage(cluster):
+    cluster.limits.put("all", {"by": "all", "rate": "1/minute"})
+    limiter = AsyncLimiter(AsyncClient(*cluster.endpoints))
+    assert asyncio.run(limiter.check()).allowed
+    with pytest.raises(RuntimeError, match="belongs to the event loop of its first call"):
+        asyncio.run(limiter.check())
+
+
+def test_when_the_policies_can_be_followed_no_more_the_cluster_judges(cluster, shared):
     shared()
-    outage()
-    assert [shared().allowed for _ in range(6)] == [True] * 5 + [False]
-    outage()
-    until(lambda: cluster.limits.charged > 1 or shared() is None)
-    assert not shared().allowed
+    cluster.before = lambda seen: (
+        cluster.limits.answer(seen) if seen.target.startswith("/v1/limits/") else problem(403, "denied")
+    )
+    cluster.coordination.cut = lambda _: True
+    cluster.limits.put("users", {"by": "user", "rate": "1/minute"})
+    cluster.limits.put("all", {"by": "all", "rate": "1/minute"})
+    until(lambda: not shared().allowed)
 
 
 async def test_what_passed_in_an_outage_counts_for_allowances_too(cluster, outage):

@@ -229,6 +229,15 @@ def test_checks_after_a_change_of_policies_do_not_take_each_others_verdicts(node
     assert [each["allowed"] for each in again] == [True, True]
 
 
+def test_no_policy_counts_the_hits_of_the_limits_storage(node: ApiNode) -> None:
+    policy(node, "everybody", by="all", rate=1)
+    own = {"name": "limits", "subject": "LIMITER/ann/5/1/minute", "rate": 5, "period": "minute"}
+    for _ in range(2):
+        assert [each["policy"] for each in check(node, limits=[own])["limits"]] == ["limits"]
+    assert check(node, limits=[own | {"name": "token"}])["allowed"]
+    assert not check(node, user="ann", limits=[own])["allowed"]
+
+
 def test_a_check_may_bring_limits_of_its_own(node: ApiNode) -> None:
     own = {"name": "token", "subject": "7f", "rate": 1, "period": "minute", "revision": 3}
     assert check(node, limits=[own])["allowed"]

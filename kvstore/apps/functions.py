@@ -1,0 +1,213 @@
+"""The functions that caches decorate: how they are found behind wrappers, and named in a shared cache."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import inspect
+import json
+import logging
+from collections.abc import Callable, Iterator
+from enum import Enum
+from functools import partial
+from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
+from typing import Any, Final, NamedTuple
+
+KEY_CHARS_MAX: Final = 1000
+"""Of a call that is a key; longer ones are hashed."""
+CLOSURES_MAX: Final = 10_000
+"""So many functions that use opaque objects are remembered for one cache, with their objects."""
+DEPTH_MAX: Final = 8
+"""Wrappers and tuples that are nested deeper count as opaque objects."""
+
+_ADVICE: Final = 'give each function its own name, as in cached(function, name="price/north")'
+_NAME: Final = "_kvstore_name"
+"""The attribute of a decorated function that has its name in a shared cache."""
+
+log = logging.getLogger(__name__)
+
+
+class FunctionCall(NamedTuple):
+    function: Callable[..., Any]
+    args: tuple[Any, ...]
+    keywords: dict[str, Any]
+
+
+def unwrapped(call: FunctionCall) -> Iterator[FunctionCall]:
+    """The call, and what it becomes behind each method, `partial` and decorator with `functools.wraps`."""
+    seen = set()
+    while id(call.function) not in seen:
+        yield call
+        function, args, keywords = call
+        seen.add(id(function))
+        if isinstance(function, MethodType):
+            call = FunctionCall(function.__func__, (function.__self__, *args), keywords)
+        elif isinstance(function, partial):
+            call = FunctionCall(function.func, (*function.args, *args), function.keywords | keywords)
+        else:
+            call = call._replace(function=getattr(function, "__wrapped__", function))
+
+
+def qualified_name(function: Any) -> str:
+    while isinstance(function, partial):
+        function = function.func
+    named = function if hasattr(function, "__qualname__") else type(function)
+    return f"{getattr(named, '__module__', None)}.{named.__qualname__}"
+
+
+def not_cached(function: Any) -> TypeError:
+    return TypeError(
+        f"{qualified_name(function)} is not decorated by this cache: give forget the function that `cached` "
+        "returned, or one that wraps it with functools.wraps"
+    )
+
+
+def key_of(name: str, args: tuple[Any, ...], keywords: dict[str, Any]) -> str:
+    """The key of a function's result in a shared cache: the same in every process."""
+    try:
+        key = name + json.dumps([args, keywords], sort_keys=True, separators=(",", ":"))
+    except TypeError as error:
+        raise TypeError(f"arguments of {name.partition('#')[0]} must be what JSON knows: {error}") from None
+    return key if len(key) <= KEY_CHARS_MAX else hashlib.sha256(key.encode()).hexdigest()
+
+
+class Names:
+    """The names of the functions of one shared cache.
+
+    A function at the top of a module has its qualified name. Closures, lambdas and bound methods share that
+    with others, so the plain values that they have captured are a part of their name. Other objects have no
+    name that another process would know, so a second function that differs only in those is refused."""
+
+    def __init__(self) -> None:
+        self._first: dict[str, _Captured] = {}
+        """The first function of each qualified name."""
+        self._objects: dict[str, list[Any]] = {}
+        """The opaque objects of the functions that have some, by derived name."""
+
+    def give(self, function: Callable[..., Any], made: Callable[..., Any], name: str | None) -> str:
+        """Name the function, and mark `made`, its decorated form. Raises TypeError."""
+        if name is None:
+            name = self._derive(function)
+        elif type(name) is not str or not name:
+            raise TypeError(f"name must be some text, got {name!r:.80}")
+        setattr(made, _NAME, name)
+        return name
+
+    def _derive(self, function: Callable[..., Any]) -> str:
+        qualified, captured = qualified_name(function), _Captured(function)
+        is_global, name = _is_global(function), qualified
+        if not is_global and captured.has_values:
+            name += f"#{hashlib.sha256(captured.text.encode()).hexdigest()[:32]}"
+        first = self._first.setdefault(qualified, captured)
+        is_other = first.code != captured.code or (name == qualified and first.text != captured.text)
+        if is_other or not self._owns(name, captured.objects, warns=not is_global):
+            raise TypeError(f"another function of this cache is also called {qualified}: {_ADVICE}")
+        return name
+
+    def _owns(self, name: str, objects: list[Any], *, warns: bool) -> bool:
+        """Whether no function with other objects has this name."""
+        if objects and name not in self._objects:
+            if len(self._objects) >= CLOSURES_MAX:
+                raise TypeError(f"this cache has {CLOSURES_MAX} closures without a name: {_ADVICE}")
+            if warns:
+                told = (
+                    "%s uses a %s, which cannot be compared with that of another process: if they differ, %s"
+                )
+                log.warning(told, name.partition("#")[0], type(objects[0]).__name__, _ADVICE)
+            self._objects.setdefault(name, objects)
+        return list(map(id, self._objects.get(name, ()))) == list(map(id, objects))
+
+    def key_to_forget(self, call: FunctionCall) -> str:
+        """The key of the result of a call of a decorated function. Raises TypeError for any other."""
+        for function, args, keywords in unwrapped(call):
+            # A method shows the attributes of its function, but has one argument less.
+            if not isinstance(function, MethodType) and hasattr(function, _NAME):
+                return key_of(getattr(function, _NAME), args, keywords)
+        # The undecorated function: another program may have decorated it.
+        function, args, keywords = call
+        if _is_global(function):
+            return key_of(qualified_name(function), args, keywords)
+        if qualified_name(function) in self._first:
+            return key_of(self._derive(function), args, keywords)
+        raise not_cached(function)
+
+
+def _is_global(function: Any) -> bool:
+    """Whether its qualified name alone says which function it is."""
+    owner = getattr(function, "__self__", None)
+    is_bound = owner is not None and not isinstance(owner, ModuleType)
+    return not is_bound and "<" not in getattr(function, "__qualname__", "<")
+
+
+def _plain(value: Any) -> str | None:
+    """The description of a value that is the same in every process."""
+    if value is None or isinstance(value, str | bytes | int | float | Enum):
+        return ascii(value)
+    if isinstance(value, ModuleType):
+        return value.__name__
+    if isinstance(value, type | BuiltinMethodType) and _is_global(value):
+        return qualified_name(value)
+    return None
+
+
+class _Captured:
+    """What a function depends on besides its arguments and global variables, at this moment."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self.objects: list[Any] = []
+        """What `text` cannot describe."""
+        self._seen: set[int] = set()
+        self._value_count = 0
+        self.text = self._describe(function, DEPTH_MAX)
+        self.has_values = self._value_count > 1
+        """Whether `text` has more than the function's name and the types of `objects`."""
+        code = getattr(inspect.unwrap(function), "__code__", None)
+        self.code = None if code is None or code.co_name == "<lambda>" else code
+        """None for a lambda, whose code is a part of `text`."""
+
+    def _describe(self, value: Any, depth: int) -> str:
+        if (plain := _plain(value)) is not None:
+            self._value_count += 1
+            return plain
+        if depth and (parts := self._parts(value)) is not None:
+            described = [self._describe(each, depth - 1) for each in parts]
+            return f"({','.join(sorted(described) if isinstance(value, frozenset) else described)})"
+        self.objects.append(value)
+        return qualified_name(type(value))
+
+    def _parts(self, value: Any) -> list[Any] | None:
+        """What an object consists of, if that cannot change."""
+        if isinstance(value, tuple | frozenset):
+            return list(value)
+        if isinstance(value, MethodType):
+            return [value.__func__, value.__self__]
+        if isinstance(value, BuiltinMethodType):
+            return [value.__name__, value.__self__]
+        if isinstance(value, partial):
+            return [value.func, *value.args, *sorted(value.keywords.items())]
+        if isinstance(value, CodeType):
+            return [value.co_code, *value.co_names, *value.co_consts]
+        if isinstance(value, FunctionType):
+            return self._parts_of_function(value)
+        if dataclasses.is_dataclass(value) and not isinstance(value, type):
+            is_frozen = value.__dataclass_params__.frozen  # type: ignore[attr-defined]
+            fields = [getattr(value, each.name, None) for each in dataclasses.fields(value)]
+            return [qualified_name(type(value)), *fields] if is_frozen else None
+        return None
+
+    def _parts_of_function(self, function: FunctionType) -> list[Any]:
+        code = function.__code__
+        if id(function) in self._seen:
+            return []
+        self._seen.add(id(function))
+        parts: list[Any] = [qualified_name(function), *(function.__defaults__ or ())]
+        parts += sorted((function.__kwdefaults__ or {}).items())
+        if code.co_name == "<lambda>":
+            parts.append(code)
+        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+            if name != code.co_name:  # a recursive function captures itself
+                try:
+                    parts.append(cell.cell_contents)
+                except ValueError:  # the variable is assigned later
+                    parts.append(cell)
+        return parts

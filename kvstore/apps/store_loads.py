@@ -1,0 +1,109 @@
+"""Loads whose values are put into the store, and the writes of the same process that overtake them."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator
+from concurrent.futures import Future
+from contextlib import asynccontextmanager, contextmanager
+from typing import TYPE_CHECKING, Any
+
+from kvstore.apps.loads import Loads
+
+if TYPE_CHECKING:
+    from kvstore.client import AsyncClient, Client
+
+
+class StoreLoads(Loads[Hashable, bytes]):
+    """A write of a key outdates the load that is under way, whose value is then not put. If that put has
+    already been sent, the write waits for it, so that it cannot arrive later and undo the write."""
+
+    def _reset(self) -> None:
+        super()._reset()
+        self._putting: dict[Hashable, Future[None]] = {}
+
+    def load_and_put(
+        self,
+        key: Hashable,
+        find: Callable[[], bytes | None],
+        load: Callable[[], bytes],
+        put: Callable[[bytes], None],
+    ) -> bytes:
+        """For a key that the caller has just missed in the store. `find` looks again, since another load may
+        have ended in between."""
+
+        def work(_: Hashable) -> bytes:
+            found = find()
+            if found is None:
+                found = load()
+                with self._may_put(key, threading.get_ident()) as may_put:
+                    if may_put:
+                        put(found)
+            return found
+
+        return self.get(key, work)
+
+    async def load_and_put_async(
+        self,
+        key: Hashable,
+        find: Callable[[], Awaitable[bytes | None]],
+        load: Callable[[], Awaitable[bytes]],
+        put: Callable[[bytes], Awaitable[None]],
+    ) -> bytes:
+        async def work(_: Hashable) -> bytes:
+            found = await find()
+            if found is None:
+                found = await load()
+                with self._may_put(key, asyncio.current_task()) as may_put:
+                    if may_put:
+                        await put(found)
+            return found
+
+        return await self.get_async(key, work)
+
+    @contextmanager
+    def _may_put(self, key: Hashable, owner: Any) -> Iterator[bool]:
+        putting: Future[None] = Future()
+        putting.set_running_or_notify_cancel()
+        with self.lock:
+            load = self._loads.get(key)
+            is_current = load is not None and load.owner == owner
+            may_put = is_current and self._putting.setdefault(key, putting) is putting
+        try:
+            yield may_put
+        finally:
+            if may_put:
+                with self.lock:
+                    self._putting.pop(key, None)
+                putting.set_result(None)
+
+    @contextmanager
+    def writing(self, key: Hashable) -> Iterator[None]:
+        """Around a put or a delete of the key."""
+        if (putting := self._outdate(key)) is not None:
+            putting.result()  # it ends by the client's deadline
+        try:
+            yield
+        finally:
+            self._outdate(key)
+
+    @asynccontextmanager
+    async def writing_async(self, key: Hashable) -> AsyncIterator[None]:
+        if (putting := self._outdate(key)) is not None:
+            await asyncio.wrap_future(putting)
+        try:
+            yield
+        finally:
+            self._outdate(key)
+
+    def _outdate(self, key: Hashable) -> Future[None] | None:
+        with self.lock:
+            self.forget(key)
+            return self._putting.get(key)
+
+
+def loads_of(kv: Client | AsyncClient) -> StoreLoads:
+    """Those of all caches of a client."""
+    loads: StoreLoads = kv._driver.attached.setdefault(StoreLoads, StoreLoads())
+    return loads
