@@ -183,10 +183,6 @@ class SharedCache(_Shared):
             with suppress(KvError):
                 self._kv._call(self._entries.put(key, value, None, if_absent=True), None)
 
-        # First of all, because a load under way may be older than another process's put.
-        found = self.get(key)
-        if found is not None:
-            return found
         return self._loads.load_and_put(self._load_key(key), lambda: self.get(key), loaded, put)
 
     @overload
@@ -270,9 +266,6 @@ class AsyncSharedCache(_Shared):
             with suppress(KvError):
                 await self._kv._call(self._entries.put(key, value, None, if_absent=True), None)
 
-        found = await self.get(key)
-        if found is not None:
-            return found
         return await self._loads.load_and_put_async(self._load_key(key), lambda: self.get(key), loaded, put)
 
     @overload

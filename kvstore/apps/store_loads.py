@@ -30,8 +30,10 @@ class StoreLoads(Loads[Hashable, bytes]):
         load: Callable[[], bytes],
         put: Callable[[bytes], None],
     ) -> bytes:
-        """For a key that the caller has just missed in the store. `find` looks again, since another load may
-        have ended in between."""
+        """What `find` gets from the store, or else what `load` returns, which is then given to `put`."""
+        # A load under way may be older than a put of another process.
+        if self._is_loading(key) and (found := find()) is not None:
+            return found
 
         def work(_: Hashable) -> bytes:
             found = find()
@@ -51,6 +53,9 @@ class StoreLoads(Loads[Hashable, bytes]):
         load: Callable[[], Awaitable[bytes]],
         put: Callable[[bytes], Awaitable[None]],
     ) -> bytes:
+        if self._is_loading(key) and (found := await find()) is not None:
+            return found
+
         async def work(_: Hashable) -> bytes:
             found = await find()
             if found is None:
@@ -61,6 +66,10 @@ class StoreLoads(Loads[Hashable, bytes]):
             return found
 
         return await self.get_async(key, work)
+
+    def _is_loading(self, key: Hashable) -> bool:
+        with self.lock:
+            return key in self._loads
 
     @contextmanager
     def _may_put(self, key: Hashable, owner: Any) -> Iterator[bool]:
