@@ -44,6 +44,14 @@ class BlockingLimiter:
         copy = Copy(self._take_change, self._forked, self._cut)
         self._following = Following(kv, copy, prefix=PREFIX, snapshot=True)
 
+    def _forked(self) -> None:
+        """A child holds nothing in advance: what its parent took is the parent's."""
+        self._limits = SharedLimits(claim_s)
+        self._lock = threading.Lock()
+        """Held while something is decided, never while anybody waits."""
+        self._has_policies = threading.Event()
+        self._wait_until = 0.0
+
     def check(
         self,
         *,
@@ -111,14 +119,6 @@ class BlockingLimiter:
                 self._limits.granted(holding, answer, asked_ms)
 
     # The copy of the policies.
-
-    def _forked(self) -> None:
-        """A child holds nothing in advance: what its parent took is the parent's."""
-        self._limits = SharedLimits(claim_s)
-        self._lock = threading.Lock()
-        """Held while something is decided, never while anybody waits."""
-        self._has_policies = threading.Event()
-        self._wait_until: float = 0.0
 
     def _take_change(self, change: Change) -> None:
         with self._lock:
