@@ -66,6 +66,11 @@ class AsyncLimiter:
     ) -> None:
         await self.close()
 
+    @property
+    def is_in_contact(self) -> bool:
+        """False if the cluster gave no verdict on the last check that was sent to it."""
+        return self._limits.contact.is_well
+
     async def close(self) -> None:
         """End what goes on in the background. The client stays open."""
         self._following.close()

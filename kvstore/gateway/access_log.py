@@ -7,19 +7,24 @@ lines, which are counted.
 
 from __future__ import annotations
 
+import logging
 import os
+import time
 from collections.abc import Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
+from kvstore.gateway.failure_log import FailureLog
 from kvstore.gateway.journal import Entry
 
 WAITING_MAX: Final = 50_000
 
 _encode_lines: Final = msgspec.json.Encoder().encode_lines
+
+log = logging.getLogger(__name__)
 
 
 class Line(msgspec.Struct, omit_defaults=True):
@@ -41,24 +46,47 @@ class Line(msgspec.Struct, omit_defaults=True):
 class AccessLog:
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
-        self._waiting: list[Entry] = []
         self._writer = ThreadPoolExecutor(1, thread_name_prefix="access-log")
-        self._writing: Future[None] | None = None
-        self.lost_count = 0
+        self._failures = FailureLog(log)
+        # The loop changes the first two counts and the thread the others, so that none needs a lock.
+        self._taken_count = self._refused_count = 0
+        self._done_count = self._failed_count = 0
+
+    @property
+    def lost_count(self) -> int:
+        return self._refused_count + self._failed_count
 
     def write(self, entries: Sequence[Entry]) -> None:
-        room = WAITING_MAX - len(self._waiting)
-        self._waiting += entries[:room]
-        self.lost_count += max(0, len(entries) - room)
-        if self._waiting and (self._writing is None or self._writing.done()):
-            content = _encode_lines([_line(each) for each in self._waiting])
-            self._waiting.clear()
-            self._writing = self._writer.submit(_write_all, self._descriptor, content)
+        taken = entries[: WAITING_MAX - (self._taken_count - self._done_count)]
+        self._taken_count += len(taken)
+        self._refused_count += len(entries) - len(taken)
+        if taken:
+            self._writer.submit(self._write_all, _encoded([_line(each) for each in taken]), len(taken))
 
     def close(self) -> None:
         """Write what is left."""
         self._writer.shutdown()
-        _write_all(self._descriptor, _encode_lines([_line(each) for each in self._waiting]))
+
+    def _write_all(self, content: bytes, line_count: int) -> None:
+        try:
+            while content:
+                content = content[os.write(self._descriptor, content) :]
+        except OSError as error:  # nobody reads it, or its disk is full: requests go on
+            self._failed_count += content.count(b"\n")
+            self._failures.write(time.monotonic(), f"the access log cannot be written: {error}")
+        self._done_count += line_count
+
+
+def _encoded(lines: list[Line]) -> bytes:
+    try:
+        return _encode_lines(lines)
+    except UnicodeEncodeError:
+        return _encode_lines([Line(*map(_encodable, msgspec.structs.astuple(each))) for each in lines])
+
+
+def _encodable(value: Any) -> Any:
+    """Text from a request or a token may hold lone surrogates, which UTF-8 has no bytes for."""
+    return value.encode("utf-8", "replace").decode() if isinstance(value, str) else value
 
 
 def _line(entry: Entry) -> Line:
@@ -66,7 +94,7 @@ def _line(entry: Entry) -> Line:
         datetime.fromtimestamp(entry.wall_s, UTC).isoformat(timespec="milliseconds"),
         entry.id,
         entry.method,
-        entry.path.encode("utf-8", "replace").decode(),
+        entry.path,
         entry.status,
         round(entry.seconds * 1000, 2),
         entry.sent_bytes,
@@ -76,11 +104,3 @@ def _line(entry: Entry) -> Line:
         entry.user,
         entry.code,
     )
-
-
-def _write_all(descriptor: int, content: bytes) -> None:
-    try:
-        while content:
-            content = content[os.write(descriptor, content) :]
-    except OSError:
-        return  # nobody reads it, or its disk is full: requests go on

@@ -18,12 +18,11 @@ from kvstore.gateway.steps.authentication import Authentication, NoTokens, Verif
 from kvstore.gateway.steps.body import BodyHolder
 from kvstore.gateway.steps.idempotency import Idempotency, without_store
 from kvstore.gateway.steps.identity import Identity
-from kvstore.gateway.steps.limits import AddressLimit, SharedLimits
+from kvstore.gateway.steps.limits import SharedLimits
 from kvstore.gateway.steps.pages import ASKED_FOR_WHOLE, Page, Section
 from kvstore.gateway.steps.preflights import answer_options
 from kvstore.gateway.steps.proxy import Proxy
 from kvstore.gateway.steps.routes import Routes
-from kvstore.gateway.steps.shedder import Shedder
 from kvstore.gateway.steps.tokens import TokenAuthentication
 from kvstore.patterns import Pattern
 
@@ -51,7 +50,8 @@ class Parts(NamedTuple):
 
 def assemble(settings: Settings, parts: Parts, jwt: Verifier | None) -> Chain:
     """`jwt` judges JSON Web Tokens; None if no route asks for them."""
-    places = parts.registry.take_over(settings.backends)
+    parts.registry.take_over(settings)
+    places = parts.registry.places
     wall_s = time.time  # noqa: TID251 - tokens and passports tell wall time
     authentications: dict[Auth, Step] = {"token": parts.tokens or Authentication(NoTokens(), wall_s)}
     if jwt is not None:
@@ -82,15 +82,16 @@ def assemble(settings: Settings, parts: Parts, jwt: Verifier | None) -> Chain:
         before = steps(settings.auth_of(page), ASKED_FOR_WHOLE)
         routes.append((Pattern(f"GET {path}"), [*before, answer_options, last]))
     for route in settings.routes:
-        place = places[route.backend]
-        if route.streams is not UNSET:
-            place = place._replace(shedder=Shedder(f"the route {route.match}", route.streams))
+        has_streams = route.streams is not UNSET
+        place = parts.registry.stream_places[route.match] if has_streams else places[route.backend]
         before = steps(settings.auth_of(route), frozenset(), keeps_answers=route.idempotency is not None)
-        routes.append((Pattern(route.match), [*before, *_through(place, parts)]))
+        routes.append((Pattern(route.match), [*before, *_through(place, parts, has_streams=has_streams)]))
+    parts.registry.route_names = {pattern.text for pattern, _ in routes}
     callers = Callers(map(network_of, settings.trusted_proxies))
-    address_limit = None if settings.address_limit is None else AddressLimit(settings.address_limit)
+    address_limit = parts.registry.address_limit
     return Chain(Routes(routes), callers, parts.getrandbits, parts.scheme, address_limit)
 
 
-def _through(place: Place, parts: Parts) -> list[Step]:
-    return [place.shedder, Proxy(place.backend, parts.now, parts.date_line)]
+def _through(place: Place, parts: Parts, *, has_streams: bool = False) -> list[Step]:
+    proxy = Proxy(place.backend, parts.now, parts.date_line, place.shedder.offer, has_streams=has_streams)
+    return [place.shedder, proxy]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
@@ -35,18 +34,20 @@ class Call:
         "backend",
         "body",
         "code",
-        "deadline_s",
         "fields",
         "id",
+        "is_half_closed",
         "is_late",
         "is_sent",
         "method",
+        "on_doubt",
         "on_gone",
         "path",
         "principal",
         "query",
         "request",
         "route",
+        "scheme",
         "sent_bytes",
         "started_s",
         "status",
@@ -57,10 +58,11 @@ class Call:
         self.request = request
         self.id = request_id
         self.started_s = now_s
-        self.deadline_s = math.inf
-        """By the clock of `started_s`: backends are not waited for longer."""
         self.is_late = False
-        """It was given up by `time_out`."""
+        """It is a section whose page has stopped waiting for it."""
+        self.is_half_closed = False
+        """The caller has closed its side of the connection. Most likely it has left, but it may still read:
+        TCP shows no difference until something is written."""
         self.method = request.method
         self.path = ""
         """In its one form (`steps/paths.py`)."""
@@ -68,6 +70,8 @@ class Call:
         """With its question mark, or empty."""
         self.address = request.address
         """The caller's, behind proxies that are trusted."""
+        self.scheme = "http"
+        """What the caller speaks, behind proxies that are trusted."""
         self.body = request.body
         """As far as it is held; `request.upload` has what is not."""
         self.fields = ""
@@ -88,8 +92,11 @@ class Call:
         self.sent_bytes = 0
         self.on_gone: Callable[[], None] | None = None
         """Set by whoever waits and can stop at once if the caller leaves."""
-        self._undo: list[Callable[[], None]] | None = None
+        self.on_doubt: Callable[[], None] | None = None
+        """Called when the call becomes late or half closed."""
+        self._undo: list[Callable[[], object]] | None = None
         request.on_gone = self.leave
+        request.on_end_of_input = self.half_close
 
     @property
     def endpoint(self) -> str:
@@ -107,7 +114,7 @@ class Call:
         self.sent_bytes = len(response.body)
         return self.request.respond_stream(response)
 
-    def at_end(self, undo: Callable[[], None]) -> None:
+    def at_end(self, undo: Callable[[], object]) -> None:
         """Have `undo` called when the call is over, however it ends."""
         if self._undo is None:
             self._undo = [undo]
@@ -116,16 +123,21 @@ class Call:
 
     def end(self) -> None:
         # What points at each other would be left to the garbage collector.
-        self.on_gone = self.request.on_gone = None
+        self.on_gone = self.on_doubt = self.request.on_gone = self.request.on_end_of_input = None
         if self._undo is not None:
             for undo in self._undo:
                 undo()
             self._undo = None
 
     def time_out(self) -> None:
-        """Stop waiting, as if the caller had left; but it counts against the backend."""
         self.is_late = True
-        self.leave()
+        if self.on_doubt is not None:
+            self.on_doubt()
+
+    def half_close(self) -> None:
+        self.is_half_closed = True
+        if self.on_doubt is not None:
+            self.on_doubt()
 
     def leave(self) -> None:
         if self.on_gone is not None:

@@ -88,7 +88,7 @@ class Chain:
             host = headers.get("X-Forwarded-Host", host)
             told = headers.get("X-Forwarded-Proto", "").lower()
             scheme = told if told in ("http", "https") else scheme
-        call.address = hops.caller
+        call.address, call.scheme = hops.caller, scheme
         traceparent, is_same = next_traceparent(headers.get(_TRACEPARENT), self._getrandbits)
         call.fields = (
             f"X-Forwarded-For: {hops.text}\r\nX-Forwarded-Proto: {scheme}\r\nX-Forwarded-Host: {host}\r\n"

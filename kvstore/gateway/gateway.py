@@ -10,6 +10,7 @@ from typing import Final
 from multidict import istr
 
 from kvstore.errors import KvError, Unauthenticated
+from kvstore.gateway.backends.failures import BackendFailure
 from kvstore.gateway.call import Call, go_through
 from kvstore.gateway.chain import Chain
 from kvstore.gateway.problems import CallerGone, LimitReached
@@ -64,9 +65,11 @@ class Gateway:
         call.code = error.code
         if call.request.is_answered:
             return
-        if isinstance(error, CallerGone):
+        if isinstance(error, CallerGone) and not call.is_half_closed:
             call.status = error.http_status
             return
+        if isinstance(error, BackendFailure):
+            error.detail = f"{error.title.lower()}; the gateway's log has the reason"
         call.respond(_problem(error, call.id))
 
     def _request_id(self, headers: Headers) -> str:

@@ -24,6 +24,7 @@ _FROM_CALLERS: Final = BETWEEN_NEIGHBOURS | {
     # Said by the gateway.
     "forwarded",
     "traceparent",
+    "tracestate",
     "x-passport",
     "x-proxy-state",
     "x-real-ip",

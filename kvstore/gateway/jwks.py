@@ -132,7 +132,7 @@ class _Refresher:
     def _refresh(self) -> None:
         self._fetched = fetched = Promise[None]()
         accept = "Accept: application/json\r\n"
-        call, answer = ask([self._proxy], self._path, accept, "jwks", self._now(), TIMEOUT_S)
+        call, answer = ask([self._proxy], self._path, accept, "jwks", self._now())
         self._set_timer(TIMEOUT_S, call.time_out)  # requests wait for it, however slowly the answer trickles
         answer.on_done(self._take)
         answer.on_done(lambda _: fetched.resolve(None))

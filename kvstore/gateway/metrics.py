@@ -10,6 +10,7 @@ from prometheus_client.metrics_core import Metric
 
 from kvstore import __version__
 from kvstore.gateway.journal import Entry
+from kvstore.gateway.registry import Registry
 from kvstore.node.measures import REQUEST_BOUNDS_S, Histogram
 from kvstore.node.telemetry.metrics import Family, Number
 
@@ -54,7 +55,7 @@ class GatewayMetrics:
             "kvgateway_config_good", "0 while the configuration file holds a mistake.", "gauge"
         )
         self.log_lost = self._number(
-            "kvgateway_log_lines_lost_total", "Lines that the access log had no room for.", "counter"
+            "kvgateway_log_lines_lost_total", "Lines that the access log could not write.", "counter"
         )
         self._number("kvgateway_build_info", "Always 1.", "gauge", ("version",)).of(__version__).value = 1
 
@@ -70,6 +71,20 @@ class GatewayMetrics:
             method = entry.method if entry.method in _METHODS else "other"
             self.requests.of(entry.route, method, str(entry.status), entry.code).value += 1
             self.seconds.of(entry.route).observe(entry.seconds)
+
+    def show(self, registry: Registry) -> None:
+        """Set the figures of backends, and drop the series of what the configuration no longer names."""
+        for family in (self.running, self.shed, self.open, self.links):
+            family.cells.clear()
+        for backend, shedder in (*registry.places.values(), *registry.stream_places.values()):
+            self.running.of(backend.name).value += shedder.running
+            self.shed.of(backend.name).value += shedder.shed_count
+            for target in backend.targets:
+                self.open.of(backend.name, target.url).value = not target.breaker.is_closed
+                self.links.of(backend.name, target.url).value = target.connection_count
+        for cells in (self.requests.cells, self.seconds.cells):
+            for labels in [each for each in cells if each[0] and each[0] not in registry.route_names]:
+                del cells[labels]
 
     def collect(self) -> Iterable[Metric]:
         """prometheus_client's Collector protocol."""

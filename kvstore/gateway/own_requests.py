@@ -48,16 +48,16 @@ class _Collector:
 
 
 def ask(
-    steps: Sequence[Step], path: str, fields: str, request_id: str, now_s: float, timeout_s: float
+    steps: Sequence[Step], path: str, fields: str, request_id: str, now_s: float
 ) -> tuple[Call, Promise[bytes]]:
-    """GET a path; `fields` are header lines. The promise gives the body of a 200, or fails with a `KvError`.
-    To give up call the call's `leave` or `time_out`."""
+    """GET a path; `fields` are header lines. The promise gives the body of a successful answer, or JSON's
+    `null` for one that has no content by its status; or it fails with a `KvError`. To give up call the call's
+    `leave` or `time_out`."""
     collector = _Collector()
     call = Call(Request("GET", path, NO_HEADERS, b"", "", collector), request_id, now_s)
     call.path, question, query = path.partition("?")
     call.query = question + query
     call.fields = fields
-    call.deadline_s = now_s + timeout_s
     answer: Promise[bytes] = Promise()
 
     def on_end(call: Call, error: BaseException | None) -> None:
@@ -77,7 +77,9 @@ def _body_of(collector: _Collector) -> bytes:
     response, body = collector.response, b"".join(collector.pieces)
     if response is None or collector.is_cut:
         raise BackendFailure("its answer broke off", is_sent=True)
-    if response.status != 200:
+    if response.status in (204, 205):
+        return b"null"
+    if not 200 <= response.status <= 203:
         raise BackendFailure(f"it answered {response.status}", is_sent=True)
     if len(body) > ANSWER_BYTES_MAX:
         raise BackendFailure(f"its answer has more than {ANSWER_BYTES_MAX} bytes", is_sent=True)

@@ -41,6 +41,6 @@ class Loop(KvError):
 
 
 class CallerGone(KvError):
-    """Nobody is there to be answered. Only the log and the metrics see it, under nginx's number for it."""
+    """The status is nginx's. Besides log and metrics, only a caller that has half closed can see it."""
 
     code, http_status, title = "caller-gone", 499, "The caller left"

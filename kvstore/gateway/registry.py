@@ -1,16 +1,19 @@
-"""All backends, over changes of the configuration: what stays keeps its connections, places and breakers."""
+"""What outlasts a change of the configuration: connections, places, breakers, and the counts by address."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
+
+from msgspec import UNSET
 
 from kvstore.gateway import settings
 from kvstore.gateway.backends.backend import Backend
 from kvstore.gateway.backends.breaker import Breaker
 from kvstore.gateway.backends.target import Target
 from kvstore.gateway.reading import origin_of
+from kvstore.gateway.steps.limits import AddressLimit
 from kvstore.gateway.steps.shedder import Shedder
 
 _Key = tuple[str, settings.Breaker, settings.Seconds]
@@ -26,13 +29,27 @@ class Registry:
         self._loop = loop
         self._targets: dict[_Key, Target] = {}
         self.places: dict[str, Place] = {}
+        """By the name of the backend."""
+        self.stream_places: dict[str, Place] = {}
+        """Of routes with `streams`, by their `match`."""
+        self.route_names: set[str] = set()
+        """Of all routes and pages, as logs and metrics show them."""
+        self.address_limit: AddressLimit | None = None
 
     @property
     def targets(self) -> list[Target]:
         return list(self._targets.values())
 
-    def take_over(self, wanted: Mapping[str, settings.Backend]) -> dict[str, Place]:
-        """Make the backends of a new configuration; what it does not name ends with its last request."""
+    def take_over(self, wanted: settings.Settings) -> None:
+        """Make what a new configuration needs; what it does not name ends with its last request."""
+        self._take_over_backends(wanted.backends)
+        self._take_over_streams(wanted.routes)
+        if wanted.address_limit is None:
+            self.address_limit = None
+        elif self.address_limit is None or self.address_limit.limit != wanted.address_limit:
+            self.address_limit = AddressLimit(wanted.address_limit)
+
+    def _take_over_backends(self, wanted: Mapping[str, settings.Backend]) -> None:
         targets: dict[_Key, Target] = {}
         places: dict[str, Place] = {}
         for name, each in wanted.items():
@@ -42,14 +59,31 @@ class Registry:
                 if key not in targets:
                     targets[key] = self._targets.get(key) or self._target(*key)
                 of_backend.append(targets[key])
-            shedder = self.places[name].shedder if name in self.places else Shedder(name, each.concurrent)
-            shedder.limit = each.concurrent
+            shedder = _shedder(self.places.get(name), name, each.concurrent)
             places[name] = Place(Backend(name, of_backend, each.timeout), shedder)
         for key, target in self._targets.items():
             if key not in targets:
                 target.retire()
         self._targets, self.places = targets, places
-        return places
+
+    def _take_over_streams(self, routes: Iterable[settings.Route]) -> None:
+        places: dict[str, Place] = {}
+        for route in routes:
+            if route.streams is not UNSET and route.match not in places:
+                earlier = self.stream_places.get(route.match)
+                shedder = _shedder(earlier, f"the route {route.match}", route.streams)
+                places[route.match] = Place(self.places[route.backend].backend, shedder)
+        self.stream_places = places
 
     def _target(self, url: str, breaker: settings.Breaker, timeout_s: float) -> Target:
-        return Target(self._loop, url, Breaker(breaker.failures, breaker.open, probe_s=2 * timeout_s))
+        # A long poll as the probe must not keep a recovered backend closed for all of a long timeout.
+        probe_s = min(2 * timeout_s, breaker.open)
+        return Target(self._loop, url, Breaker(breaker.failures, breaker.open, probe_s))
+
+
+def _shedder(earlier: Place | None, name: str, limit: int) -> Shedder:
+    """Requests that began under the earlier configuration still count."""
+    if earlier is None:
+        return Shedder(name, limit)
+    earlier.shedder.limit = limit
+    return earlier.shedder

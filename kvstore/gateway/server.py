@@ -124,9 +124,12 @@ class Server:
             log.warning("%s", warning)
         log.info("serves on %s, admin on %s", settings.listen, settings.admin)
         async with asyncio.TaskGroup() as group:
-            watching = group.create_task(self._watch_config())
+            watching = [group.create_task(self._watch_config())]
+            if self._store is not None:
+                watching.append(group.create_task(self._store.watch_health()))
             await self._stopping.wait()
-            watching.cancel()
+            for task in watching:
+                task.cancel()
         await self._shut_down()
         return 0
 
@@ -226,6 +229,8 @@ class Server:
         for target in self._parts.registry.targets:
             if not target.breaker.is_closed:
                 warnings.append(f"{target.url} has failed too often and gets no requests")
+        if self._store is not None and self._store.problem:
+            warnings.append(f"the store cannot be asked: {self._store.problem}")
         if self._parts.limits is not None and not self._parts.limits.knows_policies:
             warnings.append("the store has not answered since the start: no limits of the cluster are known")
         if self._keys.problem and self._keys.are_here:
@@ -242,13 +247,8 @@ class Server:
 
     def _on_scrape(self) -> None:
         self._journal.flush()
-        metrics, registry = self._metrics, self._parts.registry
-        for name, place in registry.places.items():
-            metrics.running.of(name).value = place.shedder.running
-            metrics.shed.of(name).value = place.shedder.shed_count
-            for target in place.backend.targets:
-                metrics.open.of(name, target.url).value = not target.breaker.is_closed
-                metrics.links.of(name, target.url).value = target.connection_count
+        metrics = self._metrics
+        metrics.show(self._parts.registry)
         metrics.connections.of().value = self._http.connection_count
         metrics.dropped.of().value = self._http.dropped
         metrics.refused.of().value = self._http.refused

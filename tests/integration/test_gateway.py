@@ -184,3 +184,20 @@ def test_ten_thousand_open_connections(tmp_path):
             for connection in connections:
                 connection.close()
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
+def test_metrics_show_only_what_the_configuration_names(tmp_path):
+    def config(name, url):
+        backends = f"backends: {{{name}: {{urls: ['{url}']}}}}"
+        return f"{backends}\nroutes: [{{match: /{name}, backend: {name}, auth: none}}]\n"
+
+    with service("a") as a, service("b") as b, gateway(tmp_path, config("before", a.url)) as running:
+        assert running.ask("/before")[0] == 200
+        until(lambda: b'route="/before"' in running.admin("/metrics")[1])
+        running.file.write_text(config("after", b.url))
+        running.process.send_signal(signal.SIGHUP)
+        until(lambda: running.ask("/after")[0] == 200)
+        until(lambda: b'route="/after"' in running.admin("/metrics")[1])
+        lines = running.admin("/metrics")[1].decode().splitlines()
+        assert [each for each in lines if 'before"' in each or f'{a.url}"' in each] == []
+        assert f'kvgateway_backend_open{{backend="after",url="{b.url}"}} 0.0' in lines

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
+from typing import Final
 
 from kvstore.errors import Unavailable
+from kvstore.gateway.backends.links import OwnLinks
 from kvstore.gateway.backends.target import Target
+
+_TRIED_LOAD: Final = 2**29
+"""More than any number of running requests."""
 
 
 class CircuitOpen(Unavailable):
@@ -18,20 +23,23 @@ class Backend:
         self.name = name
         self.targets = tuple(targets)
         self.timeout_s = timeout_s
+        self.links = OwnLinks(target.url for target in self.targets)
+        self._in_turn = self.targets
+        """Begins behind the URL that was chosen last."""
 
-    def choose(self, now_s: float, but: Target | None = None) -> Target:
-        """The URL with the fewest running requests, of those that do not fail; `but` only if there is no
-        other. Raises: CircuitOpen."""
-        if len(self.targets) == 1 and self.targets[0].breaker.is_closed:
-            return self.targets[0]
-        chosen, wait_s = None, math.inf
-        for target in self.targets:
-            must_wait_s = target.breaker.wait_s(now_s)
-            wait_s = min(wait_s, must_wait_s)
-            if must_wait_s > 0 or (target is but and chosen is not None):
-                continue
-            if chosen is None or chosen is but or target.running < chosen.running:
-                chosen = target
+    def choose(self, now_s: float, tried: Container[Target] = ()) -> Target:
+        """Of the URLs whose breaker lets a request through, the one with the fewest running requests; equal
+        ones take turns. One of `tried` is chosen only if there is no other. Raises: CircuitOpen."""
+        targets = self._in_turn
+        if len(targets) == 1 and targets[0].breaker.is_closed:
+            return targets[0]
+        chosen, least = None, math.inf
+        for number, target in enumerate(targets):
+            load = target.running + (_TRIED_LOAD if target in tried else 0)
+            if load < least and not target.breaker.wait_s(now_s):
+                chosen, least = number, load
         if chosen is None:
+            wait_s = min(target.breaker.wait_s(now_s) for target in targets)
             raise CircuitOpen(f"backend {self.name!r} has failed too often", retry_after=wait_s)
-        return chosen
+        self._in_turn = targets[chosen + 1 :] + targets[: chosen + 1]
+        return targets[chosen]

@@ -7,7 +7,7 @@ class Breaker:
     """Pure: `now_s` is any clock that does not go back.
 
     After `failures_max` failures in a row nothing is let through for `open_s`; then one request at a time is.
-    Such a probe has `probe_s` to end: one that never does keeps nobody out for longer.
+    If such a probe has no answer after `probe_s`, the next one is let through.
     """
 
     __slots__ = (

@@ -57,7 +57,8 @@ class _UntilClose:
 
 
 class BackendConnection(asyncio.Protocol):
-    """`on_free` is called when another request may be sent, `on_lost` when none ever can."""
+    """`on_free` is called when another request may be sent, `on_lost` when none ever can. The connection is
+    not reused once it is older than `age_s_max`."""
 
     __slots__ = (
         "_body",
@@ -74,6 +75,7 @@ class BackendConnection(asyncio.Protocol):
         "_on_lost",
         "_partial_head",
         "_receiver",
+        "_reusable_until_s",
         "_timeout_s",
         "_timer",
         "_timer_at_s",
@@ -87,8 +89,10 @@ class BackendConnection(asyncio.Protocol):
         loop: asyncio.AbstractEventLoop,
         on_free: Callable[[BackendConnection], None],
         on_lost: Callable[[BackendConnection], None],
+        age_s_max: float,
     ) -> None:
         self._loop = loop
+        self._reusable_until_s = loop.time() + age_s_max
         self._on_free = on_free
         self._on_lost = on_lost
         self._transport: asyncio.Transport | None = None
@@ -163,6 +167,13 @@ class BackendConnection(asyncio.Protocol):
         """The request has been written whole."""
         self._is_sent_whole = True
         self._watch()
+
+    def limit_waits(self, timeout_s: float) -> None:
+        """Lower the timeout of the present request, counted from now."""
+        if timeout_s < self._timeout_s:
+            left_s = min(timeout_s, self._due_s - self._loop.time()) if self._is_reading else timeout_s
+            self._timeout_s = timeout_s
+            self._watch(timeout_s - left_s)
 
     def cancel(self) -> None:
         """Nobody wants the answer any more."""
@@ -289,12 +300,13 @@ class BackendConnection(asyncio.Protocol):
 
     def _finish(self, *, is_reusable: bool) -> None:
         self._receiver = self._body = None
-        if not is_reusable or self._is_last or not self._is_sent_whole:
+        now_s = self._loop.time()
+        if not is_reusable or self._is_last or not self._is_sent_whole or now_s >= self._reusable_until_s:
             self.close()
             return
         self.is_reused = True
         # The timer rings when it would have rung anyway: to move it each time costs more than an open socket.
-        self._due_s = self._loop.time() + IDLE_S
+        self._due_s = now_s + IDLE_S
         self._on_free(self)
 
     def _fail(self, failure: BackendFailure) -> None:

@@ -6,7 +6,8 @@ from kvstore.errors import KvError
 
 
 class BackendFailure(KvError):
-    """`is_sent` tells whether the backend may have got any of the request."""
+    """`is_sent` tells whether the backend may have got any of the request. `detail` is for the log only: it
+    may hold the backend's private address."""
 
     code, http_status, title = "bad-backend", 502, "The backend gave no valid answer"
 

@@ -3,12 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+import math
 import ssl
 from collections.abc import Callable
+from ipaddress import ip_address
+from typing import Final
 
 from kvstore.gateway.backends.breaker import Breaker
 from kvstore.gateway.backends.connection import BackendConnection
 from kvstore.gateway.backends.failures import BackendFailure, BackendTimeout
+from kvstore.gateway.failure_log import FailureLog
+
+NAME_S: Final = 5.0
+"""A connection to a host name is reused for this long. The next one looks the name up again, so that a busy
+gateway follows a changed address too."""
+
+log = logging.getLogger(__name__)
 
 
 class Target:
@@ -25,6 +36,8 @@ class Target:
         """Requests that are there now."""
         self._loop = loop
         self._host, self._port = host.strip("[]"), int(port)
+        self._age_s_max = math.inf if _is_address(self._host) else NAME_S
+        self._failures = FailureLog(log)
         self._tls = ssl.create_default_context() if scheme == "https" else None
         self._idle: list[BackendConnection] = []
         self._connections: set[BackendConnection] = set()
@@ -34,6 +47,31 @@ class Target:
     @property
     def connection_count(self) -> int:
         return len(self._connections)
+
+    def succeed(self, now_s: float) -> None:
+        """Report a good answer to the breaker."""
+        was_closed = self.breaker.is_closed
+        self.breaker.succeed(now_s)
+        if self.breaker.is_closed and not was_closed:
+            log.info("%s answers again: its breaker is closed", self.url)
+
+    def fail(self, now_s: float, what: str) -> None:
+        """Report a failure to the breaker and the log."""
+        was_closed = self.breaker.is_closed
+        self.breaker.fail(now_s)
+        if was_closed and not self.breaker.is_closed:
+            log.error(
+                "the breaker of %s is open after %d failures in a row; the last was %s",
+                self.url,
+                self.breaker.failures,
+                what,
+            )
+        else:
+            self.report(now_s, what)
+
+    def report(self, now_s: float, what: str) -> None:
+        """Report a failure to the log only."""
+        self._failures.write(now_s, f"{self.url} failed {what}")
 
     def idle_connection(self) -> BackendConnection | None:
         """The one used last: those that are not needed grow old and close."""
@@ -53,7 +91,7 @@ class Target:
         """Open a connection and hand it on, or what kept it from opening."""
 
         async def open_one() -> None:
-            connection = BackendConnection(self._loop, self._free, self._forget)
+            connection = BackendConnection(self._loop, self._free, self._forget, self._age_s_max)
             try:
                 async with asyncio.timeout(timeout_s):
                     await self._loop.create_connection(
@@ -61,8 +99,8 @@ class Target:
                     )
             except TimeoutError:
                 on_failure(BackendTimeout(f"it took no connection within {timeout_s:g} s", is_sent=False))
-            except OSError as error:
-                reason = error.strerror or str(error)
+            except (OSError, UnicodeError) as error:  # the latter for a name that DNS cannot carry
+                reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
                 on_failure(BackendFailure(f"it cannot be reached: {reason}", is_sent=False))
             else:
                 if connection.is_open:
@@ -92,3 +130,11 @@ class Target:
         self._connections.discard(connection)
         if connection in self._idle:
             self._idle.remove(connection)
+
+
+def _is_address(host: str) -> bool:
+    try:
+        ip_address(host)
+    except ValueError:
+        return False
+    return True

@@ -48,7 +48,8 @@ class Idempotency:
         mine = Kept(_fingerprint(call), self._getrandbits(128).to_bytes(16, "big"), self._wall_s())
         go_on: Promise[None] = Promise()
         # If the caller leaves, the request goes on: who comes again gets the answer.
-        call.request.on_gone = None
+        call.request.on_gone = call.request.on_end_of_input = None
+        call.is_half_closed = False
         self._store.run(self._answers.claim(place, mine)).on_done(
             lambda claimed: self._claimed(call, place, mine, claimed, go_on)
         )

@@ -62,5 +62,7 @@ def proxy_state(who: Principal | None, agent: str) -> str:
         status, subject, country = "authenticated", who.subject, who.country
     agent = agent.lower()
     platform = next((name for mark, name in _PLATFORMS if mark in agent), "other")
-    state = ":".join((status, quote(subject, safe="@"), quote(country, safe=""), platform))
+    # The JSON of a token may hold half of a surrogate pair.
+    subject, country = quote(subject, "@", errors="surrogatepass"), quote(country, "", errors="surrogatepass")
+    state = ":".join((status, subject, country, platform))
     return b64encode(state.encode()).decode()

@@ -22,6 +22,7 @@ class AddressLimit:
     """Comes before everything that costs more, for callers who are nobody yet."""
 
     def __init__(self, limit: str) -> None:
+        self.limit = limit
         is_exact = parse_rate({"rate": limit}).algorithm is Algorithm.SLIDING_LOG
         self._limiter = Limiter(limit if is_exact else {"rate": limit, "algorithm": "sliding-counter"})
 
@@ -45,7 +46,7 @@ class SharedLimits:
     def __call__(self, call: Call) -> Promise[None] | None:
         """Raises, or the promise fails with: LimitReached, StoreUnavailable."""
         who, token = call.principal, call.token
-        user, tier = (None, None) if who is None else (who.subject, who.tier or None)
+        user, tier = (None, None) if who is None else (_encodable(who.subject), _encodable(who.tier) or None)
         key, own = (None, ()) if token is None else (token.record.api_key, token.limits)
         limiter, endpoint = self._store.limiter, call.endpoint
         verdict = limiter.check_here(
@@ -66,6 +67,10 @@ class SharedLimits:
             admitted.resolve(None)  # the policies were never read: there is nothing to judge by
             return
         self.knows_policies = True
+        if not self._store.limiter.is_in_contact:
+            self._store.report(
+                "the store gave no verdict on limits: each policy does what its on_outage says"
+            )
         try:
             verdict = checked.result()
             _admit(call, verdict)
@@ -76,6 +81,11 @@ class SharedLimits:
                 self._call_later(verdict.delay, admitted.resolve, None)
             else:
                 admitted.resolve(None)
+
+
+def _encodable(claim: str) -> str:
+    """The JSON of a token may hold half of a surrogate pair, which the store cannot be sent."""
+    return claim if claim.isascii() else claim.encode("utf-8", "backslashreplace").decode()
 
 
 def _admit(call: Call, verdict: Verdict) -> None:

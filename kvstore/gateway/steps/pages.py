@@ -6,6 +6,7 @@ marked, and takes no other along.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
@@ -16,7 +17,9 @@ from msgspec import UNSET
 from kvstore.errors import KvError, Unavailable
 from kvstore.gateway.backends.failures import BackendFailure, BackendTimeout
 from kvstore.gateway.call import Call, Step
+from kvstore.gateway.failure_log import FailureLog
 from kvstore.gateway.own_requests import ask
+from kvstore.gateway.problems import CallerGone
 from kvstore.http.messages import JSON, Response
 from kvstore.node.runtime.promises import Promise, spawn
 
@@ -36,6 +39,8 @@ ASKED_FOR_WHOLE: Final = frozenset(
     }
 )
 """What the caller says of the page is not said of its sections."""
+
+log = logging.getLogger(__name__)
 
 
 class Timer(Protocol):
@@ -64,6 +69,7 @@ class Page:
         self._budget_s = budget_s
         self._now = now
         self._call_later = call_later
+        self._failures = {name: FailureLog(log) for name in sections}
 
     def __call__(self, call: Call) -> Promise[None]:
         return spawn(self._answer(call))
@@ -90,41 +96,50 @@ class Page:
         def settle(name: str, promise: Promise[bytes]) -> None:
             if name in found:
                 return
-            found[name] = _result(self._sections[name], promise, (self._now() - began_s) * 1000)
+            now_s, error = self._now(), promise.error or _json_error(promise.result())
+            if error is None:
+                found[name] = {"status": "ok", "data": msgspec.Raw(promise.result())}
+            else:
+                found[name] = _substitute(self._sections[name], error)
+                if not isinstance(error, CallerGone):
+                    what = f"section {name} of {call.route} failed request {call.id}: {error}"
+                    self._failures[name].write(now_s, what)
+            found[name]["ms"] = round((now_s - began_s) * 1000)
             if len(found) == len(self._sections):
                 timer.cancel()
                 done.resolve({each: found[each] for each in self._sections})
 
-        def give_up(end: Callable[[Call], None]) -> None:
-            """The budget is spent, or the caller has left."""
-            for name, each in running.items():
-                if name not in found:
-                    late: Promise[bytes] = Promise()
-                    late.fail(BackendTimeout("it was not there in time", is_sent=True))
-                    settle(name, late)
-                    end(each)
+        def time_out() -> None:
+            late: Promise[bytes] = Promise()
+            late.fail(BackendTimeout(f"it missed the page's budget of {self._budget_s:g} s", is_sent=True))
+            for name in running:
+                settle(name, late)
+            pass_on(Call.time_out)
 
-        timer = self._call_later(self._budget_s, partial(give_up, Call.time_out))
-        call.on_gone = partial(give_up, Call.leave)
+        def pass_on(event: Callable[[Call], None]) -> None:
+            """Sections that are over ignore it."""
+            for each in running.values():
+                event(each)
+
+        timer = self._call_later(self._budget_s, time_out)
+        call.on_gone, call.on_doubt = partial(pass_on, Call.leave), partial(pass_on, Call.half_close)
         for number, (name, section) in enumerate(self._sections.items()):
-            running[name], promise = ask(
-                section.steps, section.path, call.fields, f"{call.id}.{number}", began_s, self._budget_s
-            )
+            section_id = f"{call.id}.{number}"
+            running[name], promise = ask(section.steps, section.path, call.fields, section_id, began_s)
             promise.on_done(partial(settle, name))
         return done
 
 
-def _result(section: Section, promise: Promise[bytes], spent_ms: float) -> dict[str, Any]:
-    told: dict[str, Any] = {"ms": round(spent_ms)}
-    error: BaseException | None = promise.error
-    if error is None:
-        body = promise.result()
-        try:
-            msgspec.json.decode(body)
-            return {"status": "ok", "data": msgspec.Raw(body), **told}
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-            error = BackendFailure("its answer is not JSON", is_sent=True)
-    told["code"] = error.code if isinstance(error, KvError) else "internal"
+def _json_error(body: bytes) -> BackendFailure | None:
+    try:
+        msgspec.json.decode(body)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return BackendFailure("its answer is not JSON", is_sent=True)
+    return None
+
+
+def _substitute(section: Section, error: BaseException) -> dict[str, Any]:
+    code = error.code if isinstance(error, KvError) else "internal"
     if section.fallback is not UNSET:
-        return {"status": "fallback", "data": section.fallback, **told}
-    return {"status": "failed", "data": None, **told}
+        return {"status": "fallback", "data": section.fallback, "code": code}
+    return {"status": "failed", "data": None, "code": code}

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from typing import Final
 
 from kvstore.errors import KvError
 from kvstore.gateway import headers
 from kvstore.gateway.backends.backend import Backend
-from kvstore.gateway.backends.breaker import Breaker
 from kvstore.gateway.backends.connection import BackendConnection
 from kvstore.gateway.backends.failures import BackendFailure, BackendTimeout
 from kvstore.gateway.backends.heads import AnswerHead
@@ -21,21 +19,36 @@ from kvstore.node.runtime.promises import Promise
 
 REPEATABLE: Final = frozenset({"GET", "HEAD"})
 ATTEMPTS_MAX: Final = 3
+HALF_CLOSED_S: Final = 2.0
+"""A caller that has closed its side of the connection is given up when the backend is silent for so long."""
 
 
 class Proxy:
-    """`date_line` gives the present time as a header line."""
+    """`date_line` gives the present time as a header line. `offer_place` is given the calls that probably
+    nobody waits for. With `has_streams` all answers count as streams."""
 
-    def __init__(self, backend: Backend, now: Callable[[], float], date_line: Callable[[], bytes]) -> None:
+    def __init__(
+        self,
+        backend: Backend,
+        now: Callable[[], float],
+        date_line: Callable[[], bytes],
+        offer_place: Callable[[Call], None] = lambda _: None,
+        *,
+        has_streams: bool = False,
+    ) -> None:
         self.backend = backend
         self.now = now
         self.date_line = date_line
+        self.offer_place = offer_place
+        self.has_streams = has_streams
 
     def __call__(self, call: Call) -> Promise[None]:
         call.backend = self.backend.name
         relay = _Relay(call, self)
-        call.on_gone = relay.leave
+        call.on_gone, call.on_doubt = relay.leave, relay.doubt
         relay.begin(self.backend.choose(self.now()))
+        if call.is_half_closed:
+            relay.doubt()
         return relay.done
 
 
@@ -43,36 +56,37 @@ class _Relay:
     """One call, in one attempt or more. `done` settles when an answer has been passed on, or fails."""
 
     __slots__ = (
-        "_attempts",
         "_call",
         "_connection",
+        "_head",
         "_is_chunked",
+        "_is_judged",
         "_proxy",
-        "_status",
         "_stream",
         "_target",
+        "_tried",
         "done",
     )
 
     def __init__(self, call: Call, proxy: Proxy) -> None:
         self._call = call
         self._proxy = proxy
-        self._attempts = 0
+        self._tried: tuple[Target, ...] = ()
         self._connection: BackendConnection | None = None
         self._stream: BodyStream | None = None
         self._is_chunked = False
-        self._status = 0
+        self._head: AnswerHead | None = None
+        self._is_judged = False
+        """The breaker has had its verdict on this attempt."""
         self.done: Promise[None] = Promise()
 
     def begin(self, target: Target) -> None:
         self._target = target
-        self._attempts += 1
+        self._is_judged = False
         target.running += 1
         if not target.breaker.is_closed:
             target.breaker.begin(self._proxy.now())
-        timeout_s, deadline_s = self._proxy.backend.timeout_s, self._call.deadline_s
-        if deadline_s < math.inf:
-            timeout_s = max(0.001, min(timeout_s, deadline_s - self._proxy.now()))
+        timeout_s = self._proxy.backend.timeout_s
         connection = target.idle_connection()
         if connection is not None:
             self._send(connection, timeout_s, 0.0)
@@ -87,10 +101,17 @@ class _Relay:
 
     def leave(self) -> None:
         """Nobody waits for the answer any more."""
-        if self._call.is_late:
-            self._give_up(BackendTimeout("it was not there in time", is_sent=self._connection is not None))
-        else:
-            self._give_up(CallerGone("the caller left before it was answered whole"))
+        self._give_up(CallerGone("the caller left before it was answered whole"))
+
+    def doubt(self) -> None:
+        """The call is late or half closed. A late one goes on until its head comes or the backend's own
+        timeout is over, because only that shows whether the backend is slow or has failed."""
+        if self._call.is_late and self._head is not None:
+            self.leave()
+            return
+        self._proxy.offer_place(self._call)
+        if self._call.is_half_closed and self._connection is not None:
+            self._connection.limit_waits(HALF_CLOSED_S)
 
     # --- the end of an attempt --------------------------------------------------------------------
 
@@ -108,25 +129,26 @@ class _Relay:
         target.running -= 1
         if not isinstance(failure, BackendFailure) or failure.is_sent:
             call.is_sent = True
-        if failure is None and self._status < 500 and not target.breaker.failures:
+        if failure is None:
+            if not self._is_judged:
+                target.succeed(self._proxy.now())
             self.done.resolve(None)
             return
         is_stale = self._is_stale(failure)
-        self._tell_breaker(target.breaker, failure, is_stale)
-        if failure is None:
-            self.done.resolve(None)
-        elif call.request.is_answered:
+        self._judge_failure(failure, is_stale)
+        if call.request.is_answered:
             call.code = failure.code
             self.done.resolve(None)
         elif self._may_repeat(failure, is_stale):
+            self._tried += (target,)
             try:
-                self.begin(self._proxy.backend.choose(self._proxy.now(), but=target))
+                self.begin(self._proxy.backend.choose(self._proxy.now(), self._tried))
             except KvError as error:
                 self.done.fail(error)
         else:
             self.done.fail(failure)
 
-    def _is_stale(self, failure: KvError | None) -> bool:
+    def _is_stale(self, failure: KvError) -> bool:
         """It failed on a kept connection, which the backend may have closed before: that says nothing."""
         connection = self._connection
         return (
@@ -137,21 +159,51 @@ class _Relay:
             and not connection.has_answered
         )
 
-    def _tell_breaker(self, breaker: Breaker, failure: KvError | None, is_stale: bool) -> None:
-        if self._status >= 500 or (isinstance(failure, BackendFailure) and not is_stale):
-            breaker.fail(self._proxy.now())
-        elif self._status:
-            breaker.succeed(self._proxy.now())
-        else:
-            breaker.abandon()
-
     def _may_repeat(self, failure: KvError, is_stale: bool) -> bool:
-        if not isinstance(failure, BackendFailure) or isinstance(failure, BackendTimeout):
-            return False
-        if self._attempts == ATTEMPTS_MAX or not (is_stale or len(self._proxy.backend.targets) > 1):
-            return False
         call = self._call
+        if not isinstance(failure, BackendFailure) or isinstance(failure, BackendTimeout) or call.is_late:
+            return False
+        if len(self._tried) + 1 == ATTEMPTS_MAX or not (is_stale or len(self._proxy.backend.targets) > 1):
+            return False
         return not failure.is_sent or (call.method in REPEATABLE and call.request.upload is None)
+
+    # --- verdicts for the breaker -----------------------------------------------------------------
+
+    def _judge_head(self, head: AnswerHead) -> None:
+        """Of an answer that is a 5xx or not whole yet. A stream is judged by its head alone: it may last for
+        hours, and all streams break at once when their backend restarts."""
+        target, now_s = self._target, self._proxy.now()
+        if head.code >= 500:
+            self._is_judged = True
+            target.fail(now_s, self._described(f"it answered {head.code}"))
+            return
+        self._is_judged = self._proxy.has_streams or b"text/event-stream" in head.lines
+        if self._is_judged or not target.breaker.is_closed:
+            target.succeed(now_s)
+
+    def _judge_failure(self, failure: KvError, is_stale: bool) -> None:
+        target, now_s = self._target, self._proxy.now()
+        if isinstance(failure, BackendFailure):
+            if not (self._is_judged or is_stale or self._is_excused(failure)):
+                target.fail(now_s, self._described(failure.detail))
+                return
+            if not (is_stale and self._may_repeat(failure, is_stale)):
+                target.report(now_s, self._described(failure.detail))
+        if self._head is None:
+            target.breaker.abandon()
+        elif not self._is_judged:
+            target.succeed(now_s)
+
+    def _is_excused(self, failure: BackendFailure) -> bool:
+        """Whether a healthy backend can end like this."""
+        if isinstance(failure, BackendTimeout):
+            return self._head is not None and self._head.length is None  # a quiet stream
+        upload = self._call.request.upload
+        # Servers hang up on a body that is too large or too slow for them.
+        return failure.is_sent and upload is not None and not upload.is_whole
+
+    def _described(self, reason: str) -> str:
+        return f"request {self._call.id} for backend {self._proxy.backend.name}: {reason}"
 
     # --- the request ------------------------------------------------------------------------------
 
@@ -179,6 +231,8 @@ class _Relay:
         )
         is_head = call.method == "HEAD"
         connection.send(request, self, timeout_s, spent_s, is_head=is_head, is_whole=is_whole)
+        if call.is_half_closed:
+            connection.limit_waits(HALF_CLOSED_S)
         if not is_whole:
             assert upload is not None
             upload.start(self._pass_on, self._give_up)
@@ -203,7 +257,11 @@ class _Relay:
 
     def on_answer(self, head: AnswerHead, piece: bytes, is_last: bool) -> None:
         call = self._call
-        self._status = head.code
+        if b"//" in head.lines:
+            head = head._replace(lines=self._proxy.backend.links.made_relative(head.lines, call.scheme))
+        self._head = head
+        if head.code >= 500 or not is_last:
+            self._judge_head(head)
         own = f"X-Request-Id: {call.id}\r\n{call.answer_fields}".encode()
         length = len(piece) if is_last else None
         lines, is_sized = headers.answer_head(
@@ -215,6 +273,8 @@ class _Relay:
             self._end(None)
             return
         self._stream = call.respond_stream(response)
+        if call.is_late:
+            self.leave()
 
     def on_piece(self, piece: bytes, is_last: bool) -> None:
         stream, connection = self._stream, self._connection
@@ -231,6 +291,9 @@ class _Relay:
     def on_failure(self, failure: BackendFailure) -> None:
         if self.done.is_done:
             return  # the caller left while a connection was opened
+        if self._call.is_half_closed and isinstance(failure, BackendTimeout):
+            self.leave()
+            return
         self._end(failure)
         if self._stream is not None:
             self._stream.cut()

@@ -9,16 +9,20 @@ from kvstore.gateway.problems import Shed
 class Shedder:
     """`limit` calls at once. Nobody queues: who would wait is told to come again."""
 
-    __slots__ = ("limit", "name", "running", "shed_count")
+    __slots__ = ("_offered", "limit", "name", "running", "shed_count")
 
     def __init__(self, name: str, limit: int) -> None:
         self.limit = limit
         self.name = name
         self.running = 0
         self.shed_count = 0
+        self._offered: dict[Call, None] = {}
 
     def take(self) -> None:
         """Raises: Shed."""
+        while self.running >= self.limit and self._offered:
+            # The newest goes, so that the oldest can reach its timeout and count for the breaker.
+            self._offered.popitem()[0].leave()
         if self.running >= self.limit:
             self.shed_count += 1
             raise Shed(f"{self.name} has {self.limit} requests at once, as many as it may", retry_after=1)
@@ -26,6 +30,11 @@ class Shedder:
 
     def give_back(self) -> None:
         self.running -= 1
+
+    def offer(self, call: Call) -> None:
+        """Probably nobody waits for this call: it keeps its place only until another call needs one."""
+        self._offered[call] = None
+        call.at_end(lambda: self._offered.pop(call, None))
 
     def __call__(self, call: Call) -> None:
         self.take()

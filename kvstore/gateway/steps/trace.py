@@ -27,5 +27,6 @@ def next_traceparent(received: str | None, getrandbits: Callable[[int], int]) ->
 
 
 def _new_trace(getrandbits: Callable[[int], int]) -> str:
+    """Marked as sampled: OpenTelemetry's default sampler records nothing below a parent that is not."""
     ids = f"{getrandbits(192):048x}"
-    return f"00-{ids[:32]}-{ids[32:]}-00"
+    return f"00-{ids[:32]}-{ids[32:]}-01"

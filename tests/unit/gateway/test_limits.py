@@ -8,12 +8,13 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from kvstore.gateway.call import Principal
 from kvstore.gateway.store import Store
 from kvstore.gateway.tokens import hash_of, parse_record
 from tests.support.fake_cluster import FakeCluster, problem
 from tests.support.fake_limits import FakeLimits
 from tests.support.gateway import backend, gateway, to
-from tests.support.http_socket import problem_of, status_of
+from tests.support.http_socket import problem_of, status_of, until
 
 SECRET = "kvg_0123456789abcdef"
 
@@ -79,7 +80,7 @@ async def test_what_no_policy_counts_asks_the_cluster_for_nothing(cluster):
         assert not cluster.limits.requests
 
 
-async def test_in_an_outage_the_limit_of_a_token_is_judged_here(cluster):
+async def test_in_an_outage_the_limit_of_a_token_is_judged_here(cluster, caplog, monkeypatch):
     put_token(cluster, rate_limit=5, period="hour")
     async with limited(cluster) as running:
         await ask(running)
@@ -88,8 +89,45 @@ async def test_in_an_outage_the_limit_of_a_token_is_judged_here(cluster):
                 await asyncio.sleep(0.005)
         await ask(running)
         cluster.before = lambda seen: problem(503, "unavailable")
-        running.store.kv._driver.timeout_s = 0.2
+        monkeypatch.setattr("kvstore.apps.contact.ELECTION_S", 0.2)
+        monkeypatch.setattr("kvstore.apps.contact.SILENCE_S", 0.2)
         assert [status_of(await ask(running)) for _ in range(7)] == [200] * 5 + [429] * 2
+        assert caplog.text.count("the store gave no verdict on limits") == 1
+
+
+async def test_the_log_says_why_a_token_cannot_be_looked_up(cluster, caplog):
+    cluster.before = lambda seen: problem(503, "unavailable")
+    async with limited(cluster) as running:
+        running.store.kv._driver.timeout_s = 0.2
+        assert status_of(await ask(running)) == 503
+    assert "a request to the store failed: " in caplog.text
+
+
+async def test_the_log_says_when_an_outage_begins_and_ends_without_any_request(cluster, caplog, monkeypatch):
+    monkeypatch.setattr("kvstore.gateway.store.HEALTH_S", 0.2)
+    caplog.set_level("INFO")
+    before, cluster.before = cluster.before, lambda seen: problem(503, "unavailable")
+    async with limited(cluster) as running:
+        watching = asyncio.ensure_future(running.store.watch_health())
+        await until(lambda: "the store cannot be asked: " in caplog.text)
+        cluster.before = before
+        await until(lambda: "the store answers again" in caplog.text)
+        watching.cancel()
+
+
+async def test_a_claim_with_half_of_a_surrogate_pair_is_served_and_counted(cluster):
+    class Odd:
+        def verify(self, token, now_s):
+            return Principal("ann \ud83d", "jwt", tier="\ud83d", country="\ud83d")
+
+    cluster.limits.put("users", {"by": "user", "rate": "1/hour"})
+    store = Store(cluster.endpoints)
+    async with backend() as behind:
+        config = to(behind.url).replace("auth: none", "auth: jwt") + "jwt: {keys: keys.json}\n"
+        async with gateway(config, jwt=Odd(), store=store) as running:
+            statuses = [status_of(await ask(running)) for _ in range(2)]
+    await store.close()
+    assert statuses == [200, 429]
 
 
 async def test_policies_that_are_closed_in_an_outage_refuse(cluster):

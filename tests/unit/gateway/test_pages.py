@@ -77,11 +77,41 @@ async def trickling(reader, writer):
 
 
 @pytest.mark.parametrize("answer", [silent, trickling])
-async def test_late_backend_opens_its_breaker_and_costs_no_more_time(answer):
-    section = "a: {backend: slow, path: /a}"
-    async with backend(answer) as slow, gateway(page({"slow": slow.url}, section)) as running:
-        codes = [content_of(await running.exchange(get("/home", LAST)))["a"]["code"] for _ in range(6)]
-        assert codes == ["backend-timeout"] * 5 + ["circuit-open"]
+async def test_section_over_the_budget_is_no_failure_of_its_backend(answer, caplog):
+    async with backend(answer) as slow:
+        config = page({"slow": slow.url}, "a: {backend: slow, path: /a}")
+        # Two places: sections that nobody waits for must not keep them from later pages.
+        async with gateway(config.replace("']}", "'], timeout: 1h, concurrent: 2}")) as running:
+            codes = [content_of(await running.exchange(get("/home", LAST)))["a"]["code"] for _ in range(6)]
+            assert codes == ["backend-timeout"] * 6
+            assert running.parts.registry.targets[0].breaker.failures == 0
+    assert "section a of GET /home failed request test-1: it missed the page's budget of 0.1 s" in caplog.text
+
+
+async def test_section_over_the_timeout_of_its_backend_opens_the_breaker():
+    async with backend(silent) as slow:
+        config = page({"slow": slow.url}, "a: {backend: slow, path: /a}")
+        async with gateway(config.replace("']}", "'], timeout: 200ms, breaker: {failures: 1}}")) as running:
+            assert content_of(await running.exchange(get("/home", LAST)))["a"]["code"] == "backend-timeout"
+            await until(lambda: not running.parts.registry.targets[0].breaker.is_closed)
+            assert content_of(await running.exchange(get("/home", LAST)))["a"]["code"] == "circuit-open"
+
+
+@pytest.mark.parametrize(
+    ("answer", "data"),
+    [
+        (b"HTTP/1.1 204 No Content\r\n\r\n", None),
+        (b"HTTP/1.1 205 Reset Content\r\nContent-Length: 0\r\n\r\n", None),
+        (ANN.replace(b"200 OK", b"202 Accepted"), {"name": "ann"}),
+        (ANN.replace(b"200 OK", b"203 From A Cache"), {"name": "ann"}),
+    ],
+)
+async def test_section_succeeds_with_other_statuses_than_200(answer, data):
+    async with backend(answer) as me:
+        config = page({"me": me.url}, "a: {backend: me, path: /a, required: true}")
+        async with gateway(config.replace("100ms", "60s")) as running:
+            received = await running.exchange(get("/home", LAST))
+            assert content_of(received) == {"a": {"status": "ok", "data": data}}
 
 
 async def test_caller_who_leaves_ends_all_sections():

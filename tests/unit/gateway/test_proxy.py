@@ -418,3 +418,23 @@ async def test_connection_that_was_idle_for_long_is_not_used_again(monkeypatch):
             assert (await read_answer(reader))[0] == 200
             assert behind.connections == connections
         writer.close()
+
+
+async def test_tracestate_goes_on_once_and_only_with_its_trace():
+    state = b"tracestate: a=1\r\ntracestate: b=2\r\nConnection: close\r\n"
+    async with backend() as behind, gateway(to(behind.url)) as running:
+        await running.exchange(get(more=b"traceparent: 00-%b-%b-01\r\n" % (b"a" * 32, b"b" * 16) + state))
+        await running.exchange(get(more=b"traceparent: broken\r\n" + state))
+        assert [each.count(b"tracestate") for each in behind.requests] == [1, 0]
+        assert behind.fields(0)["tracestate"] == "a=1,b=2"
+
+
+async def test_redirect_to_the_backend_leads_back_to_the_gateway():
+    async with backend() as behind, gateway(to(behind.url) + "trusted_proxies: [127.0.0.1]\n") as running:
+        for scheme in ("http", "https"):
+            location = f"Location: {scheme}{behind.url[4:]}/items/?a=1\r\n".encode()
+            behind.answers = [
+                b"HTTP/1.1 307 Go\r\nContent-Length: 0\r\nConnection: close\r\n%b\r\n" % location
+            ]
+            more = f"X-Forwarded-Proto: {scheme}\r\nConnection: close\r\n".encode()
+            assert b"\r\nLocation: /items/?a=1\r\n" in await running.exchange(get("/items", more))

@@ -107,6 +107,7 @@ def test_trace_goes_on_and_a_broken_one_starts_anew():
         assert not is_same
         assert len(made) == 55
         assert trace not in made
+        assert made.endswith("-01"), "OpenTelemetry records nothing below a parent that is not sampled"
 
 
 def test_first_route_that_covers_is_taken():

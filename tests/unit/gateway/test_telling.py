@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import json
 import os
+import select
+from contextlib import suppress
+
+import pytest
 
 from kvstore.gateway import access_log
 from kvstore.gateway.journal import Entry
@@ -45,12 +49,50 @@ def test_lines_that_nobody_takes_are_lost_and_counted(monkeypatch):
     long = ENTRY._replace(path="/" * 100_000)
     log.write([long])  # more than a pipe holds: the writer waits
     log.write([ENTRY] * 15)
-    assert log.lost_count == 5
+    lost_count = log.lost_count
     with open(reading, "rb") as pipe:
         assert len(pipe.readline()) > 100_000
         log.close()
         os.close(writing)
-        assert len(pipe.readlines()) == 10
+        assert len(pipe.readlines()) == 9
+    assert lost_count == 6
+
+
+@pytest.mark.parametrize("field", ["user", "address", "path"])
+def test_text_that_is_not_unicode_costs_no_line(tmp_path, field):
+    with open(tmp_path / "log", "wb") as file:
+        log = access_log.AccessLog(file.fileno())
+        with suppress(UnicodeError):
+            log.write([ENTRY._replace(**{field: "ann \ud83d"})])
+            log.write([ENTRY._replace(user="b\xe9a")])
+            log.close()
+    lines = [json.loads(line) for line in (tmp_path / "log").read_bytes().splitlines()]
+    assert len(lines) == 2
+    assert (lines[0][field], lines[1]["user"]) == ("ann ?", "b\xe9a")
+
+
+def test_lines_that_waited_for_the_writer_need_no_later_request():
+    reading, writing = os.pipe()
+    log = access_log.AccessLog(writing)
+    log.write([ENTRY._replace(path="/" * 100_000)])
+    log.write([ENTRY])
+    with open(reading, "rb", buffering=0) as pipe:
+        pipe.readline()
+        is_written = bool(select.select([pipe], [], [], 10)[0])
+        log.close()
+        os.close(writing)
+    assert is_written
+
+
+def test_lines_that_cannot_be_written_are_counted_and_reported(caplog):
+    reading, writing = os.pipe()
+    os.close(reading)
+    log = access_log.AccessLog(writing)
+    log.write([ENTRY] * 3)
+    log.close()
+    os.close(writing)
+    assert log.lost_count == 3
+    assert "the access log cannot be written" in caplog.text
 
 
 def test_made_up_methods_make_no_series():
