@@ -9,6 +9,7 @@ the first request.
 from __future__ import annotations
 
 import asyncio
+import re
 from typing import Any, Final
 
 import aiohttp
@@ -20,7 +21,8 @@ from aiohttp.http import (
     HttpVersion11,
     RawRequestMessage,
 )
-from aiohttp.http_exceptions import BadHttpMethod, LineTooLong
+from aiohttp.http_exceptions import BadHttpMessage, BadHttpMethod, LineTooLong
+from aiohttp.http_parser import HttpRequestParserPy
 
 from kvstore.errors import Fatal, HeadersTooLarge, InvalidArgument, KvError, MethodNotAllowed
 from kvstore.http.refusals import target_too_large
@@ -63,6 +65,38 @@ _NO_FLOW_CONTROL: Any = _NoFlowControl()
 _NO_LOOP: Any = None
 
 
+class _PythonParser(HttpRequestParserPy):
+    """What aiohttp falls back to where its C extension is missing, made to behave like the extension."""
+
+    _VERSIONS: Final = {version: version for version in (HttpVersion10, HttpVersion11)}
+    _METHODS: Final = frozenset(
+        b"ACL BIND CHECKOUT CONNECT COPY DELETE GET HEAD LINK LOCK M-SEARCH MERGE MKACTIVITY MKCALENDAR "
+        b"MKCOL MOVE NOTIFY OPTIONS PATCH POST PROPFIND PROPPATCH PURGE PUT QUERY REBIND REPORT SEARCH "
+        b"SOURCE SUBSCRIBE TRACE UNBIND UNLINK UNLOCK UNSUBSCRIBE".split()
+    )
+
+    def feed_data(self, data: bytes, *arguments: Any, **named: Any) -> Any:
+        if not (self._lines or self._tail or re.match(rb"[\r\n]*(?:[!-~]|$)", data)):
+            # Such as a TLS handshake, whose sender would wait in vain for the end of a line.
+            raise BadHttpMessage("Invalid method encountered")
+        parsed = super().feed_data(data, *arguments, **named)
+        if b"\n" in self._tail:  # aiohttp 3.14.0 would wait for a CRLF
+            raise BadHttpMessage("Bad line ending, expected CRLF")
+        return parsed
+
+    def parse_message(self, lines: list[bytes]) -> Head:
+        head = super().parse_message(lines)
+        if lines[0].partition(b" ")[0] not in self._METHODS:
+            raise BadHttpMethod(head.method)
+        if re.search(rb"[\x00-\x1f\x7f]", lines[0]):  # aiohttp 3.14.0 lets them through
+            raise BadHttpMessage("Invalid character in the request line")
+        if len(head.headers.get("Content-Length", "").lstrip("0")) > 19:
+            raise BadHttpMessage("Content-Length overflow")
+        # Connections compare versions by identity, which is faster.
+        version = self._VERSIONS.get(head.version, head.version)
+        return head._replace(version=version, upgrade=head.upgrade or head.method == "CONNECT")
+
+
 def check() -> None:
     """Try the parser out. Raises: Fatal, if this version of aiohttp has one that works differently."""
     try:
@@ -70,8 +104,8 @@ def check() -> None:
         put, get = (parser.feed_data(head)[0][0][0] for head in _HEADS)
         is_known = (
             (put.method, put.path, put.headers.get("transfer-encoding")) == ("PUT", "/a%2Fb", "chunked")
-            and (get.method, get.version, get.should_close, get.upgrade)
-            == ("GET", HttpVersion11, False, False)
+            and (get.method, get.should_close, get.upgrade) == ("GET", False, False)
+            and get.version is HttpVersion11
             and len(get.headers) == 1
         )
     except Exception:  # noqa: BLE001 - whatever another version raises
@@ -86,7 +120,8 @@ def check() -> None:
 def request_parser(target_bytes_max: int, field_bytes_max: int, headers_max: int) -> Any:
     """`feed_data` returns a triple that begins with a list of pairs that begin with a `Head`. It must be fed
     up to the end of a head at most: what comes next it would take for the next one."""
-    return HttpRequestParser(
+    kind = _PythonParser if HttpRequestParser is HttpRequestParserPy else HttpRequestParser
+    return kind(
         _NO_FLOW_CONTROL,
         _NO_LOOP,
         _BODY_BYTES_MAX,

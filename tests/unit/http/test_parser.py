@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import os
 import re
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
+from aiohttp.http_parser import HttpRequestParserPy
 
 import kvstore
 from kvstore.errors import Fatal
 from kvstore.http import parser as http_parser
 from kvstore.http.server import HttpServer
-from tests.support.http_socket import echo
+from tests.support.http_socket import Wire, echo, get
 
 
 async def test_a_node_says_which_aiohttp_it_needs_before_it_listens(
@@ -26,6 +30,37 @@ async def test_a_node_says_which_aiohttp_it_needs_before_it_listens(
     with pytest.raises(Fatal, match=r"it works with aiohttp 3\."):
         await server.start("127.0.0.1", 0)
     assert server.addresses == []
+
+
+@pytest.mark.parametrize(
+    ("sent", "status"),
+    [
+        (get(), 200),
+        (get().replace(b"1.1", b"1.0"), 200),
+        (get().replace(b"GET", b"get"), 405),
+        (get("/?a\nb"), 400),
+        (get().replace(b"\r", b""), 400),
+        (b"\x16\x03\x01", 400),
+    ],
+)
+async def test_the_python_parser_serves_what_is_good_and_refuses_the_rest(
+    sent: bytes, status: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(http_parser, "HttpRequestParser", HttpRequestParserPy)
+    assert Wire().send(sent).startswith(b"HTTP/1.1 %d " % status)
+
+
+@pytest.mark.slow
+def test_requests_are_read_and_refused_alike_without_the_c_extension() -> None:
+    files = [Path(__file__).with_name(name) for name in ("test_connection.py", "test_refusals.py")]
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "-qx", "-p", "no:cacheprovider", *files],
+        env=os.environ | {"AIOHTTP_NO_EXTENSIONS": "1"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_nothing_else_uses_what_aiohttp_does_not_document() -> None:
