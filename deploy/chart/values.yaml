@@ -25,7 +25,7 @@ store:
     className: ""            # default: that of the cluster. Fast local disks suit best
   resources:
     requests: {cpu: 500m, memory: 1Gi}
-  pod: {}                    # more of the pod's specification: nodeSelector, tolerations, ...
+  pod: {}                    # merged into the pod's specification: nodeSelector, tolerations, affinity, ...
 
 gateway:
   enabled: false

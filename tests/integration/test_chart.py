@@ -60,6 +60,52 @@ def test_its_files_are_what_the_programs_read() -> None:
     assert (gateway.store, gateway.warnings()) == ((CLIENTS,), [])
 
 
+def pod_of(kind: str, name: str, **values: object) -> dict:
+    made = rendered(gateway__enabled=True, gateway__config=GATEWAY, **values)
+    return made[kind, name]["spec"]["template"]["spec"]
+
+
+def test_affinity_of_the_values_adds_to_the_anti_affinity() -> None:
+    required = "requiredDuringSchedulingIgnoredDuringExecution"
+    nodes = {required: {"nodeSelectorTerms": [{"matchExpressions": [{"key": "ssd", "operator": "Exists"}]}]}}
+    affinity = {"nodeAffinity": nodes, "podAntiAffinity": {required: [{"topologyKey": "zone"}]}}
+    made = pod_of("StatefulSet", "kvstore", store__pod={"affinity": affinity})["affinity"]
+    assert [each["topologyKey"] for each in made["podAntiAffinity"][required]] == [
+        "kubernetes.io/hostname",
+        "zone",
+    ]
+    assert made["nodeAffinity"] == nodes
+
+
+@pytest.mark.parametrize(
+    ("part", "kind", "name"),
+    [("store", "StatefulSet", "kvstore"), ("gateway", "Deployment", "kvstore-gateway")],
+)
+def test_settings_of_a_pod_replace_only_what_they_name(part: str, kind: str, name: str) -> None:
+    pod = {
+        "securityContext": {"runAsUser": 1000680000, "runAsNonRoot": False, "runAsGroup": None},
+        "imagePullSecrets": [{"name": "b"}],
+        "terminationGracePeriodSeconds": 90,
+    }
+    made = pod_of(kind, name, image__pullSecrets=[{"name": "a"}], **{f"{part}__pod": pod})
+    assert made["securityContext"] == {
+        "runAsUser": 1000680000,
+        "runAsNonRoot": False,
+        "fsGroup": 10001,
+        "fsGroupChangePolicy": "OnRootMismatch",
+        "seccompProfile": {"type": "RuntimeDefault"},
+    }
+    assert made["imagePullSecrets"] == [{"name": "a"}, {"name": "b"}]
+    assert made["terminationGracePeriodSeconds"] == 90
+
+
+def test_settings_of_the_gateway_that_the_chart_overrides_are_named() -> None:
+    more = json.dumps({"enabled": True, "config": GATEWAY | {"listen": "0.0.0.0:9090"}})
+    done = helm("install", "kvstore", str(CHART), "--dry-run=client", f"--set-json=gateway={more}")
+    assert done.stdout.count("WARNING") == 1, done.stderr
+    assert "gateway.config.listen has no effect" in done.stdout
+
+
 @pytest.mark.parametrize(
     ("value", "said"),
     [

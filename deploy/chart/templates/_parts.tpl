@@ -24,7 +24,31 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end }}
 
+{{- /* The settings of a pod. Takes the root, the chart's settings for this kind of pod, and the user's. */}}
 {{- define "kvstore.pod" -}}
+{{- $pod := merge (index . 1) (include "kvstore.anyPod" (first .) | fromYaml) }}
+{{- $_ := include "kvstore.addTo" (list $pod (last . | default dict)) }}
+{{- toYaml $pod }}
+{{- end }}
+
+{{- /* Changes the first map by the second: maps are merged, lists are joined, and null removes a key. */}}
+{{- define "kvstore.addTo" -}}
+{{- $own := first . }}
+{{- range $key, $added := last . }}
+{{- $present := get $own $key }}
+{{- if kindIs "invalid" $added }}
+{{- $_ := unset $own $key }}
+{{- else if and (kindIs "map" $present) (kindIs "map" $added) }}
+{{- $_ := include "kvstore.addTo" (list $present $added) }}
+{{- else if and (kindIs "slice" $present) (kindIs "slice" $added) }}
+{{- $_ := set $own $key (concat $present $added | uniq) }}
+{{- else }}
+{{- $_ := set $own $key $added }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- define "kvstore.anyPod" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
 {{- with .Values.image.pullSecrets }}
@@ -37,6 +61,24 @@ securityContext:
   fsGroup: 10001
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
+{{- end }}
+
+{{- define "kvstore.storePod" -}}
+# Running requests get 10 s after drain_s, then tablets are flushed.
+terminationGracePeriodSeconds: 60
+{{- if ne .Values.store.antiAffinity "none" }}
+affinity:
+  podAntiAffinity:
+    {{- $other := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (merge (dict "app.kubernetes.io/component" "store") (include "kvstore.selector" . | fromYaml))) }}
+    {{- if eq .Values.store.antiAffinity "required" }}
+    requiredDuringSchedulingIgnoredDuringExecution:
+      - {{- toYaml $other | nindent 8 }}
+    {{- else }}
+    preferredDuringSchedulingIgnoredDuringExecution:
+      - weight: 100
+        podAffinityTerm: {{- toYaml $other | nindent 10 }}
+    {{- end }}
+{{- end }}
 {{- end }}
 
 {{- define "kvstore.container" -}}

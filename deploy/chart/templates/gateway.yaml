@@ -36,12 +36,8 @@ spec:
       labels: {{- include "kvstore.selector" $ | nindent 8 }}
         app.kubernetes.io/component: gateway
     spec:
-      {{- include "kvstore.pod" $ | nindent 6 }}
-      # 5 s for balancers, 30 s for running requests.
-      terminationGracePeriodSeconds: 40
-      {{- with .pod }}
-      {{- toYaml . | nindent 6 }}
-      {{- end }}
+      {{- /* The grace period is 5 s for balancers and 30 s for running requests. */}}
+      {{- include "kvstore.pod" (list $ (dict "terminationGracePeriodSeconds" 40) .pod) | nindent 6 }}
       containers:
         - name: gateway
           {{- include "kvstore.container" $ | nindent 10 }}

@@ -21,26 +21,8 @@ spec:
       annotations:
         checksum/config: {{ include (print .Template.BasePath "/store_config.yaml") . | sha256sum }}
     spec:
-      {{- include "kvstore.pod" . | nindent 6 }}
-      # Running requests get 10 s after drain_s, then tablets are flushed.
-      terminationGracePeriodSeconds: 60
+      {{- include "kvstore.pod" (list . (include "kvstore.storePod" . | fromYaml) .Values.store.pod) | nindent 6 }}
       {{- with .Values.store }}
-      {{- if ne .antiAffinity "none" }}
-      affinity:
-        podAntiAffinity:
-          {{- $other := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (merge (dict "app.kubernetes.io/component" "store") (include "kvstore.selector" $ | fromYaml))) }}
-          {{- if eq .antiAffinity "required" }}
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - {{- toYaml $other | nindent 14 }}
-          {{- else }}
-          preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              podAffinityTerm: {{- toYaml $other | nindent 16 }}
-          {{- end }}
-      {{- end }}
-      {{- with .pod }}
-      {{- toYaml . | nindent 6 }}
-      {{- end }}
       containers:
         - name: node
           {{- include "kvstore.container" $ | nindent 10 }}
