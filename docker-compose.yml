@@ -2,7 +2,6 @@
 # The data is in the volumes: `down` keeps it, `down --volumes` deletes it, of all nodes or of none.
 x-node: &node
   image: ${KVSTORE_IMAGE:-kvstore:latest}
-  build: .
   restart: unless-stopped
   # A stopping node hands over its shards and finishes its requests (timeouts.stop_s).
   stop_grace_period: 30s
@@ -10,9 +9,11 @@ x-node: &node
 services:
   n1:
     <<: *node
+    # Only this service builds the image of all: builds of one tag that run side by side collide.
+    build: .
     hostname: n1
     command: ["--node", "n1"]
-    # Published to this machine only: this version has no authentication.
+    # Published to this machine only: TLS and authentication are off until you turn them on (docs/security.md).
     ports: ["127.0.0.1:${KVSTORE_N1_PORT:-7401}:7401"]
     volumes: ["n1:/data"]
   n2:

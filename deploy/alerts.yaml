@@ -1,17 +1,20 @@
 # Alerts for Prometheus (`rule_files`), each with what to do about it in docs/operations.md.
 # Checked by `promtool check rules alerts.yaml` and `promtool test rules alerts_test.yaml`.
+# Targets may have more labels, as in Kubernetes. In a job that is not named kvstore, nodes are recognized by
+# their kv_disk_full. Clusters are told apart by job and namespace.
 groups:
   - name: kvstore
     rules:
       - alert: KvstoreNodeDown
-        expr: up{job="kvstore"} == 0
+        expr: |
+          up{job="kvstore"} == 0 or (up == 0 and on (job, instance) last_over_time(kv_disk_full[1d]))
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not answer"
 
       - alert: KvstoreShardWithoutLeader
-        expr: max by (job, shard) (kv_raft_has_leader) == 0
+        expr: max by (job, namespace, shard) (kv_raft_has_leader) == 0
         for: 15s
         labels: {severity: critical}
         annotations:
@@ -38,7 +41,7 @@ groups:
 
       - alert: KvstoreLogDiskSlow
         expr: |
-          histogram_quantile(0.99, sum by (job, instance, le) (rate(kv_wal_fsync_duration_seconds_bucket[5m]))) > 0.1
+          histogram_quantile(0.99, rate(kv_wal_fsync_duration_seconds_bucket[5m])) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -60,7 +63,7 @@ groups:
 
       - alert: KvstoreLeadersKeepMoving
         expr: |
-          increase(kv_raft_leader_changes_total[15m]) > 4 * count by (job, instance) (kv_raft_has_leader)
+          increase(kv_raft_leader_changes_total[15m]) > 4 * count without (shard) (kv_raft_has_leader)
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -73,13 +76,15 @@ groups:
           summary: "replicas of shard {{ $labels.shard }} hold different states: `kvctl doctor` says what to do"
 
       - alert: KvstoreTransactionStuck
-        expr: max by (job, shard) (kv_txn_oldest_intent_seconds) > 30
+        expr: max by (job, namespace, shard) (kv_txn_oldest_intent_seconds) > 30
         labels: {severity: warning}
         annotations:
           summary: "a transaction holds keys of shard {{ $labels.shard }}: another of its shards has no majority"
 
       - alert: KvstoreFilesRunOut
-        expr: process_open_fds{job="kvstore"} / process_max_fds > 0.9
+        expr: |
+          (process_open_fds{job="kvstore"} or (process_open_fds and on (job, instance) kv_disk_full))
+            / process_max_fds > 0.9
         for: 5m
         labels: {severity: warning}
         annotations:

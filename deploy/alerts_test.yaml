@@ -35,6 +35,32 @@ tests:
             exp_annotations:
               summary: "shard 0 has no leader: its nodes are down or do not reach each other"
 
+  - name: a cluster in another namespace hides no shard without a leader
+    interval: 1m
+    input_series:
+      - {series: 'kv_raft_has_leader{job="kvstore", namespace="a", instance="n1", shard="0"}', values: "0x20"}
+      - {series: 'kv_raft_has_leader{job="kvstore", namespace="b", instance="n2", shard="0"}', values: "1x20"}
+    promql_expr_test:
+      - {expr: 'count by (namespace) (ALERTS)', eval_time: 1m, exp_samples: [{labels: '{namespace="a"}', value: 1}]}
+
+  - name: nodes are told from other programs in a job that scrapes all pods
+    interval: 1m
+    input_series:
+      - {series: 'up{job="pods", instance="n1"}', values: "1x5 0x30"}
+      - {series: 'kv_disk_full{job="pods", instance="n1"}', values: "0x5 stale"}
+      - {series: 'up{job="pods", instance="other"}', values: "1x5 0x30"}
+      - {series: 'kv_disk_full{job="pods", instance="n2"}', values: "0x35"}
+      - {series: 'process_open_fds{job="pods", instance="n2"}', values: "950x35"}
+      - {series: 'process_max_fds{job="pods", instance="n2"}', values: "1000x35"}
+      - {series: 'process_open_fds{job="pods", instance="another"}', values: "950x35"}
+      - {series: 'process_max_fds{job="pods", instance="another"}', values: "1000x35"}
+    promql_expr_test:
+      - expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})'
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="KvstoreNodeDown", instance="n1"}', value: 1}
+          - {labels: '{alertname="KvstoreFilesRunOut", instance="n2"}', value: 1}
+
   - name: a full disk is told at once, a filling one a day before
     interval: 1m
     input_series:

@@ -47,6 +47,27 @@ def test_promtool_finds_no_fault(command: tuple[str, ...]) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@needs_promtool
+def test_alerts_fire_alike_with_the_target_labels_of_kubernetes(tmp_path: Path) -> None:
+    document = yaml.safe_load((DEPLOY / "alerts_test.yaml").read_text())
+    document["rule_files"] = [str(DEPLOY / "alerts.yaml")]
+    for test in document["tests"]:
+        for each in test["input_series"]:
+            each["series"] = re.sub(r'instance=("\w+")', r'\g<0>, pod=\1, container="node"', each["series"])
+        # Only the number of alerts is compared, because their labels differ.
+        checks = [each for each in test.get("promql_expr_test", []) if each["expr"].startswith("count")]
+        for each in test.pop("alert_rule_test", []):
+            firing = f'ALERTS{{alertname="{each["alertname"]}", alertstate="firing"}}'
+            count = [{"labels": "{}", "value": len(each.get("exp_alerts") or ())}]
+            expression = f"count({firing}) or vector(0)"
+            checks.append({"expr": expression, "eval_time": each["eval_time"], "exp_samples": count})
+        test["promql_expr_test"] = checks
+    file = tmp_path / "test.yaml"
+    file.write_text(yaml.safe_dump(document))
+    done = subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 def dashboard_expressions() -> list[str]:
     document = json.loads((DEPLOY / "gateway_dashboard.json").read_text())
     return [target["expr"] for panel in document["panels"] for target in panel["targets"]]
@@ -87,3 +108,10 @@ def test_the_gateway_of_the_compose_file_fits_its_services() -> None:
     assert named <= set(services)
     # Who asks for the nodes gets the nodes only.
     assert {name for name, each in services.items() if "profiles" not in each} == {"n1", "n2", "n3"}
+
+
+def test_one_service_of_the_compose_file_builds_the_image_of_all() -> None:
+    """Builds of one tag that run side by side fail with "image already exists"."""
+    services = yaml.safe_load((DEPLOY.parent / "docker-compose.yml").read_text())["services"]
+    assert [name for name, each in services.items() if "build" in each] == ["n1"]
+    assert len({each["image"] for each in services.values()}) == 1
