@@ -4,7 +4,7 @@
 half of the time, the others with what computes. A test, folder or marker that somebody chose runs in the
 process that was asked, where output, debugger and figures are one's own; `-n` has the last word.
 
-A test that is skipped because it "needs" something fails if KVSTORE_TESTS_SKIP_NOTHING is set (`.ci/run`).
+A test that is skipped fails if KVSTORE_TESTS_SKIP_NOTHING is set (`.ci/run`).
 """
 
 from __future__ import annotations
@@ -90,6 +90,6 @@ def _turn(nodeid: str) -> int:
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
     reason = report.longrepr[2] if report.skipped and isinstance(report.longrepr, tuple) else ""
-    if reason.startswith("Skipped: needs") and os.environ.get("KVSTORE_TESTS_SKIP_NOTHING"):
+    if reason and os.environ.get("KVSTORE_TESTS_SKIP_NOTHING"):
         report.outcome, report.longrepr = "failed", f"{reason}, and KVSTORE_TESTS_SKIP_NOTHING is set"
     return report

@@ -1,18 +1,19 @@
 """Programs that are run by hand, and rarely: whatever they import from here must still be there."""
 
+import sys
 from importlib import import_module
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
 
 BENCH = Path(__file__).parents[1] / "bench"
+RIVALS = ("cachebox", "etcd3gw", "growthbook", "redis", "redis.asyncio")
+"""Modules of the extra `bench`. Stand-ins for them let the imports of this project be checked everywhere."""
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in BENCH.glob("*.py")))
-def test_a_benchmark_finds_what_it_imports(name: str) -> None:
-    try:
-        import_module(f"tests.bench.{name}")
-    except ModuleNotFoundError as error:
-        if (error.name or "").partition(".")[0] in ("chaos", "kvstore", "tests"):
-            raise
-        pytest.skip(f"{error.name} is not installed")
+def test_a_benchmark_finds_what_it_imports(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    for rival in RIVALS:
+        monkeypatch.setitem(sys.modules, rival, MagicMock())
+    import_module(f"tests.bench.{name}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import jsonschema
 import msgspec
 import pytest
 
@@ -64,8 +65,9 @@ def names_of(*structs: type[msgspec.Struct]) -> set[str]:
 
 @pytest.mark.slow
 def test_the_document_is_valid_openapi(document: Any) -> None:
-    validator = pytest.importorskip("openapi_spec_validator")
-    validator.validate(document)
+    from openapi_spec_validator import validate  # slow to import
+
+    validate(document)
 
 
 def test_operations_are_described_with_the_fields_that_are_understood(document: Any) -> None:
@@ -95,7 +97,6 @@ def test_values_are_described_as_bytes_of_any_type(document: Any) -> None:
 
 
 def test_what_is_sent_and_answered_fits_its_schema(document: Any) -> None:
-    jsonschema = pytest.importorskip("jsonschema")
     node = ApiNode()
 
     def check(content: Any, described: Any) -> None:
