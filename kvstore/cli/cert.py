@@ -141,7 +141,9 @@ def authority() -> Any:
         from kvstore.cli import authority as found
     except ImportError:
         raise Failure(
-            "certificates need the package cryptography", exit_codes.USAGE, "pip install 'kvstore[tls]'"
+            "certificates need the package cryptography",
+            exit_codes.USAGE,
+            "in kvstore's source directory: pip install '.[tls]'",
         ) from None
     return found
 

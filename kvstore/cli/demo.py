@@ -49,7 +49,7 @@ NODE_COMMAND = (sys.executable, "-m", "kvstore.node")
     "--gateway", "has_gateway", is_flag=True, help="Start an API gateway before a sample service too."
 )
 @click.option(
-    "--secure", "is_secure", is_flag=True, help="With TLS, and an administrator's token. Needs kvstore[tls]."
+    "--secure", "is_secure", is_flag=True, help="With TLS, and an administrator's token. Needs cryptography."
 )
 @pass_settings
 def demo(

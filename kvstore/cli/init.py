@@ -18,6 +18,14 @@ from kvstore.cli.settings import Settings
 CLIENT_PORT = 7401
 PEER_PORT = 7501
 _COMMENT_COLUMN = 38
+_TLS = """
+# TLS is off by default. `kvctl cert` makes the files; paths are relative to this file, and {node} is the
+# node's id. `client` is the port for clients, where `ca` lets them show certificates; `peer` is the port
+# between nodes. With `allow_plain` both take plain connections too, while a cluster is switched over.
+# tls:
+#   client: {certificate: "certs/{node}.crt", key: "certs/{node}.key", ca: certs/ca.crt}
+#   peer: {certificate: "certs/{node}.crt", key: "certs/{node}.key", ca: certs/ca.crt}
+#   allow_plain: false"""
 
 
 @click.command(cls=Command, short_help="Write a commented cluster.yaml.")
@@ -86,6 +94,7 @@ def cluster_yaml(name: str, nodes: list[dict[str, str]], shards: int, replicatio
         "# Seeds of the first boot; after it the cluster's own state is the truth. `client` and `peer` are",
         "# the addresses by which others reach the node. No two replicas of a shard are put on one `host`,",
         "# and zones are kept apart where possible. `weight: 2` gives a node twice the share.",
+        "# `bind` is the IP address to listen on, where it differs from that of `client` and `peer`.",
         "nodes:",
     ]
     for node in nodes:
@@ -110,6 +119,7 @@ def _optional() -> Iterator[str]:
             yield ""
             yield f"{head}:"
         yield _line(f"  # {field}: {_scalar(default)}", description)
+    yield _TLS
 
 
 def _scalar(value: Any) -> str:

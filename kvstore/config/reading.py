@@ -42,7 +42,11 @@ def parse_config(
     if not isinstance(tree, dict):
         raise ConfigError(file, "", f"expected a mapping with cluster and nodes, found {shown(tree)}")
     if tree.get("auth") is not None:
-        raise ConfigError(file, "auth", "this version has no such protection: expected it to be left out")
+        raise ConfigError(
+            file,
+            "auth",
+            "expected it to be left out: authentication is turned on by `kvctl auth enable`",
+        )
     for name in NOT_SETTINGS:
         if name in tree:
             raise ConfigError(file, name, "no such setting")

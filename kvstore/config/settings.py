@@ -271,7 +271,7 @@ class Config(Section, frozen=True):
     placement: PlacementSettings = PlacementSettings()
     tls: Tls = Tls()
     auth: Any = None
-    """Part of the contract, not of this version: refused when set."""
+    """Refused when set: users and roles are kept in the cluster."""
     file: str = "cluster.yaml"
     """Where it came from, for messages; not a setting, nor is what follows."""
     variables: dict[str, str] = {}

@@ -260,7 +260,7 @@ def _contradictions(parsed: Settings) -> Iterator[tuple[str, str]]:
         except ValueError as error:
             yield "passport_keys", str(error)
     if parsed.jwt is not None and importlib.util.find_spec("jwt") is None:
-        yield "jwt", "needs a package that is not installed: pip install 'kvstore[auth]'"
+        yield "jwt", "needs the package PyJWT; in kvstore's source directory: pip install '.[auth]'"
     if parsed.jwt is not None and "://" in parsed.jwt.keys:
         try:
             origin_of("{}://{}".format(*urlsplit(parsed.jwt.keys)))

@@ -49,3 +49,11 @@ def test_every_source_file_that_a_page_names_exists() -> None:
     named = set(re.findall(r"`((?:kvstore|tests|chaos)/[\w/]+\.py)`", text))
     assert len(named) > 50
     assert {path for path in named if not (ROOT / path).exists()} == set()
+
+
+def test_nothing_says_to_install_this_project_by_its_name() -> None:
+    """On PyPI the name belongs to another project."""
+    root = Path(__file__).parents[2]
+    files = [root / "README.md", *root.glob("docs/**/*.md"), *root.glob("kvstore/**/*.py")]
+    by_name = re.compile(r"kvstore\[\w|pip install ['\"]?kvstore")
+    assert [str(file) for file in files if by_name.search(file.read_text())] == []

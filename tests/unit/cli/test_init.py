@@ -25,6 +25,15 @@ def test_every_setting_is_there_with_its_default_and_reason() -> None:
         assert description in text
 
 
+def test_tls_is_there_to_be_uncommented() -> None:
+    text = render(name="demo", host="h", node_count=3, shards=16, replication=3)
+    before, start, rest = text.partition("# tls:")
+    tls = parse_config(before + (start + rest).replace("# ", "")).tls
+    assert tls.client is not None
+    assert tls.peer is not None
+    assert all(f"#   {name}: " in rest for name in tls.__struct_fields__)
+
+
 def test_a_comment_removed_is_the_default_set() -> None:
     text = render(name="demo", host="h", node_count=3, shards=16, replication=3)
     uncommented = "\n".join(line.replace("  # ", "  ", 1) if line.startswith("  # ") else line

@@ -108,8 +108,8 @@ def test_a_wrong_value_is_named_with_its_path(old: str, new: str, told: str) -> 
     assert problem_of(TEXT.replace(old, new)).startswith(f"cluster.yaml: {told}")
 
 
-def test_protection_that_this_version_lacks_is_refused_not_ignored() -> None:
-    assert "this version has no such protection" in problem_of(f"{TEXT}auth: {{ca: ca.pem}}")
+def test_auth_in_the_file_is_refused_with_the_way_to_turn_it_on() -> None:
+    assert "kvctl auth enable" in problem_of(f"{TEXT}auth: {{ca: ca.pem}}")
 
 
 def test_tls_names_files_for_each_port() -> None:
