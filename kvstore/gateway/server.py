@@ -229,8 +229,6 @@ class Server:
         for target in self._parts.registry.targets:
             if not target.breaker.is_closed:
                 warnings.append(f"{target.url} has failed too often and gets no requests")
-        if self._store is not None and self._store.problem:
-            warnings.append(f"the store cannot be asked: {self._store.problem}")
         if self._parts.limits is not None and not self._parts.limits.knows_policies:
             warnings.append("the store has not answered since the start: no limits of the cluster are known")
         if self._keys.problem and self._keys.are_here:

@@ -36,8 +36,6 @@ class Store:
         self.kv = AsyncClient(*addresses, token=token, tls=tls)
         self.tokens = AsyncNearCache(self.kv, prefix=tokens.PREFIX, capacity=TOKENS_MAX, outage=TOKENS_OUTAGE)
         self.limiter = AsyncLimiter(self.kv)
-        self.problem = ""
-        """Why the last check of `watch_health` failed; empty if it did not."""
         self._tasks = set[asyncio.Task[Any]]()
         self._failures = FailureLog(log)
 
@@ -68,14 +66,15 @@ class Store:
     async def watch_health(self) -> None:
         """Log when an outage begins and ends, until cancelled. Requests alone would not show it, because
         known tokens are judged from memory."""
+        earlier = ""
         while True:
             await asyncio.sleep(HEALTH_S)
             problem = await self._find_problem()
-            if problem and not self.problem:
+            if problem and not earlier:
                 log.error("the store cannot be asked: %s", problem)
-            elif self.problem and not problem:
+            elif earlier and not problem:
                 log.info("the store answers again")
-            self.problem = problem
+            earlier = problem
 
     async def _find_problem(self) -> str:
         try:

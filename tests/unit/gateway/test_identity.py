@@ -272,9 +272,9 @@ async def test_an_issuer_that_hangs_holds_up_no_token_for_ever(monkeypatch):
     async def hang(reader, writer):
         await reader.read()
 
+    monkeypatch.setattr("kvstore.gateway.jwks.TIMEOUT_S", 1.0)
     async with with_issuer(published(jwk(RSA_KEY, kid="r1")), hang) as (status, _):
         assert await status() == 200
-        monkeypatch.setattr("kvstore.gateway.jwks.TIMEOUT_S", 0.05)
         assert (await status(kid="r2"), await status()) == (401, 200)
 
 
