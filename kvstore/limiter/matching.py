@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvstore.errors import InvalidArgument
 from kvstore.limiter.limit import Limit
 from kvstore.limiter.policy import Policy, parse_network
 from kvstore.limiter.subject import Caller, named, parse_address, subject_of
 from kvstore.patterns import Pattern
+
+INDEXED_ABOVE: Final = 16
+"""Fewer patterns are tried faster than they are looked up."""
 
 
 class Match(NamedTuple):
@@ -35,13 +38,10 @@ class Rule:
         self.policy = policy
         self.limit = policy.limit(revision)
         self._patterns = [Pattern(each) for each in policy.endpoints]
-        self._limits = {
-            who: None if rate is None else policy.limit(revision, rate) for who, rate in policy.rates.items()
-        }
-        networks = [
-            (parse_network(who[3:]), limit) for who, limit in self._limits.items() if who[:3] == "ip:"
-        ]
-        self._networks = sorted(networks, key=lambda each: -each[0].prefixlen)
+        self._index = _PatternIndex(self._patterns) if len(self._patterns) > INDEXED_ABOVE else None
+        by_rate = {rate: policy.limit(revision, rate) for rate in set(policy.rates.values())}
+        self._limits = {who: None if rate is None else by_rate[rate] for who, rate in policy.rates.items()}
+        self._networks = _by_prefix(self._limits)
 
     def match(self, caller: Caller) -> Match | None:
         """None if this policy does not count the caller: another endpoint, an identity that is not known, or
@@ -67,7 +67,7 @@ class Rule:
 
     def _covering(self, endpoint: str | None) -> Pattern | None:
         if endpoint is not None:
-            for pattern in self._patterns:
+            for pattern in self._patterns if self._index is None else self._index.candidates(endpoint):
                 if pattern.covers(endpoint):
                     return pattern
         return None
@@ -89,14 +89,49 @@ class Rule:
 
     def _limit_for(self, caller: Caller) -> Limit | None:
         """The most specific first: who, network, tier."""
-        for who in (f"user:{caller.user}", f"key:{caller.key}"):
-            if who in self._limits:
-                return self._limits[who]
+        limits = self._limits
+        if caller.user is not None and (who := f"user:{caller.user}") in limits:
+            return limits[who]
+        if caller.key is not None and (who := f"key:{caller.key}") in limits:
+            return limits[who]
         if caller.address is not None:
-            for network, limit in self._networks:
-                if caller.address in network:
-                    return limit
-        return self._limits.get(f"tier:{caller.tier}", self.limit)
+            address = int(caller.address)
+            for host_bits, networks in self._networks[caller.address.version]:
+                if (prefix := address >> host_bits) in networks:
+                    return networks[prefix]
+        return self.limit if caller.tier is None else limits.get(f"tier:{caller.tier}", self.limit)
+
+
+class _PatternIndex:
+    """Patterns by the segments that stand before their first wildcard."""
+
+    def __init__(self, patterns: list[Pattern]) -> None:
+        self._patterns = patterns
+        self._places: dict[str, list[int]] = {}
+        for place, pattern in enumerate(patterns):
+            self._places.setdefault(pattern.prefix.rstrip("/"), []).append(place)
+        self._chars_max = max(map(len, self._places))
+
+    def candidates(self, endpoint: str) -> Iterable[Pattern]:
+        """Those that may cover the endpoint, in their order."""
+        path = endpoint[endpoint.find("/") :][: self._chars_max + 1] + "/"
+        places, end = list(self._places.get("", ())), 0
+        while (end := path.find("/", end + 1)) > 0:
+            places += self._places.get(path[:end], ())
+        return map(self._patterns.__getitem__, sorted(places))
+
+
+def _by_prefix(limits: dict[str, Limit | None]) -> dict[int, list[tuple[int, dict[int, Limit | None]]]]:
+    """For each IP version, the limits of networks by their host bits and prefix, the smallest networks first.
+    An address is found by one look-up for each size, however many networks there are."""
+    found: dict[int, dict[int, dict[int, Limit | None]]] = {4: {}, 6: {}}
+    for who, limit in limits.items():
+        if who.startswith("ip:"):
+            network = parse_network(who[3:])
+            host_bits = network.max_prefixlen - network.prefixlen
+            prefix = int(network.network_address) >> host_bits
+            found[network.version].setdefault(host_bits, {})[prefix] = limit
+    return {version: sorted(sizes.items()) for version, sizes in found.items()}
 
 
 def matches(rules: Iterable[Rule], caller: Caller) -> list[Match]:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from ipaddress import IPv4Network
+
 import pytest
 
 from kvstore.errors import InvalidArgument
 from kvstore.limiter.matching import Rule, matches
 from kvstore.limiter.policy import parse_policy
 from kvstore.limiter.subject import caller
+from kvstore.patterns import Pattern
 
 
 def rule(name="web", **fields):
@@ -92,3 +95,43 @@ def test_all_policies_that_count_a_caller():
 def test_what_is_no_address(ip):
     with pytest.raises(InvalidArgument, match="ip must be an address like"):
         caller(ip=ip)
+
+
+def test_a_user_or_tier_named_none_is_not_everybody_without_one():
+    limited = rule(by="all", rates={"user:None": 1, "tier:None": 2})
+    assert [limited.match(caller(**who)).limit.rate for who in ({}, {"user": "None"})] == [100, 1]
+
+
+def test_the_smallest_network_counts_and_is_found_without_trying_each(monkeypatch):
+    rates = {f"ip:10.{number}.0.0/16": number + 1 for number in range(200)}
+    limited = rule(by="ip", rates=rates | {"ip:0.0.0.0/0": 500, "ip:10.7.7.7": 600, "ip:::/64": 700})
+    tried = []
+    monkeypatch.setattr(IPv4Network, "__contains__", lambda network, address: tried.append(network))
+    addresses = ("10.7.7.7", "10.7.7.8", "11.0.0.1", "::a07:707", "2001:db8::1")
+    assert [limited.match(caller(ip=each)).limit.rate for each in addresses] == [600, 8, 500, 700, 100]
+    assert not tried
+
+
+def test_of_many_patterns_the_first_that_covers_counts_and_few_are_tried(monkeypatch):
+    special = ["/a/*/x", "POST /a/b", "/a/b/", "/a/b/c/*", "/a/*", "/", "/*/z", "/café"]
+    few, many = (
+        rule(by="endpoint", endpoints=[*(f"/other/{number}" for number in range(count)), *special])
+        for count in (0, 500)
+    )
+    tried, covers = [], Pattern.covers
+    monkeypatch.setattr(Pattern, "covers", lambda pattern, text: tried.append(text) or covers(pattern, text))
+    paths = (
+        "/a/b/x",
+        "/a/b",
+        "/a/b/",
+        "/a/b/c",
+        "/a/b/c/" + "d" * 99,
+        "/ab",
+        "/a",
+        "/",
+        "/q/z",
+        "/caf%C3%A9",
+    )
+    for endpoint in (*paths, *(f"POST {path}" for path in paths), "no path"):
+        assert subject(many, endpoint=endpoint) == subject(few, endpoint=endpoint)
+    assert len(tried) < 500
