@@ -15,10 +15,11 @@ import msgspec
 from kvstore.errors import Compacted, KvError
 from kvstore.files import Files, join, read_atomic
 from kvstore.node.boot.sealed import seal, unseal
-from kvstore.node.meta.cluster_map import ClusterMap
-from kvstore.node.replication.calls import ReadAnswer
+from kvstore.node.meta.cluster_map import ClusterMap, wish_key
 from kvstore.node.replication.host import Host
 from kvstore.node.router import Router
+from kvstore.node.runtime.promises import Promise, spawn
+from kvstore.node.scans import scan_all
 from kvstore.node.watch.source import Source
 from kvstore.types import META_SHARD
 
@@ -96,18 +97,19 @@ class MapFollower:
         if self._is_complete:
             self._source.read(self._map.revision + 1, {}, self._on_changes, wait=True)
         else:
-            deadline = self._runtime.now() + ANSWER_S
-            self._router.read_then(
-                META_SHARD, ["scan", b"", None, {}], "linearizable", deadline, self._on_scan
-            )
+            scan = scan_all(self._router, META_SHARD, b"", None, lambda: self._runtime.now() + ANSWER_S)
+            spawn(scan).on_done(self._on_scan)
 
-    def _on_scan(self, answer: ReadAnswer | None, error: BaseException | None) -> None:
-        if answer is None:
-            self._failed(error)
+    def _on_scan(self, scanned: Promise[tuple[list[Any], int]]) -> None:
+        if scanned.error is not None:
+            self._failed(scanned.error)
             return
-        rows, _more, revision, _last = answer.value
+        rows, revision = scanned.result()
         self._is_complete = True
-        self._take([(row[0], row[1]) for row in rows], revision)
+        # A wish that the scan does not have was deleted while this node heard nothing.
+        found: dict[bytes, bytes | None] = dict.fromkeys(map(wish_key, self._map.wishes))
+        found.update((row[0], row[1]) for row in rows)
+        self._take(list(found.items()), revision)
 
     def _on_changes(self, answer: list[Any] | None, error: BaseException | None) -> None:
         if error is not None:

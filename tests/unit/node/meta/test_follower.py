@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from kvstore.errors import Compacted
 from kvstore.node.meta.cluster_map import ClusterMap, Wish, encode, wish_key
 from kvstore.node.meta.follower import FILE
 from kvstore.node.runtime.promises import spawn
+from kvstore.store import queries
 from kvstore.types import META_SHARD, NodeId, ShardId
 from tests.sim.script import N1, Script
 
@@ -80,3 +82,23 @@ def test_a_damaged_copy_is_left_out_and_made_again(script: Script) -> None:
     assert map_of(script, name).wishes == {}
     script.run(3.0)
     assert map_of(script, name).wishes == {SHARD: wished}
+
+
+def test_a_node_reads_all_pages_of_the_meta_shard(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(queries, "KEYS_MAX", 2)
+    name = without_meta(script)
+    wished = wish(script, "n1", "n2", "n4")
+    script.kill(name)
+    script.cluster.machines[name].files.write_atomic(f"/data/{FILE}", b"")
+    script.restart(name)
+    script.run(3.0)
+    assert map_of(script, name).wishes == {SHARD: wished}
+
+
+def test_a_wish_that_is_not_in_a_new_scan_is_forgotten(script: Script) -> None:
+    """The node has missed the deletion, and the history that has it is gone."""
+    node = script.process(without_meta(script)).node
+    node.cluster_map.wishes[SHARD] = Wish((N1,))
+    node.map_follower._failed(Compacted("the history is gone"))
+    script.run(8.0)
+    assert node.cluster_map.wishes == {}

@@ -1,0 +1,36 @@
+"""All keys of a range in one shard. One scan gives only a page of them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from kvstore.node.router import Router
+from kvstore.types import ShardId
+
+PAGE_BYTES: Final = 256 << 10
+"""A page is read in one go, and must fit into a frame between nodes together with its last value."""
+PAGE_KEYS: Final = 1000
+
+
+async def scan_all(
+    router: Router,
+    shard: ShardId,
+    start: bytes,
+    end: bytes | None,
+    deadline: Callable[[], float],
+    on_page: Callable[[list[Any]], Any] | None = None,
+) -> tuple[list[Any], int]:
+    """The rows as of one revision, and that revision. `deadline` is asked for each page. `on_page` is awaited
+    with the rows of each page, which it may change. Raises: KvError."""
+    rows: list[Any] = []
+    options: dict[str, Any] = {"bytes": PAGE_BYTES, "limit": PAGE_KEYS}
+    while True:
+        answer = await router.read(shard, ["scan", start, end, options], "linearizable", deadline())
+        found, has_more, revision, last = answer.value
+        if on_page is not None:
+            await on_page(found)
+        rows += found
+        if not has_more:
+            return rows, revision
+        options = options | {"revision": revision, "after": last}
