@@ -6,24 +6,37 @@ Every error is an `InvalidArgument` that begins with the field and says what it 
 from __future__ import annotations
 
 import math
+import reprlib
 from collections.abc import Mapping
 from difflib import get_close_matches
-from typing import Any, NoReturn
+from typing import Any, Final, NoReturn
 
 from kvstore.errors import InvalidArgument
 
+_FIELD_CHARS_MAX: Final = 400
+_CONTAINERS: Final = frozenset({dict, list, tuple})
+_SHORT: Final = reprlib.Repr()
+_SHORT.maxlevel, _SHORT.maxstring, _SHORT.maxother = 3, 160, 160
+
 
 def refuse(field: str, expected: str, found: Any) -> NoReturn:
-    raise InvalidArgument(f"{field} must be {expected}, got {shown(found)}", field=field)
+    raise field_error(field, f" must be {expected}, got {shown(found)}")
+
+
+def field_error(field: str, problem: str) -> InvalidArgument:
+    """People choose the names of fields: errors have them cut, and with control characters escaped."""
+    field = field[:_FIELD_CHARS_MAX]
+    printable = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in field)
+    return InvalidArgument(printable + problem, field=printable)
 
 
 def check_names(given: Mapping[Any, Any], at: str, known: tuple[str, ...]) -> None:
     """Refuse fields that are not `known`. `at` stands before their names in errors."""
     for name in given:
         if name not in known:
-            close = get_close_matches(str(name), known, n=1)
+            close = get_close_matches(str(name)[:80], known, n=1)
             hint = f"did you mean {close[0]}?" if close else f"known are {', '.join(known)}"
-            raise InvalidArgument(f"{at}{name}: no such field: {hint}", field=f"{at}{name}")
+            raise field_error(f"{at}{name}", f": no such field: {hint}")
 
 
 def share_of(given: Any) -> float:
@@ -32,10 +45,19 @@ def share_of(given: Any) -> float:
         if isinstance(given, str) and given.strip().endswith("%"):
             return float(given.strip()[:-1]) / 100
         return math.nan if isinstance(given, bool) else float(given)
-    except (TypeError, ValueError):
+    except (TypeError, ValueError, OverflowError):
         return math.nan
 
 
 def shown(value: Any) -> str:
-    """What was found, for an error."""
-    return "nothing" if value is None else f"{value!r:.80}"
+    """What was found, for an error: short, however large or deep it is."""
+    return "nothing" if value is None else _SHORT.repr(value)[:80]
+
+
+def depth_of(document: Any) -> int:
+    """How many levels of lists and mappings it has."""
+    depth, level = 0, [document]
+    while containers := [each for each in level if type(each) in _CONTAINERS]:
+        depth += 1
+        level = [inner for each in containers for inner in (each.values() if type(each) is dict else each)]
+    return depth

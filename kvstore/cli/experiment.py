@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -12,6 +12,9 @@ from kvstore.cli.command import Command, LazyGroup, pass_settings
 from kvstore.cli.documents import Document, Documents
 from kvstore.cli.failures import Failure
 from kvstore.cli.settings import Settings
+
+if TYPE_CHECKING:
+    from kvstore.config.yaml_scalars import Schema
 
 _HELP = """Experiments: who gets which variant.
 
@@ -30,14 +33,31 @@ experiment = LazyGroup(
 def _parse(tree: Any) -> Mapping[str, Document]:
     from kvstore.errors import InvalidArgument
     from kvstore.experiments.document import document_of, parse_design
+    from kvstore.experiments.faults import check_design
     from kvstore.limiter.policy import check_name
 
     if not isinstance(tree, Mapping):
         raise InvalidArgument("expected experiments by name")
-    return {check_name(name): document_of(parse_design(each, f"{name}.")) for name, each in tree.items()}
+    designs = {check_name(name): parse_design(each, f"{name}.") for name, each in tree.items()}
+    for name, design in designs.items():
+        check_design(design, f"{name}.")
+        if tree[name].get("traffic", "") is None:
+            output.warn(f"{name}.traffic has no value, so all users take part")
+    return {name: document_of(design) for name, design in designs.items()}
 
 
-_EXPERIMENTS = Documents("/v1/experiments", "experiment", "experiments", _parse)
+def _schema() -> Schema:
+    from kvstore.config.yaml_scalars import Expected
+    from kvstore.experiments.targeting import ORDERS
+
+    conditions = {"starts_with": Expected.TEXT, **dict.fromkeys(ORDERS, Expected.ORDERED)}
+    return {
+        "variants": {"*": {"value": Expected.ANY}},
+        "target": {"user": {**conditions, "*": Expected.TEXT}, "*": {**conditions, "*": Expected.EQUAL}},
+    }
+
+
+_EXPERIMENTS = Documents("/v1/experiments", "experiment", "experiments", _parse, _schema, ("variants",))
 
 
 @experiment.command("apply", cls=Command, is_write=True, short_help="Write the experiments of a YAML file.")
@@ -110,6 +130,8 @@ def evaluate(settings: Settings, name: str, user: str, attributes: tuple[str, ..
     from kvstore.experiments.document import parse_design
     from kvstore.experiments.experiment import Experiment
 
+    if not user:
+        raise Failure("USER must not be empty", exit_codes.USAGE)
     told = dict(map(_attribute, attributes))
     with settings.client() as client:
         design = parse_design(_EXPERIMENTS.fetch(client, name))
@@ -124,6 +146,7 @@ def _attribute(given: str) -> tuple[str, Any]:
     if not name or not is_there:
         raise Failure(f"expected ATTRIBUTE=VALUE, got {given!r}", exit_codes.USAGE)
     try:
-        return name, json.loads(value)
-    except ValueError:
+        # NaN and Infinity are no JSON.
+        return name, json.loads(value, parse_constant=str)
+    except (ValueError, RecursionError):
         return name, value

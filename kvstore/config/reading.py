@@ -21,6 +21,7 @@ from kvstore.config.settings import (
     Tls,
     TlsFiles,
 )
+from kvstore.config.yaml_scalars import schema_of
 from kvstore.config.yaml_text import read_yaml, shown
 
 ENVIRONMENT_PREFIX = "KVSTORE_"
@@ -38,7 +39,7 @@ def parse_config(
     content: str | bytes, *, file: str = "cluster.yaml", environment: Mapping[str, str] | None = None
 ) -> Config:
     """Read a configuration. `file` is only named in messages. Raises `ConfigError`."""
-    tree = read_yaml(content, file)
+    tree = read_yaml(content, file, schema_of(Config))
     if not isinstance(tree, dict):
         raise ConfigError(file, "", f"expected a mapping with cluster and nodes, found {shown(tree)}")
     if tree.get("auth") is not None:

@@ -107,6 +107,33 @@ class Limits(Section, frozen=True):
     policy_bytes_max: Annotated[
         Bytes, Meta(description="bytes of one rate limit's counters, all shards; the least charged go first")
     ] = 256 * MIB
+    policies_max: Annotated[Count, Meta(description="policies of rate limits; each check tries all")] = 1000
+    experiments_max: Annotated[Count, Meta(description="experiments; one request may evaluate all")] = 1000
+    caches_max: Annotated[Count, Meta(description="caches; each has metrics of its own")] = 1000
+    documents_bytes_max: Annotated[
+        Bytes, Meta(description="bytes of all policies, and of all experiments; every node keeps a copy")
+    ] = 64 * MIB
+    document_depth_max: Annotated[
+        int, Meta(ge=4, le=200, description="levels of lists and objects in an experiment; parsers recurse")
+    ] = 128
+    body_objects_max: Annotated[
+        Count, Meta(description="lists and objects in a document or a request with checks; slow to decode")
+    ] = 50_000
+    check_bytes_max: Annotated[
+        Bytes, Meta(description="bytes of the body of a request with checks; it is decoded in one go")
+    ] = 2 * MIB
+    checks_max: Annotated[Count, Meta(description="checks in one request; the clients send up to 1000")] = (
+        1000
+    )
+    check_counters_max: Annotated[
+        Count, Meta(description="counters that all checks of one request charge; bounds work and answer")
+    ] = 20_000
+    check_patterns_max: Annotated[
+        Count, Meta(description="comparisons with patterns for one request; a long endpoint counts more")
+    ] = 5_000_000
+    evaluation_bytes_max: Annotated[
+        Bytes, Meta(description="bytes hashed to evaluate all experiments: the user's name once for each")
+    ] = MIB
     cache_bytes_max: Annotated[
         Bytes, Meta(description="bytes of memory that all caches together may have on this node")
     ] = 256 * MIB

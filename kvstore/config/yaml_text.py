@@ -1,21 +1,44 @@
 """From the bytes of a YAML file to a tree of plain values, or to a `ConfigError` that can be acted on."""
 
 import codecs
+import json
 import math
-from typing import Any
+import re
+from collections.abc import Callable, Mapping
+from typing import Any, Final, NamedTuple, NoReturn
 
 import yaml
 
 from kvstore.config.errors import ConfigError
+from kvstore.config.yaml_scalars import Expected, Schema, meant
+
+DEPTH_MAX: Final = 210
+"""Levels of lists and mappings: room for the deepest document that a node can be set to take."""
+ALIASED_BYTES_MAX: Final = 32 << 20
+"""What aliases may add to a file when they are written out."""
+_VALUE_BYTES: Final = 8
+"""What a value counts besides its text."""
+
+_TAG: Final = "tag:yaml.org,2002:"
+_TYPED: Final = frozenset(_TAG + name for name in ("null", "bool", "int", "float"))
+_TEXT: Final = frozenset(_TAG + name for name in ("str", "timestamp", "binary", "value", "merge"))
+_CONTAINERS: Final = frozenset(_TAG + name for name in ("map", "seq"))
+_CODE: Final = re.compile(r"0[0-9]+")
 
 
-def read_yaml(content: str | bytes, file: str) -> Any:
-    """`file` is only named in messages. Keys are text, given once each; numbers are finite. Raises
-    `ConfigError`."""
+def read_yaml(
+    content: str | bytes,
+    file: str,
+    schema: Schema = Expected.SETTING,
+    warn: Callable[[str], None] = lambda warning: None,
+) -> Any:
+    """A tree that JSON can hold: keys are text, given once each; numbers are finite; dates are text.
+
+    `file` is only named in messages. `schema` says where text is expected, and `warn` is called for each
+    value that may not be read as it was meant. Raises `ConfigError`."""
     text = content if isinstance(content, str) else _decoded(content, file)
-    tree = _load_yaml(text, file)
-    _refuse_non_finite(tree, file, "")
-    return tree
+    root = _composed(text, file)
+    return None if root is None else _Builder(text, file, warn).build(root, schema, "", 0).value
 
 
 def shown(value: Any) -> str:
@@ -30,23 +53,7 @@ def shown(value: Any) -> str:
     return text if len(text) <= 60 else f"{text[:57]}..."
 
 
-class _Loader(yaml.SafeLoader):
-    """YAML that refuses a repeated key, which PyYAML would settle silently by the last one."""
-
-
-def _mapping_without_repeats(loader: _Loader, node: yaml.MappingNode) -> dict[Any, Any]:
-    seen = set()
-    for key_node, _ in node.value:
-        key = key_node.value if isinstance(key_node, yaml.ScalarNode) else None
-        if key in seen and key != "<<":
-            line = key_node.start_mark.line + 1
-            raise yaml.constructor.ConstructorError(problem=f"line {line}: {key!r} is given twice")
-        seen.add(key)
-    loader.flatten_mapping(node)
-    return loader.construct_mapping(node, deep=True)
-
-
-_Loader.add_constructor("tag:yaml.org,2002:map", _mapping_without_repeats)
+# --- from bytes to nodes -------------------------------------------------------------------------
 
 
 def _decoded(content: bytes, file: str) -> str:
@@ -62,9 +69,26 @@ def _decoded(content: bytes, file: str) -> str:
 _SAVE_AS = "save the file again as UTF-8"
 
 
-def _load_yaml(text: str, file: str) -> Any:
+class _Composer(yaml.SafeLoader):
+    """Stops at a depth that Python's stack still has room for."""
+
+    depth = 0
+
+    def descend_resolver(self, current_node: Any, current_index: Any) -> None:
+        self.depth += 1
+        if self.depth > DEPTH_MAX + 1:
+            raise yaml.MarkedYAMLError(problem=_TOO_DEEP, problem_mark=current_node.start_mark)
+
+    def ascend_resolver(self) -> None:
+        self.depth -= 1
+
+
+_TOO_DEEP = f"values are nested more than {DEPTH_MAX} levels deep"
+
+
+def _composed(text: str, file: str) -> yaml.Node | None:
     try:
-        return yaml.load(text, _Loader)
+        root: yaml.Node | None = yaml.compose(text, _Composer)
     except yaml.reader.ReaderError as error:
         line, found = text.count("\n", 0, error.position) + 1, text[error.position]
         # UTF-16 without its mark is text with a NUL after, or before, every letter.
@@ -72,13 +96,20 @@ def _load_yaml(text: str, file: str) -> Any:
         raise ConfigError(
             file, "", f"expected YAML: line {line} holds U+{ord(found):04X}: {remedy}"
         ) from None
-    except yaml.YAMLError as error:
-        mark = getattr(error, "problem_mark", None)
-        where = f"line {mark.line + 1}, column {mark.column + 1}: " if mark else ""
-        problem = getattr(error, "problem", None) or str(error).replace("\n", " ")
-        raise ConfigError(file, "", f"expected YAML: {where}{problem}{_hint(text, problem)}") from None
-    except (RecursionError, ValueError) as error:
+    except yaml.MarkedYAMLError as error:
+        problem = f"{error.problem}{_hint(text, error.problem or '')}"
+        if error.context and error.context_mark and error.problem_mark:
+            # An open quote or bracket is noticed only lines later.
+            began = error.context_mark.line
+            problem += f" ({error.context} in line {began + 1})" if began != error.problem_mark.line else ""
+        raise ConfigError(file, "", f"expected YAML: {_place(error.problem_mark)}: {problem}") from None
+    except (RecursionError, ValueError, OverflowError) as error:
         raise ConfigError(file, "", f"expected YAML: {error}") from None
+    return root
+
+
+def _place(mark: Any) -> str:
+    return f"line {mark.line + 1}, column {mark.column + 1}"
 
 
 def _hint(text: str, problem: str) -> str:
@@ -91,14 +122,136 @@ def _hint(text: str, problem: str) -> str:
     return ""
 
 
-def _refuse_non_finite(value: Any, file: str, path: str) -> None:
-    if isinstance(value, dict):
-        for key, each in value.items():
-            if not isinstance(key, str):
-                raise ConfigError(file, path, f"expected names as keys, found {shown(key)}")
-            _refuse_non_finite(each, file, f"{path}.{key}" if path else key)
-    elif isinstance(value, list):
-        for number, each in enumerate(value):
-            _refuse_non_finite(each, file, f"{path}[{number}]")
-    elif isinstance(value, float) and not math.isfinite(value):
-        raise ConfigError(file, path, f"expected a finite number, found {value}")
+# --- from nodes to values ------------------------------------------------------------------------
+
+
+class _Built(NamedTuple):
+    value: Any
+    size: int
+    """Bytes, with all aliases written out."""
+    depth: int
+
+
+class _Builder:
+    """Builds each node once for each schema, so that aliases cost no work until they are refused."""
+
+    def __init__(self, text: str, file: str, warn: Callable[[str], None]) -> None:
+        self._file = file
+        self._warn = warn
+        self._words = frozenset(re.findall(r"\b(?:YES|OFF)\b", text))
+        self._size_max = ALIASED_BYTES_MAX + _VALUE_BYTES * len(text)
+        self._built: dict[tuple[int, int], _Built] = {}
+        self._constructor = yaml.constructor.SafeConstructor()
+
+    def build(
+        self, node: yaml.Node, schema: Schema, path: str, depth: int, *, is_among_text: bool = False
+    ) -> _Built:
+        if isinstance(node, yaml.ScalarNode):
+            expected = schema if isinstance(schema, Expected) else Expected.SETTING
+            value = self._scalar(node, expected, path, is_among_text)
+            return _Built(value, _VALUE_BYTES + len(node.value), 0)
+        if node.tag not in _CONTAINERS:
+            self._refuse(node, f"the tag {shown(node.tag)} is not supported")
+        built = self._built.get((id(node), id(schema)))
+        # An alias inside of its own anchor ends here too.
+        if depth + (1 if built is None else built.depth) > DEPTH_MAX:
+            self._refuse(node, _TOO_DEEP)
+        if built is None:
+            build = self._list if isinstance(node, yaml.SequenceNode) else self._mapping
+            built = self._built[id(node), id(schema)] = build(node, schema, path, depth + 1)
+        return built
+
+    def _list(self, node: yaml.Node, schema: Schema, path: str, depth: int) -> _Built:
+        has_text = any(each.tag in _TEXT for each in node.value)
+        parts = [
+            self.build(each, schema, f"{path}[{number}]", depth, is_among_text=has_text)
+            for number, each in enumerate(node.value)
+        ]
+        values = [part.value for part in parts]
+        if schema is Expected.EQUAL and any(type(each) is str and _CODE.fullmatch(each) for each in values):
+            for each, value in zip(node.value, values, strict=True):
+                if type(value) is int:
+                    problem = f'{value} is a number among codes with leading zeros: write "{value}"'
+                    raise ConfigError(self._file, path, f"{_place(each.start_mark)}: {problem}")
+        return self._container(node, values, parts)
+
+    def _mapping(self, node: yaml.Node, schema: Schema, path: str, depth: int) -> _Built:
+        merged: dict[str, Any] = {}
+        own: dict[str, Any] = {}
+        parts = []
+        size = 0
+        for key_node, value_node in node.value:
+            if key_node.tag == f"{_TAG}merge":
+                part = self.build(value_node, schema, path, depth)
+                for each in reversed(part.value) if isinstance(part.value, list) else [part.value]:
+                    if not isinstance(each, dict):
+                        self._refuse(value_node, f"<< takes mappings, found {shown(each)}")
+                    merged |= each
+            else:
+                key = self._key(key_node, path, own)
+                inner = schema
+                if isinstance(schema, Mapping):
+                    inner = schema.get(key) or schema.get("*", Expected.SETTING)
+                part = self.build(value_node, inner, f"{path}.{key}" if path else key, depth)
+                own[key] = part.value
+            parts.append(part._replace(size=part.size + len(key_node.value)))
+            size = self._bounded(node, size + parts[-1].size)
+        return self._container(node, merged | own, parts)
+
+    def _container(self, node: yaml.Node, value: Any, parts: list[_Built]) -> _Built:
+        size = self._bounded(node, _VALUE_BYTES + sum(part.size for part in parts))
+        return _Built(value, size, 1 + max((part.depth for part in parts), default=0))
+
+    def _bounded(self, node: yaml.Node, size: int) -> int:
+        if size > self._size_max:
+            self._refuse(node, f"its aliases stand for more than {ALIASED_BYTES_MAX >> 20} MiB")
+        return size
+
+    def _key(self, node: yaml.Node, path: str, earlier: dict[str, Any]) -> str:
+        if not isinstance(node, yaml.ScalarNode):
+            self._refuse(node, "a key must be a name, found a list or a mapping")
+        key = self._scalar(node, Expected.TEXT, path)
+        if not isinstance(key, str):
+            problem = f"expected names as keys, found {shown(key)} in line {node.start_mark.line + 1}"
+            raise ConfigError(self._file, path, f"{problem}: put it in quotes")
+        if key in earlier:
+            line = node.start_mark.line + 1
+            raise ConfigError(self._file, "", f"expected YAML: line {line}: {shown(key)} is given twice")
+        return key
+
+    def _scalar(self, node: yaml.Node, expected: Expected, path: str, is_among_text: bool = False) -> Any:
+        text: str = node.value
+        if node.tag in _TEXT:
+            try:
+                # JSON writes a character beyond 16 bits as two escapes, which PyYAML does not join.
+                return text if text.isascii() else text.encode("utf-16", "surrogatepass").decode("utf-16")
+            except UnicodeDecodeError:
+                self._refuse(node, f"{shown(text)} has half of a surrogate pair")
+        if node.tag not in _TYPED:
+            self._refuse(node, f"the tag {shown(node.tag)} is not supported")
+        try:
+            value = self._constructor.yaml_constructors[node.tag](self._constructor, node)
+            if value is None:
+                return None
+            str(value)  # Python prints no integer of thousands of digits.
+            value, is_ambiguous = meant(text, value, expected, self._words, is_among_text=is_among_text)
+        except (ValueError, LookupError, OverflowError):
+            self._refuse(node, f"{shown(text)} is no {node.tag.removeprefix(_TAG)}: put text in quotes")
+        if isinstance(value, float) and not math.isfinite(value):
+            line = node.start_mark.line + 1
+            raise ConfigError(self._file, path, f"expected a finite number, found {value} in line {line}")
+        if is_ambiguous:
+            self._ambiguous(node, value, expected, path)
+        return value
+
+    def _ambiguous(self, node: yaml.Node, value: Any, expected: Expected, path: str) -> None:
+        text, place = node.value, _place(node.start_mark)
+        if expected is Expected.ANY:
+            problem = f"{text} is read as {json.dumps(value)}: put text in quotes, or write it like that"
+            self._warn(str(ConfigError(self._file, path, f"{place}: {problem}")))
+            return
+        other = int(text) if _CODE.fullmatch(text) else json.dumps(value)
+        raise ConfigError(self._file, path, f'{place}: {text} is ambiguous: write "{text}" or {other}')
+
+    def _refuse(self, node: yaml.Node, problem: str) -> NoReturn:
+        raise ConfigError(self._file, "", f"expected YAML: {_place(node.start_mark)}: {problem}") from None

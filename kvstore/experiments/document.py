@@ -16,7 +16,7 @@ from typing import Any, Final
 from kvstore.documents import check_names, refuse, share_of
 from kvstore.experiments.buckets import BUCKETS, HASHES
 from kvstore.experiments.experiment import Design, Weighted
-from kvstore.experiments.targeting import OPERATORS, Condition
+from kvstore.experiments.targeting import OPERATORS, ORDERS, Condition
 
 VARIANTS_MAX: Final = 100
 WEIGHT_MAX: Final = 1_000_000
@@ -27,7 +27,8 @@ NAME_CHARS_MAX: Final = 128
 
 
 def parse_design(document: Any, at: str = "") -> Design:
-    """`at` stands before the names of fields in errors."""
+    """Reads all that was ever stored; a new document must also pass `faults.check_design`. `at` stands before
+    the names of fields in errors."""
     given = _mapping(document, at.rstrip(".") or "the experiment", "fields like variants")
     check_names(given, at, ("variants", "traffic", "target", "hash"))
     scheme = given.get("hash", "fnv1a")
@@ -89,12 +90,20 @@ def _target(given: Any, at: str) -> tuple[Condition, ...]:
     for attribute, conditions in _mapping(given, at, "attributes with conditions").items():
         _check_name(attribute, at)
         where = f"{at}.{attribute}"
-        for operator, wanted in _mapping(conditions, where, "conditions, like {in: [de, at]}").items():
-            check_names({operator: wanted}, f"{where}.", tuple(OPERATORS))
-            found.append(Condition(attribute, operator, _wanted(operator, wanted, f"{where}.{operator}")))
-    if len(found) > CONDITIONS_MAX:
-        refuse(at, f"at most {CONDITIONS_MAX} conditions", found)
+        for operator, written in _mapping(conditions, where, "conditions, like {in: [de, at]}").items():
+            check_names({operator: written}, f"{where}.", tuple(OPERATORS))
+            wanted = _wanted(operator, written, f"{where}.{operator}")
+            if attribute == "user" and operator not in ORDERS:
+                wanted = [_user(each) for each in wanted] if isinstance(wanted, list) else _user(wanted)
+            found.append(Condition(attribute, operator, wanted))
+        if len(found) > CONDITIONS_MAX:
+            refuse(at, f"at most {CONDITIONS_MAX} conditions", found)
     return tuple(found)
+
+
+def _user(given: Any) -> Any:
+    """A user is always text, so the number 101 stands for the user "101"."""
+    return str(given) if type(given) is int else given
 
 
 def _wanted(operator: str, given: Any, at: str) -> Any:
@@ -125,5 +134,5 @@ def _mapping(given: Any, at: str, expected: str) -> Mapping[Any, Any]:
 
 def _check_name(name: Any, at: str) -> None:
     if not isinstance(name, str) or not 0 < len(name) <= NAME_CHARS_MAX:
-        hint = "in YAML write on, off, yes, no and numbers in quotes"
+        hint = "in YAML write true, false and null in quotes"
         refuse(at, f"names of 1 to {NAME_CHARS_MAX} characters ({hint})", name)

@@ -46,6 +46,14 @@ class Design(NamedTuple):
     target: tuple[Condition, ...] = ()
     hash: str = "fnv1a"
 
+    def ranges(self) -> list[range]:
+        """The buckets of each variant that take part."""
+        sums = list(accumulate((each.weight for each in self.variants), initial=0))
+        edges = [BUCKETS * each // sums[-1] for each in sums]
+        return [
+            range(start, start + (end - start) * self.traffic // BUCKETS) for start, end in pairwise(edges)
+        ]
+
 
 class Experiment:
     """Each variant has a range of buckets as wide as its weight, which the traffic fills from its start. So
@@ -54,11 +62,9 @@ class Experiment:
     __slots__ = ("_bucket_of", "_ends", "_outside", "_starts", "_taking_part", "_target", "_untargeted")
 
     def __init__(self, name: str, design: Design) -> None:
-        variants = design.variants
-        sums = list(accumulate((each.weight for each in variants), initial=0))
-        edges = [BUCKETS * each // sums[-1] for each in sums]
-        self._starts = edges[:-1]
-        self._ends = [start + (end - start) * design.traffic // BUCKETS for start, end in pairwise(edges)]
+        variants, ranges = design.variants, design.ranges()
+        self._starts = [each.start for each in ranges]
+        self._ends = [each.stop for each in ranges]
         self._bucket_of = HASHES[design.hash](name)
         self._target = Target(design.target)
         self._taking_part = [Variant(each.name, each.value, "split") for each in variants]

@@ -16,6 +16,7 @@ from kvstore.apps.callers import network_of
 from kvstore.client.routes import addresses_of
 from kvstore.config import ConfigError, split_address
 from kvstore.config.reading import friendly
+from kvstore.config.yaml_scalars import schema_of
 from kvstore.config.yaml_text import read_yaml, shown
 from kvstore.errors import InvalidArgument
 from kvstore.gateway import passport, settings
@@ -58,7 +59,8 @@ T = TypeVar("T", bound=settings.Section)
 
 def parse(content: bytes | str | None, file: str, environment: Mapping[str, str]) -> Settings:
     """`content` is None where there is no file. Raises: ConfigError."""
-    tree = {} if content is None else read_yaml(content, file)
+    doubts: list[str] = []
+    tree = {} if content is None else read_yaml(content, file, schema_of(Settings), doubts.append)
     if tree is None:
         tree = {}
     if not isinstance(tree, dict):
@@ -70,7 +72,7 @@ def parse(content: bytes | str | None, file: str, environment: Mapping[str, str]
         tree["store_tls"] = {"ca": tree["store_tls"]}
     tree, unused = _override(tree, environment, file)
     parsed = _convert_all(tree, file)
-    parsed = msgspec.structs.replace(parsed, file=file, unused=tuple(unused))
+    parsed = msgspec.structs.replace(parsed, file=file, unused=(*doubts, *unused))
     for path, problem in _contradictions(parsed):
         raise ConfigError(file, path, problem)
     flaws = tuple(printable(f"{path}: {problem}") for path, problem in flaws_in(parsed))

@@ -105,7 +105,7 @@ class Settings(Section, frozen=True):
     passport_keys: str = ""
     """Only from the environment: no secrets in the file."""
     unused: tuple[str, ...] = ()
-    """What to tell of variables that look like settings and are none."""
+    """Warnings from reading: ambiguous values, and variables that look like settings and are none."""
     flaws: tuple[str, ...] = ()
     """Settings that cannot take effect. `--check` refuses them; a gateway runs with them, and warns."""
 

@@ -88,7 +88,7 @@ def check_name(name: Any, field: str = "name") -> str:
         return name
     raise InvalidArgument(
         "a name must have 1 to 64 letters, digits, '.', '_' or '-' and begin with a letter or digit, "
-        f"got {name!r:.80}",
+        f"got {shown(name)}",
         field=field,
     )
 
@@ -236,7 +236,7 @@ def _numbers(fields: _Fields) -> tuple[int, int, Algorithm, int]:
         if fields.given.get("burst") is not None:
             fields.refuse("burst", "left out: only token-bucket and leaky-bucket take it")
         return rate, period_ms, algorithm, 0
-    least = max(1, -(-BURST_MS_MIN * rate // period_ms))
+    least = min(RATE_MAX, -(-BURST_MS_MIN * rate // period_ms))
     return rate, period_ms, algorithm, fields.integer("burst", max(rate, least), least, RATE_MAX)
 
 
@@ -251,7 +251,8 @@ def _rate(fields: _Fields, name: str, value: Any, algorithm: Algorithm) -> int:
 
 def _period_ms(fields: _Fields, name: str = "period", value: Any = ...) -> int:
     value = fields.required(name) if value is ... else value
-    match = None if isinstance(value, bool) else _PERIOD.fullmatch(str(value).strip().lower())
+    is_plain = isinstance(value, str | int | float) and not isinstance(value, bool)
+    match = _PERIOD.fullmatch(str(value).strip().lower()) if is_plain else None
     if match is None or not any(match.groups()) or match[2] not in _UNIT_MS:
         fields.refuse(name, 'second, minute, hour, day or a time like "10s"', value)
     period_ms = round(float(match[1] or 1) * _UNIT_MS[match[2]])

@@ -9,6 +9,7 @@ from typing import Any, Final, Literal, get_args
 
 import msgspec
 
+from kvstore.documents import shown
 from kvstore.errors import InvalidArgument
 from kvstore.patterns import canonical, canonical_path
 
@@ -91,7 +92,7 @@ def subject_of(identity: Identity, caller: Caller) -> str | None:
 
 def parse_subject(given: Any) -> str:
     """The subject that people write as `user:ann`, or as a list for policies that count by several."""
-    parts = given if isinstance(given, list) and given else [given]
+    parts = given if isinstance(given, list) and 0 < len(given) <= len(IDENTITIES) else [given]
     return "\0".join(map(_part_of, parts))
 
 
@@ -102,7 +103,7 @@ def _part_of(given: Any) -> str:
     if not name or kind not in IDENTITIES:
         raise InvalidArgument(
             f'subject must be like "user:ann", "key:…", "ip:203.0.113.7", "endpoint:/api/*" or "all", '
-            f"got {given!r:.80}",
+            f"got {shown(given)}",
             field="subject",
         )
     if kind == "endpoint":

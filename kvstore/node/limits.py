@@ -13,15 +13,18 @@ happens once however many tries do it.
 
 Refusals are not logged as a rule. Where another copy of the request may still be on its way they are, and
 step 1 is left out: the copy would else be admitted later, when nobody waits for it any more.
+
+A request with many counters is judged in parts, one after the other.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from hashlib import sha256
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
@@ -35,11 +38,13 @@ from kvstore.limiter.subject import Caller
 from kvstore.node.documents import Document, Documents
 from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.node.router import Router
+from kvstore.node.runtime.promises import Promise, sleep
 from kvstore.node.runtime.protocols import Runtime
+from kvstore.node.runtime.turns import detach
 from kvstore.node.watch import Watches
 from kvstore.patterns import flaws_of
 from kvstore.store import commands, counter_commands
-from kvstore.store.counter_commands import CHARGE
+from kvstore.store.counter_commands import CHARGE, SUBJECT_BYTES_MAX
 from kvstore.store.counters import VERDICT_FIELDS, newer_limit
 from kvstore.store.identity import Identity
 from kvstore.store.results import OK, error_of
@@ -50,10 +55,15 @@ from kvstore.wire.limit_bodies import STORAGE_NAME
 log = logging.getLogger(__name__)
 
 PREFIX: Final = b"_limits/"
-POLICIES_MAX: Final = 1000
 OWN_GROUP: Final = b""
 """Counters of limits that checks bring themselves, all of them under one bound."""
 GIVE_BACK_S: Final = 10.0
+COUNTERS_AT_ONCE: Final = 1024
+"""Of one request, in all shards together. Judging more in one go would hold up the loop."""
+PART_S: Final = 0.1
+"""The next part waits no longer for the one before, so that a failed shard does not hold up the others."""
+
+T = TypeVar("T")
 
 
 class Counted(NamedTuple):
@@ -123,29 +133,24 @@ Done = Callable[[list[Outcome]], None]
 
 class Limits:
     def __init__(self, router: Router, watches: Watches, runtime: Runtime, policy_bytes_max: int) -> None:
-        self.policies = Documents(PREFIX, router, watches, runtime, self._changed)
+        self.policies = Documents(PREFIX, router, watches, runtime, self._changed, _rule_of)
         self.room_bytes = policy_bytes_max // len(router.shards())
         self.router = router
         self.now = runtime.now
         self._rng = runtime.rng
         self.rules: dict[str, Rule] = {}
+        """Replaced by each change, because a thread may be reading it."""
+        self.pattern_count = 0
+        """Of all rules. A rule without patterns counts as one."""
 
     def _changed(self, name: bytes, document: Document | None) -> None:
         text = name.decode("utf-8", "replace")
-        self.rules.pop(text, None)
-        if document is None:
-            return
-        try:
-            policy = parse_policy(msgspec.json.decode(document.value))
-        except (InvalidArgument, msgspec.DecodeError) as error:
-            # Of a later release, or written before the prefix was reserved.
-            log.error("the policy %s is not in force here: %s", text, error)
-            return
-        for flaw in flaws_of(policy.endpoints):
-            log.warning("the policy %s: %s", text, flaw)
-        self.rules[text] = Rule(text, policy, document.revision)
+        rules = {each: rule for each, rule in self.rules.items() if each != text}
+        if document is not None and document.parsed is not None:
+            rules[text] = document.parsed
         # A kept result lists verdicts by position, and a retry may read it at another node.
-        self.rules = dict(sorted(self.rules.items()))
+        self.rules = dict(sorted(rules.items()))
+        self.pattern_count = sum(len(rule.policy.endpoints) or 1 for rule in rules.values())
 
     def counted(self, caller: Caller, own: Sequence[OwnLimit]) -> list[Counted]:
         """Every counter that a request of this caller is charged to."""
@@ -169,6 +174,9 @@ class Limits:
     def own_place(self, name: str, subject: str) -> tuple[bytes, bytes, ShardId]:
         """The same for a limit that a check brings itself."""
         packed = _bytes(subject)
+        if len(name) + len(packed) >= SUBJECT_BYTES_MAX:
+            # The shard would refuse the whole command, with the checks of others in it.
+            packed = b"sha256:" + sha256(packed).hexdigest().encode()
         return OWN_GROUP, b"%b\0%b" % (name.encode(), packed), self.router.shard_of(packed)
 
     def fresh_identity(self) -> Identity:
@@ -199,6 +207,19 @@ class Limits:
         self.router.write_then(shard, command, True, deadline, lambda answer, error: None)
 
 
+def _rule_of(name: bytes, document: Document) -> Rule | None:
+    text = name.decode("utf-8", "replace")
+    try:
+        policy = parse_policy(msgspec.json.decode(document.value))
+    except (InvalidArgument, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        # Of a later release, or written before the prefix was reserved.
+        log.error("the policy %s is not in force here: %s", text, error)
+        return None
+    for flaw in flaws_of(policy.endpoints):
+        log.warning("the policy %s: %s", text, flaw)
+    return Rule(text, policy, document.revision)
+
+
 def packed_counters(counted: Iterable[Counted]) -> tuple[counter_commands.Counted, ...]:
     return tuple((each.group, each.subject, each.limit.packed) for each in counted)
 
@@ -217,6 +238,8 @@ class Run:
         "_identity",
         "_is_known",
         "_limits",
+        "_part_done",
+        "_unasked",
         "_waiting",
         "outcomes",
     )
@@ -239,6 +262,9 @@ class Run:
         self._is_known = False
         """An earlier try of this request has charged something."""
         self.outcomes = [Outcome(check) for check in checks]
+        self._unasked = 0
+        """How many of the answers that are waited for have not been asked for yet."""
+        self._part_done: Promise[None] | None = None
 
     def start(self) -> None:
         spread = [place for place, outcome in enumerate(self.outcomes) if outcome.is_spread]
@@ -249,6 +275,47 @@ class Run:
 
     def look(self) -> None:
         self._look_at(range(len(self.outcomes)), lambda: self._done(self.outcomes))
+
+    # ---- asking the shards ------------------------------------------------------------------------
+
+    def _ask(
+        self,
+        wanted: dict[ShardId, list[T]],
+        counters_of: Callable[[T], int],
+        ask: Callable[[ShardId, list[T], int], None],
+    ) -> None:
+        """`ask` gets a shard, some of its items and the index of the first. It must lead to `_answered`."""
+        outcomes = self.outcomes
+        if len(outcomes) == 1 or sum(len(each.check.counted) for each in outcomes) <= COUNTERS_AT_ONCE:
+            self._waiting = len(wanted)
+            for shard, items in wanted.items():
+                ask(shard, items, 0)
+            return
+        asks = [
+            (count, partial(ask, shard, items[first:end], first))
+            for shard, items in wanted.items()
+            for first, end, count in _divided(map(counters_of, items))
+        ]
+        self._waiting = self._unasked = len(asks)
+        detach(self._ask_in_parts(asks))
+
+    async def _ask_in_parts(self, asks: list[tuple[int, partial[None]]]) -> None:
+        turns = self._limits.policies.turns
+        for first, end, _ in _divided(count for count, _ in asks):
+            if self._waiting > self._unasked:
+                self._part_done = sleep(turns.runtime, PART_S)
+                await self._part_done
+            await turns.next()
+            self._unasked -= end - first
+            for _, ask in asks[first:end]:
+                ask()
+
+    def _answered(self, go_on: Callable[[], None]) -> None:
+        self._waiting -= 1
+        if self._waiting == 0:
+            go_on()
+        elif self._waiting == self._unasked and self._part_done is not None:
+            self._part_done.resolve(None)
 
     # ---- looking ---------------------------------------------------------------------------------
 
@@ -261,16 +328,18 @@ class Run:
         if not parts:
             go_on()
             return
-        self._waiting = len(parts)
+        self._ask(parts, lambda _: 1, partial(self._look_in, go_on))
+
+    def _look_in(
+        self, go_on: Callable[[], None], shard: ShardId, part: list[tuple[int, int]], first: int
+    ) -> None:
+        named = []
+        for place, number in part:
+            counted = self.outcomes[place].check.counted[number]
+            named.append((counted.group, counted.subject))
         whose = None if self._identity is None else msgspec.structs.astuple(self._identity)
-        for shard, part in parts.items():
-            named = []
-            for place, number in part:
-                counted = self.outcomes[place].check.counted[number]
-                named.append((counted.group, counted.subject))
-            done = partial(self._looked, part, go_on)
-            query = ("counters", named, whose)
-            self._limits.router.read_then(shard, query, "lease", self._deadline, done)
+        done = partial(self._looked, part, go_on)
+        self._limits.router.read_then(shard, ("counters", named, whose), "lease", self._deadline, done)
 
     def _looked(
         self,
@@ -292,16 +361,14 @@ class Run:
                 outcome.verdicts[number] = verdict
                 outcome.is_allowed = outcome.is_allowed and verdict.allowed
                 outcome.at_ms[answer.shard] = answer.clock_ms
-        self._waiting -= 1
-        if self._waiting == 0:
-            go_on()
+        self._answered(go_on)
 
     # ---- charging --------------------------------------------------------------------------------
 
     def _charge(self) -> None:
         """Charge all but those that are refused already, or could not be looked at."""
         room_bytes = self._limits.room_bytes
-        parts: dict[ShardId, tuple[list[int], list[commands.Op]]] = {}
+        parts: dict[ShardId, list[list[Any]]] = {}
         for place, outcome in enumerate(self.outcomes):
             if outcome.error is not None or not (outcome.is_allowed or self._is_known):
                 continue
@@ -317,19 +384,19 @@ class Run:
                     for each in check.counted
                     if each.shard == shard
                 ]
-                part = parts.get(shard)
-                if part is None:
-                    part = parts[shard] = ([], [])
-                part[0].append(place)
-                part[1].append([CHARGE, check.cost, room_bytes, counters, place, is_kept])
-        if not parts:
+                parts.setdefault(shard, []).append([CHARGE, check.cost, room_bytes, counters, place, is_kept])
+        if parts:
+            self._ask(parts, lambda op: len(op[3]), self._charge_in)
+        else:
             self._end()
-            return
-        self._waiting = len(parts)
+
+    def _charge_in(self, shard: ShardId, ops: list[list[Any]], first: int) -> None:
+        """A shard knows an op by its index in the request, so a retry may be divided in another way."""
         identity = self._identity
-        for shard, (places, ops) in parts.items():
-            command, done = commands.encode(identity, ops), partial(self._charged, shard, places)
-            self._limits.router.charge_then(shard, command, identity is not None, self._deadline, done)
+        if first and identity is not None:
+            identity = msgspec.structs.replace(identity, first_index=first)
+        command, done = commands.encode(identity, ops), partial(self._charged, shard, [op[4] for op in ops])
+        self._limits.router.charge_then(shard, command, identity is not None, self._deadline, done)
 
     def _charged(
         self, shard: ShardId, places: list[int], answer: Answer | None, error: BaseException | None
@@ -342,9 +409,7 @@ class Run:
                 outcome = self.outcomes[place]
                 outcome.is_replayed = outcome.is_replayed and answer.result.replayed
                 _take_result(outcome, shard, place, result)
-        self._waiting -= 1
-        if self._waiting == 0:
-            self._end()
+        self._answered(self._end)
 
     def _end(self) -> None:
         for place, outcome in enumerate(self.outcomes):
@@ -378,6 +443,17 @@ class Run:
                 outcome.verdicts[number] = msgspec.structs.replace(
                     verdict, remaining=verdict.remaining + cost
                 )
+
+
+def _divided(counts: Iterable[int]) -> Iterator[tuple[int, int, int]]:
+    """First index, end and sum of each run of items that has at most `COUNTERS_AT_ONCE` counters."""
+    first = end = total = 0
+    for count in counts:
+        if total and total + count > COUNTERS_AT_ONCE:
+            yield first, end, total
+            first, total = end, 0
+        end, total = end + 1, total + count
+    yield first, end, total
 
 
 def _are_charged(verdicts: Sequence[Verdict | None]) -> bool:

@@ -24,9 +24,10 @@ TAKE: Final = 35
 
 COUNTERS_MAX: Final = 1024
 """Of one op."""
+SUBJECT_BYTES_MAX: Final = 4096
 
 Group = Annotated[bytes, Meta(max_length=255)]
-Subject = Annotated[bytes, Meta(min_length=1, max_length=4096)]
+Subject = Annotated[bytes, Meta(min_length=1, max_length=SUBJECT_BYTES_MAX)]
 PackedLimit = Annotated[bytes, Meta(min_length=HEAD_BYTES, max_length=HEAD_BYTES)]
 """`Limit.packed`."""
 Cost = Annotated[int, Meta(ge=1, le=RATE_MAX)]

@@ -261,7 +261,9 @@ def decoded(decoder: Any, body: bytes, expected: str) -> Any:
     except msgspec.ValidationError as error:
         raise InvalidArgument(f"the body is not {expected}: {error}", **_named_in(error)) from None
     except (msgspec.DecodeError, UnicodeDecodeError, ValueError) as error:
-        raise InvalidArgument(f"the body cannot be decoded: {error}") from None
+        raise InvalidArgument(
+            f"the body cannot be decoded: {error}{_line_of(error, decoder, body)}"
+        ) from None
     except RecursionError:
         raise InvalidArgument("the body is nested too deeply") from None
 
@@ -286,6 +288,15 @@ def json_number(text: str) -> int | float:
 
 
 _with_integers = msgspec.json.Decoder(float_hook=json_number)
+
+
+def _line_of(error: Exception, decoder: Any, body: bytes) -> str:
+    """msgspec names the byte of a mistake, but people who wrote the JSON in a file look for its line."""
+    place = re.search(r"\(byte (\d+)\)$", str(error))
+    if place is None or not isinstance(decoder, msgspec.json.Decoder) or b"\n" not in body or b"\0" in body:
+        return ""
+    line = body.count(b"\n", 0, int(place[1])) + 1
+    return f" in line {line}"
 
 
 def _named_in(error: msgspec.ValidationError) -> dict[str, str]:

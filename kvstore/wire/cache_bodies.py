@@ -9,7 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from kvstore.cache.entries import POLICIES
-from kvstore.errors import InvalidArgument
+from kvstore.documents import field_error, refuse
 from kvstore.wire.api import HeaderLookup, duration_ms
 from kvstore.wire.bodies import decoded, is_msgpack
 
@@ -35,17 +35,15 @@ class Design(msgspec.Struct, frozen=True):
 def parse_design(document: Any, at: str = "") -> Design:
     """`at` stands before the names of fields in errors. Raises InvalidArgument."""
     if not isinstance(document, Mapping):
-        _refuse(at.rstrip(".") or "the cache", "fields like capacity", document)
+        refuse(at.rstrip(".") or "the cache", "fields like capacity", document)
     for name in document:
         if name not in ("capacity", "policy", "ttl"):
-            raise InvalidArgument(
-                f"{at}{name!s:.80} is unknown; known: capacity, policy, ttl", field=str(name)
-            )
+            raise field_error(f"{at}{name}", " is unknown; known: capacity, policy, ttl")
     policy, ttl = document.get("policy", "lru"), document.get("ttl")
     if not isinstance(policy, str) or policy not in POLICIES:
-        _refuse(f"{at}policy", f"one of {', '.join(POLICIES)}", policy)
+        refuse(f"{at}policy", f"one of {', '.join(POLICIES)}", policy)
     if ttl is not None and (isinstance(ttl, bool) or not isinstance(ttl, str | int | float)):
-        _refuse(f"{at}ttl", 'a duration like "10m"', ttl)
+        refuse(f"{at}ttl", 'a duration like "10m"', ttl)
     return Design(
         _bytes(document.get("capacity"), f"{at}capacity"),
         policy,
@@ -65,7 +63,7 @@ def _bytes(given: Any, field: str) -> int:
     match = _SIZE.fullmatch(str(given)) if type(given) in (int, str) else None
     count = 0 if match is None else int(match[1]) * _UNITS[match[2]]
     if not CAPACITY_MIN <= count <= CAPACITY_MAX:
-        _refuse(field, 'bytes, or a size like "64MiB", of at least 1KiB', given)
+        refuse(field, 'bytes, or a size like "64MiB", of at least 1KiB', given)
     return count
 
 
@@ -73,10 +71,6 @@ def _written(count: int, units: Mapping[Any, int]) -> str:
     """With the largest unit that makes a whole number."""
     name, size = next((name, size) for name, size in units.items() if count % size == 0)
     return f"{count // size}{name}"
-
-
-def _refuse(field: str, expected: str, found: Any) -> Any:
-    raise InvalidArgument(f"{field} must be {expected}, got {found!r:.80}", field=field)
 
 
 # --- batches ---------------------------------------------------------------------------------------

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any, Final
 
+import msgpack
 import msgspec
 
-from kvstore.errors import InvalidArgument
+from kvstore.errors import InvalidArgument, TooLarge
 from kvstore.wire.api import HeaderLookup
 from kvstore.wire.bodies import decoded, is_msgpack
 
@@ -100,3 +102,39 @@ def allowance_body(headers: HeaderLookup, body: bytes) -> AllowanceBody:
 def document_body(headers: HeaderLookup, body: bytes) -> Any:
     """A document whose fields are checked elsewhere."""
     return decoded(_any[is_msgpack(headers)], body, "an object")
+
+
+def check_objects(headers: HeaderLookup, body: bytes, count_max: int) -> None:
+    """Refuse a body with too many lists and objects before it is decoded. Each may take a single byte, and is
+    slow to build. Raises: TooLarge."""
+    has_more = _has_more_packed if is_msgpack(headers) else _has_more_json
+    if len(body) > count_max and has_more(body, count_max):
+        raise TooLarge(
+            f"the body has more than {count_max} lists and objects, which is body_objects_max",
+            limit="body_objects_max",
+            max=count_max,
+        )
+
+
+def _has_more_json(body: bytes, count_max: int) -> bool:
+    if body.count(b"[") + body.count(b"{") <= count_max:
+        return False
+    outside_of_text = b"".join(body.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"')[::2])
+    return outside_of_text.count(b"[") + outside_of_text.count(b"{") > count_max
+
+
+def _has_more_packed(body: bytes, count_max: int) -> bool:
+    count = 0
+
+    def counted(*value: Any) -> None:
+        nonlocal count
+        count += 1
+        if count > count_max:
+            raise ValueError
+
+    # If the body is malformed, its decoder says why.
+    with suppress(ValueError, TypeError):
+        msgpack.unpackb(
+            body, raw=True, strict_map_key=False, list_hook=counted, object_hook=counted, ext_hook=counted
+        )
+    return count > count_max

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+from unittest.mock import patch
 
 from chaos.checkers.limits import ADMITTED_SHARE
+from kvstore.node.limits import Run
 from kvstore.types import NodeId
 from kvstore.wire import peer
 from tests.sim.mutations import MUTATIONS
@@ -48,6 +50,43 @@ def test_a_check_that_was_held_up_is_not_charged_after_its_repetition_was_refuse
 def test_a_check_that_was_held_up_is_charged_without_its_guard() -> None:
     with MUTATIONS["late_copy_admitted"].plant():
         assert spent_by_a_late_copy() == 1
+
+
+def test_a_request_that_is_judged_in_parts_is_charged_once_although_its_leader_dies() -> None:
+    assert left_after_parts() == {100 - 40}
+
+
+def test_the_parts_of_a_request_are_taken_for_each_other_without_their_index() -> None:
+    charge_in = Run._charge_in
+    with patch.object(Run, "_charge_in", lambda run, shard, ops, first: charge_in(run, shard, ops, 0)):
+        assert left_after_parts() != {100 - 40}
+
+
+def left_after_parts() -> set[int]:
+    """What 8 subjects have left after 40 checks each. The leader dies when some parts are charged."""
+    script = Script()
+    script.start()
+    script.lead(N1)
+    checks = [
+        {
+            "limits": [
+                {"name": f"n{name}", "subject": f"s{each}", "rate": 100, "period": "hour"}
+                for name in range(16)
+            ]
+        }
+        for each in range(8)
+    ]
+    script.ask(N2, "POST", "/v1/limits/peek", json.dumps(checks[0]).encode(), JSON)
+    body, headers = json.dumps({"checks": checks * 40}).encode(), JSON | {"Idempotency-Key": '"k"'}
+    applied = script.replica(N1).machine.applied
+    first = script.send(N2, "POST", "/v1/limits/check", body, headers)
+    script.run_until(lambda: script.replica(N1).machine.applied >= applied + 2, 5.0, "a part is charged")
+    assert first.response is None
+    script.kill(N1)
+    script.run(6.0)
+    script.ask(N3, "POST", "/v1/limits/check", body, headers)
+    answers = [script.ask(N3, "POST", "/v1/limits/peek", json.dumps(each).encode(), JSON) for each in checks]
+    return {limit["remaining"] for answer in answers for limit in json.loads(answer.body)["limits"]}
 
 
 def spent_by_a_late_copy() -> int:

@@ -399,11 +399,14 @@ class PaperRuntime:
     def __init__(self) -> None:
         self.rng = Random(1)
         self.time_s = 100.0
+        self.tick_s = 0.0
+        """How much time passes between two looks at the clock, as if the work between them were slow."""
         self._turns: list[Callable[[], None]] = []
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
         self._timer_count = 0
 
     def now(self) -> float:
+        self.time_s += self.tick_s
         return self.time_s
 
     def call_soon(self, callback: Callable[..., None], *args: Any) -> None:
@@ -412,6 +415,16 @@ class PaperRuntime:
     def call_later(self, delay_s: float, callback: Callable[..., None], *args: Any) -> None:
         self._timer_count += 1
         heapq.heappush(self._timers, (self.time_s + delay_s, self._timer_count, lambda: callback(*args)))
+
+    def in_thread(self, work: Callable[[], Any], done: Done, *, lane: str) -> None:
+        def run() -> None:
+            try:
+                result, error = work(), None
+            except KvError as raised:
+                result, error = None, raised
+            done(result, error)
+
+        self._turns.append(run)
 
     def turn(self) -> None:
         """Run what wants a turn of the loop, until nothing does."""
@@ -543,6 +556,12 @@ class ApiNode:
         reply = Reply()
         self.api.handle(self.request(method, target, reply, body, headers, **more))
         self.runtime.turn()
+        return reply
+
+    def begin(self, method: str, target: str, content: Any, **more: str) -> Reply:
+        """As `ask_json`, without giving the loop a turn."""
+        reply, headers = Reply(), {"Content-Type": "application/json"}
+        self.api.handle(self.request(method, target, reply, json.dumps(content).encode(), headers, **more))
         return reply
 
     @staticmethod

@@ -42,14 +42,12 @@ from kvstore.wire.cache_messages import (
 )
 from kvstore.wire.limit_bodies import document_body
 
-CACHES_MAX: Final = 1000
 _REPLAYED: Final = b"Idempotency-Replayed: true\r\n"
 
 DOCUMENTS: Final = DocumentRoutes(
     PREFIX,
     "cache",
     "caches",
-    CACHES_MAX,
     lambda document: document_of(parse_design(document)),
     lambda context: context.caches.documents,
 )
@@ -60,6 +58,7 @@ DOCUMENTS: Final = DocumentRoutes(
 
 def put(context: Context, request: Request, name: str, query: api.Query) -> None:
     """Write a cache's document, if there is room for what it wants."""
+    DOCUMENTS.check_body(context, request)
     wanted = parse_design(document_body(request.headers, request.body)).capacity
 
     def write() -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final
 
@@ -10,22 +12,25 @@ import msgspec
 from kvstore.errors import InvalidArgument
 from kvstore.experiments.document import document_of, parse_design
 from kvstore.experiments.experiment import Variant
+from kvstore.experiments.faults import check_design
 from kvstore.http.messages import JSON, Request, Response
 from kvstore.node.api.context import Context
 from kvstore.node.api.documents import DocumentRoutes
+from kvstore.node.api.long_answers import respond_in_pieces
 from kvstore.node.experiments import PREFIX, Running
+from kvstore.node.runtime.turns import Slices
 from kvstore.wire import api
 from kvstore.wire.limit_bodies import document_body
 
-EXPERIMENTS_MAX: Final = 1000
+
+def _stored(document: Any) -> dict[str, Any]:
+    design = parse_design(document)
+    check_design(design)
+    return document_of(design)
+
 
 DOCUMENTS: Final = DocumentRoutes(
-    PREFIX,
-    "experiment",
-    "experiments",
-    EXPERIMENTS_MAX,
-    lambda document: document_of(parse_design(document)),
-    lambda context: context.experiments.documents,
+    PREFIX, "experiment", "experiments", _stored, lambda context: context.experiments.documents
 )
 
 
@@ -52,32 +57,65 @@ def _evaluate(context: Context, request: Request, key: str) -> None:
     except _Refused as error:
         context.respond_content(request, error.status, {"key": key} | error.content, context.head(request))
     else:
+        if api.wants_msgpack(request.headers):
+            content["value"] = msgspec.json.decode(content["value"])
         context.respond_content(request, 200, content, context.head(request))
 
 
 def evaluate_all(context: Context, request: Request, query: api.Query) -> None:
-    DOCUMENTS.when_whole(context, request, partial(_evaluate_all, context, request))
+    DOCUMENTS.when_whole(
+        context, request, lambda: context.answer_by(request, _evaluate_all(context, request))
+    )
 
 
-def _evaluate_all(context: Context, request: Request) -> None:
+async def _evaluate_all(context: Context, request: Request) -> None:
+    running = sorted(context.experiments.running.items())
     try:
         user, attributes = _user_of(request)
+        _check_work(user, len(running), context.limits.evaluation_bytes_max)
     except _Refused as error:
         context.respond_content(request, error.status, error.content, context.head(request))
         return
-    running = sorted(context.experiments.running.items())
-    body = msgspec.json.encode(
-        {"flags": [_evaluation(name, each, user, attributes) for name, each in running]}
-    )
+    turns = context.experiments.documents.turns
+    slices, flags = Slices(turns, context.deadline(request)), []
+    for name, each in running:
+        await slices.pause()
+        flags.append(_evaluation(name, each, user, attributes))
     # Of what is answered: the same experiments give other users other variants.
-    tag = api.digest(16, body).hex()
+    digest = hashlib.blake2b(digest_size=16)
+    for part in _parts(flags):
+        await slices.pause()
+        digest.update(part)
+    tag = digest.hexdigest()
     head = b'ETag: "%b"\r\n' % tag.encode() + context.head(request)
-    given = request.headers.get("If-None-Match")
-    known = [] if given is None else api.etags(given, "If-None-Match")
-    if known is None or any(each == tag for _, each in known):
+    if _is_known(tag, request.headers.get("If-None-Match", "")):
         context.respond(request, Response(304, head))
     else:
-        context.respond(request, Response(200, JSON + head, body))
+        await respond_in_pieces(context, request, JSON + head, _parts(flags), turns)
+
+
+def _check_work(user: str, count: int, bytes_max: int) -> None:
+    """Each experiment hashes the user's name anew."""
+    size = len(user.encode())
+    if size * count > bytes_max:
+        raise _Refused(
+            400,
+            "INVALID_CONTEXT",
+            f"context.targetingKey has {size} bytes; with {count} experiments it may have "
+            f"{bytes_max // count}, because evaluation_bytes_max is {bytes_max}",
+        )
+
+
+def _parts(flags: list[dict[str, Any]]) -> Iterator[bytes]:
+    yield b'{"flags":['
+    for number, flag in enumerate(flags):
+        yield (b"," if number else b"") + msgspec.json.encode(flag)
+    yield b"]}"
+
+
+def _is_known(tag: str, if_none_match: str) -> bool:
+    """The protocol's own example has a tag without quotes."""
+    return any(each.strip().removeprefix("W/").strip('"') in (tag, "*") for each in if_none_match.split(","))
 
 
 def _user_of(request: Request) -> tuple[str, dict[str, Any]]:
@@ -91,7 +129,13 @@ def _user_of(request: Request) -> tuple[str, dict[str, Any]]:
     user = (given or {}).get("targetingKey")
     if not isinstance(user, str) or not user:
         raise _Refused(400, "TARGETING_KEY_MISSING", "context.targetingKey must be text that names the user")
-    return user, given or {}
+    # Every `contains` of every experiment would otherwise search a long list from its start.
+    return user, {
+        name: frozenset(each for each in value if not isinstance(each, list | dict | msgspec.msgpack.Ext))
+        if isinstance(value, list)
+        else value
+        for name, value in (given or {}).items()
+    }
 
 
 def _evaluation(name: str, running: Running, user: str, attributes: dict[str, Any]) -> dict[str, Any]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -14,7 +14,7 @@ from kvstore.http.messages import Request
 from kvstore.limiter.allowance import outstanding_limit
 from kvstore.limiter.headers import Judged, headers_of, tightest_of
 from kvstore.limiter.limit import RATE_MAX, Algorithm
-from kvstore.limiter.matching import Rule
+from kvstore.limiter.matching import Match, Rule
 from kvstore.limiter.policy import LOG_COST_MAX, check_name, document_of, parse_new_policy, parse_own_limit
 from kvstore.limiter.subject import Caller, caller, parse_subject
 from kvstore.node.api.body_mark import mark_body
@@ -22,7 +22,6 @@ from kvstore.node.api.context import Context
 from kvstore.node.api.documents import DocumentRoutes
 from kvstore.node.api.items import failure_fields
 from kvstore.node.limits import (
-    POLICIES_MAX,
     PREFIX,
     Check,
     Counted,
@@ -32,50 +31,100 @@ from kvstore.node.limits import (
     packed_counters,
 )
 from kvstore.node.replication.calls import Answer
+from kvstore.node.runtime.turns import Slices
 from kvstore.store import commands, counter_commands
 from kvstore.store.counters import taken_of
 from kvstore.store.results import error_of
 from kvstore.wire import api, limit_bodies
 from kvstore.wire.limit_bodies import CallerBody, CheckBody
 
-CHECKS_MAX: Final = 1000
 OWN_LIMITS_MAX: Final = 16
+COMPARISONS_ON_LOOP: Final = 20_000
+"""A check that takes more, about 10 ms, is matched in a thread."""
+ENDPOINT_CHARS: Final = 128
+"""An endpoint takes one more comparison with each pattern for so many characters."""
+
+T = TypeVar("T")
 
 POLICIES: Final = DocumentRoutes(
     PREFIX,
     "policy",
     "policies",
-    POLICIES_MAX,
     lambda document: document_of(parse_new_policy(document)),
     lambda context: context.rate_limits.policies,
 )
 
 
 def check(context: Context, request: Request, query: api.Query) -> None:
-    body = limit_bodies.checks_body(request.headers, request.body)
+    body = limit_bodies.checks_body(request.headers, _body(context, request))
     enforces = api.flag_of(query, "enforce")
     if body.checks is None:
         POLICIES.when_whole(context, request, partial(_check_one, context, request, body, enforces))
         return
     if enforces:
         raise InvalidArgument("enforce is for a single check", parameter="enforce")
-    if len(body.checks) > CHECKS_MAX:
-        raise TooLarge(
-            f"the request has {len(body.checks)} checks, at most {CHECKS_MAX} are taken",
-            limit="checks_max",
-            max=CHECKS_MAX,
-            size=len(body.checks),
+    if len(body.checks) > context.limits.checks_max:
+        raise _too_many("checks", "checks_max", context.limits.checks_max, len(body.checks))
+    checks = body.checks
+    POLICIES.when_whole(
+        context, request, lambda: context.answer_by(request, _check_many(context, request, checks))
+    )
+
+
+def _body(context: Context, request: Request) -> bytes:
+    if len(request.body) > context.limits.check_bytes_max:
+        raise api.too_large("the body", "check_bytes_max", context.limits.check_bytes_max, len(request.body))
+    limit_bodies.check_objects(request.headers, request.body, context.limits.body_objects_max)
+    return request.body
+
+
+def _too_many(what: str, limit: str, most: int, size: int) -> TooLarge:
+    return TooLarge(f"the request has {size} {what}, {limit} is {most}", limit=limit, max=most, size=size)
+
+
+# ---- matching ------------------------------------------------------------------------------------
+
+
+def _comparisons(context: Context, body: CallerBody) -> int:
+    """What it takes at most to find the policies that count a caller. Raises: TooLarge."""
+    count = context.rate_limits.pattern_count
+    if body.endpoint is not None and len(body.endpoint) > ENDPOINT_CHARS:
+        # Reading the endpoint is work too.
+        count = (count + ENDPOINT_CHARS) * -(-len(body.endpoint) // ENDPOINT_CHARS)
+    _check_comparisons(context, count)
+    return count
+
+
+def _check_comparisons(context: Context, count: int) -> None:
+    if count > context.limits.check_patterns_max:
+        raise _too_many(
+            "comparisons with patterns", "check_patterns_max", context.limits.check_patterns_max, count
         )
-    POLICIES.when_whole(context, request, partial(_check_many, context, request, body.checks))
+
+
+def _matched(
+    context: Context, request: Request, body: CallerBody, match: Callable[[], T], go_on: Callable[[T], None]
+) -> None:
+    """Go on with what `match` finds for a caller: at once, unless that would hold up the loop."""
+    if _comparisons(context, body) <= COMPARISONS_ON_LOOP:
+        go_on(match())
+        return
+
+    async def wait() -> None:
+        slices = Slices(context.rate_limits.policies.turns, context.deadline(request))
+        go_on(await slices.in_thread(match, "checks"))
+
+    context.answer_by(request, wait())
 
 
 # ---- checks --------------------------------------------------------------------------------------
 
 
 def _check_one(context: Context, request: Request, body: CheckBody, enforces: bool) -> None:
-    limits = context.rate_limits
-    made = _check_of(limits, body)
-    _charge(context, request, [made], partial(_answer_one, context, request, enforces))
+    def go_on(made: Check) -> None:
+        _charge(context, request, [made], partial(_answer_one, context, request, enforces))
+
+    _matched(context, request, body, partial(_check_of, context.rate_limits, body), go_on)
 
 
 def _charge(context: Context, request: Request, checks: list[Check], done: Done) -> None:
@@ -100,6 +149,9 @@ def _check_of(limits: Limits, body: CheckBody) -> Check:
         raise InvalidArgument(f"limits: at most {OWN_LIMITS_MAX} of them, got {len(body.limits)}")
     own = [parse_own_limit(each, f"limits[{number}].") for number, each in enumerate(body.limits)]
     counted = limits.counted(_caller_of(body), own)
+    if len(counted) > counter_commands.COUNTERS_MAX:
+        most = counter_commands.COUNTERS_MAX
+        raise InvalidArgument(f"{len(counted)} policies and limits count this check, at most {most} may")
     if len({(each.group, each.subject) for each in counted}) < len(counted):
         raise InvalidArgument("limits: two of them have the same name and subject", field="limits")
     cost = body.cost
@@ -197,26 +249,45 @@ def _count(context: Context, outcomes: list[Outcome]) -> None:
         context.metrics.limit_checks.of(group.decode(), verdict).value += count
 
 
-def _check_many(context: Context, request: Request, bodies: list[CheckBody]) -> None:
-    limits = context.rate_limits
-    made: list[Check] = []
+async def _check_many(context: Context, request: Request, bodies: list[CheckBody]) -> None:
+    limits, counters_max = context.rate_limits, context.limits.check_counters_max
+    # The checks of one request may come from callers who do not know of each other: each has its own error.
     faults: dict[int, KvError] = {}
+    comparisons: dict[int, int] = {}
     for number, body in enumerate(bodies):
         try:
-            made.append(_check_of(limits, body))
-        except InvalidArgument as fault:
-            # The checks of one request may come from callers who do not know of each other.
+            comparisons[number] = _comparisons(context, body)
+        except TooLarge as fault:
             faults[number] = fault
-            made.append(Check([], 1))
-    _charge(context, request, made, partial(_answer_many, context, request, faults))
+    _check_comparisons(context, sum(comparisons.values()))
+    slices = Slices(limits.policies.turns, context.deadline(request))
+    made, counter_count = [Check([], 1)] * len(bodies), 0
+    for number, count in comparisons.items():
+        await slices.pause()
+        try:
+            if count <= COMPARISONS_ON_LOOP:
+                made[number] = _check_of(limits, bodies[number])
+            else:
+                made[number] = await slices.in_thread(partial(_check_of, limits, bodies[number]), "checks")
+        except InvalidArgument as fault:
+            faults[number] = fault
+        counter_count += len(made[number].counted)
+        if counter_count > counters_max:
+            raise _too_many("counters or more", "check_counters_max", counters_max, counter_count)
+
+    def done(outcomes: list[Outcome]) -> None:
+        context.answer_by(request, _answer_many(context, request, faults, outcomes))
+
+    _charge(context, request, made, done)
 
 
-def _answer_many(
+async def _answer_many(
     context: Context, request: Request, faults: dict[int, KvError], outcomes: list[Outcome]
 ) -> None:
     _count(context, outcomes)
-    results = []
+    slices, results = Slices(context.rate_limits.policies.turns), []
     for number, outcome in enumerate(outcomes):
+        await slices.pause()
         error = faults.get(number) or outcome.error
         if error is None:
             results.append(_verdict(outcome, outcome.judged))
@@ -229,23 +300,25 @@ def _answer_many(
 
 
 def peek(context: Context, request: Request, query: api.Query) -> None:
-    body = limit_bodies.peek_body(request.headers, request.body)
+    body = limit_bodies.peek_body(request.headers, _body(context, request))
     POLICIES.when_whole(context, request, partial(_peek, context, request, body))
 
 
 def _peek(context: Context, request: Request, body: limit_bodies.PeekBody) -> None:
     limits = context.rate_limits
     if body.policy is None:
-        made = _check_of(limits, body)
-    else:
-        match = _rule(limits, body.policy).match_subject(parse_subject(body.subject))
-        counted = []
-        if match is not None:
-            # Of no revision: the numbers count that the subject was last charged by, say those of its tier.
-            limit = msgspec.structs.replace(match.limit, revision=0)
-            counted.append(limits.policy_counter(match.policy, match.subject, limit))
-        made = Check(counted, body.cost)
+        _matched(context, request, body, partial(_check_of, limits, body), partial(_look, context, request))
+        return
+    match = _rule(limits, body.policy).match_subject(parse_subject(body.subject))
+    counted = []
+    if match is not None:
+        # Of no revision: the numbers count that the subject was last charged by, say those of its tier.
+        limit = msgspec.structs.replace(match.limit, revision=0)
+        counted.append(limits.policy_counter(match.policy, match.subject, limit))
+    _look(context, request, Check(counted, body.cost))
 
+
+def _look(context: Context, request: Request, made: Check) -> None:
     def done(outcomes: list[Outcome]) -> None:
         [outcome] = outcomes
         if outcome.error is not None:
@@ -253,7 +326,7 @@ def _peek(context: Context, request: Request, body: limit_bodies.PeekBody) -> No
         else:
             context.respond_content(request, 200, _verdict(outcome, outcome.judged), context.head(request))
 
-    limits.look([made], context.deadline(request), done)
+    context.rate_limits.look([made], context.deadline(request), done)
 
 
 def _rule(limits: Limits, policy: str) -> Rule:
@@ -264,7 +337,7 @@ def _rule(limits: Limits, policy: str) -> Rule:
 
 
 def reset(context: Context, request: Request, query: api.Query) -> None:
-    body = limit_bodies.reset_body(request.headers, request.body)
+    body = limit_bodies.reset_body(request.headers, _body(context, request))
     POLICIES.when_whole(context, request, partial(_reset, context, request, body))
 
 
@@ -307,17 +380,23 @@ def _result_of(
 
 
 def allowances(context: Context, request: Request, query: api.Query) -> None:
-    body = limit_bodies.allowance_body(request.headers, request.body)
+    body = limit_bodies.allowance_body(request.headers, _body(context, request))
     for name, count in (("wanted", body.wanted), ("unused", body.unused), ("at_ms", body.at_ms)):
         if not 0 <= count <= api.INT64_MAX:
             raise InvalidArgument(f"{name} must be a whole number from 0 on, got {count}", field=name)
-    POLICIES.when_whole(context, request, partial(_take, context, request, body))
+    POLICIES.when_whole(context, request, partial(_match_and_take, context, request, body))
 
 
-def _take(context: Context, request: Request, body: limit_bodies.AllowanceBody) -> None:
+def _match_and_take(context: Context, request: Request, body: limit_bodies.AllowanceBody) -> None:
+    rule = _rule(context.rate_limits, body.policy)
+    take = partial(_take, context, request, body, rule)
+    _matched(context, request, body, lambda: rule.match(_caller_of(body)), take)
+
+
+def _take(
+    context: Context, request: Request, body: limit_bodies.AllowanceBody, rule: Rule, match: Match | None
+) -> None:
     limits = context.rate_limits
-    rule = _rule(limits, body.policy)
-    match = rule.match(_caller_of(body))
     if match is None:
         raise InvalidArgument(f"{body.policy} does not count this caller", field="policy")
     prefetch, counted = rule.policy.prefetch, limits.policy_counter(match.policy, match.subject, match.limit)

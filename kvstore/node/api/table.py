@@ -634,6 +634,10 @@ OPERATIONS: tuple[Operation, ...] = (
         "evaluate_all",
         experiments.evaluate_all,
         "Which variants of all experiments a user gets.",
+        (
+            Parameter("flagConfigEtag", "string", "A hint for caches; a node follows all changes anyway."),
+            Parameter("flagConfigLastModified", "string", "As flagConfigEtag."),
+        ),
         headers=("If-None-Match",),
         body="Evaluate",
         answers=(

@@ -53,8 +53,16 @@ def test_eval_tells_what_a_user_gets(run: Run, node: ApiNode) -> None:
 @pytest.mark.parametrize(
     ("text", "named"),
     [
-        (b"button: {variants: {on: 1}}", "button.variants: expected names as keys, found True"),
+        (b"button: {variants: {true: 1}}", "button.variants: expected names as keys, found True"),
         (b"button: {variants: {a: 1}, traffic: 7}", "button.traffic must be a share"),
+        (b"e: {variants: {a: 1, b: 1}, traffic: 1%, hash: fnv1a-mod100}", "e.traffic: fnv1a-mod100 gives"),
+        (b"e: {variants: {a: 1}, target: {user: {lt: 500}}}", "e.target.user.lt must be text"),
+        (
+            b"e:\n variants: {a: 1}\n target: {lang: {ne: no}}",
+            'line 3, column 22: no is ambiguous: write "no"',
+        ),
+        (b'e: {"\\e[2J": 1}', "e.\\x1b[2J: no such field"),
+        (b"e: {variants: {a: 1}, traffic: " + b"9" * 400 + b"}", "e.traffic must be a share"),
         (b"button", "experiments by name"),
         (b"a b: {variants: {x: 1}}", "a name must have"),
     ],
@@ -63,3 +71,79 @@ def test_a_bad_file_names_what_is_wrong(run: Run, node: ApiNode, text: bytes, na
     refused = run("experiment", "apply", "-", stdin=text)
     assert refused.exit_code == 2
     assert named in refused.stderr
+
+
+def evaluated(run: Run, *words: str) -> dict[str, object]:
+    return json.loads(run("experiment", "eval", "e", *words, "-o", "json").stdout)
+
+
+@pytest.mark.parametrize(
+    ("target", "who"),
+    [
+        ("country: {not_in: [NO]}", ("ann", "country=NO")),
+        ("country: {not_in: [se, no]}", ("ann", "country=no")),
+        ("zip: {ne: 01067}", ("ann", "zip=01067")),
+        ("since: {lt: 2027-01-31}", ("ann", "since=2027-02-01")),
+        ("user: {not_in: [101, 007]}", ("101",)),
+        ("user: {not_in: [101, 007]}", ("007",)),
+    ],
+)
+def test_a_target_means_the_text_that_was_written(run: Run, node: ApiNode, target: str, who) -> None:
+    text = f"e: {{variants: {{a: 1}}, target: {{{target}}}}}"
+    assert run("experiment", "apply", "-", stdin=text.encode()).exit_code == 0
+    assert evaluated(run, *who)["reason"] == "target"
+
+
+def test_names_and_values_of_variants_are_kept_as_written(run: Run, node: ApiNode) -> None:
+    text = b"e: {variants: {on: {weight: 1, value: {until: 2027-01-31, zip: 01067, new: yes}}, off: 0}}"
+    applied = run("experiment", "apply", "-", stdin=text)
+    assert applied.exit_code == 0
+    assert "yes is read as true" in applied.stderr
+    found = evaluated(run, "ann")
+    assert (found["name"], found["value"]) == ("on", {"until": "2027-01-31", "zip": "01067", "new": True})
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "shown"),
+    [
+        ("variants: {a: 1, b: 1}", "variants: {b: 1, a: 1}", "a=1, b=1 → b=1, a=1 (another order)"),
+        ("variants: {a: {weight: 1, value: 1}}", "variants: {a: {weight: 1, value: true}}", "changed"),
+        ("variants: {a: {weight: 1, value: 1}}", "variants: {a: {weight: 1, value: '1'}}", '"value": "1"'),
+        ("variants: {a: 1}, target: {b: {eq: 0}}", "variants: {a: 1}, target: {b: {eq: false}}", "changed"),
+        (
+            "variants: {a: 1}, target: {b: {ge: 1, le: 2}}",
+            "target: {b: {le: 2, ge: 1}}, variants: {a: 1}",
+            "same",
+        ),
+    ],
+)
+def test_apply_shows_every_difference_that_matters(
+    run: Run, node: ApiNode, before: str, after: str, shown: str
+) -> None:
+    run("experiment", "apply", "-", stdin=f"e: {{{before}}}".encode())
+    stored = node.value("_experiments/e")
+    assert shown in run("experiment", "apply", "-", stdin=f"e: {{{after}}}".encode()).stdout
+    assert (node.value("_experiments/e") == stored) == (shown == "same")
+
+
+def test_an_apply_that_ends_halfway_says_what_it_has_written(run: Run, node: ApiNode) -> None:
+    deep = "[" * 150 + "]" * 150
+    text = f"first: {{variants: {{a: 1}}}}\nsecond: {{variants: {{a: {{weight: 1, value: {deep}}}}}}}"
+    refused = run("experiment", "apply", "-", stdin=text.encode())
+    assert refused.exit_code == 2
+    assert "first" in refused.stdout
+    assert "experiment second: the experiment has 153 levels" in refused.stderr
+
+
+def test_an_empty_traffic_gets_a_warning(run: Run, node: ApiNode) -> None:
+    applied = run("experiment", "apply", "-", "--dry-run", stdin=b"e:\n  variants: {a: 1}\n  traffic:\n")
+    assert "e.traffic has no value, so all users take part" in applied.stderr
+
+
+@pytest.mark.parametrize("form", ["table", "json"])
+def test_text_of_an_experiment_does_not_control_the_terminal(run: Run, node: ApiNode, form: str) -> None:
+    text = rb'e: {variants: {"\e]0;a\a": {weight: 1, value: "\x9b2J"}}, target: {"\e]0;b\a": {ne: "\r"}}}'
+    for words in (("apply", "-"), ("ls",), ("get", "e"), ("eval", "e", "ann")):
+        shown = run("experiment", *words, "-o", form, stdin=text).stdout
+        assert "]0;a" in shown
+        assert shown.replace("\n", "").isprintable()

@@ -102,3 +102,14 @@ def test_apply_refuses_a_pattern_that_cannot_match(run: Run) -> None:
     assert refused.exit_code == 2
     assert "p.endpoints: '/users/<int:id>' cannot match" in refused.stderr
     assert "write {name} or *" in refused.stderr
+
+
+def test_a_rate_with_a_leading_zero_is_not_octal(run: Run, node: ApiNode) -> None:
+    run("limit", "apply", "-", stdin=b"007: {by: user, rate: 0100, period: minute}")
+    assert node.ask("GET", "/v1/limits/policies/007").content.get("rate") == 100
+
+
+def test_text_of_a_policy_does_not_control_the_terminal(run: Run, node: ApiNode) -> None:
+    text = rb'p: {by: user, rate: 1/s, rates: {"user:\e]0;a\a": 2}}'
+    for words in (("apply", "-"), ("get", "p")):
+        assert "user:\\x1b]0;a\\x07" in run("limit", *words, stdin=text).stdout

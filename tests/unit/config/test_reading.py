@@ -34,6 +34,14 @@ def test_a_minimal_file_gets_every_default() -> None:
     assert config.storage.engine == "rocksdb"
 
 
+def test_names_are_text_however_they_look_and_switches_stay_booleans() -> None:
+    text = TEXT.replace("id: n1", "id: 01067").replace("zone: a", "zone: NO").replace("h1", "2027-01-31")
+    config = parse(f"{text}tls: {{allow_plain: NO}}\nlimits: {{key_bytes_max: 01000}}")
+    assert (config.nodes[0].id, config.nodes[0].zone, config.nodes[0].host) == ("01067", "NO", "2027-01-31")
+    assert config.tls.allow_plain is False
+    assert config.limits.key_bytes_max == 1000
+
+
 def test_host_defaults_to_the_host_of_the_peer_address() -> None:
     assert [node.host for node in parse().nodes] == ["h1", "h2", "127.0.0.1"]
 
@@ -49,7 +57,7 @@ def test_a_section_with_all_its_lines_commented_out_is_empty() -> None:
         ("[1, 2]", "cluster.yaml: expected a mapping with cluster and nodes, found a list"),
         ("a: [", "cluster.yaml: expected YAML: line 1, column 5: "),
         ("a: &a [*a]", "cluster.yaml: expected YAML: line 1, column 4: "),
-        ("a: 2001-99-99", "cluster.yaml: expected YAML: month must be in 1..12"),
+        ("a: !!bool maybe", "cluster.yaml: expected YAML: line 1, column 4: 'maybe' is no bool"),
         ("? [a]\n: b", "cluster.yaml: expected YAML: "),
         ("a: !!python/object:os.system x", "cluster.yaml: expected YAML: "),
         ("cluster: demo", "cluster.yaml: expected 'nodes', which is missing"),
@@ -57,7 +65,7 @@ def test_a_section_with_all_its_lines_commented_out_is_empty() -> None:
         ("cluster: demo\nnodes: [5]", "cluster.yaml: nodes[0]: expected a mapping, found 5"),
         ("cluster: demo\nnodes: []", "cluster.yaml: nodes: expected at least one node"),
         (f"{TEXT}shards: 4", "cluster.yaml: expected YAML: line 10: 'shards' is given twice"),
-        (f"{TEXT}1: 2", "cluster.yaml: expected names as keys, found 1"),
+        (f"{TEXT}true: 2", "cluster.yaml: expected names as keys, found True in line 10"),
         (f"{TEXT}file: x", "cluster.yaml: file: no such setting"),
         (f"{TEXT}variables: {{}}", "cluster.yaml: variables: no such setting"),
         (f"{TEXT}shard: 4", "cluster.yaml: no such setting 'shard': did you mean 'shards'?"),
@@ -91,9 +99,8 @@ def test_a_mistake_is_named_with_file_path_and_what_was_expected(broken: str, to
 @pytest.mark.parametrize(
     ("old", "new", "told"),
     [
-        ("cluster: demo", "cluster: 7", "cluster: expected a string, found 7: put it in quotes"),
         ("cluster: demo", "cluster: ''", "cluster: expected a name of at most 64 "),
-        ("id: n2", "id: no", "nodes[1].id: expected a string, found False: put it in quotes"),
+        ("id: n2", "id: false", "nodes[1].id: expected a string, found False: put it in quotes"),
         ("id: n2", "id: n/2", "nodes[1].id: expected a name of at most 64 "),
         ("id: n2, ", "", "nodes[1]: expected 'id', which is missing"),
         ("zone: b", "zones: b", "nodes[1]: no such setting 'zones': did you mean 'zone'?"),
@@ -129,7 +136,7 @@ def test_tls_names_files_for_each_port() -> None:
         ("{client: {key: k}}", "tls.client: expected 'certificate', which is missing"),
         ("{peer: {certificate: c, key: k}}", "tls.peer: expected 'ca', which is missing"),
         ("{peer: {cert: c}}", "tls.peer: no such setting 'cert': known are certificate, key, ca"),
-        ("{client: {certificate: 1, key: k}}", "tls.client.certificate: expected a string, found 1"),
+        ("{client: {certificate: [], key: k}}", "tls.client.certificate: expected a string, found a list"),
         ("{client: ca.pem}", "tls.client: expected a mapping, found 'ca.pem'"),
         ("[]", "tls: expected a mapping, found a list"),
     ],

@@ -96,7 +96,7 @@ def test_what_cannot_take_effect_is_refused_and_still_loads_with_a_warning(check
         (page("/a b"), "pages./a b: expected a path"),
         (page("/a?b"), "pages./a?b: expected a path"),
         ({"a - at `$.b`": 1}, "no such setting 'a - at `$.b`'"),
-        ({"jwt": {"keys": "k", "\ud800": 1}}, r"jwt: no such setting '\ud800'"),
+        ({"jwt": {"keys": "k", "\ud800": 1}}, r"'\ud800' has half of a surrogate pair"),
         ({"auth": "a - at `$.b`"}, "auth: expected one of"),
         ({"auth": "\ud800"}, "gateway.yaml"),
         ({"backends": {"\x1b[2J": {}}}, r"backends.\x1b[2J: expected 'urls'"),

@@ -14,6 +14,18 @@ USERS = "backends: {users: {urls: ['http://users']}}\n"
 ROUTE = "routes: [{match: /a, backend: users, auth: none}]\n"
 
 
+def test_a_fallback_keeps_its_text_and_required_stays_a_boolean():
+    sections = (
+        "{a: {backend: users, path: /a, required: yes}, "
+        "no: {backend: users, path: /b, fallback: {country: NO, zip: 01067, on: 2027-01-31, sale: off}}}"
+    )
+    settings = parse(f"{USERS}auth: none\npages: {{/p: {{sections: {sections}}}}}", "gateway.yaml", {})
+    found = settings.pages["/p"].sections
+    assert found["a"].required is True
+    assert found["no"].fallback == {"country": "NO", "zip": "01067", "on": "2027-01-31", "sale": False}
+    assert "fallback.sale: line 3, column 160: off is read as false" in settings.warnings()[2]
+
+
 def test_environment_alone_is_enough():
     environment = {
         "KVGATEWAY_STORE": "127.0.0.1:7401",
@@ -62,7 +74,7 @@ def test_durations_are_written_as_people_write_them():
         ("[]", "expected a mapping with backends and routes, found a list"),
         ("", "expected routes or pages: there is nothing to serve"),
         ("lisen: x", "no such setting 'lisen': did you mean 'listen'?"),
-        ("listen: 8080", "listen: expected a string, found 8080"),
+        ("listen: true", "listen: expected a string, found True"),
         ("listen: x", 'listen: expected "host:port" or "[v6]:port", found \'x\''),
         (
             "address_limit: '5'",

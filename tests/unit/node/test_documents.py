@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -120,4 +121,39 @@ def test_a_copy_that_was_cut_off_for_too_long_is_made_anew(group: HostGroup) -> 
     part.feed.join(part)
     group.run(1.0)
     assert {name: each.value for name, each in documents.held.items()} == {b"new": b"8"}
+    assert documents.is_whole
+
+
+def test_large_documents_are_parsed_in_a_thread_and_only_the_newest_comes_into_force(
+    group: HostGroup,
+) -> None:
+    large = "x" * 2000
+    for name in "abc":
+        put(group, name, large)
+    node, jobs, told = group[N1], [], []
+    watches = Watches(node.router, node.host.on_applied, node.runtime, 1000)  # type: ignore[arg-type]
+    runtime: Any = SimpleNamespace(
+        now=node.runtime.now,
+        call_soon=node.runtime.call_soon,
+        call_later=node.runtime.call_later,
+        in_thread=lambda work, done, lane: jobs.append(lambda: done(work(), None)),
+    )
+    documents = Documents(
+        PREFIX,
+        node.router,
+        watches,
+        runtime,
+        lambda name, document: told.append((name, document and document.parsed)),
+        lambda name, document: len(document.value),
+    )
+    asked = ask(group, documents, 10.0)
+    group.run(0.5)
+    put(group, "a", large + "x")
+    write(group, commands.delete(PREFIX + b"b"))
+    group.run(0.5)
+    while jobs:
+        assert not asked.is_done
+        jobs.pop()()
+    group.run(0.1)
+    assert told == [(b"b", None), (b"c", 2000), (b"a", 2001)]
     assert documents.is_whole

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from kvstore.errors import NoLeader
-from kvstore.node.api.experiments import DOCUMENTS
+from kvstore.store import commands
 from tests.support.api_node import ApiNode, Reply
 
 BUTTON = {
@@ -62,17 +62,6 @@ def test_only_its_route_writes_an_experiment(node: ApiNode) -> None:
     assert node.problem(reply, 400, "invalid-argument")["field"] == "traffic"
     node.problem(node.ask_json("PUT", "/v1/experiments/a%20b", BUTTON), 400, "invalid-argument")
     assert node.value("_experiments/x") is None
-
-
-def test_there_is_a_bound(node: ApiNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    small = DOCUMENTS._replace(count_max=2)
-    route = next(each for each in node.api._patterns if each[0].fullmatch("/v1/experiments/x"))[1]
-    operation = route.operations["PUT"]
-    monkeypatch.setitem(route.operations, "PUT", operation._replace(handler=small.put))
-    for name in ("a", "b", "a"):
-        write(node, name)
-    document = node.problem(node.ask_json("PUT", "/v1/experiments/c", BUTTON), 413, "too-large")
-    assert (document["limit"], document["max"]) == ("experiments_max", 2)
 
 
 def test_before_the_feature_level_there_are_none(node: ApiNode) -> None:
@@ -149,9 +138,58 @@ def test_all_at_once_and_only_what_is_new(node: ApiNode) -> None:
 
 
 def test_until_all_experiments_are_here_nobody_is_evaluated(node: ApiNode) -> None:
-    write(node)
     node.router.fail[node.router.shards()[0]] = NoLeader("nobody leads", retry_after=1)
     waiting = evaluate(node, targetingKey="ann")
     assert not waiting.is_there
     node.runtime.run(5.0)
     assert node.problem(waiting, 503, "not-ready")["retryable"]
+
+
+def test_the_protocols_own_parameters_and_unquoted_tags_are_taken(node: ApiNode) -> None:
+    write(node)
+    first = evaluate(node, "?flagConfigEtag=a1&flagConfigLastModified=2027-01-31T00:00:00Z", targetingKey="a")
+    assert first.status == 200
+    body = {"context": {"targetingKey": "a"}}
+    for given, status in (("a1", 200), (first.headers["ETag"].strip('"'), 304), ("*", 304)):
+        assert node.ask_json("POST", EVALUATE, body, if_none_match=given).status == status
+
+
+def test_values_and_lists_of_attributes_work_in_both_formats(node: ApiNode) -> None:
+    value = {"sizes": [1, 2.5, None]}
+    write(node, "a", {"variants": {"x": {"weight": 1, "value": value}}, "target": {"in": {"contains": "b"}}})
+    body = {"context": {"targetingKey": "ann", "in": [["b"], {}, "b"]}}
+    for ask in (node.ask_json, node.ask_msgpack):
+        found = ask("POST", f"{EVALUATE}/a", body).content
+        assert (found["value"], found["reason"]) == (value, "SPLIT")
+
+
+def test_hashing_a_long_name_for_all_experiments_is_refused(node: ApiNode) -> None:
+    for number in range(20):
+        write(node, f"e{number}")
+    refused = evaluate(node, "", targetingKey="k" * 60_000)
+    assert (refused.status, refused.content.get("errorCode")) == (400, "INVALID_CONTEXT")
+    assert "it may have 52428, because evaluation_bytes_max" in refused.content["errorDetails"]
+    assert evaluate(node, "/e0", targetingKey="k" * 60_000).status == 200
+
+
+def test_others_are_served_during_a_long_evaluation(node: ApiNode) -> None:
+    for number in range(30):
+        write(node, f"e{number}")
+    assert evaluate(node, "/e0", targetingKey="ann").status == 200
+    node.runtime.tick_s = 0.001
+    long = node.begin("POST", EVALUATE, {"context": {"targetingKey": "ann"}})
+    short = node.begin("POST", f"{EVALUATE}/e0", {"context": {"targetingKey": "ann"}})
+    assert (long.is_there, short.is_there) == (False, True)
+    node.runtime.turn()
+    assert len(long.content["flags"]) == 30
+
+
+def test_what_cannot_work_is_refused_and_goes_on_running_where_it_is_stored(node: ApiNode, caplog) -> None:
+    stored = b'{"variants":{"a":50,"b":50},"traffic":"1%","hash":"fnv1a-mod100"}'
+    key = b"_experiments/old"
+    node.router.write(node.router.shard_of(key), commands.encode(None, [commands.put(key, stored)]), False, 1)
+    reply = node.ask("PUT", "/v1/experiments/new", stored, content_type="application/json")
+    assert node.problem(reply, 400, "invalid-argument")["field"] == "traffic"
+    found = [evaluate(node, "/old", targetingKey=f"u{number}").content for number in range(300)]
+    assert {each["variant"] for each in found if each["reason"] == "SPLIT"} == {"a", "b"}
+    assert "the experiment old does not work as it is written: traffic" in caplog.text

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from kvstore.config import Limits
 from kvstore.errors import NoLeader
 from kvstore.store import commands
 from tests.support.api_node import ApiNode, Reply
@@ -459,3 +460,88 @@ def test_a_retry_gets_each_verdict_under_its_own_policy_in_whatever_order_they_c
     first = check(node, identity, user="ann")
     policy(node, "a", rate=4)
     assert check(node, identity, user="ann") == first
+
+
+# ---- bounds --------------------------------------------------------------------------------------
+
+
+def own(subject: str, **fields: Any) -> dict[str, Any]:
+    return {"limits": [{"name": "n", "subject": subject, "rate": 1, "period": "minute"} | fields]}
+
+
+@pytest.mark.parametrize("length", [4094, 4095, 100_000])
+def test_a_long_subject_is_counted_like_any_other(node: ApiNode, length: int) -> None:
+    long = "k" * length
+    reply = node.ask_json("POST", "/v1/limits/check", {"checks": [own("ann"), own(long), own(long)]})
+    assert reply.status == 200
+    assert [each["allowed"] for each in reply.content["results"]] == [True, True, False]
+    assert check(node, **own(long[:-1] + "x"))["allowed"]
+    assert node.ask_json("POST", "/v1/limits/reset", {"name": "n", "subject": long}).content["reset"]
+
+
+def test_odd_numbers_of_one_check_do_not_fail_the_others(node: ApiNode) -> None:
+    deep: Any = []
+    for _ in range(800):
+        deep = [deep]
+    fastest = own("a", rate=10**12, period="1ms", algorithm="token-bucket")
+    results = check(node, checks=[fastest, own("b", period=deep), own("c")])["results"]
+    assert [each.get("allowed", each.get("code")) for each in results] == [True, "invalid-argument", True]
+
+
+@pytest.mark.parametrize(
+    ("limit", "most"),
+    [
+        ("checks_max", 9),
+        ("check_counters_max", 19),
+        ("check_patterns_max", 19),
+        ("check_bytes_max", 100),
+        ("body_objects_max", 11),
+    ],
+)
+def test_a_request_with_too_much_work_is_refused_and_charges_nobody(limit: str, most: int) -> None:
+    node = ApiNode(limits=Limits(**{limit: most}))
+    policy(node, "a")
+    policy(node, "b")
+    before = entries(node)
+    for ask in (node.ask_json, node.ask_msgpack):
+        reply = ask("POST", "/v1/limits/check", {"checks": [{"user": "[annabel]"}] * 10})
+        assert node.problem(reply, 413, "too-large")["limit"] == limit
+    assert entries(node) == before
+    assert len(check(node, checks=[{"user": "[[{{"}] * 4)["results"]) == 4
+
+
+def test_a_long_endpoint_is_matched_off_the_loop_and_a_longer_one_fails_alone(node: ApiNode) -> None:
+    policy(node, endpoints=[f"/*/{number}" for number in range(1000)])
+    assert check(node, user="ann", endpoint="GET /a/7")["policy"] == "api"
+    long, longer = ({"user": "bob", "endpoint": f"GET /{'x' * size}/7"} for size in (5000, 1_000_000))
+    reply = node.begin("POST", "/v1/limits/check", long)
+    assert not reply.is_there
+    node.runtime.turn()
+    assert reply.content["policy"] == "api"
+    results = check(node, checks=[longer, long])["results"]
+    assert [each.get("allowed", each.get("code")) for each in results] == ["too-large", True]
+
+
+def test_many_counters_are_judged_in_parts_and_a_failed_shard_fails_only_its_checks(node: ApiNode) -> None:
+    for number in range(12):
+        policy(node, f"p{number}")
+    users = [f"u{number}" for number in range(400)]
+    failed = node.router.shards()[0]
+    assert check(node, user="ann")["allowed"]
+    node.router.fail[failed] = NoLeader("nobody leads")
+    node.router.calls.clear()
+    results = check(node, checks=[{"user": user} for user in users])["results"]
+    written = [command[1] for kind, _, command in node.router.calls if kind == "write"]
+    assert max(sum(len(op[3]) for op in ops) for ops in written) <= 1024
+    assert [each.get("allowed", False) for each in results] == [
+        node.router.shard_of(f"user:{user}".encode()) != failed for user in users
+    ]
+
+
+def test_matching_that_outlasts_its_deadline_ends_and_charges_nobody(node: ApiNode) -> None:
+    policy(node)
+    assert check(node, user="bob")["allowed"]
+    before, node.runtime.tick_s = entries(node), 0.01
+    reply = node.ask_json("POST", "/v1/limits/check", {"checks": [{"user": "ann"}] * 1000})
+    node.problem(reply, 504, "timeout")
+    assert entries(node) == before

@@ -1,0 +1,86 @@
+"""What a scalar without quotes means.
+
+YAML 1.1 reads `NO` as false, `01067` as 567 and `1.10` as 1.1, wherever they stand. We read them by the kind
+of value that the file has in that place, which a `Schema` says.
+"""
+
+import re
+from collections.abc import Mapping
+from enum import Enum, auto
+from typing import Any, Final
+
+from msgspec import inspect
+
+
+class Expected(Enum):
+    """The kind of value in one place of a file. `true`, `false` and `null` mean the same in all of them."""
+
+    SETTING = auto()
+    """A number or a boolean: `yes` is true, and `0100` is a hundred."""
+    TEXT = auto()
+    """Text, however it looks."""
+    ANY = auto()
+    """Data that is passed on. An ambiguous spelling gets a warning."""
+    EQUAL = auto()
+    """Text, a number or a boolean that is compared for equality. An ambiguous spelling is refused."""
+    ORDERED = auto()
+    """Text or a number that is compared by order. A leading zero is refused."""
+
+
+Schema = Expected | Mapping[str, "Schema"]
+"""A mapping gives the schemas of fields, and under `*` that of all other fields. The schema of a list is that
+of its elements."""
+
+_LEADING_ZERO: Final = re.compile(r"[-+]?0[0-9_]+")
+_THOUSANDS: Final = re.compile(r"-?[1-9][0-9]{0,2}(_[0-9]{3})+")
+_CODES: Final = {"NO": "YES", "ON": "OFF"}
+"""Norway and Ontario, unless the file also has the opposite word."""
+
+
+def schema_of(struct: type) -> Schema:
+    """The schema of a file that is converted to a msgspec struct."""
+    return _schema_of(inspect.type_info(struct))
+
+
+def _schema_of(kind: inspect.Type) -> Schema:
+    match kind:
+        case inspect.StructType(fields=fields):
+            return {field.encode_name: _schema_of(field.type) for field in fields}
+        case inspect.DictType(value_type=inner):
+            return {"*": _schema_of(inner)}
+        case inspect.CollectionType(item_type=inner) | inspect.Metadata(type=inner):
+            return _schema_of(inner)
+        case inspect.UnionType(types=kinds):
+            return _schema_of(kinds[0])
+        case inspect.StrType() | inspect.LiteralType():
+            return Expected.TEXT
+        case inspect.AnyType():
+            return Expected.ANY
+    return Expected.SETTING
+
+
+def meant(
+    text: str, value: bool | float, expected: Expected, words: frozenset[str], *, is_among_text: bool
+) -> tuple[Any, bool]:
+    """What `text` means, which YAML 1.1 reads as `value`, and whether it may as well mean something else.
+
+    `words` are those of `YES` and `OFF` that the file has.
+    `is_among_text`: it stands in a list that has text."""
+    is_boolean, has_zero = isinstance(value, bool), _LEADING_ZERO.fullmatch(text) is not None
+    if is_boolean and text.lower() in ("true", "false"):
+        return value, False
+    if expected is Expected.TEXT:
+        return text, False
+    if expected is Expected.SETTING:
+        return int(text.replace("_", "")) if has_zero else value, False
+    if text == str(value) or _THOUSANDS.fullmatch(text):
+        return value, False
+    is_code = ":" in text or (text in _CODES and _CODES[text] not in words)
+    if expected is Expected.ANY:
+        return text if is_code or has_zero else value, True
+    if expected is Expected.ORDERED:
+        return text if is_code or is_boolean else value, has_zero
+    # Nobody who writes 01067 means 567, but 07 may be the seventh month.
+    if is_code or is_among_text or (has_zero and int(text.replace("_", "")) != value):
+        return text, False
+    return value, True

@@ -1,0 +1,114 @@
+"""Experiments that are well formed and cannot work as they are written.
+
+They are refused when somebody writes them. One that is stored already goes on running, so that its users keep
+their variants.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from kvstore.documents import field_error, refuse, shown
+from kvstore.experiments.buckets import BUCKETS
+from kvstore.experiments.experiment import Design
+from kvstore.experiments.targeting import OPERATORS, ORDERS
+
+_PERCENT: Final = BUCKETS // 100
+
+
+def check_design(design: Design, at: str = "") -> None:
+    """`at` stands before the names of fields in errors. Raises InvalidArgument."""
+    _check_shares(design, at)
+    by_attribute: dict[str, dict[str, Any]] = {}
+    for attribute, operator, wanted in design.target:
+        by_attribute.setdefault(attribute, {})[operator] = wanted
+        if attribute == "user":
+            _check_user(operator, wanted, f"{at}target.user.{operator}")
+    for attribute, conditions in by_attribute.items():
+        if not _can_be_met(conditions):
+            problem = f": no value meets all of these conditions: {shown(conditions)}"
+            raise field_error(f"{at}target.{attribute}", problem)
+
+
+# --- shares ----------------------------------------------------------------------------------------
+
+
+def _check_shares(design: Design, at: str) -> None:
+    if not design.traffic:
+        return
+    is_coarse = design.hash == "fnv1a-mod100"
+    step = "1%" if is_coarse else "0.01%"
+    shares = _shares(design)
+    if is_coarse and sum(shares) != design.traffic:
+        raise field_error(
+            f"{at}traffic",
+            f": fnv1a-mod100 gives each variant whole percents, so {sum(shares) / _PERCENT:g}% would take "
+            f"part instead of {design.traffic / _PERCENT:g}%: {_remedy(design)}",
+        )
+    for variant, share in zip(design.variants, shares, strict=True):
+        if variant.weight and not share:
+            raise field_error(
+                f"{at}variants.{variant.name}",
+                f": nobody would get it, because its weight's part of the traffic is below {step}, the "
+                f"smallest share that {design.hash} can give: {_remedy(design)}",
+            )
+
+
+def _shares(design: Design) -> list[int]:
+    """The share of all users that each variant gets, in buckets. `fnv1a-mod100` puts a whole percent of the
+    users into every hundredth bucket."""
+    step = _PERCENT if design.hash == "fnv1a-mod100" else 1
+    return [step * (-each.start // step - -each.stop // step) for each in design.ranges()]
+
+
+def _remedy(design: Design) -> str:
+    """Another hash or other weights would move users, so the nearest traffic that works comes first."""
+    percents = sorted(range(_PERCENT, BUCKETS + 1, _PERCENT), key=lambda each: abs(each - design.traffic))
+    for traffic in percents:
+        shares = _shares(design._replace(traffic=traffic))
+        is_exact = design.hash == "fnv1a" or sum(shares) == traffic
+        if is_exact and all(
+            share for each, share in zip(design.variants, shares, strict=True) if each.weight
+        ):
+            return f"a traffic of {traffic // _PERCENT}% works"
+    return "choose weights that are closer to each other"
+
+
+# --- targets ---------------------------------------------------------------------------------------
+
+
+def _check_user(operator: str, wanted: Any, at: str) -> None:
+    for each in wanted if isinstance(wanted, list) else [wanted]:
+        if not isinstance(each, str):
+            hint = "; compare numbers in an attribute of their own" if operator in ORDERS else ""
+            refuse(at, f"text, as every user is{hint}", each)
+
+
+def _can_be_met(conditions: dict[str, Any]) -> bool:
+    """False only where it is certain that no value of one attribute meets all of them."""
+    if "eq" in conditions or "in" in conditions:
+        return _is_met_by_any(conditions, [conditions["eq"]] if "eq" in conditions else conditions["in"])
+    bounds = {operator: conditions[operator] for operator in conditions if operator in ORDERS}
+    needs_text = {isinstance(each, str) for each in bounds.values()}
+    if "starts_with" in conditions:
+        needs_text.add(True)
+    if "contains" in conditions and needs_text:
+        # A list is neither ordered nor does it start with text, and only text contains text.
+        if not isinstance(conditions["contains"], str):
+            return False
+        needs_text.add(True)
+    if len(needs_text) > 1:
+        return False
+    lows = [bounds[each] for each in ("gt", "ge") if each in bounds]
+    highs = [bounds[each] for each in ("lt", "le") if each in bounds]
+    if "starts_with" in conditions:
+        prefix = conditions["starts_with"]
+        if any(low[: len(prefix)] > prefix for low in lows):
+            return False
+        lows.append(prefix)
+    return not lows or not highs or max(lows) < min(highs) or _is_met_by_any(conditions, [max(lows)])
+
+
+def _is_met_by_any(conditions: dict[str, Any], values: list[Any]) -> bool:
+    checks = [OPERATORS[operator](wanted) for operator, wanted in conditions.items()]
+    return any(all(meets(value) for meets in checks) for value in values)
