@@ -1,4 +1,4 @@
-"""Answers that carry many values: how much they may hold, and how they are sent without holding the loop."""
+"""Long answers: how much they may hold, and how they are sent without holding the loop."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import msgspec
 from kvstore.errors import KvError, Overloaded, TooLarge
 from kvstore.http.messages import JSON, MSGPACK, BodyStream, Request, Response
 from kvstore.node.runtime.promises import Promise
+from kvstore.node.runtime.turns import Slices
 from kvstore.wire import api
 
 if TYPE_CHECKING:
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
 
 SMALL_BYTES: Final = 1 << 20
 """Up to this size an answer is sent in one piece, and is never refused because of other answers."""
+RESULTS_AT_ONCE: Final = 2000
+"""More results than this take several milliseconds to make."""
 
 _encode_json = msgspec.json.Encoder().encode
 _encode_msgpack = msgspec.msgpack.Encoder().encode
@@ -52,50 +55,61 @@ class ResultsAnswer:
             return Overloaded(detail, limit="answers_bytes_max", retry_after=1)
         return None
 
-    def send(self, results: Iterable[Any], count: int, head: bytes, **fields: Any) -> None:
-        """Answer 200 with `fields` and the list `results`, of `count` entries that are made on demand."""
+    def send(self, content: dict[str, Any], count: int, head: bytes) -> None:
+        """Answer 200. The field `results` of `content` is an iterator that makes `count` entries."""
         context, request = self._context, self._request
-        if self._byte_count <= SMALL_BYTES or not request.may_stream:
-            context.answers_bytes -= self._byte_count
-            context.respond_content(request, 200, {**fields, "results": list(results)}, head)
+        if (self._byte_count > SMALL_BYTES or count > RESULTS_AT_ONCE) and request.may_stream:
+            context.answer_by(request, self._send_in_pieces(content, count, head))
         else:
-            context.answer_by(request, self._stream(results, count, head, fields))
-
-    async def _stream(self, results: Iterable[Any], count: int, head: bytes, fields: dict[str, Any]) -> None:
-        context, request = self._context, self._request
-        is_msgpack = api.wants_msgpack(request.headers)
-        parts = _msgpack_parts(fields, results, count) if is_msgpack else _json_parts(fields, results)
-        try:
-            stream = request.respond_stream(Response(200, (MSGPACK if is_msgpack else JSON) + head))
-            await _write(stream, parts)
-        finally:
             context.answers_bytes -= self._byte_count
-        context.metrics.observe_request(request.route, request.method, 200, context.now() - request.started_s)
+            content["results"] = list(content["results"])
+            context.respond_content(request, 200, content, head)
+
+    async def _send_in_pieces(self, fields: dict[str, Any], count: int, head: bytes) -> None:
+        results = fields.pop("results")
+        if api.wants_msgpack(self._request.headers):
+            head, parts = MSGPACK + head, _msgpack_parts(fields, results, count)
+        else:
+            head, parts = JSON + head, _json_parts(fields, results)
+        try:
+            await respond_in_pieces(self._context, self._request, head, parts)
+        finally:
+            self._context.answers_bytes -= self._byte_count
 
 
-async def _write(stream: BodyStream, parts: Iterable[bytes]) -> None:
-    piece = bytearray()
+async def respond_in_pieces(context: Context, request: Request, head: bytes, parts: Iterable[bytes]) -> None:
+    """Answer 200 with the parts as the body: a short one at once, a long one as fast as the caller reads.
+    Making one part must be a short step."""
+    stream: BodyStream | None = None
+    slices, piece = Slices(context.turns), bytearray()
     try:
         for part in parts:
+            await slices.pause()
             piece += part
-            if len(piece) >= SMALL_BYTES:
-                stream.write(bytes(piece))
-                piece.clear()
+            if len(piece) < SMALL_BYTES:
+                continue
+            stream = stream or request.respond_stream(Response(200, head))
+            if not stream.write(bytes(piece)):
                 await drained(stream)
-                if not stream.is_open:
-                    break
-        stream.write(bytes(piece))
+            piece.clear()
+            if not stream.is_open:
+                break
     except Exception:
-        stream.cut()
+        if stream is not None:
+            stream.cut()
         raise
+    if stream is None:
+        context.respond(request, Response(200, head, bytes(piece)))
+        return
+    stream.write(bytes(piece))
     stream.end()
+    context.metrics.observe_request(request.route, request.method, 200, context.now() - request.started_s)
 
 
 def _json_parts(fields: dict[str, Any], results: Iterable[Any]) -> Iterator[bytes]:
     yield _encode_json({**fields, "results": []}).removesuffix(b"]}")
     for number, result in enumerate(results):
-        yield b"," if number else b""
-        yield _encode_json(result)
+        yield (b"," if number else b"") + _encode_json(result)
     yield b"]}"
 
 

@@ -333,7 +333,7 @@ class _Run:
         head = self.context.head(self.request, self.clock_ms)
         if self.has_written and self.all_replayed:
             head += b"Idempotency-Replayed: true\r\n"
-        self.reply.send(self.results(), len(self.plan.outcomes), head)
+        self.reply.send({"results": self.results()}, len(self.plan.outcomes), head)
 
     def results(self) -> Iterator[dict[str, Any]]:
         plan = self.plan

@@ -401,7 +401,7 @@ class _Run:
         head = context.head(request, self._date)
         if self._date is not None and self._are_repeated:
             head += _REPLAYED
-        self._reply.send(results, len(self._ops), head)
+        self._reply.send({"results": results}, len(self._ops), head)
 
 
 def _fields(op: CacheOp | TooLarge, outcome: Any, is_msgpack: bool) -> dict[str, Any]:

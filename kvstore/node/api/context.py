@@ -24,6 +24,7 @@ from kvstore.node.meta.access import Access, Credentials
 from kvstore.node.router import Router
 from kvstore.node.runtime.promises import Promise, spawn
 from kvstore.node.runtime.protocols import Runtime
+from kvstore.node.runtime.turns import Turns
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.node.txn.coordinator import Transactions
 from kvstore.node.watch import Watches
@@ -85,6 +86,7 @@ class Context:
         "settings",
         "shard_of",
         "transactions",
+        "turns",
         "view",
         "watches",
     )
@@ -115,6 +117,7 @@ class Context:
         self.view = view
         self.now = runtime.now
         self.call_soon = runtime.call_soon
+        self.turns = Turns(runtime)
         self.settings = settings
         self.limits = settings.limits
         self.key_bytes_max = settings.limits.key_bytes_max

@@ -13,8 +13,8 @@ from kvstore.documents import depth_of
 from kvstore.errors import InvalidArgument, NotFound, TooLarge
 from kvstore.http.messages import JSON, MSGPACK, Request, Response
 from kvstore.limiter.policy import check_name
+from kvstore.node.api.answers import respond_in_pieces
 from kvstore.node.api.context import Context
-from kvstore.node.api.long_answers import respond_in_pieces
 from kvstore.node.api.reserved import check_level
 from kvstore.node.documents import Document, Documents
 from kvstore.node.runtime.promises import gather, spawn
@@ -133,9 +133,7 @@ class DocumentRoutes(NamedTuple):
             reads = [spawn(copy.read_all(shard, lambda: deadline)) for shard in context.router.shards()]
             found = {name: each.value for held, _ in await gather(reads) for name, each in held.items()}
             head = (MSGPACK if is_packed else JSON) + context.head(request)
-            await respond_in_pieces(
-                context, request, head, self._listed(found, is_packed=is_packed), copy.turns
-            )
+            await respond_in_pieces(context, request, head, self._listed(found, is_packed=is_packed))
 
         context.answer_by(request, read())
 

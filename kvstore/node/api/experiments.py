@@ -14,9 +14,9 @@ from kvstore.experiments.document import document_of, parse_design
 from kvstore.experiments.experiment import Variant
 from kvstore.experiments.faults import check_design
 from kvstore.http.messages import JSON, Request, Response
+from kvstore.node.api.answers import respond_in_pieces
 from kvstore.node.api.context import Context
 from kvstore.node.api.documents import DocumentRoutes
-from kvstore.node.api.long_answers import respond_in_pieces
 from kvstore.node.experiments import PREFIX, Running
 from kvstore.node.runtime.turns import Slices
 from kvstore.wire import api
@@ -91,7 +91,7 @@ async def _evaluate_all(context: Context, request: Request) -> None:
     if _is_known(tag, request.headers.get("If-None-Match", "")):
         context.respond(request, Response(304, head))
     else:
-        await respond_in_pieces(context, request, JSON + head, _parts(flags), turns)
+        await respond_in_pieces(context, request, JSON + head, _parts(flags))
 
 
 def _check_work(user: str, count: int, bytes_max: int) -> None:

@@ -134,7 +134,7 @@ def _answer(context: Context, request: Request, maker: _Maker, work: Promise[Don
         _fields(code, key, result, is_msgpack)
         for (code, key), result in zip(maker.ops[done.succeeded], done.results, strict=True)
     )
-    content: dict[str, Any] = {"succeeded": done.succeeded}
+    content: dict[str, Any] = {"succeeded": done.succeeded, "results": results}
     head = b""
     if len(done.revisions) == 1:
         content["revision"] = next(iter(done.revisions.values()))
@@ -147,7 +147,7 @@ def _answer(context: Context, request: Request, maker: _Maker, work: Promise[Don
         head += b"Idempotency-Replayed: true\r\n"
     reply = ResultsAnswer(context, request)
     reply.add(sum(map(value_bytes, done.results)))
-    reply.send(results, len(done.results), head, **content)
+    reply.send(content, len(done.results), head)
 
 
 def _fields(code: int, key: bytes, result: list[Any], is_msgpack: bool) -> dict[str, Any]:
