@@ -97,7 +97,7 @@ class Handshake:
     ) -> None:
         self.cluster_id: bytes | None = None
         self._cluster = cluster
-        self._node = node
+        self.node = node
         self._epoch = epoch
         self._config_hash = config_hash
         self._addresses = addresses
@@ -107,13 +107,13 @@ class Handshake:
         self._speaks_tls = speaks_tls
 
     def hello(self, lane: Lane) -> Hello:
-        address = self._addresses.get(self._node)
+        address = self._addresses.get(self.node)
         assert address is not None, "a node announces its own address before it dials"
         return Hello(
             PROTOCOL,
             self._cluster,
             self.cluster_id,
-            self._node,
+            self.node,
             self._epoch,
             lane,
             self._config_hash,
@@ -141,8 +141,8 @@ class Handshake:
                 f"node {theirs.node} belongs to another cluster of the name {self._cluster!r}: its id is "
                 f"{theirs.cluster_id.hex()}, this node's {self.cluster_id.hex()}"
             )
-        if theirs.node == self._node:
-            return f"another process calls itself {self._node}"
+        if theirs.node == self.node:
+            return f"another process calls itself {self.node}"
         if not theirs.cluster_id and not self._is_known(theirs.node):
             add = f": `kvctl node add {theirs.node}` says how to add it" if self.cluster_id else ""
             return f"node {theirs.node} is not known to this node{add}"
@@ -159,7 +159,7 @@ class Handshake:
             )
         if theirs.level > mine.supported:
             return (
-                f"node {theirs.node} is in a cluster at feature level {theirs.level}, and node {self._node} "
+                f"node {theirs.node} is in a cluster at feature level {theirs.level}, and node {self.node} "
                 f"runs release {mine.release}: run release {release} there, as {theirs.node} does"
             )
         return None

@@ -30,7 +30,10 @@ from typing import Any, NamedTuple
 import aiohttp
 import msgspec
 from aiohttp import web
+from aiohttp.http import HttpProcessingError
 
+from kvstore.errors import Fatal
+from kvstore.node.peers.callers import Caller, Callers, runs_twice
 from kvstore.node.peers.handshake import Handshake
 from kvstore.node.runtime.aio import boottime
 from kvstore.node.runtime.protocols import Lane
@@ -42,6 +45,11 @@ from kvstore.wire import peer
 from kvstore.wire.peer import Hello, PeerProtocolError, Refusal
 
 log = logging.getLogger(__name__)
+http_log = log.getChild("http")
+"""For aiohttp's server, which would log a traceback whenever a stranger sends something that is not HTTP."""
+http_log.addFilter(
+    lambda record: not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError))
+)
 
 PATH = "/peer"
 STRANGERS_MAX = 16
@@ -59,7 +67,8 @@ class LinkSettings(msgspec.Struct, frozen=True):
     retry_removed_s: float = 60.0
     """For removed nodes. One that starts again calls, and is dialled at once."""
     silence_s: float = 3.0
-    """A socket with bytes unacknowledged for so long is given up."""
+    """A socket with bytes unacknowledged for so long is given up, and a process unheard for so long may be
+    replaced by another of the same node."""
     log_again_s: float = 60.0
     """The same complaint about the same node is logged once in this time."""
 
@@ -171,6 +180,7 @@ class PeerLinks:
     `on_frame(node, lane, frame)` is called on the loop for every frame; a `PeerProtocolError` out of it
     closes that link, anything else goes to the loop's exception handler. `on_hello` is told of every
     accepted peer, for its address; `on_link(node, is_up)` when the control link to a peer comes or goes.
+    `on_fatal` is called when a peer keeps hearing another process of this node: this one must stop.
     `seeds` are the addresses of the seed list, tried in turn with those of `set_addresses`: all nodes may
     have moved at once, and then nobody is left to tell where to. Removed nodes among them are dialled as
     often as others: emptied ones could found a second cluster with that list.
@@ -185,6 +195,7 @@ class PeerLinks:
         *,
         on_hello: Callable[[Hello], None] = lambda hello: None,
         on_link: Callable[[NodeId, bool], None] = lambda node, is_up: None,
+        on_fatal: Callable[[Fatal], None] = lambda error: None,
         seeds: Mapping[NodeId, str] | None = None,
         tls: LinkTls | None = None,
     ) -> None:
@@ -195,11 +206,14 @@ class PeerLinks:
         self._on_frame = on_frame
         self._on_hello = on_hello
         self._on_link = on_link
+        self._on_fatal = on_fatal
         self._rng = rng
         self._settings = settings or LinkSettings()
         self._addresses: dict[NodeId, str] = {}
         self._out: dict[NodeId, dict[Lane, OutLink]] = {}
-        self._accepted: dict[tuple[NodeId, Lane], web.Request] = {}
+        self._callers = Callers(self._settings.silence_s)
+        self._second_since: dict[NodeId, float] = {}
+        """Since when a peer has refused this process as the second one of its node."""
         self._tasks: dict[OutLink, asyncio.Task[None]] = {}
         self._group: asyncio.TaskGroup | None = None
         self._runner: web.AppRunner | None = None
@@ -231,7 +245,9 @@ class PeerLinks:
         """
         application = web.Application()
         application.router.add_get(PATH, self._accept)
-        self._runner = web.AppRunner(application, access_log=None, handle_signals=False, shutdown_timeout=0.5)
+        self._runner = web.AppRunner(
+            application, access_log=None, logger=http_log, handle_signals=False, shutdown_timeout=0.5
+        )
         await self._runner.setup()
         self._listener = await asyncio.get_running_loop().create_server(self._meet, host, port)
         bound: int = self._listener.sockets[0].getsockname()[1]
@@ -243,7 +259,7 @@ class PeerLinks:
         assert self._runner is not None
         server = self._runner.server
         assert server is not None
-        known = {request.protocol for request in self._accepted.values()}
+        known = {caller.connection for caller in self._callers}
         strangers = [each for each in server.connections if each not in known]
         if len(strangers) >= STRANGERS_MAX + len(Lane) * len(self._out):
             strangers[0].force_close()
@@ -273,7 +289,7 @@ class PeerLinks:
 
     async def close(self) -> None:
         """Stop listening and drop every accepted link. Cancel `run` to drop the dialled ones."""
-        self._drop_accepted()
+        self._callers.drop_all()
         if self._listener is not None:
             self._listener.close()
         if self._runner is not None:
@@ -300,13 +316,7 @@ class PeerLinks:
         """
         for node in self._out:
             self._redial(node)
-        self._drop_accepted()
-
-    def _drop_accepted(self) -> None:
-        accepted = list(self._accepted.values())
-        self._accepted.clear()
-        for request in accepted:
-            _abort(request)
+        self._callers.drop_all()
 
     # ---- the sending side ------------------------------------------------------------------------
 
@@ -357,6 +367,7 @@ class PeerLinks:
             )
             if reason is not None:
                 self._note_problem(link, reason)
+                self._stop_if_second(link.node, answer)
                 return False
             self._up(link, ws)
             # Nothing but the end of the link is ever received here.
@@ -378,6 +389,17 @@ class PeerLinks:
         if not self._handshake.is_removed(link.node):
             self.problems[link.node] = reason
             self._complain(link.node, reason)
+
+    def _stop_if_second(self, node: NodeId, answer: peer.PeerMessage) -> None:
+        """A restarted node is refused until its earlier process has been silent for `silence_s`. If it is
+        refused for much longer, that process still runs. This one must not wait to take its place, because it
+        lacks the votes and entries that the other has acknowledged meanwhile."""
+        if not (isinstance(answer, Refusal) and answer.reason.startswith(runs_twice(self._handshake.node))):
+            return
+        now = boottime()
+        if now - self._second_since.setdefault(node, now) > 2 * self._settings.silence_s:
+            advice = "Run only the original: a copy of its data directory lacks what it has acknowledged"
+            self._on_fatal(Fatal(f"refused by node {node}: {answer.reason}. {advice}"))
 
     async def _connect(self, address: str) -> aiohttp.ClientWebSocketResponse:
         """By TLS where this node has it; plain only if the other side has none and that is allowed."""
@@ -415,11 +437,12 @@ class PeerLinks:
             return f"answered with a {type(answer).__name__} instead of a Hello"
         if answer.node != link.node:
             return f"the node at {address} is {answer.node}"
-        return self._handshake.refusal(answer)
+        return self._handshake.refusal(answer) or self._callers.refusal(answer, boottime())
 
     def _up(self, link: OutLink, ws: aiohttp.ClientWebSocketResponse) -> None:
         link.attach(ws)
         self.problems.pop(link.node, None)
+        self._second_since.pop(link.node, None)
         if link.lane == Lane.CONTROL:
             log.info("link up: node=%s", link.node)
             self._on_link(link.node, True)
@@ -439,26 +462,28 @@ class PeerLinks:
         ws = web.WebSocketResponse(
             max_msg_size=peer.FRAME_BYTES_MAX, autoping=False, compress=False, timeout=0.5
         )
+        caller = None
         try:
             async with asyncio.timeout(self._settings.hello_s):
                 await ws.prepare(request)  # fails where the peer has gone meanwhile
-                hello = await self._greet(request, ws)
+                caller = await self._greet(request, ws)
         except (PeerProtocolError, TimeoutError, OSError) as error:
             self._complain(NodeId(request.remote or "?"), f"no Hello: {_say(error)}")
-            hello = None
-        if hello is not None:
-            _keep_alive(request.transport, self._settings.silence_s)
-            await self._receive(request, ws, (hello.node, Lane(hello.lane)))
+        if caller is not None:
+            await self._receive(ws, caller)
         _abort(request)
-        return ws
+        # aiohttp cannot finish a WebSocket that never began.
+        return ws if ws.prepared else web.Response(status=400)
 
-    async def _greet(self, request: web.Request, ws: web.WebSocketResponse) -> Hello | None:
+    async def _greet(self, request: web.Request, ws: web.WebSocketResponse) -> Caller | None:
         theirs = _single(await ws.receive())
         if not isinstance(theirs, Hello):
             raise PeerProtocolError(f"first message is a {type(theirs).__name__}")
         shown = None if request.transport is None else request.transport.get_extra_info("ssl_object")
-        reason = self._handshake.refusal_of_caller(theirs) or self._objection_to_certificate(
-            shown, theirs.node
+        reason = (
+            self._handshake.refusal_of_caller(theirs)
+            or self._objection_to_certificate(shown, theirs.node)
+            or self._callers.refusal(theirs, boottime())
         )
         if reason is not None:
             self.counters.refusals += 1
@@ -469,29 +494,25 @@ class PeerLinks:
                 self._wake(theirs.node)
             return None
         await ws.send_bytes(peer.encode([self._handshake.hello(Lane(theirs.lane))]))
-        link = (theirs.node, Lane(theirs.lane))
-        if (older := self._accepted.pop(link, None)) is not None:
-            # The peer dialled again: its earlier socket is dead, whatever TCP thinks.
-            _abort(older)
-        self._accepted[link] = request
+        _keep_alive(request.transport, self._settings.silence_s)
+        caller = Caller(theirs, boottime(), request.protocol, partial(_abort, request))
+        self._callers.add(caller)
         self._on_hello(theirs)
         self._wake(theirs.node)
-        return theirs
+        return caller
 
     def _wake(self, node: NodeId) -> None:
         for out in self._out.get(node, {}).values():
             out.wake.set()
 
-    async def _receive(
-        self, request: web.Request, ws: web.WebSocketResponse, link: tuple[NodeId, Lane]
-    ) -> None:
-        node, lane = link
-        on_frame, receive, accepted = self._on_frame, ws.receive, self._accepted
+    async def _receive(self, ws: web.WebSocketResponse, caller: Caller) -> None:
+        node, lane = caller.hello.node, Lane(caller.hello.lane)
+        on_frame, receive = self._on_frame, ws.receive
         try:
             while (message := await receive()).type is aiohttp.WSMsgType.BINARY:
-                if accepted.get(link) is not request:
-                    # Superseded or dropped; what its buffer still holds is from before.
+                if not (caller.is_link or self._callers.make_link(caller)):
                     return
+                caller.heard_at = boottime()
                 self.counters.frames_received += 1
                 on_frame(node, lane, message.data)
         except PeerProtocolError as error:
@@ -501,8 +522,7 @@ class PeerLinks:
                 {"message": f"handling a frame of node {node} failed", "exception": error}
             )
         finally:
-            if accepted.get(link) is request:
-                del accepted[link]
+            self._callers.remove(caller)
 
     # ---- complaints ------------------------------------------------------------------------------
 

@@ -25,16 +25,19 @@ QUICK = LinkSettings(retry_min_s=0.01, retry_max_s=0.05, hello_s=1.0)
 class Node:
     """One end, with everything it was told."""
 
-    def __init__(self, node: NodeId, cluster: str = "demo", settings: LinkSettings = QUICK) -> None:
+    def __init__(
+        self, node: NodeId, cluster: str = "demo", settings: LinkSettings = QUICK, epoch: int = 7
+    ) -> None:
         self.node = node
         self.addresses = Addresses()
         self.addresses.announce(node, "127.0.0.1:0", "127.0.0.1:1")
         self.known: set[NodeId] = {N1, N2, N3}
         self.handshake = Handshake(
-            cluster, node, 7, b"hash", self.addresses, is_known=lambda other: other in self.known
+            cluster, node, epoch, b"hash", self.addresses, is_known=lambda other: other in self.known
         )
         self.frames: list[tuple[NodeId, Lane, bytes]] = []
         self.hellos: list[Hello] = []
+        self.failures: list[Exception] = []
         self.changes: list[tuple[NodeId, bool]] = []
         self.on_frame: Callable[[NodeId, Lane, bytes], None] = lambda *frame: self.frames.append(frame)
         self.links = PeerLinks(
@@ -44,6 +47,7 @@ class Node:
             settings,
             on_hello=self.hellos.append,
             on_link=lambda *change: self.changes.append(change),
+            on_fatal=self.failures.append,
         )
         self.port = 0
 
@@ -339,12 +343,88 @@ async def test_a_second_link_from_the_same_peer_replaces_the_first() -> None:
         second = await session.ws_connect(url)
         await second.send_bytes(encode([a.handshake.hello(Lane.CONTROL)]))
         assert isinstance(decode(await second.receive_bytes())[0], Hello)
-        assert (await first.receive()).type is not aiohttp.WSMsgType.BINARY
         await second.send_bytes(b"newest life")
+        assert (await first.receive()).type is not aiohttp.WSMsgType.BINARY
         await until(lambda: b.frames)
         await first.close()
         await second.close()
     await b.links.close()
+
+
+async def test_a_call_that_was_meant_for_another_node_leaves_the_link_alone() -> None:
+    """n2 has the address that n3 had, where n1 goes on looking for n3."""
+    a, b = Node(N1), Node(N2)
+    await b.listen()
+    async with running(a):
+        a.knows(b)
+        await until(lambda: a.links.counters.connects == len(Lane))
+        a.links.set_addresses(dict.fromkeys((N2, N3), f"127.0.0.1:{b.port}"))
+        await until(lambda: len(b.hellos) >= 5 * len(Lane))
+        assert a.changes == [(N2, True)]
+        assert a.links.send(N2, Lane.SNAPSHOT, b"still there")
+        await until(lambda: b.frames)
+    await b.links.close()
+
+
+async def test_a_second_process_of_a_running_node_is_refused_and_stops() -> None:
+    original, b = Node(N1), Node(N2)
+    clone = Node(N1, settings=LinkSettings(retry_min_s=0.01, retry_max_s=0.02, silence_s=0.05), epoch=8)
+    b.links._callers._silence_s = 3600
+    async with running(original, b), running(clone):
+        await until(lambda: original.links.counters.connects == len(Lane))
+        clone.knows(b)
+        await until(lambda: clone.failures or clone.changes)
+        assert (original.changes, original.failures, clone.changes) == ([(N2, True)], [], [])
+        assert {hello.epoch for hello in b.hellos} == {7}
+        assert str(clone.failures[0]).startswith("refused by node n2: node n1 runs twice: at 127.0.0.1:0")
+
+
+async def test_a_restarted_node_is_taken_at_once() -> None:
+    b = Node(N2)
+    b.links._callers._silence_s = 3600
+    await b.listen()
+    for epoch in (7, 8):
+        a = Node(N1, epoch=epoch)
+        async with running(a):
+            a.knows(b)
+            await until(lambda a=a: a.links.is_connected(N2))
+    await b.links.close()
+
+
+UPGRADE = (
+    b"GET /peer HTTP/1.1\r\nHost: n\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
+    b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
+)
+
+
+async def test_a_peer_that_hangs_up_during_the_handshake_leaves_no_traceback(caplog, monkeypatch) -> None:
+    prepare = aiohttp.web.WebSocketResponse.prepare
+
+    async def too_late(ws, request):
+        if request.transport is not None:
+            request.transport.abort()
+        return await prepare(ws, request)
+
+    monkeypatch.setattr(aiohttp.web.WebSocketResponse, "prepare", too_late)
+    await say_to_a_node(UPGRADE)
+    assert "no Hello" in caplog.text
+    assert "Traceback" not in caplog.text
+
+
+async def test_what_is_not_http_leaves_no_traceback(caplog) -> None:
+    assert b" 400 " in await say_to_a_node(b"GET /peer HTTP/9\x00\r\n\r\n")
+    assert "Traceback" not in caplog.text
+
+
+async def say_to_a_node(request: bytes) -> bytes:
+    b = Node(N2)
+    await b.listen()
+    reader, writer = await asyncio.open_connection("127.0.0.1", b.port)
+    writer.write(request)
+    answer = await reader.read()
+    writer.close()
+    await b.links.close()
+    return answer
 
 
 async def test_a_refusal_names_its_reason_to_the_dialler() -> None:
