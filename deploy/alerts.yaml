@@ -89,3 +89,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has nearly as many files open as it may: raise `ulimit -n`"
+
+      - alert: KvstoreCertificateExpires
+        expr: kv_certificate_expires_seconds < 14 * 86400 or kvgateway_certificate_expires_seconds < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "a certificate or authority of {{ $labels.instance }} expires within 14 days: its log says which"
+
+      - alert: KvstoreCertificateExpiresToday
+        expr: kv_certificate_expires_seconds < 86400 or kvgateway_certificate_expires_seconds < 86400
+        labels: {severity: critical}
+        annotations:
+          summary: "a certificate or authority of {{ $labels.instance }} expires within a day, or has expired: renew it"

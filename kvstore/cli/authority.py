@@ -5,15 +5,18 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NamedTuple
 
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvstore.tls.certificates import node_uri
+from kvstore.tls.dates import Period
 
 CLOCKS_DIFFER: Final = timedelta(minutes=5)
 """A new certificate counts from so long ago: other machines' clocks may be behind."""
@@ -81,10 +84,7 @@ def issue(
 
 def describe(pem: bytes) -> dict[str, Any]:
     """What people want to know of the first certificate. Raises ValueError if there is none."""
-    try:
-        certificate = x509.load_pem_x509_certificate(pem)
-    except ValueError:
-        raise ValueError("expected a PEM certificate") from None
+    certificate = _certificates(pem)[0]
     names: list[str] = []
     uses: list[str] = []
     for extension in certificate.extensions:
@@ -106,6 +106,46 @@ def describe(pem: bytes) -> dict[str, Any]:
         "days_left": left.days,
         "sha256": certificate.fingerprint(hashes.SHA256()).hex(),
     }
+
+
+def warnings(file: str, pem: bytes, ca_file: str, ca_pem: bytes) -> list[str]:
+    """Which certificates in `pem` end soon, and which of their authorities end soon or before the first one.
+    Of `ca_pem`, which may be empty, only the authorities that have signed one of them count.
+
+    Raises: ValueError."""
+    own, *chain = _certificates(pem)
+    above = [(file, each) for each in chain]
+    with suppress(ValueError):
+        signers = [each for each in _certificates(ca_pem) if _has_signed(each, [own, *chain])]
+        above += [(ca_file, each) for each in signers if each not in (own, *chain)]
+    found = [_warning(file, own)]
+    for place, each in above:
+        name, end = f"the authority {each.subject.rfc4514_string()!r} in {place}", each.not_valid_after_utc
+        is_earlier = end < own.not_valid_after_utc - CLOCKS_DIFFER
+        found.append(
+            _warning(name, each) or (f"{name} expires before {file}, on {end:%Y-%m-%d}" if is_earlier else "")
+        )
+    return [each for each in found if each]
+
+
+def _warning(name: str, certificate: x509.Certificate) -> str:
+    begins_at, ends_at = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    return Period(name, begins_at.timestamp(), ends_at.timestamp()).warning(datetime.now(UTC).timestamp())
+
+
+def _has_signed(authority: x509.Certificate, certificates: Sequence[x509.Certificate]) -> bool:
+    for each in certificates:
+        with suppress(ValueError, TypeError, InvalidSignature):
+            each.verify_directly_issued_by(authority)
+            return True
+    return False
+
+
+def _certificates(pem: bytes) -> list[x509.Certificate]:
+    try:
+        return x509.load_pem_x509_certificates(pem)
+    except ValueError:
+        raise ValueError("expected a PEM certificate") from None
 
 
 def _builder(

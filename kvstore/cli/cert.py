@@ -117,16 +117,19 @@ def client(settings: Settings, name: str, days: int, directory: Path, force: boo
 @click.argument("file", metavar="FILE")
 @pass_settings
 def show(settings: Settings, file: str) -> None:
-    """Tell whose certificate FILE holds, by which names, made by whom and until when.
+    """Tell whose certificate FILE holds, by which names, made by whom and until when. Warns if it
+    expires soon, or if an authority in FILE or in the ca.crt beside it expires soon or earlier.
 
     \b
     Example:
       kvctl cert show certs/n1.crt
     """
+    pem = Path(file).read_bytes()
     try:
-        facts = authority().describe(Path(file).read_bytes())
+        facts = authority().describe(pem)
     except ValueError as error:
         raise Failure(f"{file}: {error}", exit_codes.USAGE) from error
+    _warn(Path(file), pem)
     if settings.form() in ("json", "jsonl"):
         (output.document if settings.form() == "json" else output.line)(facts)
         return
@@ -176,6 +179,16 @@ def _write(settings: Settings, directory: Path, name: str, made: Made, *, force:
     for path, content in files.items():
         _replace(path, content, mode=0o600 if path.suffix == ".key" else 0o644)
     hint(f"wrote {' and '.join(map(str, files))}", is_quiet=settings.is_quiet)
+    _warn(Path(directory, f"{name}.crt"), made.certificate)
+
+
+def _warn(file: Path, pem: bytes) -> None:
+    """Also where no person listens: a script that renews certificates has a log."""
+    ca_file, ca_pem = file.with_name("ca.crt"), b""
+    with suppress(OSError):
+        ca_pem = ca_file.read_bytes()
+    for warning in authority().warnings(str(file), pem, str(ca_file), ca_pem):
+        click.echo(f"warning: {warning}", err=True)
 
 
 def _replace(path: Path, content: bytes, mode: int) -> None:

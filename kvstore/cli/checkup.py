@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.cli.answers import shard_name
 from kvstore.cli.survey import Survey, quantile
+from kvstore.tls.dates import EXPIRED, NOT_YET_VALID
 
 OK, WARNING, FAILED = "ok", "warning", "FAILED"
 
@@ -250,6 +251,15 @@ def _clocks(_before: Survey, now: Survey) -> Finding:
     return Finding("clocks", OK, "the nodes agree to some seconds")
 
 
+def _certificates(_before: Survey, now: Survey) -> Finding:
+    ending = _troubles(now, "certificates")
+    if not ending:
+        return Finding("certificates", OK, "no node has one that expires soon")
+    invalid = [each for each in ending if EXPIRED in each or NOT_YET_VALID in each]
+    step = "renew them (kvctl cert), and take an old authority out of its file; no restart is needed"
+    return Finding("certificates", FAILED if invalid else WARNING, _some(invalid or ending), step)
+
+
 def _versions(_before: Survey, now: Survey) -> Finding:
     releases: dict[str, list[str]] = {}
     for each in now.nodes:
@@ -285,6 +295,7 @@ def _others(_before: Survey, now: Survey) -> Finding:
         "leaders_known",
         "restored",
         "state_hash",
+        "certificates",
     }
     found = [f"{_name(each)}: {_told(each)}" for each in _all_troubles(now) if each.get("name") not in told]
     if found:
@@ -306,6 +317,7 @@ _CHECKS: Final[tuple[Callable[[Survey, Survey], Finding], ...]] = (
     _processor,
     _files,
     _clocks,
+    _certificates,
     _versions,
     _settings,
     _others,

@@ -5,11 +5,14 @@ from __future__ import annotations
 import argparse
 import logging
 import os
+import signal
 import sys
 from collections.abc import Sequence
+from datetime import UTC, datetime
 
 from kvstore import __version__
 from kvstore.config import ConfigError
+from kvstore.gateway.certificates import GatewayCertificates
 from kvstore.gateway.loading import Source, as_config_error, load
 from kvstore.gateway.reading import printable
 from kvstore.node.runtime.log_lines import LogLines
@@ -19,6 +22,8 @@ STDERR = 2
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
+    # SIGHUP asks for files to be read again. It must not end a process that is still starting.
+    signal.signal(signal.SIGHUP, lambda number, frame: None)
     sys.exit(run(sys.argv[1:] if arguments is None else arguments))
 
 
@@ -48,7 +53,8 @@ def run(arguments: Sequence[str]) -> int:
         _complain(str(error))
         return USAGE
     settings = loaded.settings
-    for warning in settings.warnings():
+    certificates = GatewayCertificates(loaded.certificate, loaded.store_dates)
+    for warning in settings.warnings() + certificates.warnings(datetime.now(UTC).timestamp()):
         _complain(f"{settings.file}: {warning}" if warning in settings.flaws else f"warning: {warning}")
     if settings.flaws:
         return USAGE

@@ -14,7 +14,8 @@ import msgspec
 from kvstore.config import ConfigError
 from kvstore.gateway.reading import parse
 from kvstore.gateway.settings import Settings
-from kvstore.tls.certificates import Certificate, CertificateError, Files, client_context
+from kvstore.tls.certificates import Certificate, CertificateError, Files, client_context, client_dates
+from kvstore.tls.dates import Dates
 
 log = logging.getLogger(__name__)
 
@@ -37,6 +38,7 @@ class Loaded(NamedTuple):
     certificate: Certificate | None
     """For callers."""
     store_tls: ssl.SSLContext | None
+    store_dates: Dates | None
 
 
 def load(source: Source) -> Loaded:
@@ -48,7 +50,7 @@ def load(source: Source) -> Loaded:
     if (path := _keys_file(settings)) is not None:
         jwks = _content(path, name, "jwt.keys")
         settings = _with_flaw_of_keys(settings, path, jwks)
-    return Loaded(settings, content, jwks, _certificate(settings), _store_tls(settings))
+    return Loaded(settings, content, jwks, _certificate(settings), *_store_tls(settings))
 
 
 def _with_flaw_of_keys(settings: Settings, path: str, jwks: bytes) -> Settings:
@@ -75,13 +77,13 @@ def _certificate(settings: Settings) -> Certificate | None:
         raise ConfigError(settings.file, "tls", str(error)) from None
 
 
-def _store_tls(settings: Settings) -> ssl.SSLContext | None:
+def _store_tls(settings: Settings) -> tuple[ssl.SSLContext | None, Dates | None]:
     tls = settings.store_tls
     if tls is None:
-        return None
+        return None, None
     paths = [path and _resolved(settings, path) for path in (tls.ca, tls.certificate, tls.key)]
     try:
-        return client_context(*paths)
+        return client_context(*paths), client_dates(*paths)
     except CertificateError as error:
         raise ConfigError(settings.file, "store_tls", str(error)) from None
 

@@ -51,6 +51,12 @@ class GatewayMetrics:
         self.refused = self._number(
             "kvgateway_http_refused_total", "Requests that could not be read.", "counter"
         )
+        self.certificate_expires = self._number(
+            "kvgateway_certificate_expires_seconds",
+            "Until the first certificate or authority of this setting expires.",
+            "gauge",
+            ("setting",),
+        )
         self.is_config_good = self._number(
             "kvgateway_config_good", "0 while the configuration file holds a mistake.", "gauge"
         )

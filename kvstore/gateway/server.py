@@ -22,6 +22,7 @@ from kvstore.gateway.admin import Admin, Readiness
 from kvstore.gateway.assembly import Parts, assemble
 from kvstore.gateway.backends.breaker import Breaker
 from kvstore.gateway.backends.target import Target
+from kvstore.gateway.certificates import GatewayCertificates
 from kvstore.gateway.chain import Chain
 from kvstore.gateway.gateway import DateLine, Gateway
 from kvstore.gateway.journal import Entry, Journal
@@ -70,7 +71,7 @@ class Server:
         self._config_problem = ""
         name = f"{random.getrandbits(32):08x}"
         self._wall_s = wall_s = time.time  # noqa: TID251 - tokens and people tell it
-        self._certificate = loaded.certificate
+        self._certificates = GatewayCertificates(loaded.certificate, loaded.store_dates)
         endpoints = loaded.settings.store_endpoints
         self._store = Store(endpoints, loaded.settings.store_token, loaded.store_tls) if endpoints else None
         self._parts = Parts(
@@ -113,7 +114,7 @@ class Server:
         self._loop.add_signal_handler(signal.SIGHUP, self._hangup.set)
         settings = self._loaded.settings
         self._keys.fetch()
-        tls = None if self._certificate is None else TlsPort(self._certificate.accepting)
+        tls = None if self._certificates.own is None else TlsPort(self._certificates.own.accepting)
         await _listen(self._http, "listen", settings.listen, is_shared=True, tls=tls)
         # Last: who hears there that this is ready may come at once.
         await _listen(self._admin, "admin", settings.admin, is_shared=False)
@@ -158,8 +159,7 @@ class Server:
                     await self._hangup.wait()
             is_asked = self._hangup.is_set()
             self._hangup.clear()
-            if self._certificate is not None:
-                await asyncio.to_thread(self._certificate.refresh, self._wall_s())
+            await asyncio.to_thread(self._certificates.refresh, self._wall_s(), is_asked)
             found = await self._contents()
             # A mistake may be repaired where nobody looks: in a file that only the new configuration names.
             is_due = found != seen or bool(self._config_problem)
@@ -216,14 +216,12 @@ class Server:
         for name in ("listen", "tls", "admin", "store", "store_tls", "store_token"):
             if getattr(settings, name) != getattr(self._started_with, name):
                 found.append(f"{name} has changed: that takes a restart")
-        if self._certificate is not None and (dates := self._certificate.warning(self._wall_s())):
-            found.append(dates)
         return found
 
     # --- what is told of it -----------------------------------------------------------------------
 
     def _readiness(self) -> Readiness:
-        warnings = self._warnings(self._loaded.settings)
+        warnings = self._warnings(self._loaded.settings) + self._certificates.warnings(self._wall_s())
         if self._config_problem:
             warnings.append(f"the configuration stays as it was: {self._config_problem}")
         for target in self._parts.registry.targets:
@@ -247,6 +245,8 @@ class Server:
         self._journal.flush()
         metrics = self._metrics
         metrics.show(self._parts.registry)
+        for setting, left_s in self._certificates.seconds_left(self._wall_s()).items():
+            metrics.certificate_expires.of(setting).value = left_s
         metrics.connections.of().value = self._http.connection_count
         metrics.dropped.of().value = self._http.dropped
         metrics.refused.of().value = self._http.refused

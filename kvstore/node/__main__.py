@@ -3,6 +3,7 @@
 import argparse
 import logging
 import os
+import signal
 import sys
 from collections.abc import Sequence
 from typing import Any
@@ -19,6 +20,8 @@ STDERR = 2
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
+    # SIGHUP asks for files to be read again. It must not end a process that is still starting.
+    signal.signal(signal.SIGHUP, lambda number, frame: None)
     sys.exit(run(sys.argv[1:] if arguments is None else arguments))
 
 

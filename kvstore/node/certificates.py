@@ -36,21 +36,33 @@ class NodeCertificates:
     def warning(self) -> str:
         """What an operator should know of their dates; empty if nothing."""
         now = self._wall_clock()
-        return "; ".join(told for each in self._used().values() if (told := each.warning(now)))
+        # Both ports often have the same files.
+        return "; ".join(dict.fromkeys(filter(None, (each.warning(now) for each in self._used().values()))))
 
     def seconds_left(self) -> dict[str, float]:
-        """Until the end of each, by port."""
+        """By port: until its certificate, or an authority that it depends on, ends."""
         now = self._wall_clock()
-        return {port: each.shown.ends_at - now for port, each in self._used().items()}
+        return {port: each.shown.dates.seconds_left(now) for port, each in self._used().items()}
 
     def keep_fresh(self, runtime: Runtime) -> None:
         """Read changed files from now on."""
-        if not self._used():
-            return
+        if self._used():
+            self._refresh(runtime, lambda: runtime.call_later(REFRESH_S, lambda: self.keep_fresh(runtime)))
 
+    def reload(self, runtime: Runtime) -> None:
+        """An operator asks for the files to be read now. The log says what came of it."""
+        what = (
+            "reading the certificates again"
+            if self._used()
+            else "this node has no certificates to read again"
+        )
+        log.info("SIGHUP: %s; other changes of the configuration take a restart", what)
+        self._refresh(runtime, lambda: None, is_asked=True)
+
+    def _refresh(self, runtime: Runtime, then: Callable[[], object], *, is_asked: bool = False) -> None:
         def refresh() -> None:
             for each in self._used().values():
-                each.refresh(self._wall_clock())
+                each.refresh(self._wall_clock(), is_asked=is_asked)
 
         def go_on(_result: object, error: BaseException | None) -> None:
             if error is not None:
@@ -59,12 +71,9 @@ class NodeCertificates:
                 self._warned = warning
                 if warning:
                     log.warning("%s", warning)
-            runtime.call_later(REFRESH_S, read_again)
+            then()
 
-        def read_again() -> None:
-            runtime.in_thread(refresh, go_on, lane="certificates")
-
-        read_again()
+        runtime.in_thread(refresh, go_on, lane="certificates")
 
     def _used(self) -> dict[str, Certificate]:
         found = {"client": self.client, "peer": self.peer}

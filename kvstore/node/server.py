@@ -186,6 +186,7 @@ class Server:
         loop.set_exception_handler(self._on_loop_error)
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stopping.set)
+        loop.add_signal_handler(signal.SIGHUP, self._certificates.reload, self._runtime)
         await self._listen()
         self._handshake.cluster_id = self._node.boot.identity.cluster_id
         self._node.on_member = self._on_member

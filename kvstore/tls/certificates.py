@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import logging
 import ssl
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from kvstore.tls.dates import Dates, Described, authority_periods, chain_periods
+
 log = logging.getLogger(__name__)
 
-WARNING_S: Final = 14 * 86_400.0
-"""How long before its end a certificate is worth a warning."""
 _NO_CHECK_TIME: Final = 0x200000
 """X509_V_FLAG_NO_CHECK_TIME, which Python has no name for."""
 _FIRST_CERTIFICATE_END: Final = "-----END CERTIFICATE-----"
@@ -41,8 +42,9 @@ class Shown(NamedTuple):
     """Judges the authority and the dates of a server's certificate, not its name."""
     begins_at: float
     ends_at: float
-    """Seconds since 1970."""
+    """Seconds since 1970, between which the certificate and its intermediate authorities are all valid."""
     uris: tuple[str, ...]
+    dates: Dates
 
 
 class Certificate:
@@ -59,36 +61,38 @@ class Certificate:
         self._uri = uri
         self._seen = _contents(files)
         self.shown = self._load()
+        self._next: Shown | None = None
+        """What the files hold, while it is not valid and the one in use is."""
 
-    def refresh(self, now: float) -> None:
-        """`now` is wall-clock time. Of a change that is no good only the log hears, once."""
+    def refresh(self, now: float, *, is_asked: bool = False) -> None:
+        """`now` is wall-clock time. A change that cannot be used is logged once, and again if a
+        refresh `is_asked` for. A certificate that is not valid yet is taken over as soon as it is."""
         seen = _contents(self._files)
-        if seen == self._seen:
+        is_new = is_asked or seen != self._seen
+        if is_new:
+            self._seen, self._next = seen, None
+            try:
+                self._next = self._load()
+            except CertificateError as error:
+                log.error("the new certificate is not used, the old one stays: %s", error)
+        loaded, name = self._next, self._files.certificate
+        if loaded is None:
             return
-        self._seen = seen
-        try:
-            loaded = self._load()
-            if not loaded.begins_at <= now < loaded.ends_at and self.shown.ends_at > now:
-                raise CertificateError(f"{self._files.certificate} is not valid at this time")
-        except CertificateError as error:
-            log.error("the new certificate is not used, the old one stays: %s", error)
-            return
-        self.shown = loaded
-        log.info("%s was read again", self._files.certificate)
+        if loaded.begins_at <= now < loaded.ends_at or self.shown.ends_at <= now:
+            self.shown, self._next = loaded, None
+            log.info("%s was read again", name)
+        elif is_new and now < loaded.begins_at:
+            log.warning("the new %s is used once it is valid, in %.0f s", name, loaded.begins_at - now)
+        elif is_new:
+            log.error("the new certificate is not used, the old one stays: %s", loaded.dates.warning(now))
 
     def accepting(self) -> ssl.SSLContext:
         """For the next connection that comes in."""
         return self.shown.accepting
 
     def warning(self, now: float) -> str:
-        """What an operator should know of its dates; empty if nothing."""
-        shown, name = self.shown, self._files.certificate
-        if now < shown.begins_at:
-            return f"{name} is not valid yet"
-        left_s = shown.ends_at - now
-        if left_s <= 0:
-            return f"{name} has expired"
-        return f"{name} expires in {left_s / 86_400:.0f} days" if left_s < WARNING_S else ""
+        """What an operator should know of its dates and those of its authorities; empty if nothing."""
+        return self.shown.dates.warning(now)
 
     def _load(self) -> Shown:
         files = self._files
@@ -103,13 +107,17 @@ class Certificate:
         accepting.options |= ssl.OP_NO_RENEGOTIATION
         if files.ca is not None:
             accepting.verify_mode = ssl.CERT_REQUIRED if self._is_mutual else ssl.CERT_OPTIONAL
-        own = _described(files)
+        own = _described(files.certificate, files.key, is_server=True)
         uris = uris_of(own)
         if self._uri is not None and self._uri not in uris:
             found = ", ".join(uris) or "no such name"
             raise CertificateError(f"{files.certificate}: expected the name {self._uri}, found {found}")
-        begins_at, ends_at = (ssl.cert_time_to_seconds(own[name]) for name in ("notBefore", "notAfter"))
-        return Shown(accepting, dialling, begins_at, ends_at, uris)
+        chain = _chain(own, files.certificate)
+        periods = chain_periods(files.certificate, chain)
+        begins_at, ends_at = max(each.begins_at for each in periods), min(each.ends_at for each in periods)
+        if files.ca is not None:
+            periods = authority_periods(files.ca, _authorities(files.ca), chain) + periods
+        return Shown(accepting, dialling, begins_at, ends_at, uris, Dates(tuple(periods)))
 
 
 def node_uri(cluster: str, node: str) -> str:
@@ -139,11 +147,26 @@ def client_context(
     """
     context = ssl.create_default_context() if ca is None else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    if ca is not None:
+    if ca is None:
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    else:
         load_authorities(context, ca)
     if certificate is not None:
         load_chain(context, certificate, key or certificate)
     return context
+
+
+def client_dates(ca: str | None = None, certificate: str | None = None, key: str | None = None) -> Dates:
+    """Of the files of a `client_context`. Raises: CertificateError."""
+    chain, periods = list[Described](), []
+    if certificate is not None:
+        # Only the other side judges a client's certificate. One that cannot be described here has no dates.
+        with suppress(CertificateError):
+            chain = _chain(_described(certificate, key or certificate, is_server=False), certificate)
+        periods = chain_periods(certificate, chain)
+    if ca is not None:
+        periods = authority_periods(ca, _authorities(ca), chain) + periods
+    return Dates(tuple(periods))
 
 
 def load_chain(context: ssl.SSLContext, certificate: str, key: str) -> None:
@@ -163,8 +186,11 @@ def load_chain(context: ssl.SSLContext, certificate: str, key: str) -> None:
 
 
 def load_authorities(context: ssl.SSLContext, ca: str) -> None:
-    """Raises: CertificateError."""
+    """Trust each certificate in `ca`, also an intermediate authority without its root, as curl and Go do.
+
+    Raises: CertificateError."""
     _read(ca)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     try:
         context.load_verify_locations(ca)
     except ssl.SSLError as error:
@@ -186,26 +212,39 @@ def _read(path: str) -> bytes:
         raise CertificateError(f"{path}: {error.strerror or error}") from error
 
 
-def _described(files: Files) -> dict[str, Any]:
+def _chain(own: Described, file: str) -> list[Described]:
+    return [own, *(each for each in _authorities(file) if each != own)]
+
+
+def _authorities(file: str) -> list[Described]:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    load_authorities(context, file)
+    return list(context.get_ca_certs())
+
+
+def _described(certificate: str, key: str, *, is_server: bool) -> dict[str, Any]:
     """The first certificate of the file, as `getpeercert` describes what the other side of a connection has
-    shown. Python describes no others, so both sides of one are played here."""
-    first, _, _ = _read(files.certificate).decode("latin-1").partition(_FIRST_CERTIFICATE_END)
-    first = first[first.index("-----BEGIN CERTIFICATE-----") :] + _FIRST_CERTIFICATE_END
+    shown. Python describes no others but authorities, so both sides of a connection are played here."""
     server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    load_chain(server, files.certificate, files.key)
     client.check_hostname = False
-    client.load_verify_locations(cadata=first)
-    client.verify_flags = ssl.VerifyFlags(ssl.VERIFY_X509_PARTIAL_CHAIN | _NO_CHECK_TIME)
+    for context in (server, client):
+        load_chain(context, certificate, key)
+        context.verify_mode = ssl.CERT_NONE
+    judge = client if is_server else server
+    first, _, _ = _read(certificate).decode("latin-1").partition(_FIRST_CERTIFICATE_END)
+    judge.load_verify_locations(
+        cadata=first[first.index("-----BEGIN CERTIFICATE-----") :] + _FIRST_CERTIFICATE_END
+    )
+    judge.verify_mode = ssl.CERT_REQUIRED
+    judge.verify_flags = ssl.VerifyFlags(ssl.VERIFY_X509_PARTIAL_CHAIN | _NO_CHECK_TIME)
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     asking = client.wrap_bio(to_client, to_server)
     answering = server.wrap_bio(to_server, to_client, server_side=True)
     try:
-        for side in (asking, answering, asking):
-            try:
+        for side in (asking, answering) * 2:
+            with suppress(ssl.SSLWantReadError):
                 side.do_handshake()
-            except ssl.SSLWantReadError:
-                continue
     except ssl.SSLError as error:
-        told = getattr(error, "verify_message", "") or error.reason
-        raise CertificateError(f"{files.certificate} is no certificate for a server: {told}") from error
-    return asking.getpeercert() or {}
+        told, role = getattr(error, "verify_message", "") or error.reason, "server" if is_server else "client"
+        raise CertificateError(f"{certificate} is no certificate for a {role}: {told}") from error
+    return (asking if is_server else answering).getpeercert() or {}

@@ -37,6 +37,7 @@ def test_callers_speak_tls_and_the_certificate_is_renewed_without_a_restart(tmp_
         assert users.asked == ["/a"]
 
         assert "gw.crt expires in 3 days" in running.readiness()["warnings"][0]
+        assert b'kvgateway_certificate_expires_seconds{setting="tls"} 25' in running.admin("/metrics")[1]
         made.node("gw")
         until(lambda: running.readiness()["warnings"] == [])
         shown = ssl.get_server_certificate(("127.0.0.1", running.port))

@@ -3,6 +3,11 @@
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID
+
 from kvstore.cli import authority
 from kvstore.tls.certificates import Files
 
@@ -11,7 +16,7 @@ class Certificates:
     def __init__(self, directory: Path, cluster: str = "demo") -> None:
         directory.mkdir(exist_ok=True)
         self.directory = directory
-        self._made = authority.make_ca(cluster, 30)
+        self._made = authority.make_ca(cluster, 3650)
         self.ca = str(directory / "ca.crt")
         Path(self.ca).write_bytes(self._made.certificate)
 
@@ -29,3 +34,33 @@ class Certificates:
         Path(files.certificate).write_bytes(made.certificate)
         Path(files.key).write_bytes(made.key)
         return files
+
+
+def signed(name, issuer=None, *, days=30, is_authority=False, for_client=False):
+    """A certificate and its key, as other authorities make them. Negative `days` have passed."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
+    now = datetime.now(UTC)
+    builder = (
+        x509.CertificateBuilder(issuer[0].subject if issuer else subject, subject, key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(now - timedelta(days=100))
+        .not_valid_after(now + timedelta(days=days))
+        .add_extension(x509.BasicConstraints(is_authority, None), critical=True)
+        .add_extension(x509.SubjectAlternativeName([x509.DNSName("localhost")]), critical=False)
+    )
+    if for_client:
+        builder = builder.add_extension(
+            x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH]), critical=False
+        )
+    return builder.sign(issuer[1] if issuer else key, hashes.SHA256()), key
+
+
+def written(directory: Path, chain, authorities) -> Files:
+    """What `signed` has made, as own.crt, own.key and ca.crt."""
+    pem = serialization.Encoding.PEM
+    for name, made in (("own.crt", chain), ("ca.crt", authorities)):
+        (directory / name).write_bytes(b"".join(each.public_bytes(pem) for each, _ in made))
+    key = chain[0][1].private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    (directory / "own.key").write_bytes(key)
+    return Files(*(str(directory / name) for name in ("own.crt", "own.key", "ca.crt")))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import ssl
 from collections.abc import Callable
 from ipaddress import ip_address
 from typing import Final
@@ -14,6 +13,7 @@ from kvstore.gateway.backends.breaker import Breaker
 from kvstore.gateway.backends.connection import BackendConnection
 from kvstore.gateway.backends.failures import BackendFailure, BackendTimeout
 from kvstore.gateway.failure_log import FailureLog
+from kvstore.tls.certificates import client_context
 
 NAME_S: Final = 5.0
 """A connection to a host name is reused for this long. The next one looks the name up again, so that a busy
@@ -38,7 +38,7 @@ class Target:
         self._host, self._port = host.strip("[]"), int(port)
         self._age_s_max = math.inf if _is_address(self._host) else NAME_S
         self._failures = FailureLog(log)
-        self._tls = ssl.create_default_context() if scheme == "https" else None
+        self._tls = client_context() if scheme == "https" else None
         self._idle: list[BackendConnection] = []
         self._connections: set[BackendConnection] = set()
         self._openings: set[asyncio.Task[None]] = set()

@@ -227,7 +227,7 @@ class NodeMetrics:
         self.disk_free_bytes = self._gauge("kv_disk_free_bytes", "Free bytes where the data directory is.")
         self.certificate_expires_seconds = self._gauge(
             "kv_certificate_expires_seconds",
-            "Until the certificate shown at this port is no longer valid.",
+            "Until the certificate of this port, or an authority that it depends on, expires.",
             ("port",),
         )
         self.disk_full = self._gauge(

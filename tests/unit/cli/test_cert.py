@@ -70,3 +70,14 @@ def test_without_an_authority_the_next_step_is_named(tmp_path: Path) -> None:
     refused = run_kvctl("cert", "client", "ann", "--dir", str(tmp_path))
     assert refused.exit_code == 2
     assert "next: kvctl cert ca makes it" in refused.stderr
+
+
+@pytest.mark.parametrize(
+    ("days", "warning"), [(2, "expires in 2 days"), (100, "expires before "), (3650, None)]
+)
+def test_an_authority_that_ends_before_its_certificate_is_warned_of(tmp_path: Path, days, warning) -> None:
+    assert run_kvctl("cert", "ca", "--days", str(days), "--dir", str(tmp_path)).exit_code == 0
+    for words in (("client", "ann", "--dir", str(tmp_path)), ("show", f"{tmp_path}/ann.crt")):
+        done = run_kvctl("cert", *words)
+        assert done.exit_code == 0
+        assert f"ca.crt {warning}" in done.stderr if warning else "warning" not in done.stderr

@@ -1,6 +1,7 @@
 """A node's own certificates: found beside cluster.yaml, read again, and warned of."""
 
 import logging
+import time
 from pathlib import Path
 
 import pytest
@@ -62,7 +63,16 @@ def test_changed_files_are_read_again_in_time_and_the_end_is_announced(
         found.keep_fresh(runtime)
         runtime.run(2 * REFRESH_S)
     assert [record.getMessage() for record in caplog.records] == [found.warning()]
-    assert found.warning().count("n1.crt expires in 13 days") == 2
+    assert found.warning().count("n1.crt expires in 13 days") == 1
     made.node("n1", days=60)
     runtime.run(REFRESH_S)
     assert found.warning() == ""
+
+
+def test_an_operator_has_the_files_read_at_once(config: Config, made: Certificates) -> None:
+    made.node("n1", days=20)
+    found, runtime = load(config, N1, time.time), FakeRuntime()
+    made.node("n1", days=60)
+    found.reload(runtime)
+    runtime.run(REFRESH_S / 10)
+    assert found.seconds_left()["peer"] > 59 * DAY_S

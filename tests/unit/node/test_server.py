@@ -19,6 +19,7 @@ from kvstore.config import parse_config
 from kvstore.errors import Fatal
 from kvstore.node import server
 from kvstore.types import NodeId
+from tests.support.processes import until
 
 WAIT_S = 60.0
 
@@ -163,3 +164,26 @@ def test_limits_of_the_http_server_come_from_the_configuration() -> None:
     limits = server._http_limits(config)
     assert (limits.connections_max, limits.connections_per_address_max, limits.idle_s) == (17, 5, 3)
     assert limits.body_bytes_max == config.limits.batch_bytes_max
+
+
+def test_sighup_does_not_end_a_node(tmp_path: Path) -> None:
+    node = Process(tmp_path)
+    with node.running() as process:
+        node.wait_until_ready(process)
+        process.send_signal(signal.SIGHUP)
+        until(lambda: process.poll() is not None or "SIGHUP" in node.log.read_text())
+        assert process.poll() is None
+        assert node.ask("GET", "/readyz")[0] == 200
+
+
+@pytest.mark.parametrize("program", ["kvstore.node", "kvstore.gateway"])
+def test_sighup_does_not_end_a_start(tmp_path: Path, program: str) -> None:
+    """The configuration is a pipe, so that the signal comes while it is read."""
+    os.mkfifo(file := tmp_path / "config")
+    options = ["--node", "n1"] if program == "kvstore.node" else []
+    with subprocess.Popen(
+        [sys.executable, "-m", program, "--config", file, *options], cwd=tmp_path
+    ) as process:
+        with file.open("w"):
+            process.send_signal(signal.SIGHUP)
+        assert process.wait(WAIT_S) == 2, "the empty file is refused"
