@@ -86,10 +86,10 @@ class Server:
             LinkSettings(outbox_bytes_max=config.limits.peer_outbox_bytes_max),
             on_hello=lambda hello: self._node.on_hello(hello),
             on_link=lambda node, is_up: self._node.greet(node) if is_up else None,
-            on_fatal=self._on_fatal,
             seeds={NodeId(each.id): each.peer for each in config.nodes},
             tls=self._peer_tls(),
         )
+        self._links.on_fatal = self._on_fatal
         self._engines = self._make_engines()
         self._node = self._make_node()
         self._node.certificates = self._certificates

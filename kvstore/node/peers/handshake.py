@@ -124,6 +124,10 @@ class Handshake:
             self._speaks_tls,
         )
 
+    def is_own(self, hello: Hello) -> bool:
+        """This process has dialled itself: it has the address that another node had."""
+        return (hello.node, hello.epoch) == (self.node, self._epoch)
+
     def refusal_of_caller(self, theirs: Hello) -> str | None:
         """As `refusal`, for a node that dials this one. Removed nodes may be dialled, to be told so."""
         if self.cluster_id and self.is_removed(theirs.node):

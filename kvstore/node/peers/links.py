@@ -180,7 +180,6 @@ class PeerLinks:
     `on_frame(node, lane, frame)` is called on the loop for every frame; a `PeerProtocolError` out of it
     closes that link, anything else goes to the loop's exception handler. `on_hello` is told of every
     accepted peer, for its address; `on_link(node, is_up)` when the control link to a peer comes or goes.
-    `on_fatal` is called when a peer keeps hearing another process of this node: this one must stop.
     `seeds` are the addresses of the seed list, tried in turn with those of `set_addresses`: all nodes may
     have moved at once, and then nobody is left to tell where to. Removed nodes among them are dialled as
     often as others: emptied ones could found a second cluster with that list.
@@ -195,7 +194,6 @@ class PeerLinks:
         *,
         on_hello: Callable[[Hello], None] = lambda hello: None,
         on_link: Callable[[NodeId, bool], None] = lambda node, is_up: None,
-        on_fatal: Callable[[Fatal], None] = lambda error: None,
         seeds: Mapping[NodeId, str] | None = None,
         tls: LinkTls | None = None,
     ) -> None:
@@ -206,7 +204,6 @@ class PeerLinks:
         self._on_frame = on_frame
         self._on_hello = on_hello
         self._on_link = on_link
-        self._on_fatal = on_fatal
         self._rng = rng
         self._settings = settings or LinkSettings()
         self._addresses: dict[NodeId, str] = {}
@@ -221,6 +218,8 @@ class PeerLinks:
         self._complaints: dict[tuple[NodeId, str], float] = {}
         self.problems: dict[NodeId, str] = {}
         """Why there is no link to a node."""
+        self.on_fatal: Callable[[Fatal], None] = lambda error: None
+        """Called when a peer keeps hearing another process of this node: this one must stop."""
 
     # ---- Transport -------------------------------------------------------------------------------
 
@@ -399,7 +398,7 @@ class PeerLinks:
         now = boottime()
         if now - self._second_since.setdefault(node, now) > 2 * self._settings.silence_s:
             advice = "Run only the original: a copy of its data directory lacks what it has acknowledged"
-            self._on_fatal(Fatal(f"refused by node {node}: {answer.reason}. {advice}"))
+            self.on_fatal(Fatal(f"refused by node {node}: {answer.reason}. {advice}"))
 
     async def _connect(self, address: str) -> aiohttp.ClientWebSocketResponse:
         """By TLS where this node has it; plain only if the other side has none and that is allowed."""
@@ -479,6 +478,9 @@ class PeerLinks:
         theirs = _single(await ws.receive())
         if not isinstance(theirs, Hello):
             raise PeerProtocolError(f"first message is a {type(theirs).__name__}")
+        if self._handshake.is_own(theirs):
+            await ws.send_bytes(peer.encode([theirs]))
+            return None
         shown = None if request.transport is None else request.transport.get_extra_info("ssl_object")
         reason = (
             self._handshake.refusal_of_caller(theirs)

@@ -20,6 +20,7 @@ from tests.support.steady_clock import ignore_stalls
 
 N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
 QUICK = LinkSettings(retry_min_s=0.01, retry_max_s=0.05, hello_s=1.0)
+PATIENT = LinkSettings(retry_min_s=0.01, retry_max_s=0.05, silence_s=3600)
 
 
 class Node:
@@ -47,8 +48,8 @@ class Node:
             settings,
             on_hello=self.hellos.append,
             on_link=lambda *change: self.changes.append(change),
-            on_fatal=self.failures.append,
         )
+        self.links.on_fatal = self.failures.append
         self.port = 0
 
     async def listen(self, port: int = 0) -> None:
@@ -366,10 +367,17 @@ async def test_a_call_that_was_meant_for_another_node_leaves_the_link_alone() ->
     await b.links.close()
 
 
+async def test_a_node_that_finds_itself_at_an_old_address_suspects_no_other_process(caplog) -> None:
+    a = Node(N1)
+    async with running(a):
+        a.links.set_addresses({N3: f"127.0.0.1:{a.port}"})
+        await until(lambda: N3 in a.links.problems)
+    assert caplog.messages == [f"peer n3: the node at 127.0.0.1:{a.port} is n1"]
+
+
 async def test_a_second_process_of_a_running_node_is_refused_and_stops() -> None:
-    original, b = Node(N1), Node(N2)
+    original, b = Node(N1), Node(N2, settings=PATIENT)
     clone = Node(N1, settings=LinkSettings(retry_min_s=0.01, retry_max_s=0.02, silence_s=0.05), epoch=8)
-    b.links._callers._silence_s = 3600
     async with running(original, b), running(clone):
         await until(lambda: original.links.counters.connects == len(Lane))
         clone.knows(b)
@@ -380,8 +388,7 @@ async def test_a_second_process_of_a_running_node_is_refused_and_stops() -> None
 
 
 async def test_a_restarted_node_is_taken_at_once() -> None:
-    b = Node(N2)
-    b.links._callers._silence_s = 3600
+    b = Node(N2, settings=PATIENT)
     await b.listen()
     for epoch in (7, 8):
         a = Node(N1, epoch=epoch)
