@@ -10,12 +10,13 @@ RING_POINTS_MAX = 20_000
 """Per node; more slow every placement down and even nothing out."""
 
 
-def contradictions(config: Config) -> Iterator[tuple[str, str]]:
-    """Path and problem of each."""
+def contradictions(config: Config, *, is_founded: bool = False) -> Iterator[tuple[str, str]]:
+    """Path and problem of each. Once the cluster `is_founded`, `replication` has no effect and `nodes` need
+    not name all nodes."""
     yield from _contradictions_of_nodes(config)
-    if config.replication % 2 == 0:
+    if not is_founded and config.replication % 2 == 0:
         yield "replication", f"expected an odd number, found {config.replication}: an even one only adds cost"
-    if config.replication > len(config.nodes):
+    if not is_founded and config.replication > len(config.nodes):
         yield "replication", f"expected at most the {len(config.nodes)} nodes there are"
     if config.shards & (config.shards - 1):
         yield "shards", f"expected a power of two, found {config.shards}"

@@ -26,6 +26,8 @@ from kvstore.config.yaml_text import read_yaml, shown
 
 ENVIRONMENT_PREFIX = "KVSTORE_"
 _IN_FILE_ONLY = ("nodes", "tls", "auth")
+_OPTIONS = ("config", "join", "node", "data", "client", "peer", "bind", "zone", "weight", "log_level")
+"""Of kvstored. `host` and `token` are left out: programs that use the store often have such variables."""
 
 _OF_A_SERVICE = re.compile(
     r"KVSTORE(_[A-Z0-9_]+?)?_"
@@ -36,9 +38,14 @@ _OF_A_SERVICE = re.compile(
 
 
 def parse_config(
-    content: str | bytes, *, file: str = "cluster.yaml", environment: Mapping[str, str] | None = None
+    content: str | bytes,
+    *,
+    file: str = "cluster.yaml",
+    environment: Mapping[str, str] | None = None,
+    is_founded: bool = False,
 ) -> Config:
-    """Read a configuration. `file` is only named in messages. Raises `ConfigError`."""
+    """Read a configuration. `file` is only named in messages. `is_founded`: it is for a member of a cluster
+    that exists. Raises `ConfigError`."""
     tree = read_yaml(content, file, schema_of(Config))
     if not isinstance(tree, dict):
         raise ConfigError(file, "", f"expected a mapping with cluster and nodes, found {shown(tree)}")
@@ -60,7 +67,7 @@ def parse_config(
     except msgspec.ValidationError as error:
         raise _explained(error, tree, file) from None
     config = _with_default_hosts(config)
-    for path, problem in contradictions(config):
+    for path, problem in contradictions(config, is_founded=is_founded):
         raise ConfigError(file, path, problem + config.origin(path))
     return config
 
@@ -107,6 +114,10 @@ def _override(
             variables[f"{section}.{key}"] = variable
         elif name in _IN_FILE_ONLY:
             raise ConfigError(f"environment variable {variable}", "", f"{name} can only be set in {file}")
+        elif section in _IN_FILE_ONLY:
+            unused.append(f"{variable} sets nothing: {section} cannot be set by variables")
+        elif name in _OPTIONS:
+            unused.append(f"{variable} sets nothing: did you mean the option --{name.replace('_', '-')}?")
         elif close := get_close_matches(name, _settable(), n=1, cutoff=0.85):
             unused.append(f"{variable} sets nothing: did you mean {ENVIRONMENT_PREFIX}{close[0].upper()}?")
     return tree, variables, unused

@@ -326,10 +326,14 @@ class Config(Section, frozen=True):
         """What works but is probably not meant, one sentence each."""
         found = [f"environment variable {each}" for each in self.unused]
         hosts = {each.host for each in self.nodes}
-        if len(hosts) < self.replication:
+        if len(hosts) < self.replication <= len(self.nodes):
             found.append(
                 f"{self.file}: nodes: {len(hosts)} host(s) for replication {self.replication}: losing one "
                 "machine can lose a quorum; set `host` where nodes run on machines of their own"
+            )
+        if self.tls == Tls(allow_plain=True):
+            found.append(
+                f"{self.file}: tls: allow_plain has no effect without client or peer: this node has no TLS"
             )
         found += [
             f"{self.file}: nodes[{number}].resp: this version does not serve RESP; nothing listens there"

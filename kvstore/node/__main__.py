@@ -11,9 +11,11 @@ from typing import Any
 from kvstore import __version__
 from kvstore.config import Config, ConfigError, parse_config
 from kvstore.errors import Fatal
-from kvstore.files import join
+from kvstore.files import OsFiles, join
 from kvstore.node.runtime.log_lines import LogLines
 from kvstore.types import NodeId
+
+log = logging.getLogger("kvstore")
 
 FAILURE, USAGE = 1, 2
 STDERR = 2
@@ -28,6 +30,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
 def run(arguments: Sequence[str]) -> int:
     """Parse the command line, run the node, return the exit code."""
     parser = argparse.ArgumentParser(prog="kvstored", description="Run one node of a kvstore cluster.")
+    parser.register("action", None, _Last)
+    parser.set_defaults(written={})
     where = parser.add_mutually_exclusive_group(required=True)
     where.add_argument("--config", metavar="FILE", help="cluster.yaml")
     where.add_argument(
@@ -56,6 +60,11 @@ def run(arguments: Sequence[str]) -> int:
     if not __debug__:
         print("kvstored: refuses to run without assertions (python -O)", file=sys.stderr)  # noqa: T201
         return USAGE
+    for option, values in options.written.items():
+        if len(set(values)) > 1:
+            log.warning("%s is given %d times: only the last one counts", option, len(values))
+    if options.join == "":
+        parser.error("--join: expected HOST:PORT, found nothing")
     about_itself = {
         name: getattr(options, name) for name in ("client", "peer", "bind", "host", "zone", "weight")
     }
@@ -68,13 +77,16 @@ def run(arguments: Sequence[str]) -> int:
         parser.error(f"--{min(given)} goes with --join; with --config the file says it")
     me = NodeId(options.node)
     data = options.data or join("data", me)
+    if options.data == "":
+        log.warning("--data is empty: the data directory is %s", os.path.abspath(data))
     try:
         if options.join:
             config = _join(options, me, data, given)
         else:
             with open(options.config, "rb") as file:
                 content = file.read()
-            config = parse_config(content, file=options.config, environment=os.environ)
+            is_founded = options.probe or _is_founded(data)
+            config = parse_config(content, file=options.config, environment=os.environ, is_founded=is_founded)
         config.node(me)
     except OSError as error:
         print(f"kvstored: {error.filename}: {error.strerror}", file=sys.stderr)  # noqa: T201
@@ -92,10 +104,29 @@ def run(arguments: Sequence[str]) -> int:
             print(f"kvstored: {problem}", file=sys.stderr)  # noqa: T201
         return FAILURE if problem else 0
     for warning in config.warnings():
-        logging.getLogger("kvstore").warning("%s", warning)
+        log.warning("%s", warning)
     from kvstore.node import server
 
     return server.run(config, me, data)
+
+
+class _Last(argparse.Action):
+    """Keeps the last value of an option, as argparse does, and all its values in `written`."""
+
+    def __call__(
+        self, parser: object, namespace: argparse.Namespace, values: Any, option: str | None = None
+    ) -> None:
+        namespace.written.setdefault(self.option_strings[0], []).append(values)
+        setattr(namespace, self.dest, values)
+
+
+def _is_founded(data: str) -> bool:
+    from kvstore.node.boot.identity import was_member
+
+    try:
+        return was_member(OsFiles(), data)
+    except (Fatal, OSError):
+        return True  # the start fails, and says what is wrong with the directory
 
 
 def _join(options: argparse.Namespace, me: NodeId, data: str, given: dict[str, Any]) -> Config:

@@ -95,9 +95,27 @@ class Health:
         replicas = self._host.replicas
         leaderless = [replica.shard for replica in replicas.values() if replica.core.leader is None]
         if not leaderless:
-            return Check("leaders_known", True)
+            isolation = self._isolation()
+            return Check("leaders_known", not isolation, isolation)
         is_ok = len(leaderless) < len(replicas) and not self._is_joining()
         return Check("leaders_known", is_ok, f"no leader known for shards {leaderless}", is_warning=is_ok)
+
+    def _isolation(self) -> str:
+        """Only a voter notices that its leader is gone. A node without replicas, or with only learners,
+        goes by the nodes that answer its heartbeats."""
+        replicas, reached = self._host.replicas, set(self._node.status.reached())
+        if replicas:
+            is_ok = bool(reached) or any(each.led_term is not None for each in replicas.values())
+        else:
+            is_ok = any(
+                2 * len(reached & {*homes}) > len(homes) for homes in self._node.router.homes.values()
+            )
+        if is_ok:
+            return ""
+        silent = ", ".join(node for node in self._host.peers if node not in reached)
+        if not silent:
+            return "this node has no replica in service, and no other node has any"
+        return f"no answer from {silent}: check that they run and can reach this node's peer address"
 
     def _restored(self) -> Check:
         closed = [replica.machine for replica in self._host.replicas.values() if replica.machine.is_closed]

@@ -14,12 +14,14 @@ import socket
 import ssl
 import time
 from collections.abc import Mapping
+from os.path import dirname, isabs
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from kvstore.access.tokens import id_of
 from kvstore.config import Config, ConfigError, NodeConfig, parse_config, split_address
+from kvstore.config.settings import PeerTlsFiles, Tls, TlsFiles
 from kvstore.errors import Fatal, OutcomeUnknown
 from kvstore.files import OsFiles, join
 from kvstore.node.boot.identity import DataDirectory
@@ -54,10 +56,13 @@ def place_of(address: str, certificates: str | None, me: NodeId, token: str | No
     """`certificates` is the directory with those of this node. With it the cluster is asked by TLS, unless
     the address begins with `http://`. Raises: ConfigError."""
     scheme, _, address = address.rstrip("/").rpartition("://")
+    scheme = scheme.lower()
     try:
         split_address(address)
     except ValueError as error:
         raise ConfigError("--join", "", str(error)) from None
+    if scheme not in ("", "http", "https"):
+        log.warning("--join: %s:// is ignored: expected http:// or https://", scheme)
     if scheme == "https" and certificates is None:
         raise ConfigError("--join", "", "expected --tls DIR with the certificates of this node")
     if token is not None and id_of(token) is None:
@@ -86,10 +91,56 @@ def configuration(
     Raises: ConfigError; Fatal, if the cluster refuses the node or the data directory is not for it; OSError.
     """
     files = OsFiles()
-    if not has_entered(files, data):
+    is_restart = has_entered(files, data)
+    if not is_restart:
         _enter(files, place, me, data, given, certificates)
-        return kept(data, me, given, environment)
-    return _with_present_addresses(kept(data, me, given, environment), place, me)
+    config = kept(data, me, given, environment)
+    if is_restart and _is_same_cluster(config, place):
+        config = _with_present_addresses(config, place, me)
+    if certificates is None:
+        return config
+    return msgspec.structs.replace(config, tls=_tls_with(certificates, config))
+
+
+def _tls_with(certificates: str, config: Config) -> Tls:
+    """The section `tls` as `--tls` changes it. What an operator has written into the file by hand stays."""
+    own, tls = certificate_files(certificates), config.tls
+    if tls.client is None and tls.peer is None:
+        # Other nodes and clients may not speak TLS yet.
+        log.warning(
+            "--tls: both ports speak TLS, and accept plain connections too. To refuse those, write the "
+            "section `tls` into %s",
+            config.file,
+        )
+        return Tls(TlsFiles(**own), PeerTlsFiles(**own), allow_plain=True)
+    for port in ("client", "peer"):
+        files = getattr(tls, port)
+        if files is None:
+            continue
+        written = {kind: path for kind, path in msgspec.structs.asdict(files).items() if path is not None}
+        if written.items() <= certificate_files(dirname(files.certificate)).items() and isabs(
+            files.certificate
+        ):
+            tls = msgspec.structs.replace(tls, **{port: type(files)(**{kind: own[kind] for kind in written})})
+        else:
+            log.warning("--tls is not used for the %s port: %s names other files", port, config.file)
+    return tls
+
+
+def _is_same_cluster(config: Config, place: Place) -> bool:
+    """False if another cluster answers at `place`, or nobody."""
+    try:
+        found = _ask(place, "GET", "/v1/info", None, LOOK_S)[1]["cluster"]
+    except (OSError, http.client.HTTPException, ValueError, LookupError):
+        return False
+    if found != config.cluster:
+        log.warning(
+            "--join has no effect: %s is in cluster %r, and this data directory belongs to cluster %r",
+            place,
+            found,
+            config.cluster,
+        )
+    return bool(found == config.cluster)
 
 
 def _with_present_addresses(config: Config, place: Place, me: NodeId) -> Config:
@@ -109,9 +160,13 @@ def _with_present_addresses(config: Config, place: Place, me: NodeId) -> Config:
 def kept(data: str, me: NodeId, given: dict[str, Any], environment: Mapping[str, str]) -> Config:
     """What the first start has left, with what is said of the node anew.
 
-    Raises: ConfigError; OSError, if there was none."""
+    Raises: ConfigError, also if there was none; OSError."""
     path = join(data, CONFIG)
-    config = parse_config(OsFiles().read(path), file=path, environment=environment)
+    if not (files := OsFiles()).exists(path):
+        raise ConfigError(
+            "--join", "", f"{path} is missing: this node has not joined. A founder starts with --config"
+        )
+    config = parse_config(files.read(path), file=path, environment=environment, is_founded=True)
     nodes = [
         _described(msgspec.structs.asdict(each) | given) if each.id == me else each for each in config.nodes
     ]

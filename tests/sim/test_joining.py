@@ -10,6 +10,7 @@ import pytest
 from kvstore.node.meta import joining
 from kvstore.node.meta.cluster_map import MEMBER
 from kvstore.types import NodeId
+from tests.sim.cluster import Machine
 from tests.sim.script import N1, N2, N3, Script
 from tests.support.sim_files import SimFiles
 
@@ -92,6 +93,19 @@ def test_an_emptied_node_does_not_come_back_under_its_name(script: Script) -> No
     machine.files, machine.config = SimFiles(77), None
     assert script.join(N4) == 409
     assert N4 not in script.cluster.processes
+
+
+def test_the_new_disk_of_a_founder_that_was_refused_joins_under_another_id(script: Script) -> None:
+    written = script.fill(N1, 3)
+    script.kill(N3)
+    files = script.cluster.machines[N3].files = SimFiles(77)
+    script.restart(N3)
+    script.run(3.0)
+    assert [name for name, _ in script.exits] == [N3]
+    script.cluster.joining[N4] = Machine(files)
+    assert script.join(N4) == 201
+    script.run(2.0)
+    assert script.values(N4, written) == written
 
 
 def test_a_name_can_be_reserved_and_is_not_missed_before_its_node_starts(script: Script) -> None:

@@ -11,6 +11,7 @@ work at that level refuses it, also one that knew nothing of levels.
 
 from __future__ import annotations
 
+import logging
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -23,6 +24,8 @@ from kvstore.node.features import SUPPORTED, release_for
 from kvstore.types import NodeId
 from kvstore.wire.boot_messages import EMPTY, MEMBER, REMOVED, STAGE_NAMES, Ballot, Id16, Proposal
 from kvstore.wire.peer import NodeAddress
+
+log = logging.getLogger(__name__)
 
 FILE: Final = "identity"
 LOCK: Final = "lock"
@@ -64,6 +67,11 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
     @property
     def is_member(self) -> bool:
         return self.stage == MEMBER
+
+    @property
+    def is_unused(self) -> bool:
+        """It has taken no part in a founding, and has joined no cluster."""
+        return self.stage == EMPTY and self.promised == Ballot()
 
     @property
     def pledged(self) -> int:
@@ -118,6 +126,14 @@ def decode_identity(content: bytes, path: str, supported: int = SUPPORTED) -> Id
         raise Corrupt(f"{path} has a good checksum but is not an identity: {error}") from error
 
 
+def was_member(files: Files, path: str) -> bool:
+    """Whether the data directory at `path` is or was that of a member. Takes no lock and changes nothing.
+
+    Raises: Corrupt, DirectoryRefused, OSError."""
+    file = join(path, FILE)
+    return files.exists(file) and decode_identity(files.read(file), file).stage in (MEMBER, REMOVED)
+
+
 def refuse_removed(identity: Identity, path: str) -> None:
     """Raises: DirectoryRefused, if the cluster has removed the node of this data directory."""
     if identity.stage == REMOVED:
@@ -146,8 +162,8 @@ class DataDirectory:
         supported: int = SUPPORTED,
         config_file: str = "cluster.yaml",
     ) -> DataDirectory:
-        """Lock the directory, make sure that it is ours, give an empty one its id. `config_file`, which names
-        the cluster, is for messages.
+        """Lock the directory, make sure that it is ours, give an empty one its id. One that was never used
+        becomes ours. `config_file`, which names the cluster, is for messages.
 
         Raises:
             DirectoryRefused: in use, another cluster's or node's, removed, or not empty without identity.
@@ -181,6 +197,13 @@ class DataDirectory:
             files.write_atomic(file, encode_identity(identity))
             return identity
         identity = decode_identity(read_atomic(files, file), file, supported)
+        if identity.is_unused and (identity.cluster, identity.node) != (cluster, node):
+            # It is left from a start that was refused or given up, and has promised nothing to anybody.
+            log.info(
+                "data directory %s (%s) was never used: node %s takes it", path, identity.describe(), node
+            )
+            identity = msgspec.structs.replace(identity, cluster=cluster, node=node)
+            files.write_atomic(file, encode_identity(identity))
         if identity.cluster != cluster:
             raise DirectoryRefused(
                 f"data directory {path} belongs to cluster {identity.cluster!r}, "

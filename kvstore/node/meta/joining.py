@@ -11,11 +11,12 @@ start asks nobody.
 
 from __future__ import annotations
 
+import logging
 from typing import Any, Final
 
 import msgspec
 
-from kvstore.config import Config, NodeConfig, as_tree, as_yaml, parse_config
+from kvstore.config import Config, ConfigError, NodeConfig, as_tree, as_yaml, parse_config
 from kvstore.errors import Fatal
 from kvstore.files import Files, join, read_atomic
 from kvstore.node.boot.identity import FILE as IDENTITY
@@ -27,6 +28,8 @@ from kvstore.node.settings_of import wal_settings
 from kvstore.wal import Wal
 from kvstore.wire.boot_messages import MEMBER, Proposal
 from kvstore.wire.peer import NodeAddress
+
+log = logging.getLogger(__name__)
 
 CONFIG: Final = "cluster.yaml"
 
@@ -98,7 +101,7 @@ def enter(
     """Make the directory a member's; the configuration to start it with. `certificates` is the directory
     where this machine has them, if not where the others do.
 
-    Raises: ConfigError, if `mine` does not go with the cluster; Fatal, OSError.
+    Raises: ConfigError, if `mine` or the lack of certificates does not go with the cluster; Fatal, OSError.
     """
     try:
         known = _decode(told)
@@ -113,6 +116,12 @@ def enter(
     settings = dict(known.settings)
     # Where the others have their certificates says nothing of this machine.
     tls = settings.pop("tls", {})
+    if certificates is None and "peer" in tls and not tls.get("allow_plain"):
+        raise ConfigError(
+            "--tls", "", "expected the directory with this node's certificates: the nodes speak only TLS"
+        )
+    if certificates is None and tls.keys() & {"client", "peer"}:
+        log.warning("the cluster speaks TLS, and this node does not: start it with --tls DIR")
     if certificates is not None and tls:
         own = certificate_files(certificates)
         sections = {

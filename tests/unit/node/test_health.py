@@ -116,6 +116,13 @@ class TestLeaders:
         assert set(failed(script)) == {"leaders_known"}
         assert failed(script, N2) == {}
 
+    def test_nor_if_its_replicas_still_name_a_leader_as_learners_do(self, script: Script) -> None:
+        script.part(N1)
+        script.run(5.0)
+        for replica in script.process(N1).replicas():
+            replica.core.leader = "n2/1"
+        assert set(failed(script)) == {"leaders_known"}
+
     def test_a_shard_without_a_majority_takes_no_node_out(self, script: Script) -> None:
         """Every node that holds a replica of it is in the same state, and all serve the other shards."""
         host = script.process(N1).node.host
@@ -136,6 +143,35 @@ class TestLeaders:
         assert failed(script) == {}
         node.hosting_since = node.runtime.now() - JOIN_S + 1
         assert failed(script) == {"leaders_known": f"no leader known for shards [{replica.shard}]"}
+
+
+class TestWithoutReplicas:
+    N5 = NodeId("n5")
+
+    @pytest.fixture
+    def joined(self, script: Script) -> Script:
+        assert script.join(self.N5) == 201
+        script.run(2.0)
+        assert not script.process(self.N5).node.host.replicas
+        assert failed(script, self.N5) == {}
+        return script
+
+    def test_a_node_that_nobody_reaches_wants_no_requests_until_they_do(self, joined: Script) -> None:
+        cut = joined.cluster.network.cut
+        cut |= {(name, self.N5) for name in joined.cluster.processes}
+        joined.run(3.0)
+        assert failed(joined, self.N5)["leaders_known"].startswith("no answer from n1, n2, n3, n4: ")
+        cut.clear()
+        joined.run(1.0)
+        assert failed(joined, self.N5) == {}
+
+    def test_it_needs_the_majority_of_some_shard(self, joined: Script) -> None:
+        joined.kill(N1)
+        joined.run(3.0)
+        assert failed(joined, self.N5) == {}
+        joined.kill(N2, N3)
+        joined.run(3.0)
+        assert set(failed(joined, self.N5)) == {"leaders_known"}
 
 
 class TestLogDisk:

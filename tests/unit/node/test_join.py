@@ -20,6 +20,7 @@ from kvstore.errors import Fatal
 from kvstore.node import __main__ as command
 from kvstore.node import join
 from kvstore.types import NodeId
+from tests.support.certificates import Certificates
 from tests.unit.node.test_server import WAIT_S, Process, free_ports
 
 N2 = NodeId("n2")
@@ -76,6 +77,57 @@ def test_what_the_cluster_refuses_is_told_and_ends_the_command(cluster: Process)
     place, data = f"127.0.0.1:{cluster.client}", str(cluster.directory / "other")
     with pytest.raises(Fatal, match=f"^{place}: the cluster has a node n1, with another data directory"):
         join.configuration(join.Place(place), NodeId("n1"), data, {}, {})
+    assert join.configuration(join.Place(place), N2, data, {}, {}).node(N2), "the directory is still of use"
+
+
+def test_a_node_without_certificates_does_not_enter_where_nodes_speak_only_tls(tmp_path: Path) -> None:
+    Certificates(tmp_path / "certs").node("n1")
+    node = Process(tmp_path, "tls: {peer: {certificate: certs/n1.crt, key: certs/n1.key, ca: certs/ca.crt}}")
+    with node.running() as process:
+        node.wait_until_ready(process)
+        place, data = join.Place(f"127.0.0.1:{node.client}"), str(tmp_path / "n2")
+        with pytest.raises(ConfigError, match="--tls: expected the directory"):
+            join.configuration(place, N2, data, {}, {})
+        assert join.configuration(place, N2, data, {}, {}, "/certs").tls.peer.ca == "/certs/ca.crt"
+
+
+@pytest.fixture
+def restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """Of n2, with more text in its file, while a node of `cluster` answers."""
+
+    def configuration(more="", certificates=None, cluster="demo"):
+        nodes = [{"id": f"n{n}", "client": f"a:{n}", "peer": f"b:{n}"} for n in (1, 2)]
+        (tmp_path / "cluster.yaml").write_text(f"cluster: demo\nreplication: 1\nnodes: {nodes}\n{more}")
+        answer = {"cluster": cluster, "nodes": [{"id": "n1", "client": "c:1", "peer": "d:1"}]}
+        monkeypatch.setattr(join, "has_entered", lambda *arguments: True)
+        monkeypatch.setattr(join, "_ask", lambda *arguments: (200, answer, "127.0.0.1"))
+        return join.configuration(join.Place("c:1"), N2, str(tmp_path), {}, {}, certificates)
+
+    return configuration
+
+
+def test_tls_at_a_restart_turns_tls_on_and_says_that_plain_connections_are_still_taken(
+    restart, caplog
+) -> None:
+    tls = restart(certificates="/new").tls
+    assert tls.allow_plain
+    assert (tls.client.key, tls.peer.ca) == ("/new/{node}.key", "/new/ca.crt")
+    assert "accept plain connections too" in caplog.text
+
+
+def test_tls_at_a_restart_replaces_an_earlier_directory_and_not_paths_written_by_hand(
+    restart, caplog
+) -> None:
+    peer = "{certificate: '/old/{node}.crt', key: '/old/{node}.key', ca: /old/ca.crt}"
+    tls = restart(f"tls: {{client: {{certificate: /pub.crt, key: /pub.key}}, peer: {peer}}}", "/new").tls
+    assert (tls.client.key, tls.peer.key, tls.allow_plain) == ("/pub.key", "/new/{node}.key", False)
+    assert "--tls is not used for the client port" in caplog.text
+
+
+def test_join_at_a_restart_takes_no_addresses_from_another_cluster(restart, caplog) -> None:
+    assert restart().node("n1").peer == "d:1"
+    assert restart(cluster="other").node("n1").peer == "b:1"
+    assert "--join has no effect: c:1 is in cluster 'other'" in caplog.text
 
 
 def test_a_later_start_looks_for_the_others_where_they_are_now(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -127,6 +179,7 @@ def test_what_goes_with_join_only_is_a_usage_error_without_it(capsys: pytest.Cap
     [
         (["--join", "here"], '--join: expected "host:port"'),
         (["--join", "https://127.0.0.1:1"], "--join: expected --tls DIR"),
+        (["--join", "HTTPS://127.0.0.1:1"], "--join: expected --tls DIR"),
         (["--join", "127.0.0.1:1", "--token", "a\nb"], "--token: expected a token"),
     ],
 )

@@ -10,8 +10,11 @@ import pytest
 
 from kvstore import __version__
 from kvstore.config import Config
+from kvstore.files import OsFiles
 from kvstore.node import __main__ as command
 from kvstore.node import server
+from kvstore.node.boot.identity import DataDirectory
+from kvstore.wire.boot_messages import MEMBER
 
 CONFIG = """
 cluster: demo
@@ -139,3 +142,43 @@ def test_a_disk_that_was_full_behind_the_log_costs_one_line(config: Path) -> Non
     assert len(lines) == 2, done.stderr
     assert lines[0] == "2 lines are missing here: the log could not be written"
     assert lines[1].endswith("there is room again")
+
+
+@pytest.mark.parametrize("replication", [2, 3])
+def test_a_member_starts_with_any_replication_and_a_new_node_does_not(
+    config: Path, monkeypatch, replication
+) -> None:
+    started(monkeypatch)
+    config.write_text(CONFIG.replace("replication: 1", f"replication: {replication}"))
+    data = str(config.with_name("n1"))
+    arguments = ["--config", str(config), "--node", "n1", "--data", data]
+    directory = DataDirectory.open(OsFiles(), data, "demo", "n1")
+    assert command.run(arguments) == command.USAGE
+    directory.save_with(stage=MEMBER)
+    directory.release()
+    assert command.run(arguments) == 7
+
+
+@pytest.mark.parametrize(
+    ("options", "variable", "more", "warning"),
+    [
+        (["--data", "a", "--data", "b"], "", "", "--data is given 2 times: only the last one counts"),
+        (["--data", ""], "", "", "--data is empty: the data directory is /"),
+        (
+            [],
+            "KVSTORE_TLS_CLIENT_KEY",
+            "",
+            "KVSTORE_TLS_CLIENT_KEY sets nothing: tls cannot be set by variables",
+        ),
+        ([], "KVSTORE_LOG_LEVEL", "", "KVSTORE_LOG_LEVEL sets nothing: did you mean the option --log-level?"),
+        ([], "", "tls: {allow_plain: true}", "allow_plain has no effect"),
+    ],
+)
+def test_what_has_no_effect_is_warned_of(
+    config: Path, monkeypatch, caplog, options, variable, more, warning
+) -> None:
+    started(monkeypatch)
+    monkeypatch.setenv(variable or "OTHER", "1")
+    config.write_text(CONFIG + more)
+    assert command.run(["--config", str(config), "--node", "n1", *options]) == 7
+    assert warning in caplog.text

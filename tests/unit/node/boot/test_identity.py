@@ -20,7 +20,16 @@ from kvstore.node.boot.identity import (
 )
 from kvstore.node.features import SUPPORTED
 from kvstore.types import NodeId, ReplicaId, ShardId
-from kvstore.wire.boot_messages import EMPTY, MEMBER, REMOVED, Ballot, Directory, Proposal, ShardPlan
+from kvstore.wire.boot_messages import (
+    EMPTY,
+    MEMBER,
+    PROPOSED,
+    REMOVED,
+    Ballot,
+    Directory,
+    Proposal,
+    ShardPlan,
+)
 from kvstore.wire.peer import NodeAddress
 from tests.support.sim_files import SimFiles
 
@@ -72,13 +81,27 @@ def test_only_a_member_has_a_cluster_id() -> None:
         ("demo", N2, "belongs to node n1, but this process is node n2"),
     ],
 )
+@pytest.mark.parametrize("stage", [EMPTY, PROPOSED, MEMBER])
 def test_a_directory_of_another_cluster_or_node_is_refused_and_both_are_named(
-    tmp_path: Path, cluster: str, node: NodeId, complaint: str
+    tmp_path: Path, stage: int, cluster: str, node: NodeId, complaint: str
 ) -> None:
-    opened(tmp_path).release()
+    directory = opened(tmp_path)
+    directory.save_with(stage=stage, promised=PROPOSAL.ballot)
+    directory.release()
     with pytest.raises(DirectoryRefused, match=complaint):
         opened(tmp_path, cluster, node)
     opened(tmp_path).release()
+
+
+@pytest.mark.parametrize(("cluster", "node"), [("other", N1), ("demo", N2)])
+def test_a_directory_that_was_never_used_may_be_taken_under_another_name(
+    tmp_path: Path, cluster, node
+) -> None:
+    opened(tmp_path).release()
+    taken = opened(tmp_path, cluster, node)
+    taken.release()
+    assert (taken.identity.cluster, taken.identity.node) == (cluster, node)
+    assert decode_identity((tmp_path / FILE).read_bytes(), FILE) == taken.identity
 
 
 def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
