@@ -94,9 +94,10 @@ class Health:
         nothing. One shard without a majority is without it at every node."""
         replicas = self._host.replicas
         leaderless = [replica.shard for replica in replicas.values() if replica.core.leader is None]
+        if isolation := self._isolation():
+            return Check("leaders_known", False, isolation)
         if not leaderless:
-            isolation = self._isolation()
-            return Check("leaders_known", not isolation, isolation)
+            return Check("leaders_known", True)
         is_ok = len(leaderless) < len(replicas) and not self._is_joining()
         return Check("leaders_known", is_ok, f"no leader known for shards {leaderless}", is_warning=is_ok)
 
@@ -105,7 +106,9 @@ class Health:
         goes by the nodes that answer its heartbeats."""
         replicas, reached = self._host.replicas, set(self._node.status.reached())
         if replicas:
-            is_ok = bool(reached) or any(each.led_term is not None for each in replicas.values())
+            led = [each for each in replicas.values() if each.core.leader is not None]
+            # Where no replica names a leader, the caller says so.
+            is_ok = bool(reached) or not led or any(each.led_term is not None for each in led)
         else:
             is_ok = any(
                 2 * len(reached & {*homes}) > len(homes) for homes in self._node.router.homes.values()

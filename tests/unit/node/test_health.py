@@ -116,11 +116,10 @@ class TestLeaders:
         assert set(failed(script)) == {"leaders_known"}
         assert failed(script, N2) == {}
 
-    def test_nor_if_its_replicas_still_name_a_leader_as_learners_do(self, script: Script) -> None:
+    def test_nor_if_a_replica_still_names_a_leader_as_learners_do(self, script: Script) -> None:
         script.part(N1)
         script.run(5.0)
-        for replica in script.process(N1).replicas():
-            replica.core.leader = "n2/1"
+        next(iter(script.process(N1).replicas())).core.leader = "n2/1"
         assert set(failed(script)) == {"leaders_known"}
 
     def test_a_shard_without_a_majority_takes_no_node_out(self, script: Script) -> None:

@@ -16,6 +16,7 @@ from kvstore.node.runtime.gc_pauses import GcPauses
 from kvstore.node.telemetry import metrics as metrics_module
 from kvstore.node.telemetry.metrics import Number
 from kvstore.node.telemetry.scrape import scraper
+from kvstore.tls.dates import Dates, Period
 from kvstore.types import NodeId
 from tests.sim.script import N1, N2, N3, Script
 
@@ -52,7 +53,8 @@ def script(monkeypatch: pytest.MonkeyPatch) -> Script:
         links: Any = SimpleNamespace(counters=LinkCounters())
         metrics = process.api.metrics
         http = HttpServer(process.api.handle)
-        certificate: Any = SimpleNamespace(shown=SimpleNamespace(ends_at=77.0), warning=lambda now: "")
+        dates = Dates((Period("n1.crt", 0.0, 77.0),))
+        certificate: Any = SimpleNamespace(shown=SimpleNamespace(dates=dates), warning=lambda now: "")
         process.node.certificates = NodeCertificates(certificate)
         metrics.on_scrape(scraper(metrics, process.node, links, http, GcPauses(process.runtime.now)))
     return script
