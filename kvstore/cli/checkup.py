@@ -324,6 +324,7 @@ _CHECKS: Final[tuple[Callable[[Survey, Survey], Finding], ...]] = (
 )
 _BY_FIGURES: Final = (_lag, _disk_space, _syncs, _processor, _files, _clocks)
 _BY_TROUBLES: Final = (
+    _certificates,
     _serving,
     _replicas,
     _state_hashes,
