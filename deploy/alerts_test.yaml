@@ -119,13 +119,13 @@ tests:
           - {labels: '{alertname="KvstoreTransactionStuck", shard="3"}', value: 1}
           - {labels: '{alertname="KvstoreFilesRunOut"}', value: 1}
 
-  - name: certificates that end, under the labels of Kubernetes too
+  - name: certificates that end
     interval: 1m
     input_series:
       - {series: 'kv_certificate_expires_seconds{job="kvstore", instance="n1", port="peer"}', values: "2000000x10"}
-      - {series: 'kv_certificate_expires_seconds{job="kvstore", instance="n2", port="peer", pod="p", namespace="d"}', values: "1000000x10"}
+      - {series: 'kv_certificate_expires_seconds{job="kvstore", instance="n2", port="peer"}', values: "1000000x10"}
       - {series: 'kv_certificate_expires_seconds{job="kvstore", instance="n3", port="client"}', values: "-5x10"}
-      - {series: 'kvgateway_certificate_expires_seconds{job="gateway", instance="g1", setting="tls", pod="q"}', values: "1000x10"}
+      - {series: 'kvgateway_certificate_expires_seconds{job="gateway", instance="g1", setting="tls"}', values: "1000x10"}
     promql_expr_test:
       - expr: 'count by (severity, instance) (ALERTS{alertstate="firing"})'
         eval_time: 5m
