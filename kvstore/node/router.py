@@ -343,8 +343,6 @@ class Router:
             if self.is_read_only and commands.grows(call.payload):
                 call.fail(DiskFull("this node's disk is nearly full: only deletes are accepted"))
                 return
-            if b"prev" in call.payload and self._returns_too_much(replica, call):
-                return
             if not (call.is_charge and self._refuse(replica, call)):
                 self._host.propose(replica, call)
         elif call.consistency != "lease" or not self._serve_lease(replica, call):
@@ -352,25 +350,24 @@ class Router:
             self._host.mark_dirty(replica)
 
     def _checked_ops(self, call: Call) -> list[Packed] | None:
-        """None: the write is malformed, and was refused. In the log it would halt every replica."""
+        """None: the write was refused. A malformed one would halt every replica, and one that reads too many
+        values would stall them."""
         try:
-            return commands.check(call.payload)
+            ops = commands.check(call.payload)
         except InvalidArgument as error:
             call.fail(InvalidArgument(f"the shard's leader, {self._host.me}, refuses it: {error.detail}"))
             return None
-
-    @staticmethod
-    def _returns_too_much(replica: Replica, call: Call) -> bool:
-        """Refuse a write whose previous values would not fit into one answer."""
+        replica = self._host.replicas.get(call.shard)
         try:
-            replica.machine.check_prev(call.payload)
+            if replica is not None and replica.led_term is not None:
+                replica.machine.check_size(call.payload, ops)
         except TooLarge as error:
             call.fail(error)
-            return True
+            return None
         except Fatal:
             # The apply meets the same damage, and halts the replica.
             pass
-        return False
+        return ops
 
     def _serve_lease(self, replica: Replica, call: Call) -> bool:
         """Read under the leader lease; checked again after the read, for the process may have slept."""

@@ -1,5 +1,5 @@
-"""Bounds the values that one query or command returns: the answer must fit into a frame between nodes, and
-making it holds the node's loop. Whoever has asked for more learns how much fits, and asks in parts."""
+"""Bounds the values that one query or command reads: its answer must fit into a frame between nodes, and it
+holds the node's loop. The error says how much fits, so that the sender can ask in parts."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from kvstore.errors import TooLarge
-from kvstore.store.key_commands import DELETE, PUT
+from kvstore.store.key_commands import DELETE, INCR, PUT
 from kvstore.store.ops import Packed
 from kvstore.store.txn_commands import transaction_of
 
@@ -17,6 +17,9 @@ FEW_KEYS: Final = 8
 MANY_KEYS: Final = 64
 """Keys of one look-up in the engine: few at first, and many while their records turn out small."""
 SMALL_BYTES: Final = 1 << 20
+SAMPLE_EVERY: Final = 32
+
+_WRITES: Final = (PUT, DELETE, INCR)
 
 LookUp = Callable[[list[bytes]], list[bytes | None]]
 
@@ -47,12 +50,29 @@ def check_prev(look_up: LookUp, ops: Sequence[Packed]) -> None:
     """Judge the values that ops with the option `prev` would return, if they were applied now.
 
     Raises: TooLarge, whose field `fits` counts the first ops that are within the bound."""
-    asked = list(_asking_for_prev(ops))
-    if len(asked) > 1:
+    _check(look_up, list(_asking_for_prev(ops)))
+
+
+def check_replaced(look_up: LookUp, ops: Sequence[Packed]) -> None:
+    """Judge the values that a long list of ops would replace: one apply moves them all into the history.
+    Looking every key up would slow bulk loads down, so a sample decides whether to do that.
+
+    Raises: as `check_prev`."""
+    sample = [op[1] for op in ops[SAMPLE_EVERY - 1 :: SAMPLE_EVERY] if op[0] in _WRITES]
+    try:
+        sample_bytes = sum(map(len, filter(None, read_heads(look_up, sample))))
+    except TooLarge:
+        sample_bytes = SHARD_ANSWER_BYTES_MAX
+    if sample_bytes * SAMPLE_EVERY > SHARD_ANSWER_BYTES_MAX:
+        _check(look_up, [(place, op[1]) for place, op in enumerate(ops) if op[0] in _WRITES])
+
+
+def _check(look_up: LookUp, placed_keys: list[tuple[int, bytes]]) -> None:
+    if len(placed_keys) > 1:
         try:
-            read_heads(look_up, [key for _place, key in asked])
+            read_heads(look_up, [key for _place, key in placed_keys])
         except TooLarge as error:
-            raise too_large(fits=asked[error.fields["fits"]][0]) from None
+            raise too_large(fits=placed_keys[error.fields["fits"]][0]) from None
 
 
 def _asking_for_prev(ops: Sequence[Packed]) -> Iterator[tuple[int, bytes]]:
@@ -60,7 +80,7 @@ def _asking_for_prev(ops: Sequence[Packed]) -> Iterator[tuple[int, bytes]]:
     for place, op in enumerate(ops):
         transaction = transaction_of(op)
         for each in (op,) if transaction is None else (*transaction.then, *transaction.otherwise):
-            if each[0] in (PUT, DELETE) and isinstance(each[-1], dict) and each[-1].get("prev"):
+            if each[0] in _WRITES and isinstance(each[-1], dict) and each[-1].get("prev"):
                 yield place, each[1]
 
 

@@ -36,6 +36,7 @@ from kvstore.store.head_cache import HeadCache, HeadCacheBudget
 from kvstore.store.intents import Intents
 from kvstore.store.lease_hints import Ends
 from kvstore.store.limits import StoreLimits
+from kvstore.store.ops import Packed
 from kvstore.store.records import Meta
 from kvstore.store.restore import SETTLING, Restoring
 from kvstore.store.results import CommandResult
@@ -283,9 +284,12 @@ class Machine:
             return [None if head is None else records.item(head) for head in found]
         return queries.run(self._engine, self._meta, query)
 
-    def check_prev(self, command: bytes) -> None:
-        """For a leader, before it proposes. Raises: TooLarge, see `answer_size.check_prev`."""
-        answer_size.check_prev(self._heads.get_all, commands.decode(command)[1])
+    def check_size(self, command: bytes, ops: Sequence[Packed]) -> None:
+        """For a leader, before it proposes a command with its ops. Raises: TooLarge, see `answer_size`."""
+        if b"prev" in command:
+            answer_size.check_prev(self._heads.get_all, ops)
+        if len(ops) >= answer_size.SAMPLE_EVERY:
+            answer_size.check_replaced(self._heads.get_all, ops)
 
     def refusal(self, command: bytes, now_ms: int) -> CommandResult | None:
         """The answer to a command of nothing but charges of rate limits that would all be refused: that need

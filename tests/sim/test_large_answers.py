@@ -103,6 +103,21 @@ def test_previous_values_that_no_frame_holds_come_whole_by_way_of_another_node(
         assert script.value(N1, "n") == "2"
 
 
+@pytest.mark.parametrize("op", [{"op": "delete"}, {"op": "put", "value": "small"}], ids=["delete", "put"])
+def test_a_batch_that_replaces_many_large_values_is_applied_in_parts_and_once(op: dict[str, str]) -> None:
+    script = filled()
+    keys = [f"large{number}" for number in range(40)]
+    for key in keys:
+        script.put(N1, key, VALUE)
+    machine = script.replica(script.leader()).machine
+    applied, revision = machine.applied, machine.revision
+    for _ in range(2):
+        done = results(script, elsewhere(script), [op | {"key": key} for key in keys], **SESSION)
+        assert [each["revision"] for each in done] == list(range(revision + 1, revision + 41))
+        assert machine.applied - applied >= 8, "one entry has replaced more than the bound"
+    assert machine.revision == revision + 40
+
+
 def test_a_transaction_with_too_many_previous_values_is_refused_at_every_node() -> None:
     script = filled()
     body = msgspec.json.encode({"then": [{"op": "delete", "key": key, "prev": True} for key in KEYS]})

@@ -17,6 +17,7 @@ from kvstore.node.api.context import Context
 from kvstore.node.api.items import failure_fields
 from kvstore.node.replication.calls import Answer
 from kvstore.store import commands
+from kvstore.store.answer_size import fitting_count
 from kvstore.store.results import OK, error_of
 from kvstore.types import ShardId
 from kvstore.wire import bodies
@@ -68,7 +69,17 @@ def plain_ops(context: Context, request: Request) -> list[commands.Packed] | Non
 class PutRun:
     """Carries out `plain_ops` and answers the request. An identity must not have a body's hash."""
 
-    __slots__ = ("all_replayed", "clock_ms", "context", "identity", "parts", "request", "results", "waiting")
+    __slots__ = (
+        "all_replayed",
+        "clock_ms",
+        "context",
+        "deadline",
+        "identity",
+        "parts",
+        "request",
+        "results",
+        "waiting",
+    )
 
     def __init__(
         self,
@@ -79,6 +90,7 @@ class PutRun:
     ) -> None:
         self.context = context
         self.request = request
+        self.deadline = context.deadline(request)
         self.identity = identity
         self.parts: dict[ShardId, tuple[list[int], list[commands.Packed]]] = {}
         """Positions in the request, and ops, by shard."""
@@ -104,16 +116,33 @@ class PutRun:
             part[1].append(op)
 
     def start(self) -> None:
-        write, deadline = self.context.router.write_then, self.context.deadline(self.request)
-        identity = self.identity
-        for shard, (positions, ops) in list(self.parts.items()):
-            done = partial(self.part_done, shard, positions)
-            write(shard, commands.encode(identity, ops), identity is not None, deadline, done)
+        for shard, (_positions, ops) in list(self.parts.items()):
+            self.write(shard, 0, len(ops))
+
+    def write(self, shard: ShardId, first: int, count: int) -> None:
+        """Send some of a shard's puts: all, unless the values that they replace are too large for that."""
+        identity, ops = self.identity, self.parts[shard][1][first : first + count]
+        if identity is not None and first:
+            identity = msgspec.structs.replace(identity, first_index=first)
+        done = partial(self.part_done, shard, first, count)
+        command = commands.encode(identity, ops)
+        self.context.router.write_then(shard, command, identity is not None, self.deadline, done)
 
     def part_done(
-        self, shard: ShardId, positions: list[int], answer: Answer | None, error: BaseException | None
+        self, shard: ShardId, first: int, count: int, answer: Answer | None, error: BaseException | None
     ) -> None:
-        if answer is None:
+        positions = self.parts[shard][0][first:]
+        if answer is not None:
+            self.clock_ms = answer.clock_ms
+            self.all_replayed = self.all_replayed and answer.result.replayed
+            self._take_results(positions[:count], answer.result.results)
+            if count < len(positions):
+                self.write(shard, first + count, count)
+                return
+        elif fits := fitting_count(error):
+            self.write(shard, first, fits)
+            return
+        else:
             assert error is not None, "neither answer nor error"
             self.all_replayed = False
             del self.parts[shard]
@@ -121,10 +150,6 @@ class PutRun:
             self._count(failed["status"], len(positions))
             for position in positions:
                 self.results[position] = failed
-        else:
-            self.clock_ms = answer.clock_ms
-            self.all_replayed = self.all_replayed and answer.result.replayed
-            self._take_results(positions, answer.result.results)
         self.waiting -= 1
         if self.waiting == 0:
             self.answer()
