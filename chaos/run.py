@@ -6,6 +6,7 @@ in each of the three phases: a run that tested nothing must not look like one th
 
 import asyncio
 import random
+import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
@@ -285,11 +286,16 @@ class _Run:
             successes_by_phase(self._history.operations, self._phases),
             unexpected,
             heal_s,
-            wrong=self._wrong,
+            wrong=self._wrong + self._differing_replicas(),
             troubles=self._troubles,
         )
         judge(outcome)
         return outcome
+
+    def _differing_replicas(self) -> list[str]:
+        """From the logs, because a node that is restarted forgets what it has compared."""
+        logs = "\n".join(map(self._cluster.log, self._cluster.names))
+        return sorted(set(re.findall(r"shard \w+: the state on [^:]*", logs)))
 
 
 def judge(outcome: Outcome) -> None:

@@ -117,6 +117,19 @@ def acknowledged_before_sync() -> None:
     os.fdatasync = sync_later
 
 
+def states_differ() -> None:
+    """Each node writes its process id into a record that no client reads."""
+    from kvstore.store.write_batch import WriteBatch
+
+    finish_entry = WriteBatch.finish_entry
+
+    def finish_with_pid(batch: Any, index: int, term: int) -> None:
+        batch.writes[b"~pid"] = b"%d" % os.getpid()
+        finish_entry(batch, index, term)
+
+    replace(WriteBatch, "finish_entry", finish_with_pid)
+
+
 MUTANTS: dict[str, Callable[[], None]] = {
     "reads-without-quorum": reads_without_quorum,
     "reads-anywhere": reads_anywhere,
@@ -125,6 +138,7 @@ MUTANTS: dict[str, Callable[[], None]] = {
     "retries-run-again": retries_run_again,
     "acknowledged-before-sync": acknowledged_before_sync,
     "entries-survive-the-term": entries_survive_the_term,
+    "states-differ": states_differ,
     "syncs-do-nothing": syncs_do_nothing,
 }
 

@@ -61,6 +61,12 @@ def test_a_planted_bug_is_found(
     pytest.fail(f"{mutant} was not found; the runs ended with {codes}")
 
 
+def test_replicas_that_differ_are_found_although_all_answers_are_right(tmp_path: Path) -> None:
+    code, output = run("local", "kill-leader", "register", "2-5", tmp_path, "states-differ")
+    assert code == VIOLATION
+    assert "the state on" in output
+
+
 @pytest.mark.parametrize("target", ["local", "hosts", "compose"])
 def test_the_same_runs_find_nothing_without_a_bug(target: str, tmp_path: Path) -> None:
     for number, (where, _, nemesis, workload, fault) in enumerate(BUGS):

@@ -15,6 +15,7 @@ NAMES = (
     "acknowledged-by-one",
     "retries-run-again",
     "acknowledged-before-sync",
+    "states-differ",
     "syncs-do-nothing",
 )
 

@@ -112,6 +112,9 @@ class Silent(Cluster):
     def is_running(self, name: str) -> bool:
         return True
 
+    def log(self, name: str) -> str:
+        return ""
+
     def wait_until_served(self, timeout_s: float = 30.0, names: object = None) -> float:
         return 0.0
 
