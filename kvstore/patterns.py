@@ -65,7 +65,7 @@ class Pattern:
         """What all canonical paths that it covers begin with."""
         start = "(?:GET|HEAD) " if method == "GET" else f"{method} " if method else "(?:[^ /]+ )?"
         inner = "".join("/[^/]+" if each == _ANY else f"/{re.escape(each)}" for each in segments)
-        end = "(?:/.*)?" if self.is_open_ended else "/?"
+        end = "(?:/.*)?" if self.is_open_ended else "(?:/\n?)?"
         self._covers = re.compile(start + inner + end, re.DOTALL).fullmatch
 
     def covers(self, endpoint: str) -> bool:
@@ -134,8 +134,13 @@ def canonical_path(path: str) -> str:
     """A path as it is sent, with all escapes decoded except `%25`, `%2F` and `%3F`.
 
     Flask serves `//login` as `/login`, and routers whose regular expressions end with `$` serve `/login%0A`
-    so. Therefore repeated slashes are merged, and line feeds at the end are dropped."""
-    return _SLASHES.sub("/", _decoded(path).rstrip("\n"))
+    so. Therefore repeated slashes are merged, and line feeds at the end are dropped. A last segment that has
+    nothing else keeps one: routers serve `/users/%0A` as `/users/` or as `/users/{id}`, so both cover it."""
+    decoded = _decoded(path)
+    kept = decoded.rstrip("\n")
+    if kept != decoded and kept.endswith("/"):
+        kept += "\n"
+    return _SLASHES.sub("/", kept)
 
 
 def escaped(path: str) -> str:

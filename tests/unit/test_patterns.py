@@ -67,6 +67,8 @@ def test_what_is_no_pattern(given):
         ("/%2A", "GET /*"),
         ("/files/*/raw", "GET /files/a%2Fb%3Fc/raw?x=1"),
         ("POST /login", "post //login%0A"),
+        ("/search/{words}", "GET /search/%0A%0A"),
+        ("/search", "GET /search/%0A"),
         ("/a/*", "GET /a/\ud800%FF"),
     ],
 )
