@@ -63,10 +63,10 @@ class Requests:
 
     def address_of(self, peer: str | None, forwarded_for: str) -> str | None:
         """The caller's address, or None if no trusted party names one. For a connection over a Unix socket,
-        servers give no `peer`, or a word in place of an address."""
+        servers give no `peer`, a word in place of an address, or 0.0.0.0 (uWSGI)."""
         hops = self._callers.peer(peer or "")
         address = _address(hops.caller)
-        if forwarded_for and (hops.is_trusted if address else self._trusts_sockets):
+        if forwarded_for and (hops.is_trusted or (address is None and self._trusts_sockets)):
             address = _address(self._callers.behind(hops, forwarded_for).caller)
         if address is None and not self._has_warned:
             self._has_warned = True
@@ -79,9 +79,10 @@ class Requests:
 
 def _address(text: str) -> str | None:
     try:
-        return str(parse_address(text))
+        address = parse_address(text)
     except InvalidArgument:
         return None
+    return None if address.is_unspecified else str(address)
 
 
 def _several(name: str, given: Iterable[str]) -> list[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable
 from http import HTTPStatus
+from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any
 
 from kvstore.apps.blocking_limiter import BlockingLimiter
@@ -37,6 +38,8 @@ class LimitWSGI:
     ) -> None:
         if not isinstance(limiter, BlockingLimiter):
             raise TypeError(f"limiter must be what Limiter(kv) makes, not {type(limiter).__name__}")
+        if iscoroutinefunction(user):
+            raise TypeError("user is an `async def`, which is not awaited under WSGI: use a plain `def`")
         self._app = app
         self._limiter = limiter
         self._user = user

@@ -175,7 +175,7 @@ async def test_a_connection_over_a_unix_socket_has_no_address(before):
     assert [who["ip"] for who in before.judge.asked] == [None, "198.51.100.1", None]
 
 
-@pytest.mark.parametrize("peer", [None, "", "localhost"])
+@pytest.mark.parametrize("peer", [None, "", "localhost", "0.0.0.0"])
 def test_a_request_without_an_address_is_warned_of_once(peer, caplog):
     assert Requests(["unix"], []).address_of(peer, "198.51.100.1") == "198.51.100.1"
     assert not caplog.records
@@ -183,6 +183,10 @@ def test_a_request_without_an_address_is_warned_of_once(peer, caplog):
     assert [requests.address_of(peer, "198.51.100.1") for _ in range(3)] == [None] * 3
     [warning] = caplog.messages
     assert 'trusted_proxies=["unix"]' in warning
+
+
+def test_the_address_that_uwsgi_gives_a_unix_socket_may_be_trusted_as_a_proxy():
+    assert Requests(["0.0.0.0"], []).address_of("0.0.0.0", "198.51.100.1") == "198.51.100.1"
 
 
 def test_a_skipped_pattern_that_cannot_match_is_warned_of(caplog):
@@ -285,6 +289,14 @@ def test_each_takes_a_limiter_of_its_kind():
     for limited in (LimitASGI, limit_aiohttp):
         with pytest.raises(TypeError, match="limiter must be an AsyncLimiter, not Limiter"):
             limited(None, alone)
+
+
+def test_wsgi_refuses_an_async_user_before_the_first_request():
+    async def user(environ):
+        return "ann"
+
+    with pytest.raises(TypeError, match="user is an `async def`"):
+        LimitWSGI(None, Judge(), user=user)
 
 
 def test_text_is_no_list():
