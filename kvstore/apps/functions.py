@@ -8,10 +8,14 @@ import inspect
 import json
 import logging
 from collections.abc import Callable, Iterator
+from datetime import date, time, timedelta
+from decimal import Decimal
 from enum import Enum
 from functools import partial
+from pathlib import PurePath
 from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, NamedTuple
+from uuid import UUID
 
 KEY_CHARS_MAX: Final = 1000
 """Of a call that is a key; longer ones are hashed."""
@@ -143,6 +147,8 @@ def _plain(value: Any) -> str | None:
     """The description of a value that is the same in every process."""
     if value is None or isinstance(value, str | bytes | int | float | Enum):
         return ascii(value)
+    if isinstance(value, UUID | Decimal | date | time | timedelta | PurePath):
+        return ascii((type(value).__name__, str(value)))  # the repr of a time zone may have an address
     if isinstance(value, ModuleType):
         return value.__name__
     if isinstance(value, type | BuiltinMethodType) and _is_global(value):

@@ -6,6 +6,10 @@ import asyncio
 import functools
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from datetime import date, timedelta
+from decimal import Decimal
+from pathlib import Path
+from uuid import UUID
 
 import pytest
 
@@ -235,6 +239,18 @@ def test_functions_of_one_name_keep_their_own_results_in_all_programs(cluster, m
     for tenant in ("north", "south", "north", "south"):
         with Client(*cluster.endpoints) as kv:
             assert SharedCache(kv, "shop", replicated=True).cached(make(tenant))("tea") == f"tea at {tenant}"
+    assert len(cluster.requests("PUT")) == 2
+
+
+@pytest.mark.parametrize(
+    "make", [lambda n: UUID(int=n), Decimal, lambda n: date(2030, 1, n), timedelta, lambda n: Path(f"/{n}")]
+)
+def test_a_captured_id_date_or_amount_tells_closures_apart_in_all_programs(cluster, make):
+    for tenant in map(make, (1, 2, 1, 2)):
+        with Client(*cluster.endpoints) as kv:
+            assert (
+                SharedCache(kv, "shop", replicated=True).cached(closure(tenant))("tea") == f"tea at {tenant}"
+            )
     assert len(cluster.requests("PUT")) == 2
 
 
