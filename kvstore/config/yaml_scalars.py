@@ -22,7 +22,8 @@ class Expected(Enum):
     ANY = auto()
     """Data that is passed on. An ambiguous spelling gets a warning."""
     EQUAL = auto()
-    """Text, a number or a boolean that is compared for equality. An ambiguous spelling is refused."""
+    """Text, a number or a boolean that is compared for equality. An ambiguous spelling is refused, but `yes`,
+    `on` and `off` get a warning."""
     ORDERED = auto()
     """Text or a number that is compared by order. A leading zero is refused."""
 

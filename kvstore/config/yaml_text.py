@@ -246,7 +246,8 @@ class _Builder:
 
     def _ambiguous(self, node: yaml.Node, value: Any, expected: Expected, path: str) -> None:
         text, place = node.value, _place(node.start_mark)
-        if expected is Expected.ANY:
+        # Of the words for booleans, only `no` is also a common code: that of Norway and of Norwegian.
+        if expected is Expected.ANY or (isinstance(value, bool) and text.lower() != "no"):
             problem = f"{text} is read as {json.dumps(value)}: put text in quotes, or write it like that"
             self._warn(str(ConfigError(self._file, path, f"{place}: {problem}")))
             return

@@ -55,6 +55,14 @@ def test_an_ambiguous_value_of_a_condition_is_refused_with_both_spellings(expect
     assert str(caught.value).endswith(told)
 
 
+@pytest.mark.parametrize(("word", "meant"), [("yes", True), ("Yes", True), ("on", True), ("off", False)])
+def test_a_boolean_that_is_no_code_stays_one_in_a_condition(word, meant):
+    warnings = []
+    assert read_yaml(f"a: {word}", "f", Expected.EQUAL, warn=warnings.append) == {"a": meant}
+    [warning] = warnings
+    assert f"{word} is read as {str(meant).lower()}" in warning
+
+
 def test_an_alias_is_read_by_the_place_where_it_is_used():
     text = "a: &x [01067]\nb: *x\nc: {<<: [{d: 1, e: 1}, {d: 2, f: 2}], e: 3}"
     assert read_yaml(text, "f", {"b": Expected.TEXT}) == {
