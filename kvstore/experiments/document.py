@@ -66,6 +66,8 @@ def _variants(given: Any, at: str) -> tuple[Weighted, ...]:
         if isinstance(told, Mapping):
             check_names(told, f"{at}.{name}.", ("weight", "value"))
             weight, value = told.get("weight"), told.get("value", name)
+        if isinstance(weight, float) and weight.is_integer():
+            weight = int(weight)
         if isinstance(weight, bool) or not isinstance(weight, int) or not 0 <= weight <= WEIGHT_MAX:
             refuse(f"{at}.{name}", f"a weight: a whole number from 0 to {WEIGHT_MAX}", weight)
         variants.append(Weighted(name, weight, value))

@@ -60,6 +60,8 @@ def document_of(design: Design) -> dict[str, Any]:
 
 
 def _bytes(given: Any, field: str) -> int:
+    if isinstance(given, float) and given.is_integer():
+        given = int(given)
     match = _SIZE.fullmatch(str(given)) if type(given) in (int, str) else None
     count = 0 if match is None else int(match[1]) * _UNITS[match[2]]
     if not CAPACITY_MIN <= count <= CAPACITY_MAX:

@@ -40,6 +40,11 @@ def test_traffic(given, buckets):
     assert parse_design(document_of(design)) == design
 
 
+def test_a_whole_weight_may_be_written_with_a_point():
+    design = parse_design({"variants": {"a": 50.0, "b": {"weight": 50.0, "value": 1.0}}})
+    assert json.dumps(document_of(design)["variants"]) == '{"a": 50, "b": {"weight": 50, "value": 1.0}}'
+
+
 OK = {"a": 1, "b": 1}
 
 

@@ -1,0 +1,12 @@
+"""The description of a cache, as people and programs write it."""
+
+import pytest
+
+from kvstore.errors import InvalidArgument
+from kvstore.wire.cache_bodies import document_of, parse_design
+
+
+def test_a_whole_capacity_may_be_written_with_a_point():
+    assert document_of(parse_design({"capacity": 1048576.0}))["capacity"] == "1MiB"
+    with pytest.raises(InvalidArgument, match="capacity must be bytes"):
+        parse_design({"capacity": 1048576.5})
