@@ -26,9 +26,9 @@ METHODS: Final = frozenset(
 """The methods of HTTP and WebDAV, and the unregistered ones that caches and servers commonly know."""
 
 _PATTERN: Final = re.compile(r"(?:(?P<method>[A-Za-z]+)\s+)?(?P<path>/\S*|\*)", re.ASCII)
-_PLACEHOLDER: Final = re.compile(r"\{[\w.-]+\}")
-_FOREIGN_SYNTAX: Final = re.compile(r"^:|[{}<>\[\]\\^|]|\.\+")
-"""Parameters and regular expressions of other routers: `:id`, `<int:id>`, `{id:int}`, `[0-9]+`."""
+_PLACEHOLDER: Final = re.compile(r"\{[\w-]+(?:\.[\w-]+)*\}")
+_FOREIGN_SYNTAX: Final = re.compile(r"^:|[{}<>\[\]\\^|]|\.\+|.\$$")
+"""Parameters and regular expressions of other routers: `:id`, `<int:id>`, `{rest...}`, `[0-9]+`, `a$`."""
 _ENDPOINT: Final = re.compile(r"(?:([A-Za-z-]+) +)?(/.*)", re.DOTALL)
 _CANONICAL: Final = re.compile(r"(?:[A-Z]+ )?/[!-$&->@-~]*")
 _KEPT_ESCAPES: Final = (b"%25", b"%2F", b"%2f", b"%3F", b"%3f")
@@ -89,6 +89,8 @@ class Pattern:
             yield "it contains an invisible character"
         if "." in self._segments or ".." in self._segments:
             yield "clients remove the segments '.' and '..' from a path"
+        if ",/" in self.path:
+            yield "a comma does not separate patterns; give each by itself, or write %2C for the character"
         for each in self.path.split("/"):
             if _FOREIGN_SYNTAX.search(each) and not is_placeholder(each):
                 yield (
@@ -98,7 +100,9 @@ class Pattern:
 
     def is_hidden_by(self, earlier: Sequence[Pattern]) -> bool:
         """Whether the earlier patterns together cover everything that this one covers."""
-        example = f"{self.method or _ANY} " + "".join(f"/{each}" for each in self._segments)
+        path = "".join(f"/{each}" for each in self._segments)
+        example, start = f"{self.method or _ANY} {path}", f"{path}/"
+        earlier = [each for each in earlier if start.startswith(each.prefix)]
         # Beyond the longest pattern, one more segment makes no difference.
         depth = max((len(each._segments) for each in earlier), default=0) + 1 if self.is_open_ended else 0
         return all(

@@ -98,7 +98,7 @@ def test_the_canonical_form_does_not_change_again(pieces):
 @pytest.mark.parametrize(
     "text",
     ["/u/:id", "/u/<int:id>", "/u/{id:int}", "/u/{id}.json", "/u/{}", "/u/[0-9]+", r"/u/\d", "/u/.+",
-     "PSOT /u", "ANY /u", "/u/../v", "/u/%2E", "/u\x1b[2J", "/u\u200b"],
+     "PSOT /u", "ANY /u", "/u/../v", "/u/%2E", "/u\x1b[2J", "/u\u200b", "/u/{rest...}", "/u$", "/u,/v"],
 )  # fmt: skip
 def test_a_pattern_that_cannot_match_loads_and_has_a_flaw(text):
     flaw = Pattern(text).flaw
@@ -107,8 +107,10 @@ def test_a_pattern_that_cannot_match_loads_and_has_a_flaw(text):
 
 
 @pytest.mark.parametrize(
-    "text", ["/u/{user-id}", "HEAD /u", "PROPFIND /*", "/jobs:cancel", "/%3Aid", "/café", "/Items(1)/$count"]
-)
+    "text",
+    ["/u/{user-id}", "/u/{user.id}", "HEAD /u", "PROPFIND /*", "/jobs:cancel", "/%3Aid", "/café",
+     "/Items(1)/$count", "/at/52.5,13.4/map", "/u%2C/v"],
+)  # fmt: skip
 def test_unusual_patterns_that_can_match_have_no_flaw(text):
     assert Pattern(text).flaw is None
 
@@ -123,6 +125,7 @@ def test_unusual_patterns_that_can_match_have_no_flaw(text):
         (["/a", "/a/{x}/*"], "/a/*", True),
         (["/a", "/a/{x}", "/a/{x}/{y}"], "/a/*", False),
         (["/a/{x}/*"], "/a/*", False),
+        (["/", "/{x}/*"], "/*", True),
         (["HEAD /a"], "GET /a", False),
         (["GET /*", "POST /*"], "/a", False),
         (["/a/me"], "/a/{id}", False),
@@ -131,3 +134,11 @@ def test_unusual_patterns_that_can_match_have_no_flaw(text):
 )
 def test_a_pattern_is_hidden_if_earlier_ones_cover_all_of_it(earlier, later, is_hidden):
     assert Pattern(later).is_hidden_by([Pattern(each) for each in earlier]) == is_hidden
+
+
+def test_earlier_patterns_that_begin_differently_are_not_tried(monkeypatch):
+    """A gateway asks this for each of its routes, at every start and change."""
+    tried = []
+    monkeypatch.setattr(Pattern, "covers", lambda self, _: tried.append(self.text))
+    assert not Pattern("/a/b").is_hidden_by([Pattern("/x/*"), Pattern("POST /a/*"), Pattern("/a/c")])
+    assert tried == ["POST /a/*"]
