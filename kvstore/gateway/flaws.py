@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
+from typing import Final
 from urllib.parse import urlsplit
 
 from kvstore.config import split_address
 from kvstore.gateway.settings import Settings
 from kvstore.gateway.steps.paths import flaw_of
 from kvstore.patterns import Pattern, is_placeholder
+
+_HOST: Final = re.compile(rb"[\w.:%-]+")
+"""A name or an address, and not the rest of a template like `${HOST}`."""
 
 
 def flaws_in(settings: Settings) -> Iterator[tuple[str, str]]:
@@ -56,10 +61,10 @@ def _in_routes(settings: Settings) -> Iterator[tuple[str, str]]:
 def _is_reachable(url: str) -> bool:
     parts = urlsplit(url)
     try:
-        (parts.hostname or "").encode("idna")
+        host = (parts.hostname or "").encode("idna")
     except UnicodeError:
         return False
-    return parts.port != 0 and _is_sendable(parts.netloc)
+    return parts.port != 0 and _is_sendable(parts.netloc) and _HOST.fullmatch(host) is not None
 
 
 def _is_sendable(text: str) -> bool:

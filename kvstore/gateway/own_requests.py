@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from string import punctuation
 from typing import Final
+from urllib.parse import quote
 
 from kvstore.gateway.backends.failures import BackendFailure
 from kvstore.gateway.call import Call, Step, go_through
@@ -53,6 +55,8 @@ def ask(
     """GET a path; `fields` are header lines. The promise gives the body of a successful answer, or JSON's
     `null` for one that has no content by its status; or it fails with a `KvError`. To give up call the call's
     `leave` or `time_out`."""
+    if not path.isascii():
+        path = quote(path, safe=punctuation, errors="surrogateescape")
     collector = _Collector()
     call = Call(Request("GET", path, NO_HEADERS, b"", "", collector), request_id, now_s)
     call.path, question, query = path.partition("?")

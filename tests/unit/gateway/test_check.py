@@ -45,6 +45,7 @@ def check(tmp_path, capsys, monkeypatch):
     [
         routes("/users/me", "/users/{id}", "HEAD /a", "GET /a", "/café/*", "/*"),
         {"address_limit": "100000/minute"},
+        {"backends": {"b": {"urls": ["http://my_app-1.local.", "http://[fe80::1%eth0]:1", "http://bücher"]}}},
         {"jwt": {"keys": "jwks.json", "algorithms": ["HS256"]}},
         {"jwt": {"keys": "http://127.0.0.1:1/jwks?a=b"}, "store": ["127.0.0.1:1"]},
     ],
@@ -72,6 +73,9 @@ def test_a_good_file_passes_without_a_word(check, changed):
         ({"admin": "127.0.0.1:8080"}, "admin: expected another port"),
         ({"backends": {"b": {"urls": ["http://a..b"]}}}, "backends.b.urls[0]"),
         ({"backends": {"b": {"urls": ["http://b:0"]}}}, "backends.b.urls[0]"),
+        ({"backends": {"b": {"urls": ["http://${HOST}:9000"]}}}, "backends.b.urls[0]"),
+        ({"backends": {"b": {"urls": ["http://a,b:9000"]}}}, "backends.b.urls[0]"),
+        ({"jwt": {"keys": "https://<tenant>.example/jwks"}}, "jwt.keys"),
         ({"jwt": {"keys": "jwks.json"}}, "no key is for signatures by RS256"),
         ({"jwt": {"keys": "http://id/a b"}}, "jwt.keys"),
     ],

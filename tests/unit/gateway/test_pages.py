@@ -58,6 +58,15 @@ async def test_sections_fail_for_themselves():
             assert "accept-encoding" not in fields
 
 
+async def test_letters_beyond_ascii_in_the_path_of_a_section_are_sent_as_escapes():
+    async with backend(ANN) as me:
+        sections = "me: {backend: me, path: '/café/a%20b?city=Köln&x=[1]'}"
+        async with gateway(page({"me": me.url}, sections)) as running:
+            await running.exchange(get("/home", LAST))
+            await until(lambda: me.requests)
+            assert me.requests[0].startswith(b"GET /caf%C3%A9/a%20b?city=K%C3%B6ln&x=[1] HTTP/1.1\r\n")
+
+
 async def test_page_fails_with_a_required_section():
     async with backend(silent) as slow, backend(ANN) as me:
         sections = "a: {backend: slow, path: /a, required: true}, b: {backend: me, path: /b}"
