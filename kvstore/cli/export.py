@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cached_property, lru_cache
@@ -73,7 +72,7 @@ def export(settings: Settings, prefix: str) -> None:
             except LeaseNotFound:
                 continue  # It has ended, and its keys are being deleted.
             fields = item_lines.fields_of(item, granted_ms)
-            lines.append(json.dumps(fields, ensure_ascii=False).encode() + b"\n")
+            lines.append(output.json_bytes(fields) + b"\n")
             size += len(lines[-1])
             if len(lines) == LINES_AT_ONCE or size >= BATCH_BYTES_MAX:
                 click.echo(b"".join(lines), nl=False)

@@ -98,17 +98,17 @@ def is_binary(value: bytes) -> bool:
 
 
 def document(content: Any) -> None:
-    _json(content, indent=2)
+    click.echo(json_bytes(content, indent=2))
 
 
 def line(content: Any) -> None:
-    _json(content, indent=None)
+    click.echo(json_bytes(content))
 
 
-def _json(content: Any, indent: int | None) -> None:
+def json_bytes(content: Any, indent: int | None = None) -> bytes:
     """JSON is UTF-8, whatever the terminal's encoding is."""
     text = json.dumps(content, indent=indent, ensure_ascii=False)
-    click.echo(_UNSAFE_IN_JSON.sub(lambda found: f"\\u{ord(found[0]):04x}", text).encode())
+    return _UNSAFE_IN_JSON.sub(lambda found: f"\\u{ord(found[0]):04x}", text).encode()
 
 
 def named_bytes(name: str, value: bytes) -> dict[str, str]:

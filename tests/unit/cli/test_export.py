@@ -34,6 +34,13 @@ def test_a_key_is_a_line_with_all_that_is_its_own(run: Run) -> None:
     assert second == {"key": "a/2", "value_b64": "/wA="}
 
 
+def test_control_characters_beyond_ascii_are_escaped(run: Run) -> None:
+    text = "\x9b31m\u202e"
+    run("put", text, text)
+    assert run("export").stdout_bytes.isascii()
+    assert exported(run) == [{"key": text, "value": text}]
+
+
 def test_what_was_exported_comes_back_whole(run: Run, cluster: FakeCluster) -> None:
     run("put", "a", "-", "--content-type", "text/plain", stdin=b"\xff\x00")
     run("put", "b", "", "--ttl", "60s")
