@@ -578,7 +578,7 @@ class Router:
                 reply = peer.ForwardReply(number, error.code, fields, b"")
             else:
                 raise error
-            self._host.post(node, Lane.APPEND, reply)
+            self._host.reply(node, reply)
 
         return done
 

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from kvstore.node import caches
+from kvstore.node.api import answers, ranges
 from kvstore.node.replication.host import READS_S
 from kvstore.store import answer_size
 from kvstore.types import NodeId
@@ -87,6 +88,29 @@ def test_large_answers_wait_while_the_node_holds_too_many_and_small_ones_do_not(
     assert {each["status"] for each in results(script, N1, gets(KEYS))} == {200, 429}
 
 
+@pytest.mark.parametrize("path", ["/v1/batch", "/v1/caches/c", "/v1/txn"])
+def test_a_node_that_holds_too_many_answers_takes_no_large_first_part_either(
+    path: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(answers, "SMALL_BYTES", 1 << 18)
+    script = cached(filled())
+    context = script.process(N1).api.context
+    context.answers_bytes = held = context.limits.answers_bytes_max
+
+    def statuses(ops: list[Any]) -> set[int]:
+        body = msgspec.json.encode({"then" if path == "/v1/txn" else "ops": ops})
+        response = script.ask(N1, "POST", path, body)
+        if response.status != 200:
+            return {response.status}
+        return {each["status"] for each in msgspec.json.decode(response.body)["results"]}
+
+    assert statuses(gets(KEYS[:2])) == {200}
+    assert statuses(gets(KEYS[:4])) == {429}
+    written = statuses([*gets(KEYS[:4]), {"op": "delete", "key": KEYS[-1]}])
+    assert written == ({200} if path == "/v1/txn" else {200, 429}), "a write that was done is reported"
+    assert context.answers_bytes == held
+
+
 @pytest.mark.parametrize("headers", [{}, SESSION], ids=["plain", "identified"])
 def test_previous_values_that_no_frame_holds_come_whole_by_way_of_another_node(
     headers: dict[str, str],
@@ -148,6 +172,51 @@ def test_a_cache_get_that_had_no_room_never_sees_a_later_put_of_its_batch() -> N
 def test_cache_gets_past_the_limit_are_refused() -> None:
     found = results(cached(filled(answer_bytes_max=1 << 20)), N1, gets(["k1"] * 500), "/v1/caches/c")
     assert Counter(each["status"] for each in found) == {200: 15, 413: 485}
+
+
+def test_a_streamed_scan_counts_among_the_answers_and_a_large_one_waits_for_room(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(answers, "SMALL_BYTES", 1 << 18)
+    script = filled(scan_page_bytes=1 << 18)
+    context, counted = script.process(N1).api.context, []
+    item_fields = ranges.Scan.item_fields
+
+    def noted(*arguments: Any) -> dict[str, Any]:
+        counted.append(context.answers_bytes)
+        return item_fields(*arguments)
+
+    def status(query: str) -> int:
+        return script.ask(N1, "GET", f"/v1/kv?{query}", b"", {"Accept": "application/x-ndjson"}).status
+
+    monkeypatch.setattr(ranges.Scan, "item_fields", noted)
+    assert status("prefix=k") == 200
+    assert len(counted) == len(KEYS)
+    assert min(counted) >= len(VALUE)
+    assert context.answers_bytes == 0
+    context.answers_bytes = context.limits.answers_bytes_max
+    assert (status("prefix=k"), status("prefix=k&keys_only=1")) == (429, 200)
+    assert context.answers_bytes == context.limits.answers_bytes_max
+
+
+def test_large_replies_to_another_node_are_not_piled_up_and_encoded_together(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    script = filled()
+    router = script.process(elsewhere(script)).node.router
+    encode, piles, found = peer.encode, [], []
+
+    def measured(messages: list[Any]) -> bytes:
+        piles.append(sum(len(each.payload) for each in messages if isinstance(each, peer.ForwardReply)))
+        return encode(messages)
+
+    monkeypatch.setattr(peer, "encode", measured)
+    deadline = script.process(N1).node.host.runtime.now() + 60
+    for key in KEYS:
+        router.read_then(0, ("get", key.encode()), "linearizable", deadline, lambda it, _: found.append(it))
+    script.run_until(lambda: len(found) == len(KEYS), 5.0, "all reads are answered")
+    assert all(found)
+    assert len(VALUE) < max(piles) < 2 * len(VALUE)
 
 
 def test_a_pass_serves_reads_for_a_bounded_time_and_every_shard_gets_its_turn(

@@ -27,8 +27,8 @@ _encode_msgpack = msgspec.msgpack.Encoder().encode
 
 
 class ResultsAnswer:
-    """The answer to one request while its values are gathered. `send` must be called in the end, because the
-    values count against the node's `answers_bytes_max` until then."""
+    """The answer to one request while its values are gathered. `send` or `hold(0)` must be called in the end,
+    because the values count against the node's `answers_bytes_max` until then."""
 
     __slots__ = ("_byte_count", "_context", "_request")
 
@@ -41,8 +41,12 @@ class ResultsAnswer:
         self._byte_count += byte_count
         self._context.answers_bytes += byte_count
 
-    def refusal(self) -> KvError | None:
-        """Why the answer takes no further value."""
+    def hold(self, byte_count: int) -> None:
+        """For an answer that is sent page by page: the size of the values that it holds now."""
+        self.add(byte_count - self._byte_count)
+
+    def refusal(self, coming_bytes: int = 0) -> KvError | None:
+        """Why the answer takes no further values, which have `coming_bytes` if that is known."""
         limits = self._context.limits
         if self._byte_count >= limits.answer_bytes_max:
             return TooLarge(
@@ -50,7 +54,8 @@ class ResultsAnswer:
                 limit="answer_bytes_max",
                 max=limits.answer_bytes_max,
             )
-        if self._byte_count > SMALL_BYTES and self._context.answers_bytes >= limits.answers_bytes_max:
+        is_large = self._byte_count + coming_bytes > SMALL_BYTES
+        if is_large and self._context.answers_bytes >= limits.answers_bytes_max:
             detail = f"this node holds {self._context.answers_bytes} bytes of answers that are not sent yet"
             return Overloaded(detail, limit="answers_bytes_max", retry_after=1)
         return None

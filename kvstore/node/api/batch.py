@@ -311,9 +311,10 @@ class _Run:
     def take_items(self, positions: list[int], items: list[Any], answer: ReadAnswer) -> None:
         self.shards.add(answer.shard)
         self.clock_ms = self.clocks[answer.shard] = answer.clock_ms
-        refusal = self.reply.refusal()
+        byte_count = sum(len(item[0]) for item in items if item)
+        refusal = self.reply.refusal(byte_count)
         if refusal is None:
-            self.reply.add(sum(len(item[0]) for item in items if item))
+            self.reply.add(byte_count)
         for position, item in zip(positions, items, strict=True):
             self.plan.outcomes[position] = refusal or item
 

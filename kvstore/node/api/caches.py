@@ -372,7 +372,10 @@ class _Run:
         again: a get whose key the batch changes later would then see that change."""
         again: list[int] = []
         changed: set[bytes] = set()
-        refusal = self._reply.refusal()
+        found = (
+            each for place, each in zip(places, results, strict=True) if type(self._ops[place]) is CachedGet
+        )
+        refusal = self._reply.refusal(sum(len(each[1]) for each in found if each and each[0] == OK))
         for place, result in zip(reversed(places), reversed(results), strict=True):
             self._outcomes[place] = _refusal_of(result) or result
             if type(self._ops[place]) is not CachedGet:

@@ -19,7 +19,7 @@ import msgspec
 from kvstore.access.grants import end_of_prefix
 from kvstore.errors import Compacted, ConfirmRequired, InvalidArgument, KvError, OutcomeUnknown
 from kvstore.http.messages import Request, Response
-from kvstore.node.api.answers import drained
+from kvstore.node.api.answers import ResultsAnswer, drained
 from kvstore.node.api.context import CONSISTENCIES, Context
 from kvstore.node.api.items import item_fields, ttl_ms
 from kvstore.node.api.kv import consistency_of
@@ -237,6 +237,11 @@ class Scan:
             else:
                 part.last = _last_below(prefix, self._context)
                 part.has_more = part.has_more and (keys.end is None or part.last < keys.end)
+
+    def held_bytes(self, page: list[list[Any]]) -> int:
+        """The size of the values of a page and of those that were read ahead of it."""
+        lists = (page, *(part.items for part in self._parts))
+        return sum(len(item[1] or b"") for items in lists for item in items)
 
     def item_fields(self, item: list[Any], is_msgpack: bool) -> dict[str, Any]:
         """An item of a page as it goes out."""
@@ -462,14 +467,19 @@ async def _stream(context: Context, request: Request, reader: Scan, limit: int |
     page_max = min(_STREAM_PAGE_ITEMS, context.limits.scan_page_items)
     bytes_max = context.limits.scan_page_bytes
     items, has_more = await reader.page(min(limit or page_max, page_max), bytes_max)
+    reply = ResultsAnswer(context, request)
+    if (refusal := reply.refusal(reader.held_bytes(items))) is not None:
+        context.fail(request, refusal)
+        return
     stream = request.respond_stream(Response(200, NDJSON + _head(context, request, reader.staleness_s)))
     count = len(items)
     try:
         while True:
-            lines = [
+            reply.hold(reader.held_bytes(items))
+            lines = (
                 _encode_line({"type": "item", **reader.item_fields(item, False)}) + b"\n" for item in items
-            ]
-            if lines and not stream.write(b"".join(lines)):
+            )
+            if items and not stream.write(b"".join(lines)):
                 await drained(stream)
             left = page_max if limit is None else limit - count
             if not stream.is_open or not has_more or left == 0:
@@ -485,6 +495,7 @@ async def _stream(context: Context, request: Request, reader: Scan, limit: int |
     except KvError as error:
         stream.write(_encode_line({**api.problem_document(error), "type": "error"}) + b"\n")
     finally:
+        reply.hold(0)
         stream.end()
     context.metrics.observe_request(request.route, request.method, 200, context.now() - request.started_s)
 

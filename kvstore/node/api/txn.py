@@ -58,7 +58,7 @@ def txn(context: Context, request: Request, query: api.Query) -> None:
         if context.is_elsewhere(request, request.shard, redirect=False):
             return
     work = spawn(_carry_out(context, plan, identity, context.deadline(request)))
-    work.on_done(lambda promise: _answer(context, request, maker, promise))
+    work.on_done(lambda promise: _answer(context, request, maker, promise, has_identity=identity is not None))
 
 
 async def _carry_out(
@@ -124,11 +124,19 @@ def _op_of(context: Context, op: bodies.BatchOp, key: bytes, where: str) -> tupl
     return code, make(context, op, key, where)
 
 
-def _answer(context: Context, request: Request, maker: _Maker, work: Promise[Done]) -> None:
+def _answer(
+    context: Context, request: Request, maker: _Maker, work: Promise[Done], *, has_identity: bool
+) -> None:
     if work.error is not None:
         context.fail(request, work.error)
         return
     done = work.result()
+    reply, byte_count = ResultsAnswer(context, request), sum(map(value_bytes, done.results))
+    refusal = reply.refusal(byte_count)
+    # Only what has left no trace can be refused now: the record of an identity keeps no large values.
+    if refusal is not None and maker.plan.is_pure and not has_identity:
+        context.fail(request, refusal)
+        return
     is_msgpack = api.wants_msgpack(request.headers)
     results = (
         _fields(code, key, result, is_msgpack)
@@ -145,8 +153,7 @@ def _answer(context: Context, request: Request, maker: _Maker, work: Promise[Don
     head += context.head(request, done.clock_ms)
     if done.replayed:
         head += b"Idempotency-Replayed: true\r\n"
-    reply = ResultsAnswer(context, request)
-    reply.add(sum(map(value_bytes, done.results)))
+    reply.add(byte_count)
     reply.send(content, len(done.results), head)
 
 

@@ -46,6 +46,9 @@ together cost a third."""
 READS_S = 0.02
 """How long one pass serves reads. The others wait for the next pass, after the ticks and the network."""
 
+LARGE_REPLY_BYTES = 64 << 10
+"""From this size on, a reply gains nothing by sharing a frame."""
+
 STALL_LOOK_TICKS = 5
 """The disk counts as stuck only if the loop has seen it busy often enough, see `StallDetector`. Ticks may be
 late, so only one in so many is expected."""
@@ -187,6 +190,13 @@ class Host:
         self._outbox.setdefault((node, lane), []).append(message)
         if not self._is_in_pass:
             self.schedule_pass()
+
+    def reply(self, node: NodeId, message: peer.ForwardReply) -> None:
+        """Answer a forwarded operation. A large reply goes to the link at once, whose queue is bounded."""
+        if len(message.payload) < LARGE_REPLY_BYTES or self.is_stopped:
+            self.post(node, Lane.APPEND, message)
+        else:
+            self._send(node, Lane.APPEND, [message])
 
     def tell(self, node: NodeId, message: peer.PeerMessage) -> None:
         """Send a control message to a node, which may be this one."""
