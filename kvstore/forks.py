@@ -20,6 +20,7 @@ from kvstore.errors import OutcomeUnknown
 
 _PIDS: Final = 1 << 32
 _generation = 0
+_hooks: list[Callable[[], None]] = []
 _locks: dict[int, threading.RLock] = {}
 """By process, since an inherited lock may be held for ever."""
 
@@ -57,8 +58,12 @@ class PerProcess:
 
 def in_each_child(hook: Callable[[], None]) -> None:
     """Run the hook right after the forks that Python sees. Nothing may rely on it alone."""
-    if hasattr(os, "register_at_fork"):  # Windows does not fork
-        os.register_at_fork(after_in_child=hook)
+    _hooks.append(hook)
+
+
+def _run_hooks() -> None:
+    for hook in _hooks:
+        hook()
 
 
 def _count_fork() -> None:
@@ -67,3 +72,5 @@ def _count_fork() -> None:
 
 
 in_each_child(_count_fork)
+if hasattr(os, "register_at_fork"):  # Windows does not fork
+    os.register_at_fork(after_in_child=_run_hooks)

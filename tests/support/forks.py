@@ -1,19 +1,21 @@
-"""Forks as Python makes them, and as uWSGI does: in C, without Python's hooks."""
+"""Forks as Python makes them, and as uWSGI does: without the hooks that would tell the child."""
 
-import ctypes
 import os
 import pickle
 import signal
-import time
 import traceback
+from unittest.mock import patch
+
+from kvstore import forks
 
 CHILD_S_MAX = 20
 
 
-def fork_in_c():
-    """For a process whose other threads are at rest: a child cannot run if one of them wanted the GIL."""
-    time.sleep(0.05)
-    return ctypes.PyDLL(None).fork()
+def fork_without_hooks():
+    """The interpreter's own steps still run: after a bare `fork()` in C, a child hangs if another thread was
+    waiting for the GIL. `tests/integration/test_forking_servers.py` has the real uWSGI."""
+    with patch.object(forks, "_hooks", []):
+        return os.fork()
 
 
 def in_child(work, fork=os.fork):

@@ -28,7 +28,7 @@ from kvstore.apps import (
 from kvstore.client import AsyncClient, Client, LeaseNotFound, Unavailable
 from tests.support.fake_cluster import FakeCluster, problem
 from tests.support.fake_limits import FakeLimits
-from tests.support.forks import fork_in_c, in_child
+from tests.support.forks import fork_without_hooks, in_child
 from tests.support.processes import until
 
 
@@ -39,7 +39,7 @@ def cluster():
         yield made
 
 
-@pytest.fixture(params=[os.fork, fork_in_c])
+@pytest.fixture(params=[os.fork, fork_without_hooks])
 def worker(request):
     return partial(in_child, fork=request.param)
 
@@ -100,7 +100,7 @@ def test_a_worker_keeps_the_files_that_have_taken_the_numbers_of_sockets(cluster
         kv = Client(*cluster.endpoints)
         kv.put("a", "1")
         numbers = [each.fileno() for each in kv._driver.pool._sockets]
-        return in_child(lambda: work(kv, numbers), fork_in_c)
+        return in_child(lambda: work(kv, numbers), fork_without_hooks)
 
     assert set(in_child(master)) == {True}
 

@@ -12,6 +12,7 @@ import pytest
 from kvstore.apps import AsyncNearCache, NearCache, near_caches
 from kvstore.client import AsyncClient, Client, InvalidArgument, Progress, Unavailable
 from tests.support.fake_cluster import FakeCluster, problem
+from tests.support.processes import until
 
 
 @pytest.fixture
@@ -240,7 +241,7 @@ def test_a_forked_child_follows_by_itself(cluster, other):
     with Client(*cluster.endpoints) as kv:
         near = Driven(NearCache(kv, prefix="cfg/"), lambda made: time.sleep(0.005) or made)
         near.get("cfg/a")
-        near.until(lambda: near.near._copies.are_current)
+        until(lambda: near.near._copies.are_current)
         child = os.fork()
         if not child:
             status = 1
