@@ -140,7 +140,7 @@ class _Builder:
         self._warn = warn
         self._words = frozenset(re.findall(r"\b(?:YES|OFF)\b", text))
         self._size_max = ALIASED_BYTES_MAX + _VALUE_BYTES * len(text)
-        self._built: dict[tuple[int, int], _Built] = {}
+        self._built: dict[tuple[yaml.Node, int], _Built] = {}
         self._constructor = yaml.constructor.SafeConstructor()
 
     def build(
@@ -152,13 +152,13 @@ class _Builder:
             return _Built(value, _VALUE_BYTES + len(node.value), 0)
         if node.tag not in _CONTAINERS:
             self._refuse(node, f"the tag {shown(node.tag)} is not supported")
-        built = self._built.get((id(node), id(schema)))
+        built = self._built.get((node, id(schema)))
         # An alias inside of its own anchor ends here too.
         if depth + (1 if built is None else built.depth) > DEPTH_MAX:
             self._refuse(node, _TOO_DEEP)
         if built is None:
             build = self._list if isinstance(node, yaml.SequenceNode) else self._mapping
-            built = self._built[id(node), id(schema)] = build(node, schema, path, depth + 1)
+            built = self._built[node, id(schema)] = build(node, schema, path, depth + 1)
         return built
 
     def _list(self, node: yaml.Node, schema: Schema, path: str, depth: int) -> _Built:

@@ -15,6 +15,7 @@ from typing import Any, Final
 import aiohttp
 from aiohttp.base_protocol import BaseProtocol
 from aiohttp.http import (
+    HttpProcessingError,
     HttpRequestParser,
     HttpResponseParser,
     HttpVersion10,
@@ -29,6 +30,7 @@ from kvstore.http.refusals import target_too_large
 
 __all__ = [
     "Head",
+    "HttpProcessingError",
     "HttpVersion10",
     "HttpVersion11",
     "check",

@@ -30,9 +30,9 @@ from typing import Any, NamedTuple
 import aiohttp
 import msgspec
 from aiohttp import web
-from aiohttp.http import HttpProcessingError
 
 from kvstore.errors import Fatal
+from kvstore.http.parser import HttpProcessingError
 from kvstore.node.peers.callers import Caller, Callers, runs_twice
 from kvstore.node.peers.handshake import Handshake
 from kvstore.node.runtime.aio import boottime
