@@ -20,6 +20,8 @@ from kvstore.tls.dates import Period
 
 CLOCKS_DIFFER: Final = timedelta(minutes=5)
 """A new certificate counts from so long ago: other machines' clocks may be behind."""
+COMMON_NAME_CHARS_MAX: Final = 64
+"""RFC 5280, appendix A. Only newer versions of cryptography check it."""
 _HOST_NAME: Final = re.compile(r"(\*\.)?[\w.-]+", re.ASCII)
 _SERVER, _CLIENT = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
 
@@ -169,6 +171,10 @@ def _builder(
 
 
 def _name(common: str, organization: str) -> x509.Name:
+    if len(common) > COMMON_NAME_CHARS_MAX:
+        raise ValueError(
+            f"a certificate's name has at most {COMMON_NAME_CHARS_MAX} characters: {common!r:.80}"
+        )
     parts = [(NameOID.ORGANIZATION_NAME, organization), (NameOID.COMMON_NAME, common)]
     return x509.Name([x509.NameAttribute(kind, text) for kind, text in parts])
 

@@ -140,6 +140,6 @@ def read_token(value: bytes) -> Token:
     """From a value of the store. Raises: InvalidArgument."""
     try:
         document = msgspec.json.decode(value)
-    except (ValueError, RecursionError):
+    except (msgspec.DecodeError, ValueError, RecursionError):
         raise InvalidArgument("the record of the token is no JSON") from None
     return Token(parse_record(document))
