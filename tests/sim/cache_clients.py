@@ -17,11 +17,11 @@ _JSON = {"Content-Type": "application/json"}
 
 
 class DatedAttempt(Attempt):
-    """It ends with the answer that it is too old to tell whether it was carried out."""
+    """It also ends with the refusals that only caches have. They say nothing about its other copies."""
 
     def _on_answer(self, response: Response | None, number: int) -> None:
         is_current = not self.is_over and number == self.number
-        if is_current and response is not None and is_too_old(response):
+        if is_current and response is not None and (is_too_old(response) or has_no_cache(response)):
             self._end("unknown" if self.was_unknown else "refused", response)
         else:
             super()._on_answer(response, number)
@@ -29,6 +29,11 @@ class DatedAttempt(Attempt):
 
 def is_too_old(response: Response) -> bool:
     return response.status == 504 and parse(response.body).get("reason") == "session-unknown"
+
+
+def has_no_cache(response: Response) -> bool:
+    """A rolling upgrade is under way, or nobody has made the cache yet."""
+    return response.status == 501 or (response.status == 404 and parse(response.body)["code"] == "not-found")
 
 
 class CacheClient(Caller):
@@ -72,25 +77,22 @@ class CacheClient(Caller):
             if response is not None:
                 self.dates[shard] = response.headers.get("KV-Clock", self.dates.get(shard, "0"))
             if response is not None and outcome == "ok":
-                outcome, result = self._read(kind, key, response)
+                result = self._read(kind, key, response)
             self.own.complete(operation, outcome, self.world.now, result)
             self.finished()
 
         DatedAttempt(self, Ask(kind.upper(), f"{CACHE}/{key}", headers, body), done).send()
 
-    def _read(self, kind: str, key: str, response: Response) -> tuple[Outcome, dict[str, Any] | None]:
-        if response.status == 501 or (response.status == 404 and parse(response.body)["code"] == "not-found"):
-            # A rolling upgrade is under way, or nobody has made the cache yet.
-            return "refused", None
+    def _read(self, kind: str, key: str, response: Response) -> dict[str, Any] | None:
         assert response.status in (200, 404), (kind, response.status, response.body)
         if kind != "get":
-            return "ok", None
+            return None
         if response.status == 404:
             self.missed = key
             self.cluster.states["cache missed"] += 1
-            return "ok", None
+            return None
         self.cluster.states["cache hit"] += 1
-        return "ok", {"value": response.body.decode()}
+        return {"value": response.body.decode()}
 
     def judge(self) -> list[str]:
         return check_caches(operation for client in self.crowd for operation in client.own.operations)

@@ -8,7 +8,8 @@ from random import Random
 import pytest
 
 from chaos.checkers.caches import check_hits
-from tests.sim.cache_clients import CacheClient, is_too_old
+from tests.sim.cache_clients import CACHE, CacheClient, DatedAttempt, is_too_old
+from tests.sim.caller import Ask
 from tests.sim.mutations import MUTATIONS
 from tests.sim.script import N1, N2, Script
 
@@ -83,3 +84,15 @@ def test_a_put_that_a_node_sent_to_two_leaders_is_not_to_be_sent_anew() -> None:
     script.run(6.0)
     assert pending.response.status == 504
     assert not is_too_old(pending.response)
+
+
+def test_a_put_that_finds_no_cache_is_in_doubt_while_a_copy_of_it_is_under_way() -> None:
+    """Seed 550: the copy came after the cache was made, and the history had the put as refused."""
+    script, outcomes = Script(), []
+    script.start()
+    client = CacheClient(script.cluster, 1, Random(1))
+    client.is_identified, client.late_share = True, 1.0
+    ask = Ask("PUT", f"{CACHE}/k", {}, b"v")
+    DatedAttempt(client, ask, lambda outcome, response: outcomes.append((outcome, response.status))).send()
+    script.run_until(lambda: bool(outcomes), 10.0, "the put ends")
+    assert outcomes == [("unknown", 404)]
