@@ -1,0 +1,30 @@
+"""Which Python runs this process, and whether it was built with profile-guided optimisation (PGO)."""
+
+from __future__ import annotations
+
+import platform
+import sysconfig
+from typing import Final
+
+_PGO_OPTIONS: Final = ("--enable-optimizations", "-fprofile-use", "-fprofile-instr-use")
+
+
+def describe() -> str:
+    """The implementation and its version, such as `CPython 3.11.7`."""
+    return f"{platform.python_implementation()} {platform.python_version()}"
+
+
+def is_optimised() -> bool | None:
+    """Whether the interpreter was built with PGO. None: its build settings do not say."""
+    setting = sysconfig.get_config_var
+    if setting("Py_DEBUG"):
+        return False
+    arguments = setting("CONFIG_ARGS")
+    if not arguments or platform.python_implementation() != "CPython":
+        return None
+    # Not PGO_PROF_USE_FLAG: it names the flags that PGO would use, also in builds without it.
+    words = f"{arguments} {setting('PY_CORE_CFLAGS')}".replace("--enable-optimizations=no", "")
+    if any(option in words for option in _PGO_OPTIONS):
+        return True
+    # Debian and Ubuntu optimise /usr/bin/python3, but ship the settings of another build, the shared library.
+    return None if setting("prefix") == "/usr" else False
