@@ -1,19 +1,17 @@
-"""Runs one load against this cluster, etcd and older revisions of this project, in turns; prints the ratios.
+"""Runs one load against etcd, this store and older revisions of it, in turns; prints the ratios.
 
-    python -m tests.bench.etcd_compare --etcd /path/to/etcd --etcd /usr/bin/etcd --rounds 5 --seconds 5
-    python -m tests.bench.etcd_compare --revision v0.1 --shards 16
+    python -m tests.bench.etcd_compare
+    python -m tests.bench.etcd_compare --revision HEAD~10 --shards 16 --cases put get put-1 get-1 batch
 
-Three processes each, default settings, on the disk of `--directory` (refused if that is in memory), wrk
-with 64 connections, 64-byte values, 100,000 random keys that all exist. In each round every system is
-started on an empty directory, filled, measured and stopped, so that neither works beside the other. A run
-with a single answer outside 2xx is void and ends the comparison. The peer of a case is the best of the
-given etcd binaries, by median over the rounds. A revision is taken from git, runs in this Python, and is
-compared with the cluster of as many shards.
+Needs Go. etcd is driven by its own Go client over gRPC, and this store by Go's net/http (`load.go`). Each
+system is three processes with default settings, on the disk of `--directory` (refused if that is in memory).
+Values have 64 bytes, and keys are random and all exist. In each round every system is started on an empty
+directory, filled, measured and stopped, so that none works beside another. A call that fails ends the
+comparison. A revision is taken from git, runs in this Python, and is compared at the same number of shards.
 
-Cases: `put`, `get` (linearizable) and `batch` with 64 connections, `put-1` and `get-1` with one. etcd is
-asked at its leader. This store is asked at the leader of its only shard, and again, with 16 shards, at one
-node for keys of all shards. etcd has no batch of independent operations; its figure is a transaction of as
-many puts. Syncs are counted by each system's own metrics and shown per second beside the operations.
+Cases: `put`, `get` (linearizable) and `batch` (100 puts; for etcd a transaction) with 64 callers, `put-1` and
+`get-1` with one. etcd is asked at its leader. This store is asked at the leader if it has one shard, and
+otherwise at one node for the keys of all shards.
 """
 
 import argparse
@@ -30,10 +28,11 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from chaos.targets.local import PROJECT, LocalCluster
-from tests.bench import wrk
+from kvstore import interpreter
+from tests.bench.load import Load
 from tests.bench.processes import cpu_s
 from tests.bench.revisions import checked_out
 
@@ -44,18 +43,22 @@ CASES = {
     "put-1": ("put", 1),
     "get-1": ("get", 1),
 }
-"""Case to (kind of request, connections). All keys exist before the first case of a round."""
+"""Case to (kind of request, callers)."""
 
 ETCD_PORTS = range(23_790, 23_800)
-SYNCS = {"etcd": "etcd_disk_wal_fsync_duration_seconds_count", "ours": "kv_wal_fsyncs_total"}
+WARM_UP_S = 0.5
 
 
-@dataclass
-class Sample:
-    measured: wrk.Measured
-    syncs_per_s: float
+class Sample(NamedTuple):
+    per_s: float
+    p50_ms: float
+    p99_ms: float
     cpu_us: float
     """Processor time of all three servers for one operation: comparable also where others use the machine."""
+
+    def __str__(self) -> str:
+        latency = f"p50 {self.p50_ms:6.2f} ms  p99 {self.p99_ms:6.2f} ms"
+        return f"{self.per_s:>8,.0f}/s  {latency}  {self.cpu_us:5.0f} us CPU"
 
 
 @dataclass(frozen=True)
@@ -72,24 +75,15 @@ class Running:
 
 @dataclass
 class System:
-    """One thing that is compared: `name` for people, `api` that it speaks (etcd or ours), samples by case."""
+    """One thing that is compared. `api` is etcd or kvstore; `samples` are by case."""
 
     name: str
     api: str
     start: Callable[[Path], AbstractContextManager[Running]]
     """Runs it on an empty directory."""
-    older: tuple["System", ...] = ()
-    """Other revisions that its figures are compared with."""
+    peers: tuple["System", ...] = ()
+    """The systems that its rates are divided by."""
     samples: dict[str, list[Sample]] = field(default_factory=dict)
-
-    def rates(self, case: str) -> list[float]:
-        return [sample.measured.operations_per_s for sample in self.samples.get(case, [])]
-
-    def cpu(self, case: str) -> list[float]:
-        return [sample.cpu_us for sample in self.samples.get(case, [])]
-
-    def p50s(self, case: str) -> list[float]:
-        return [sample.measured.p50_ms for sample in self.samples.get(case, [])]
 
 
 @contextmanager
@@ -150,89 +144,42 @@ def our_cluster(shards: int, source: Path, directory: Path) -> Iterator[Running]
         yield Running(cluster.client[leader], tuple(map(cluster.pid, cluster.names)))
 
 
-class Bench:
-    """Measures systems in turns. `seconds` is the length of each run."""
-
-    def __init__(self, directory: Path, seconds: int, cases: Sequence[str]) -> None:
-        self._directory = directory
-        self._seconds = seconds
-        self._cases = cases
-        self._scripts: dict[str, Path] = {}
-        for peer, loads, requests in (
-            ("etcd", wrk.ETCD_LOADS, wrk.etcd_requests),
-            ("ours", wrk.OUR_LOADS, wrk.our_requests),
-        ):
-            place = directory / f"scripts-{peer}"
-            place.mkdir()
-            for kind, load in loads.items():
-                self._scripts[f"{peer}-{kind}"] = wrk.write_script(place, load, requests(kind))
-
-    def measure(self, system: System, running: Running, seed: int) -> None:
-        """Fill the keys, then run every case once."""
-        peer, address = system.api, running.address
-        self._fill(peer, address)
-        loads = wrk.ETCD_LOADS if peer == "etcd" else wrk.OUR_LOADS
-        for case in self._cases:
-            kind, connections = CASES[case]
-            before, begun, cpu_s = self._syncs(peer, address), time.monotonic(), running.cpu_s()
-            measured = wrk.run(
-                self._scripts[f"{peer}-{kind}"], loads[kind], address, connections, self._seconds, seed
-            )
-            length_s = time.monotonic() - begun
-            syncs = (self._syncs(peer, address) - before) / length_s
-            cpu_us = (running.cpu_s() - cpu_s) / (measured.operations_per_s * self._seconds) * 1e6
-            system.samples.setdefault(case, []).append(Sample(measured, syncs, cpu_us))
-            rate = f"{measured.operations_per_s:>10,.0f}/s"
-            latency = f"p50 {measured.p50_ms:8.2f} ms  p99 {measured.p99_ms:8.2f} ms"
-            cost = f"{syncs:7,.0f} syncs/s  {cpu_us:6.0f} us CPU"
-            print(f"  {system.name:<14} {case:<6} {rate}  {latency}  {cost}", flush=True)
-
-    def _fill(self, peer: str, address: str) -> None:
-        requests = wrk.etcd_requests("batch") if peer == "etcd" else wrk.our_requests("batch")
-        content_type = (wrk.ETCD_LOADS if peer == "etcd" else wrk.OUR_LOADS)["batch"].content_type
-        for target, body in requests:
-            request = urllib.request.Request(
-                f"http://{address}{target}", body, {"Content-Type": content_type}, method="POST"
-            )
-            with urllib.request.urlopen(request, timeout=30) as reply:
-                reply.read()
-
-    def _syncs(self, peer: str, address: str) -> float:
-        with urllib.request.urlopen(f"http://{address}/metrics", timeout=10) as reply:
-            for line in reply.read().decode().splitlines():
-                if line.startswith(SYNCS[peer]):
-                    return float(line.rpartition(" ")[2])
-        return float("nan")
+def measure(load: Load, system: System, running: Running, cases: Sequence[str], seconds: float) -> None:
+    """Fill the keys, then run every case once."""
+    load.fill(system.api, running.address)
+    for case in cases:
+        run = partial(load.measure, system.api, running.address, *CASES[case])
+        run(WARM_UP_S)
+        cpu_before_s = running.cpu_s()
+        operations, took_s, p50_ms, p99_ms = run(seconds)
+        cpu_us = (running.cpu_s() - cpu_before_s) / operations * 1e6
+        sample = Sample(operations / took_s, p50_ms, p99_ms, cpu_us)
+        system.samples.setdefault(case, []).append(sample)
+        print(f"  {system.name:<14} {case:<6} {sample}", flush=True)
 
 
 def report(systems: Sequence[System], cases: Sequence[str]) -> None:
-    """Medians with their spread, and ratios by round to the better etcd and to older revisions."""
-    columns = f"{'median':>11} {'min':>10} {'max':>10} {'p50 ms':>8} {'CPU us':>7} {'ratio':>6}  spread"
-    print(f"\n{'system':<14} {'case':<6} {columns}")
-    etcds = [system for system in systems if system.api == "etcd"]
+    """Medians over the rounds, and the ratios of the rates in each round, with their spread."""
     for case in cases:
-        best = sorted(etcds, key=lambda etcd: _median(etcd.rates(case)))[-1:]
+        print(f"\n{case}")
         for system in systems:
-            rates, p50s = system.rates(case), system.p50s(case)
-            if not rates:
-                continue
-            line = f"{system.name:<14} {case:<6} {_median(rates):>11,.0f} {min(rates):>10,.0f}"
-            line += f" {max(rates):>10,.0f} {_median(p50s):>8.2f} {_median(system.cpu(case)):>7.0f}"
-            for other in () if system in etcds else (*best, *system.older):
-                ratios = [own / theirs for own, theirs in zip(rates, other.rates(case), strict=True)]
-                line += f" {_median(ratios):>5.2f}x  {min(ratios):.2f}..{max(ratios):.2f} of {other.name}"
+            samples = system.samples[case]
+            line = f"  {system.name:<14} {Sample(*map(statistics.median, zip(*samples, strict=True)))}"
+            for peer in system.peers:
+                pairs = zip(samples, peer.samples[case], strict=True)
+                ratios = sorted(own.per_s / theirs.per_s for own, theirs in pairs)
+                line += f"  {statistics.median(ratios):.2f} ({ratios[0]:.2f}-{ratios[-1]:.2f}) of {peer.name}"
             print(line)
-
-
-def _median(values: Sequence[float]) -> float:
-    return statistics.median(values) if values else 0.0
 
 
 def machine(directory: Path) -> str:
     lines = Path("/proc/cpuinfo").read_text().splitlines()
     model = next((line.partition(":")[2].strip() for line in lines if "model name" in line), "unknown CPU")
-    system = f"Linux {platform.release()}, Python {platform.python_version()}"
-    return f"{os.cpu_count()} cores {model}, {system}, {filesystem_of(directory)}"
+    system = f"Linux {platform.release()}, {filesystem_of(directory)}, {interpreter.describe()}"
+    text = f"{os.cpu_count()} cores {model}, {system}"
+    if interpreter.is_optimised() is False:
+        text += "\nwarning: this Python was built without optimisation; the nodes are slower than need be"
+    return text
 
 
 def filesystem_of(directory: Path) -> str:
@@ -247,60 +194,55 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--etcd", action="append", default=[], metavar="BINARY", help="may be repeated")
+    parser.add_argument("--etcd", metavar="BINARY", help="instead of the one that is built")
     parser.add_argument(
         "--revision", action="append", default=[], metavar="REV", help="of this project; may be repeated"
     )
-    parser.add_argument(
-        "--shards", type=int, nargs="*", default=[1, 16], help="clusters of this store to run"
-    )
+    parser.add_argument("--shards", type=int, nargs="*", default=[1, 4, 16], help="clusters to run")
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=int, default=5)
-    parser.add_argument("--cases", nargs="+", choices=list(CASES), default=list(CASES))
+    parser.add_argument("--seconds", type=float, default=3)
+    parser.add_argument("--keys", type=int, default=2000, help="a multiple of 100")
+    parser.add_argument("--cases", nargs="+", choices=list(CASES), default=["put", "get"])
     parser.add_argument("--directory", type=Path, default=Path("/var/tmp"), help="on the disk to be used")
     parser.add_argument("--json", type=Path, help="write all samples here")
     options = parser.parse_args()
+    if options.keys <= 0 or options.keys % 100:
+        parser.error(f"--keys must be a positive multiple of 100, not {options.keys}")
     if filesystem_of(options.directory) in ("tmpfs", "ramfs"):
         raise SystemExit(f"{options.directory} is in memory; name a directory on a disk")
     print(machine(options.directory))
-    systems = [System(_version(binary), "etcd", partial(etcd_cluster, binary)) for binary in options.etcd]
+    load = Load(options.directory / "kvstore-bench", options.keys)
+    binary = options.etcd or str(load.etcd)
+    etcd = System(_version(binary), "etcd", partial(etcd_cluster, binary))
+    systems = [etcd]
     with tempfile.TemporaryDirectory(dir=options.directory, prefix="compare-") as name:
         scratch = Path(name)
         sources = {revision: checked_out(revision, scratch) for revision in options.revision}
         for shards in options.shards:
-            older = tuple(
-                System(f"{revision}/{shards}", "ours", partial(our_cluster, shards, source))
+            older = [
+                System(f"{revision}/{shards}", "kvstore", partial(our_cluster, shards, source), (etcd,))
                 for revision, source in sources.items()
-            )
-            systems += [
-                *older,
-                System(f"kvstore/{shards}", "ours", partial(our_cluster, shards, PROJECT), older),
             ]
-        bench = Bench(scratch, options.seconds, options.cases)
+            ours = partial(our_cluster, shards, PROJECT)
+            systems += [*older, System(f"kvstore/{shards}", "kvstore", ours, (etcd, *older))]
         for number in range(options.rounds):
             print(f"round {number + 1} of {options.rounds}", flush=True)
             # The order turns around, so that a disk or a neighbour that gets slower favours nobody.
             for system in systems if number % 2 == 0 else reversed(systems):
                 with tempfile.TemporaryDirectory(dir=scratch) as place, system.start(Path(place)) as running:
-                    bench.measure(system, running, number)
+                    measure(load, system, running, options.cases, options.seconds)
     report(systems, options.cases)
     if options.json:
         options.json.write_text(json.dumps({system.name: _plain(system) for system in systems}, indent=1))
 
 
 def _version(binary: str) -> str:
-    told = subprocess.run([binary, "--version"], capture_output=True, text=True, check=True).stdout
-    return f"etcd/{told.split()[2]}"
+    output = subprocess.run([binary, "--version"], capture_output=True, text=True, check=True).stdout
+    return f"etcd/{output.split()[2]}"
 
 
 def _plain(system: System) -> dict[str, list[dict[str, float]]]:
-    return {
-        case: [
-            {**vars(sample.measured), "syncs_per_s": sample.syncs_per_s, "cpu_us": sample.cpu_us}
-            for sample in samples
-        ]
-        for case, samples in system.samples.items()
-    }
+    return {case: [sample._asdict() for sample in samples] for case, samples in system.samples.items()}
 
 
 if __name__ == "__main__":

@@ -1,0 +1,49 @@
+"""Builds `load.go` and etcd from their Go modules, and runs the load."""
+
+import json
+import shutil
+import subprocess
+from pathlib import Path
+from typing import NamedTuple
+
+ETCD_VERSION = "v3.7.5"
+SOURCE = Path(__file__).with_suffix(".go")
+
+
+class Measured(NamedTuple):
+    operations: int
+    seconds: float
+    p50_ms: float
+    p99_ms: float
+
+
+class Load:
+    """`directory` keeps the programs between runs. The first build takes some minutes."""
+
+    def __init__(self, directory: Path, keys: int) -> None:
+        if shutil.which("go") is None:
+            raise SystemExit("this benchmark needs Go, to build etcd and its client")
+        self._directory = directory
+        self._keys = keys
+        self.etcd = directory / f"etcd-{ETCD_VERSION}"
+        if not self.etcd.exists():
+            directory.mkdir(parents=True, exist_ok=True)
+            (directory / "go.mod").write_text("module load\n")
+            self._go("get", f"go.etcd.io/etcd/server/v3@{ETCD_VERSION}")
+            self._go("build", "-o", str(self.etcd), "go.etcd.io/etcd/server/v3")
+        shutil.copy(SOURCE, directory)
+        self._go("build", "-o", "load", SOURCE.name)
+
+    def fill(self, api: str, address: str) -> None:
+        self._run(api, address, "-kind=fill")
+
+    def measure(self, api: str, address: str, kind: str, callers: int, seconds: float) -> Measured:
+        output = self._run(api, address, f"-kind={kind}", f"-callers={callers}", f"-seconds={seconds}")
+        return Measured(**json.loads(output))
+
+    def _go(self, *arguments: str) -> None:
+        subprocess.run(["go", *arguments], cwd=self._directory, check=True)
+
+    def _run(self, api: str, address: str, *flags: str) -> bytes:
+        command = [self._directory / "load", f"-api={api}", f"-address={address}", f"-keys={self._keys}"]
+        return subprocess.run([*command, *flags], stdout=subprocess.PIPE, check=True).stdout
