@@ -87,6 +87,10 @@ class Engines(Protocol):
         """
         ...
 
+    def are_buffers_filling(self) -> bool:
+        """Whether the write buffers of all tablets are near their budget, so that some should be flushed."""
+        ...
+
     def trim_cache(self, stored_bytes: int) -> None:
         """Free the part of the read cache that tablets of so many bytes, all together, cannot need."""
         ...

@@ -128,6 +128,9 @@ class MemoryEngines:
     def verify(self, directory: str) -> bool:
         return bool(load(self._files, directory))
 
+    def are_buffers_filling(self) -> bool:
+        return False
+
     def trim_cache(self, stored_bytes: int) -> None:
         """There is no cache."""
 

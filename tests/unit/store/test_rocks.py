@@ -28,6 +28,33 @@ def test_writes_leave_no_byte_in_a_log(engines: RocksEngines, tmp_path: Path) ->
     engine.close()
 
 
+@pytest.mark.parametrize(("budget_bytes", "shard_count"), [(8 << 20, 64), (1 << 20, 32), (1, 32)])
+def test_a_few_writes_to_a_tablet_of_every_shard_flush_nothing(tmp_path, budget_bytes, shard_count):
+    """If filters and arena blocks of nearly empty buffers take the whole budget, every write flushes."""
+    engines = RocksEngines(OsFiles(), 1 << 20, budget_bytes, shard_count)
+    tablets = [engines.open(str(tmp_path / str(number))) for number in range(shard_count + 1)]
+    for key in range(10):
+        for tablet in tablets:
+            tablet.write({b"%d" % key: bytes(100)})
+    assert not engines.are_buffers_filling()
+    assert not list(tmp_path.glob("*/*.sst"))
+    for tablet in tablets:
+        tablet.close()
+
+
+def test_the_buffers_are_reported_as_filling_before_rocksdb_flushes_by_itself(tmp_path):
+    engines = RocksEngines(OsFiles(), 1 << 20, 4 << 20, 8)
+    tablets = [engines.open(str(tmp_path / str(number))) for number in range(8)]
+    for key in range(4000):
+        tablets[key % 8].write({b"%d" % key: bytes(1000)})
+        if engines.are_buffers_filling():
+            break
+    assert engines.are_buffers_filling()
+    assert not list(tmp_path.glob("*/*.sst"))
+    for tablet in tablets:
+        tablet.close()
+
+
 def test_a_tablet_opened_twice_is_refused(engines: RocksEngines, tmp_path: Path) -> None:
     engine = engines.open(str(tmp_path / "t"))
     with pytest.raises(Fatal, match="cannot open tablet"):

@@ -70,6 +70,18 @@ class TestFlushing:
         assert kept.replica.machine.durable_applied == applied
         assert (kept.replica.is_flushing, kept.replica.unflushed_bytes) == (False, 0)
 
+    def test_filling_buffers_flush_the_tablets_that_have_waited_longest(self) -> None:
+        kept = Kept(shards=4)
+        replicas = [kept.node.host.replicas[ShardId(shard)] for shard in range(3)]
+        kept.flush(replicas[0])
+        kept.flush(replicas[2])
+        for shard in range(3):
+            kept.fill(1, shard=shard)
+        kept.maintenance.are_buffers_filling = lambda: True
+        kept.maintenance.start()
+        kept.group.run(1.5)
+        assert [replica.unflushed_bytes > 0 for replica in replicas] == [True, False, True]
+
     def test_one_flush_at_a_time(self) -> None:
         kept = Kept()
         kept.fill(1)
