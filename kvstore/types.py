@@ -1,5 +1,6 @@
 """The nouns of `docs/glossary.md` as types. No behaviour beyond naming and parsing lives here."""
 
+from functools import lru_cache
 from typing import NewType
 
 NodeId = NewType("NodeId", str)
@@ -27,6 +28,7 @@ def replica_id(node: NodeId, incarnation: Incarnation) -> ReplicaId:
     return ReplicaId(f"{node}/{incarnation}")
 
 
+@lru_cache(maxsize=4096)
 def node_of(replica: ReplicaId) -> NodeId:
     return NodeId(replica.rpartition("/")[0])
 

@@ -20,6 +20,7 @@ from multidict import istr
 
 from kvstore.errors import InvalidArgument, KvError, MethodNotAllowed, RequestTimeout
 from kvstore.http.body import Body, ChunkedBody, SizedBody
+from kvstore.http.known_heads import feed
 from kvstore.http.messages import NO_HEADERS, BodyStream, Request, Response
 from kvstore.http.parser import Head, HttpVersion10, HttpVersion11, parse_error, request_parser
 from kvstore.http.refusals import (
@@ -134,6 +135,7 @@ class Connection(asyncio.Protocol):
         "_kept_back",
         "_limits",
         "_open",
+        "_parse",
         "_parser",
         "_server",
         "_upload",
@@ -153,6 +155,7 @@ class Connection(asyncio.Protocol):
         self._server = server
         self._limits = server.limits
         self._parser = self._new_parser()
+        self._parse = server.known_heads.parse
         self.transport: asyncio.Transport | None = None
         self._open: deque[Exchange] = deque()
         self._held: deque[Exchange] = deque()
@@ -283,7 +286,7 @@ class Connection(asyncio.Protocol):
                 end = at + over_the_seam + 4 - len(self._last_bytes)
         piece = data if end - at == len(data) else data[at:end]
         try:
-            heads = self._parser.feed_data(piece)[0]
+            head = feed(self._parser, piece) if self._head_bytes else self._parse(self._parser, piece)
         except Exception as error:  # noqa: BLE001 - whatever hostile bytes make the parser raise
             self._refuse(parse_error(error, piece, self._limits.target_bytes_max), begun=piece)
             return end
@@ -291,12 +294,11 @@ class Connection(asyncio.Protocol):
         if head_bytes > self._limits.header_bytes_max:
             self._refuse(headers_too_large(self._limits.header_bytes_max), begun=piece)
             return end
-        if not heads:
+        if head is None:
             self._continue_head(piece)
             return end
         if self._head_bytes:
             self._head_bytes, self._first_bytes, self._last_bytes = 0, b"", b""
-        head: Head = heads[0][0]
         if self.plain_paths is not None and head.path.partition("?")[0] not in self.plain_paths:
             self._refuse(tls_expected(), head)
             return end

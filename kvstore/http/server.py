@@ -29,6 +29,7 @@ import msgspec
 from kvstore.errors import KvError, Unavailable
 from kvstore.http import parser
 from kvstore.http.connection import Connection, Exchange
+from kvstore.http.known_heads import KnownHeads
 from kvstore.http.messages import Headers, Request, Response, reason_of
 from kvstore.tls.certificates import common_name_of
 from kvstore.tls.transport import ServerTransport
@@ -119,6 +120,7 @@ class HttpServer:
         takes_uploads: bool = False,
     ) -> None:
         self.limits = _consistent(limits or HttpLimits())
+        self.known_heads = KnownHeads(self.limits.target_bytes_max)
         self.body_limit = body_limit or _body_limit(self.limits)
         self.refusal = refusal or (lambda error, headers: Response(*problem(error)))
         self.takes_uploads = takes_uploads

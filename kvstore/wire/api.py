@@ -15,6 +15,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NewType, Protocol
 
 import msgspec
+from multidict import istr
 
 from kvstore.errors import InvalidArgument, KvError, TooLarge
 
@@ -43,6 +44,17 @@ _ETAG = re.compile(r'(W/)?"([^"\x00-\x20\x7f]*)"', re.ASCII)
 _REVISION = re.compile(r"[0-9]{1,19}", re.ASCII)
 _MEDIA_TYPE = re.compile(r"[A-Za-z0-9!#$&^_.+-]+/[A-Za-z0-9!#$&^_.+-]+(?:[ \t]*;[\x20-\x7e\t]*)?", re.ASCII)
 _WEIGHT = re.compile(r"q[ \t]*=[ \t]*(0(?:\.[0-9]{0,3})?|1(?:\.0{0,3})?)", re.ASCII)
+
+# Every request is searched for these. With a plain string a look-up takes three times as long.
+_ACCEPT = istr("Accept")
+_CONTENT_TYPE = istr("Content-Type")
+_IDEMPOTENCY_KEY = istr("Idempotency-Key")
+_KV_ACKED_BELOW = istr("KV-Acked-Below")
+_KV_EPOCH = istr("KV-Epoch")
+_KV_REQUEST_ID = istr("KV-Request-Id")
+_KV_SEQUENCE = istr("KV-Sequence")
+_KV_SESSION = istr("KV-Session")
+_KV_TIMEOUT = istr("KV-Timeout")
 
 MSGPACK_TYPES = frozenset({"application/msgpack", "application/x-msgpack", "application/vnd.msgpack"})
 
@@ -275,27 +287,27 @@ def revision_to_wait_on(headers: HeaderLines) -> int | None:
 
 def request_id_of(headers: HeaderLookup) -> str | None:
     """The caller's own id for the request, if it may safely be echoed and logged."""
-    value = headers.get("KV-Request-Id")
+    value = headers.get(_KV_REQUEST_ID)
     if value is not None and REQUEST_ID.fullmatch(value):
         return value
     return None
 
 
 def timeout_s(headers: HeaderLookup, default_s: float) -> float:
-    value = headers.get("KV-Timeout")
+    value = headers.get(_KV_TIMEOUT)
     if value is None:
         return default_s
     return duration_ms(value, "KV-Timeout", 1, TIMEOUT_MS_MAX) / 1000
 
 
 def epoch_of(headers: HeaderLookup) -> int | None:
-    value = headers.get("KV-Epoch")
+    value = headers.get(_KV_EPOCH)
     return None if value is None else integer(value, "KV-Epoch", 0, INT64_MAX)
 
 
 def content_type_of(headers: HeaderLookup, bytes_max: int) -> str | None:
     """The media type to store with a value, checked so that it can be given back as a header."""
-    value = headers.get("Content-Type")
+    value = headers.get(_CONTENT_TYPE)
     if not value:
         return None
     check_content_type(value, bytes_max, "Content-Type")
@@ -310,7 +322,7 @@ def check_content_type(value: str, bytes_max: int, where: str) -> None:
 
 
 def wants_msgpack(headers: HeaderLines) -> bool:
-    accept = all_lines(headers, "Accept")
+    accept = all_lines(headers, _ACCEPT)
     if not accept or accept == "*/*":
         return False
     return accept == "application/msgpack" or _prefers(accept, MSGPACK_TYPES, "application/json")
@@ -318,7 +330,7 @@ def wants_msgpack(headers: HeaderLines) -> bool:
 
 def wants(headers: HeaderLines, offered: str, usual: str) -> bool:
     """Whether Accept names the media type `offered`, and does not weigh `usual` more."""
-    return _prefers(all_lines(headers, "Accept"), {offered}, usual)
+    return _prefers(all_lines(headers, _ACCEPT), {offered}, usual)
 
 
 def _prefers(accept: str, offered: Collection[str], usual: str) -> bool:
@@ -349,10 +361,10 @@ class Identity(msgspec.Struct, frozen=True):
 
 def identity_of(headers: HeaderLookup, method: str, target: str, body: bytes) -> Identity | None:
     """The identity a write carries: `KV-Session` + `KV-Sequence`, or `Idempotency-Key`, or None."""
-    session = headers.get("KV-Session")
-    key = headers.get("Idempotency-Key")
+    session = headers.get(_KV_SESSION)
+    key = headers.get(_IDEMPOTENCY_KEY)
     if session is None and key is None:
-        for name in ("KV-Sequence", "KV-Acked-Below"):
+        for name in (_KV_SEQUENCE, _KV_ACKED_BELOW):
             if headers.get(name) is not None:
                 raise InvalidArgument(f"{name} is given without KV-Session")
         return None
@@ -365,11 +377,11 @@ def identity_of(headers: HeaderLookup, method: str, target: str, body: bytes) ->
         raise InvalidArgument("give either Idempotency-Key or KV-Session, not both")
     if not SESSION.fullmatch(session):
         raise InvalidArgument("KV-Session must be 1 to 64 of the characters A-Z a-z 0-9 . _ ~ -")
-    sequence_text = headers.get("KV-Sequence")
+    sequence_text = headers.get(_KV_SEQUENCE)
     if sequence_text is None:
         raise InvalidArgument("KV-Session is given without KV-Sequence")
     sequence = integer(sequence_text, "KV-Sequence", 0, INT64_MAX)
-    acked_text = headers.get("KV-Acked-Below")
+    acked_text = headers.get(_KV_ACKED_BELOW)
     acked_below = 0 if acked_text is None else integer(acked_text, "KV-Acked-Below", 0, INT64_MAX)
     if acked_below > sequence:
         raise InvalidArgument(

@@ -14,6 +14,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from queue import SimpleQueue
 from random import Random
 from typing import Any
@@ -27,9 +28,8 @@ Done = Callable[[Any, BaseException | None], None]
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
-def boottime() -> float:
-    """Seconds since boot, suspends included."""
-    return time.clock_gettime(_CLOCK)
+boottime: Callable[[], float] = partial(time.clock_gettime, _CLOCK)
+"""Seconds since boot, suspends included."""
 
 
 class Worker:
@@ -73,14 +73,12 @@ class AioRuntime:
     def __init__(self, loop: asyncio.AbstractEventLoop | None = None, *, seed: int | None = None) -> None:
         self._loop = loop or asyncio.get_running_loop()
         self.rng = Random(seed)
+        self.now: Callable[[], float] = boottime
         self._workers: dict[str, Worker] = {}
         self._completions: deque[tuple[Done, Any, BaseException | None]] = deque()
         self._wake_lock = threading.Lock()
         self._is_wake_scheduled = False
         self._is_stopped = False
-
-    def now(self) -> float:
-        return time.clock_gettime(_CLOCK)
 
     def call_soon(self, callback: Callable[..., None], *args: Any) -> None:
         self._loop.call_soon(callback, *args)
