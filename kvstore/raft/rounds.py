@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from kvstore.raft import quorum
+from kvstore.types import LogIndex, ReplicaId, Term
 
 if TYPE_CHECKING:
     from kvstore.raft.core import Core
@@ -38,3 +39,12 @@ def confirm_rounds(core: Core) -> None:
     core.confirmed_round = reached
     if core.reads:
         core.reads_ready.extend(core.reads.confirm(reached))
+
+
+def index_with(core: Core, peer: ReplicaId, term: Term) -> LogIndex | None:
+    """Confirm without a round: this leader and one peer that were both in its term are a quorum."""
+    if peer not in core.partners or term != core.term or core.commit < core.term_start:
+        return None
+    progress = core.progress[peer]
+    # A peer that was forgotten counts again once it has answered a later round.
+    return core.commit if progress.round >= progress.round_floor else None

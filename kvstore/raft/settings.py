@@ -30,6 +30,14 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     committed_bytes_max: int = 4 * MIB
     """Soft bound of what one Ready gives to apply, so that a replay does not stall the loop."""
 
+    commit_write_entries: int = 64
+    """The commit index on disk is only a lower bound, and is written once in so many entries."""
+
+    @property
+    def rest_ticks(self) -> int:
+        """For how many ticks in a row a core that rests may be given none."""
+        return self.election_ticks_min // 2
+
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_ticks < self.election_ticks_min <= self.election_ticks_max:
             raise ValueError("need 0 < heartbeat_ticks < election_ticks_min <= election_ticks_max")

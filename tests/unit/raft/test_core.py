@@ -1,4 +1,5 @@
 import pytest
+from msgspec.structs import replace
 
 from kvstore.errors import Corrupt
 from kvstore.raft import NO_SNAPSHOT, Change, Core, Restored
@@ -83,17 +84,18 @@ def test_a_group_that_may_have_had_a_leader_knows_no_order() -> None:
 # --- readies
 
 
-def test_hard_state_is_written_when_term_or_vote_change_and_with_other_writes() -> None:
+def test_hard_state_is_written_when_term_or_vote_change_and_now_and_then_with_other_writes() -> None:
     core = make_core(1, 1)
+    core.settings = replace(core.settings, commit_write_entries=2)
     core.step(beat(1, commit=1))
     assert core.take_ready().hard_state is None
     core.step(append(1, (2, 1), 1, commit=2))
     assert core.take_ready().hard_state == HardState(Term(1), None, LogIndex(2))
-    core.step(append(1, (3, 1), 1, commit=2))
+    core.step(append(1, (3, 1), 1, commit=3))
     assert core.take_ready().hard_state is None
     core.promise_left = 0
     core.step(ask_vote(2, (9, 9)))
-    assert core.take_ready().hard_state == HardState(Term(2), rid(2), LogIndex(2))
+    assert core.take_ready().hard_state == HardState(Term(2), rid(2), LogIndex(3))
 
 
 def test_ready_without_writes_needs_no_completion() -> None:
