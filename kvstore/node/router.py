@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgpack
 import msgspec
@@ -32,8 +32,10 @@ from kvstore.errors import (
 )
 from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, Stage
 from kvstore.node.replication.host import Host
+from kvstore.node.replication.read_indexes import ReadIndexes
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.shard_clocks import ShardClocks
+from kvstore.node.replication.waves import Waves
 from kvstore.node.runtime.promises import Promise
 from kvstore.node.runtime.protocols import Lane, Transport
 from kvstore.placement import ShardMap
@@ -42,7 +44,7 @@ from kvstore.store.counter_commands import CHARGE, Charge
 from kvstore.store.ops import Packed
 from kvstore.store.results import CommandResult
 from kvstore.store.waits import WAITS
-from kvstore.types import LogIndex, NodeId, ShardId, Term, node_of
+from kvstore.types import NodeId, ShardId, Term, node_of
 from kvstore.wire import peer
 
 REMEMBERED_FORWARDS = 8192
@@ -54,10 +56,6 @@ WAIT_SLACK_S = 1.0
 
 DOUBT_S = 1.0
 """Silence after which a node is no longer taken for the leader that it was heard to be."""
-
-INDEX_RETRY_S = 0.25
-"""An index request unanswered for this long is sent again, under the same id. Every copy leaves after its
-reads came, so the answer to any will do. If only the newest counted, slow links would confirm no read."""
 
 
 class WriteReply(msgspec.Struct, array_like=True):
@@ -78,20 +76,13 @@ _decode_read = msgspec.msgpack.Decoder(ReadReply).decode
 encode_reply = msgspec.msgpack.Encoder().encode
 
 
-class Forward(NamedTuple):
+class Forward(msgspec.Struct):
     call: Call
     node: NodeId
     due: float
     """No answer by then means that it will not come."""
     doubt_at: float
     """No answer by then: others had better be asked who leads."""
-
-
-class IndexAsk(NamedTuple):
-    replica: Replica
-    context: int
-    node: NodeId
-    asked_at: float
 
 
 class Router:
@@ -119,7 +110,8 @@ class Router:
         The group may have gone on without the replica, which then hears of no other."""
         self._parked: dict[ShardId, list[Call]] = {}
         self._forwards: dict[int, Forward] = {}
-        self._index_asks: dict[int, IndexAsk] = {}
+        self._waves = Waves(host, self.dispatch)
+        self._read_indexes = ReadIndexes(host, transport, self._doubt, self._is_deceived)
         self._seen: OrderedDict[tuple[NodeId, int], None] = OrderedDict()
         """In the order of arrival. The first key of a plain dict is slow to find where many were deleted."""
         self._waits: dict[Call, None] = {}
@@ -130,13 +122,12 @@ class Router:
         """The disk is nearly full: writes that grow are refused here."""
         self.on_cached: Callable[[peer.ForwardCached, float, Done], None] = _no_caches
         """Takes what other nodes ask of caches here, with the deadline and who waits for the answer."""
+        host.on_leader_change = self.wake
         host.on_message[peer.ForwardWrite] = self._on_forward_write
         host.on_message[peer.ForwardRead] = self._on_forward_read
         host.on_message[peer.ForwardWait] = self._on_forward_wait
         host.on_message[peer.ForwardCached] = self._on_forward_cached
         host.on_message[peer.ForwardReply] = self._on_forward_reply
-        host.on_message[peer.IndexRequest] = self._on_index_request
-        host.on_message[peer.IndexReply] = self._on_index_reply
 
     # ---- the API's side --------------------------------------------------------------------------
 
@@ -148,7 +139,7 @@ class Router:
         self, shard: ShardId, command: bytes, identified: bool, deadline: float, done: Done
     ) -> None:
         """Commit a command; `done(Answer, None)` or `done(None, KvError)`, exactly once."""
-        self.dispatch(Call(shard, command, deadline, done, identified=identified))
+        self._waves.admit(Call(shard, command, deadline, done, identified=identified))
 
     def charge_then(
         self, shard: ShardId, command: bytes, identified: bool, deadline: float, done: Done
@@ -281,12 +272,15 @@ class Router:
             return self._hints.get(shard)
         if replica.core.leader is None:
             return None
-        known, told = node_of(replica.core.leader), self._hints.get(shard)
-        return told if told not in (None, self._host.me) and self._is_deceived(replica) else known
+        if self._is_deceived(replica) and (told := self._hints.get(shard)) not in (None, self._host.me):
+            return told
+        return node_of(replica.core.leader)
 
     def _is_deceived(self, replica: Replica) -> bool:
-        leader, core = replica.core.leader, replica.core
-        return leader is not None and self._deposed.get(replica.shard) == (node_of(leader), core.term)
+        deposed, core = self._deposed.get(replica.shard), replica.core
+        return (
+            deposed is not None and core.leader is not None and deposed == (node_of(core.leader), core.term)
+        )
 
     def _doubt(self, shard: ShardId, node: NodeId) -> None:
         """The node says that it does not lead the shard."""
@@ -325,15 +319,18 @@ class Router:
             and not self._is_deceived(replica)
         ):
             replica.reads.new.append(call)
-            self._ask_index(replica)
+            self._host.mark_dirty(replica)
         else:
             self._forward(call)
 
     def _at_leader(self, replica: Replica, call: Call) -> None:
+        if replica.rests_since is not None:
+            self._host.resting.wake(replica)
         if call.from_memory is not None:
             if replica.holds_lease(self._now()):
                 replica.serve(call)
             else:
+                replica.reads.wants_lease = True
                 replica.reads.new.append(call)
                 self._host.mark_dirty(replica)
         elif call.is_write:
@@ -346,6 +343,7 @@ class Router:
             if not (call.is_charge and self._refuse(replica, call)):
                 self._host.propose(replica, call)
         elif call.consistency != "lease" or not self._serve_lease(replica, call):
+            replica.reads.wants_lease |= call.consistency == "lease"
             replica.reads.new.append(call)
             self._host.mark_dirty(replica)
 
@@ -405,6 +403,7 @@ class Router:
         replica = self.local(call.shard)
         if replica is None:
             return False
+        self._host.resting.wake(replica)
         if replica.has_applied_all and replica.holds_lease(self._now()):
             age = 0.0
         elif replica.heard_at < 0:
@@ -418,23 +417,24 @@ class Router:
 
     def _forward(self, call: Call) -> None:
         node = self.leader_node(call.shard)
-        if self._member(call.shard) is None and (node is None or not self._transport.is_connected(node)):
+        if node is None or not self._transport.is_connected(node):
             # What was heard of a leader is as old as the link to it.
-            node = self._any_home(call)
-        if node is None or node == self._host.me or not self._transport.is_connected(node):
+            node = self._any_home(call) if self._member(call.shard) is None else None
+        if node is None or node == self._host.me:
             self._parked.setdefault(call.shard, []).append(call)
             return
         if call.from_memory is None and self._host.is_too_early(call):
             return
         number = self._take_id()
-        timeout_ms = max(1, int((call.deadline - self._now()) * 1000))
-        due, doubt_at = call.deadline, self._now() + DOUBT_S
+        now = self._now()
+        timeout_ms = max(1, int((call.deadline - now) * 1000))
+        due, doubt_at = call.deadline, now + DOUBT_S
         message: peer.PeerMessage
         if call.wait_until is not None:
             # A forward that got lost is noticed by the end of its slice.
-            wait_s = min(call.wait_until - self._now(), WAIT_SLICE_S)
+            wait_s = min(call.wait_until - now, WAIT_SLICE_S)
             wait_ms = max(0, int(wait_s * 1000))
-            due = doubt_at = min(due, self._now() + wait_s + WAIT_SLACK_S)
+            due = doubt_at = min(due, now + wait_s + WAIT_SLACK_S)
             query = msgpack.packb(call.payload)
             message = peer.ForwardWait(number, call.shard, query, wait_ms, timeout_ms)
         elif call.from_memory is not None:
@@ -461,47 +461,6 @@ class Router:
     def _take_id(self) -> int:
         self._next_id += 1
         return self._next_id
-
-    # ---- reads at a follower ---------------------------------------------------------------------
-
-    def _ask_index(self, replica: Replica) -> None:
-        """Ask the leader for a confirmed index, once for all reads that wait here."""
-        if not replica.reads.is_due:
-            return
-        leader = replica.core.leader
-        if leader is None or not self._transport.is_connected(node_of(leader)):
-            return
-        number, node = self._take_id(), node_of(leader)
-        self._index_asks[number] = IndexAsk(replica, replica.reads.begin(), node, self._now())
-        self._host.post(node, Lane.CONTROL, peer.IndexRequest(number, replica.shard))
-
-    def _on_index_request(self, node: NodeId, request: peer.IndexRequest) -> None:
-        replica = self._host.replicas.get(request.shard)
-
-        def reply(index: LogIndex | None) -> None:
-            error = None if index is not None else WrongRoute.code
-            self._host.post(node, Lane.CONTROL, peer.IndexReply(request.id, index or LogIndex(0), error))
-            self._host.tell_commits()
-
-        if replica is None or replica.led_term is None:
-            reply(None)
-        else:
-            replica.barrier(reply)
-            self._host.mark_dirty(replica)
-
-    def _on_index_reply(self, node: NodeId, reply: peer.IndexReply) -> None:
-        ask = self._index_asks.pop(reply.id, None)
-        if ask is None:
-            return
-        replica = ask.replica
-        if reply.error is None:
-            replica.reads.confirmed([(ask.context, reply.index)])
-            self._host.mark_dirty(replica)
-            self._ask_index(replica)
-        else:
-            # Whoever it was no longer leads: the next sweep asks whoever does.
-            self._doubt(replica.shard, node)
-            replica.reads.refused(ask.context)
 
     # ---- forwarded operations --------------------------------------------------------------------
 
@@ -644,15 +603,15 @@ class Router:
             for call in calls:
                 self._expire_or(call, now, self.dispatch)
         self._sweep_forwards(now)
-        self._sweep_index_asks(now)
-        for replica in self._host.replicas.values():
+        self._read_indexes.sweep(now)
+        for replica in list(self._host.resting.awake.values()):
             if not replica.reads.new or replica.led_term is not None:
                 continue
             if self._is_deceived(replica):
                 for call in replica.reads.take_new():
                     self._expire_or(call, now, self.dispatch)
-            else:
-                self._ask_index(replica)
+            elif replica.reads.is_due:
+                self._host.mark_dirty(replica)
 
     @staticmethod
     def _expire_or(call: Call, now: float, otherwise: Callable[[Call], None]) -> None:
@@ -662,14 +621,15 @@ class Router:
             otherwise(call)
 
     def _sweep_forwards(self, now: float) -> None:
-        for number, (call, node, due, doubt_at) in list(self._forwards.items()):
-            if doubt_at <= now and self._hints.get(call.shard) == node:
+        for number, forward in list(self._forwards.items()):
+            call, node = forward.call, forward.node
+            if forward.doubt_at <= now and self._hints.get(call.shard) == node:
                 # It may have stopped without anybody's link going down.
                 del self._hints[call.shard]
             if call.deadline <= now or call.done is None:
                 del self._forwards[number]
                 call.expire()
-            elif (due <= now or self._is_lost(call, node)) and (call.identified or not call.is_write):
+            elif (forward.due <= now or self._is_lost(call, node)) and (call.identified or not call.is_write):
                 del self._forwards[number]
                 call.is_doubtful = call.is_doubtful or call.is_write
                 self.dispatch(call)
@@ -681,21 +641,11 @@ class Router:
         leader = self.leader_node(call.shard)
         return leader is not None and leader != node
 
-    def _sweep_index_asks(self, now: float) -> None:
-        for number, ask in list(self._index_asks.items()):
-            replica = ask.replica
-            leader = replica.core.leader
-            still_leads = leader is not None and node_of(leader) == ask.node and replica.led_term is None
-            if not still_leads or self._is_deceived(replica) or not replica.reads.is_awaited(ask.context):
-                del self._index_asks[number]
-                for call in replica.reads.lost([ask.context]):
-                    self._expire_or(call, now, self.dispatch)
-            elif now - ask.asked_at > INDEX_RETRY_S:
-                self._index_asks[number] = ask._replace(asked_at=now)
-                self._host.post(ask.node, Lane.CONTROL, peer.IndexRequest(number, replica.shard))
-
     def wake(self, shard: ShardId) -> None:
         """A leader became known: whatever waits for it may go."""
+        replica = self._host.replicas.get(shard)
+        if replica is not None and replica.reads.new:
+            self._host.mark_dirty(replica)
         for call in self._parked.pop(shard, []):
             self._expire_or(call, self._now(), self.dispatch)
 

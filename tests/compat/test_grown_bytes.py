@@ -40,3 +40,12 @@ def test_so_is_the_identity_file() -> None:
 def test_a_heartbeat_of_the_second_release_has_no_state_hashes() -> None:
     [heartbeat] = decode(bytes.fromhex("c30a1d2891970203cd03e8919307a46e312f3105919207ce00015f90910501"))
     assert (heartbeat.level, heartbeat.hashes) == (1, ())
+
+
+def test_raft_messages_of_the_second_release_are_not_from_a_lagging_replica() -> None:
+    frame = (
+        "4a49a1ec91930407929607a46e312f31a46e322f3305cd012c93cd012c059592a46e312f31"
+        "a46e322f3391a46e312f3191a46e322f3390099608a46e312f31a46e322f3305cd012c05"
+    )
+    [envelope] = decode(bytes.fromhex(frame))
+    assert (len(envelope.messages), envelope.is_lagging) == (2, False)

@@ -25,6 +25,7 @@ FAKES: dict[str, tuple[str, ...]] = {
     "tests.sim.cluster.Sink (sockets, HTTP)": (
         "kvstore.http.body",
         "kvstore.http.connection",
+        "kvstore.http.known_heads",
         "kvstore.http.parser",
         "kvstore.http.refusals",
         "kvstore.http.server",
@@ -107,7 +108,8 @@ class States:
         self._watch_ends(process)
         process.node.trim.release_memory = lambda: self.counts.update(["trimmed"])
         router = process.node.router
-        serve_lease, forward, ask_index = router._serve_lease, router._forward, router._ask_index
+        host = process.node.host
+        serve_lease, forward, confirm_reads = router._serve_lease, router._forward, host.confirm_reads
 
         def serve(replica: Replica, call: Call) -> bool:
             is_served = serve_lease(replica, call)
@@ -119,12 +121,12 @@ class States:
             forward(call)
 
         def ask(replica: Replica) -> None:
-            self.counts["read at a follower"] += bool(replica.reads.new)
-            ask_index(replica)
+            self.counts["read at a follower"] += replica.led_term is None
+            confirm_reads(replica)
 
         router._serve_lease = serve  # type: ignore[method-assign]
         router._forward = send  # type: ignore[method-assign]
-        router._ask_index = ask  # type: ignore[method-assign]
+        host.confirm_reads = ask
 
     def _watch_ends(self, process: Process) -> None:
         quarantine, replicas = process.node.quarantine, process.node.host.replicas

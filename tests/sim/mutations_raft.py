@@ -81,9 +81,9 @@ def read_without_quorum() -> Iterator[None]:
 def read_below_confirmed_index() -> Iterator[None]:
     answer = Replica.answer_indexed_reads
 
-    def at_once(self: Replica) -> None:
+    def at_once(self: Replica, has_time: Any) -> bool:
         self.reads.indexed = [(LogIndex(0), calls) for _index, calls in self.reads.indexed]
-        answer(self)
+        return answer(self, has_time)
 
     with patch.object(Replica, "answer_indexed_reads", at_once):
         yield

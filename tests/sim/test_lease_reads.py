@@ -49,7 +49,7 @@ def test_lease_read_never_shows_less_than_a_follower_has_shown(cluster: SimClust
     follower = next(name for name in cluster.processes if name != leader.name)
     wait(cluster, ask(cluster, leader.name, "PUT", "/v1/kv/a", b"old"))
     # A confirmed round gives the lease.
-    wait(cluster, ask(cluster, leader.name, "GET", "/v1/kv/a"))
+    wait(cluster, ask(cluster, leader.name, "GET", "/v1/kv/a?consistency=lease"))
     cluster.machines[leader.name].disk.hung_until = cluster.world.now + 0.4
 
     ask(cluster, leader.name, "PUT", "/v1/kv/a", b"new")
@@ -69,7 +69,7 @@ def test_lease_read_is_answered_without_a_round(cluster: SimCluster) -> None:
     assert leader is not None
     created = wait(cluster, ask(cluster, leader.name, "PUT", "/v1/kv/a", b"1"))
     assert msgspec.json.decode(created.body)["created"] is True
-    wait(cluster, ask(cluster, leader.name, "GET", "/v1/kv/a"))
+    wait(cluster, ask(cluster, leader.name, "GET", "/v1/kv/a?consistency=lease"))
     # The slower follower's answers are still on their way.
     cluster.world.run_until(cluster.world.now + 0.02)
     sent = cluster.network.counts["sent"]
@@ -109,7 +109,7 @@ def the_others_run_a_shorter_timeout() -> None:
     script.run(5.0)
     script.lead(N1)
     script.put(N1, "a", "old")
-    assert script.value(N1, "a") == "old"
+    assert script.value(N1, "a", "lease") == "old"
     script.part(N1)
     _read_at_a_leader_that_is_cut_off(script)
 
@@ -119,7 +119,7 @@ def the_others_are_started_anew_with_a_shorter_timeout() -> None:
     script.start()
     script.lead(N1)
     script.put(N1, "a", "old")
-    assert script.value(N1, "a") == "old"
+    assert script.value(N1, "a", "lease") == "old"
     script.part(N1)
     _restart(script, HASTY(script.cluster.config), N2, N3)
     script.run(1.8)
@@ -160,13 +160,13 @@ def test_leases_hold_while_one_node_differs_and_it_is_named() -> None:
     script.lead(N1)
     script.run(0.5)
     script.put(N1, "a", "1")
-    assert script.value(N1, "a") == "1"
+    assert script.value(N1, "a", "lease") == "1"
     node = script.process(N1).node
     assert N3 not in node.peer_settings.vouched
     assert "n3: timeouts.election_ms_min is 300 there and 3000 here" in node.peer_settings.told()
     held = []
     for _ in range(20):
-        script.value(N1, "a")
+        script.value(N1, "a", "lease")
         held.append(script.replica(N1).holds_lease(node.runtime.now()))
         script.run(0.05)
     assert held.count(True) > 10

@@ -286,6 +286,7 @@ def log_finds_no_space_for_its_next_segment() -> None:
     files.capacity_bytes = None
     _until(script, delete, 5.0)
     assert delete.status == 200
+    script.run_until(lambda: not script.process(N1).node.router.is_read_only, 5.0, "the space is noticed")
     written |= script.fill(N1, 3, prefix="later")
     script.cut_power(N1)
     script.start(N1)

@@ -146,9 +146,10 @@ def voter_loses_power_when_its_vote_has_left() -> None:
 
     def lets_n2_win_with_the_vote_of_n3(source: NodeId, target: NodeId, message: Message) -> bool:
         if isinstance(message, VoteReply) and source == N3 and message.is_granted and not message.is_pre_vote:
-            if not has_voted:
+            # The meta shard elects too.
+            if not has_voted and _term(script, N3) == term:
                 script.world.after(0.0, script.cut_power, N3)
-            has_voted.append(message)
+                has_voted.append(message)
         return not isinstance(message, VoteRequest) or source == N2
 
     script.sift(lets_n2_win_with_the_vote_of_n3)

@@ -320,7 +320,7 @@ def supporter_of_a_lease_restarts_and_is_asked_to_vote() -> None:
     script = _led_by_n1()
     script.part(N1, N3)
     script.run(2.5)
-    assert script.value(N1, "a") == "old", "n2 supports the leader"
+    assert script.value(N1, "a", "lease") == "old", "n2 supports the leader"
     script.part(N1, N2)
     script.kill(N2)
     script.run(0.05)

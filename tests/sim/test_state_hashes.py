@@ -79,7 +79,7 @@ def test_a_replica_that_agreed_before_it_went_down_does_not_vouch_for_later_entr
 def test_a_difference_is_found_while_replicas_are_never_at_the_same_index() -> None:
     script = started()
     diverge(script, N3)
-    for _ in range(4 * HASH_EVERY):
+    for _ in range(6 * HASH_EVERY):
         script.send(N1, "PUT", "/v1/kv/busy", b"x")
         script.run(0.01)
     assert script.process(N1).node.state_hashes.differing(script.replica(N1)) == [N3]

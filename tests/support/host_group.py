@@ -102,7 +102,6 @@ class HostedNode:
         self.router = Router(self.host, self.clocks, self.transport, ShardMap(group.shard_count))
         self.expiry = Expiry(self.host)
         self.lease_ends = LeaseEnds(self.host, self.router)
-        self.host.on_role_change = lambda replica: self.router.wake(replica.shard)
         self.files = SimFiles()
         self._group = group
 

@@ -1,7 +1,7 @@
 """Reads on their way to an index: served once all is applied that was committed when they came (thesis 6.4).
 
     new         came, and nobody was asked yet
-    confirming  one question for all of them is out: the leader's to a quorum, a follower's to the leader
+    confirming  one question for all of them is out (`read_indexes.py`)
     indexed     the answer is there, and is the index that must be applied first
 
 One question is out at a time, so the more reads come, the more of them share one.
@@ -22,10 +22,12 @@ class ReadRounds:
     """Of one replica: append to `new` what comes. A round is known by its context, a number that no other
     round here has had."""
 
-    __slots__ = ("_barriers", "_next_context", "confirming", "indexed", "new")
+    __slots__ = ("_barriers", "_next_context", "confirming", "indexed", "new", "wants_lease")
 
     def __init__(self) -> None:
         self.new: list[Call] = []
+        self.wants_lease = False
+        """Some of the new reads have found the leader's lease over: only a Raft round renews it."""
         self.confirming: dict[int, list[Call]] = {}
         self.indexed: list[tuple[LogIndex, list[Call]]] = []
         self._barriers: dict[int, Barrier] = {}
@@ -48,6 +50,7 @@ class ReadRounds:
         """Let all new reads wait for one round; its context."""
         context = self._take_context()
         self.confirming[context], self.new = self.new, []
+        self.wants_lease = False
         return context
 
     def begin_barrier(self, barrier: Barrier) -> int:

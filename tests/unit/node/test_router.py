@@ -19,8 +19,9 @@ from kvstore.errors import (
 from kvstore.limiter.limit import Algorithm, Limit
 from kvstore.node import router as router_module
 from kvstore.node.replication.calls import Answer, Call, Stage
+from kvstore.node.replication.read_indexes import RETRY_S
 from kvstore.node.replication.replica import ReplicaLimits
-from kvstore.node.router import INDEX_RETRY_S, Router
+from kvstore.node.router import Router
 from kvstore.raft import Core
 from kvstore.store import commands, counter_commands
 from kvstore.store.commands import Identity
@@ -265,7 +266,7 @@ class TestOtherReleases:
         assert [reply.error for reply in replies] == ["invalid-argument"]
 
     def test_an_unknown_consistency_is_served_as_the_strongest(self, group: HostGroup) -> None:
-        replies, asked = sent(group, peer.ForwardReply, N1), sent(group, peer.RaftMessages, N1)
+        replies, asked = sent(group, peer.ForwardReply, N1), sent(group, peer.IndexRequest, N1)
         packed = msgspec.msgpack.encode(["get", b"n", None])
         group.deliver(N2, N1, peer.ForwardRead(1, SHARD, packed, "from-the-future", 1000))
         group.run(0.1)
@@ -323,7 +324,7 @@ class TestLinearizableReads:
     def test_an_unanswered_question_is_asked_again(self, group: HostGroup) -> None:
         lost = drop(group, peer.IndexRequest)
         read = group.read(N2, b"a")
-        group.run(3 * INDEX_RETRY_S)
+        group.run(3 * RETRY_S)
         assert len(lost) >= 2
         group.network.sift = None
         assert read.wait().value is None
@@ -333,7 +334,7 @@ class TestLinearizableReads:
         early = group.read(N2, b"a")
         group.run(0.1)
         later = group.read(N2, b"a")
-        group.run(3 * INDEX_RETRY_S)
+        group.run(3 * RETRY_S)
         for reply in list(replies):
             group.deliver(N1, N2, reply)
             group.run(0.01)
@@ -346,7 +347,7 @@ class TestLinearizableReads:
         with pytest.raises(ReadTimeout):
             group.read(N2, b"a", timeout_s=1.0).wait()
         lost.clear()
-        group.run(3 * INDEX_RETRY_S)
+        group.run(3 * RETRY_S)
         assert lost == []
 
     def test_a_question_to_who_leads_no_more_is_asked_of_who_does(self, group: HostGroup) -> None:
@@ -420,7 +421,7 @@ def _ask(group: HostGroup) -> int:
     drop(group, peer.IndexRequest)
     group.read(N2, b"a", timeout_s=60.0)
     group.run(0.01)
-    [number] = group[N2].router._index_asks
+    [number] = group[N2].router._read_indexes._asks
     return number
 
 

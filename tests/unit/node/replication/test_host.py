@@ -352,14 +352,6 @@ class TestFrames:
         group.run(0.1)
         assert arrived == list(range(12))
 
-    def test_raft_messages_of_one_shard_are_split_too(self) -> None:
-        messages = tuple(
-            Heartbeat(ReplicaId("n1/1"), ReplicaId("n2/1"), Term(1), LogIndex(0), number)
-            for number in range(3)
-        )
-        parts = host_module._halves([peer.RaftMessages(SHARD, messages)])
-        assert [each.messages for [each] in parts] == [messages[:1], messages[1:]]  # type: ignore[union-attr]
-
     def test_a_single_message_that_no_frame_holds_is_dropped(self) -> None:
         assert host_module._halves([peer.ForwardWrite(1, SHARD, b"", False, 1)]) == []
 

@@ -321,9 +321,9 @@ class TestReads:
     def test_a_round_serves_all_that_waited_and_the_next_one_those_that_came_later(self) -> None:
         desk = Desk(settled_leader())
         first, second = desk.read(), desk.read()
-        desk.replica.confirm_reads()
+        _confirm(desk.replica)
         third = desk.read()
-        desk.replica.confirm_reads()
+        _confirm(desk.replica)
         assert len(desk.replica.reads.confirming) == 1
         assert len(desk.replica.reads.new) == 1
         [(context, calls)] = desk.replica.reads.confirming.items()
@@ -385,7 +385,7 @@ class TestReads:
         desk = Desk(settled_leader())
         caller = desk.read()
         heard: list[LogIndex | None] = []
-        desk.replica.confirm_reads()
+        _confirm(desk.replica)
         desk.replica.barrier(heard.append)
         contexts = (1, 2)
         desk.replica.take_committed(_ready(desk.core, reads_lost=contexts))
@@ -516,3 +516,8 @@ def test_members_are_told_apart_by_incarnation() -> None:
 
 def _cut_off(truncate_after: LogIndex) -> Ready:
     return Ready(1, None, None, truncate_after, (), (), (), (), (), (), ())
+
+
+def _confirm(replica: Replica) -> None:
+    if replica.reads.is_due:
+        replica.core.read(replica.reads.begin())

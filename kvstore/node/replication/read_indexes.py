@@ -1,0 +1,162 @@
+"""Gets the indexes at which linearizable reads may be served, for all shards of this node together.
+
+A read is safe once a quorum has been seen in the leader's term after the read arrived (thesis 6.4). In a
+group of three, the leader and any one follower are a quorum, so one exchange between them is enough:
+
+- a follower names its term in its request, and the leader answers with its commit index at once;
+- a leader asks its followers for their terms, and the first answer confirms its own commit index.
+
+The requests of all shards leave at the start of a pass, in one frame for each peer. They need no Raft round,
+so a quiet shard stays quiet. A round confirms the read wherever the exchange cannot: in larger groups, before
+the leader has committed in its term, with a node of an older release, and when an answer stays away.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from kvstore.errors import WrongRoute
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.replica import Replica
+from kvstore.node.runtime.protocols import Lane, Transport
+from kvstore.types import LogIndex, NodeId, ShardId, node_of
+from kvstore.wire.peer import IndexReply, IndexRequest
+
+RETRY_S = 0.25
+"""A follower repeats a request that is unanswered for this long, under the same id. Every copy leaves after
+its reads came, so the answer to any will do. If only the newest counted, slow links would confirm no read."""
+
+NO_INDEX = LogIndex(0)
+
+
+class Ask:
+    """A request under way for the reads of one replica. `leader` is None where this replica leads."""
+
+    __slots__ = ("asked_at", "context", "leader", "replica")
+
+    def __init__(self, replica: Replica, leader: NodeId | None, now: float) -> None:
+        self.replica = replica
+        self.context = replica.reads.begin()
+        self.leader = leader
+        self.asked_at = now
+
+
+class ReadIndexes:
+    """`on_refusal(shard, node)` is called when a node says that it does not lead the shard, and
+    `is_deceived(replica)` tells whether a replica still takes such a node for its leader."""
+
+    def __init__(
+        self,
+        host: Host,
+        transport: Transport,
+        on_refusal: Callable[[ShardId, NodeId], None],
+        is_deceived: Callable[[Replica], bool],
+    ) -> None:
+        self._host = host
+        self._transport = transport
+        self._on_refusal = on_refusal
+        self._is_deceived = is_deceived
+        self._asks: dict[int, Ask] = {}
+        self._next_id = host.runtime.rng.getrandbits(48)
+        host.confirm_reads = self.ask
+        host.on_message[IndexRequest] = self._on_request
+        host.on_message[IndexReply] = self._on_reply
+
+    def ask(self, replica: Replica) -> None:
+        """Ask once for all new reads at this replica, unless an earlier request is still under way."""
+        if not replica.reads.is_due:
+            return
+        core = replica.core
+        if replica.led_term is None:
+            leader = None if core.leader is None else node_of(core.leader)
+            if leader is not None and self._transport.is_connected(leader):
+                self._begin(replica, leader, [leader])
+        elif core.partners and core.has_committed_in_term and not replica.reads.wants_lease:
+            self._begin(replica, None, [node_of(partner) for partner in core.partners])
+        else:
+            core.read(replica.reads.begin())
+
+    def _begin(self, replica: Replica, leader: NodeId | None, nodes: list[NodeId]) -> None:
+        self._next_id += 1
+        self._asks[self._next_id] = Ask(replica, leader, self._host.runtime.now())
+        for node in nodes:
+            self._send(self._next_id, replica, node)
+
+    def _send(self, number: int, replica: Replica, node: NodeId) -> None:
+        self._host.post(
+            node, Lane.CONTROL, IndexRequest(number, replica.shard, replica.me, replica.core.term)
+        )
+
+    def _on_request(self, node: NodeId, request: IndexRequest) -> None:
+        host = self._host
+        replica = host.replicas.get(request.shard)
+        if replica is None:
+            host.post(node, Lane.CONTROL, IndexReply(request.id, NO_INDEX, WrongRoute.code))
+        elif replica.led_term is None:
+            self._reply(node, request.id, replica, None)
+        elif (index := _index_with(replica, node, request)) is not None:
+            self._reply(node, request.id, replica, index)
+        else:
+            replica.barrier(partial(self._reply, node, request.id, replica))
+            host.mark_dirty(replica)
+
+    def _reply(self, node: NodeId, number: int, replica: Replica, index: LogIndex | None) -> None:
+        if index is None:
+            reply = IndexReply(number, NO_INDEX, WrongRoute.code, replica.me, replica.core.term)
+        else:
+            reply = IndexReply(number, index, None)
+            self._host.notices.send(replica)
+        self._host.post(node, Lane.CONTROL, reply)
+
+    def _on_reply(self, node: NodeId, reply: IndexReply) -> None:
+        ask = self._asks.pop(reply.id, None)
+        if ask is None:
+            return
+        replica = ask.replica
+        if ask.leader is None:
+            index = _index_with(replica, node, reply)
+            if index is None:
+                self._fall_back(ask)
+                return
+        elif reply.error is None:
+            index = reply.index
+        else:
+            # The router's next sweep finds out who leads now.
+            self._on_refusal(replica.shard, node)
+            replica.reads.refused(ask.context)
+            return
+        replica.reads.confirmed([(ask.context, index)])
+        self._host.serve_reads(replica)
+
+    def _fall_back(self, ask: Ask) -> None:
+        """Confirm a leader's reads by a round. If it leads no more, the core reports them as lost."""
+        ask.replica.core.read(ask.context)
+        self._host.mark_dirty(ask.replica)
+
+    def sweep(self, now: float) -> None:
+        """Each tick: repeat what is unanswered, and give up on nodes that lead no more."""
+        for number, ask in list(self._asks.items()):
+            replica, is_late = ask.replica, now - ask.asked_at > RETRY_S
+            if ask.leader is None:
+                if is_late or replica.led_term is None:
+                    self._fall_back(self._asks.pop(number))
+            elif not (self._follows(replica, ask.leader) and replica.reads.is_awaited(ask.context)):
+                del self._asks[number]
+                for call in replica.reads.lost([ask.context]):
+                    if call.done is not None:
+                        replica.reroute(call)
+            elif is_late:
+                ask.asked_at = now
+                self._send(number, replica, ask.leader)
+
+    def _follows(self, replica: Replica, node: NodeId) -> bool:
+        leader = replica.core.leader
+        return leader is not None and node_of(leader) == node and not self._is_deceived(replica)
+
+
+def _index_with(replica: Replica, node: NodeId, message: IndexRequest | IndexReply) -> LogIndex | None:
+    """The read index that a leader and the sender of the message confirm together, if they do."""
+    if message.replica is None or node_of(message.replica) != node:
+        return None
+    return replica.core.read_index_with(message.replica, message.term)
