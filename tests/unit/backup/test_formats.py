@@ -75,5 +75,11 @@ def test_the_rest_grows_with_what_others_take() -> None:
     assert pace.rest_s(0.04, 4000, 400_000) == 0.0, "more takes longer"
 
 
+def test_many_small_shards_of_a_busy_store_rest_no_longer_than_one_with_all_their_rows() -> None:
+    pace = Pace()
+    pace.rest_s(0.002, 1, 20)
+    assert 0 < sum(pace.rest_s(0.5, 1, 20) for _ in range(200)) <= REST_S_MAX
+
+
 def test_a_rate_is_kept() -> None:
     assert Pace(1e6).rest_s(0.1, 10, 500_000) == pytest.approx(0.4)
