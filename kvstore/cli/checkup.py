@@ -276,6 +276,23 @@ def _versions(_before: Survey, now: Survey) -> Finding:
     return Finding("versions", OK, ", ".join(releases) or "one")
 
 
+def _interpreters(_before: Survey, now: Survey) -> Finding:
+    groups: dict[tuple[str, str], list[str]] = {}
+    for node, figures in now.figures():
+        labels = next((labels for labels, _ in figures.of("kv_interpreter_info")), {})
+        name = labels.get("interpreter", "not reported by this release")
+        groups.setdefault((name, labels.get("optimised", "unknown")), []).append(node)
+    remarks = {"yes": ", optimised", "no": ", built without optimisation"}
+    found = "; ".join(
+        f"{name}{remarks.get(optimised, '')}: {_some(nodes)}"
+        for (name, optimised), nodes in sorted(groups.items())
+    )
+    if any(optimised == "no" for _, optimised in groups):
+        step = "nodes run about a fifth faster on a Python built with --enable-optimizations"
+        return Finding("interpreter", WARNING, found, step)
+    return Finding("interpreter", OK, found)
+
+
 def _settings(_before: Survey, now: Survey) -> Finding:
     differing = _troubles(now, "member")
     if differing:
@@ -319,10 +336,11 @@ _CHECKS: Final[tuple[Callable[[Survey, Survey], Finding], ...]] = (
     _clocks,
     _certificates,
     _versions,
+    _interpreters,
     _settings,
     _others,
 )
-_BY_FIGURES: Final = (_lag, _disk_space, _syncs, _processor, _files, _clocks)
+_BY_FIGURES: Final = (_lag, _disk_space, _syncs, _processor, _files, _clocks, _interpreters)
 _BY_TROUBLES: Final = (
     _certificates,
     _serving,

@@ -30,7 +30,7 @@ _COLORS = {checkup.OK: "green", checkup.WARNING: "yellow", checkup.FAILED: "red"
 def doctor(settings: Settings, backups: Path | None, age_s: float) -> None:
     """Look at the cluster for a second and print one line for each check, with what to do where it fails:
     nodes, leaders, whether the store is open, replicas and their number, lag, transactions, disk space,
-    sync times, processor, open files, clocks, versions, settings. Changes nothing.
+    sync times, processor, open files, clocks, versions, interpreter, settings. Changes nothing.
 
     Exits 7 if a check fails. A warning can wait, and is no failure.
 

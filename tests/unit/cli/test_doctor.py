@@ -132,6 +132,19 @@ def test_syncs_are_judged_by_those_of_the_moment() -> None:
     assert (worse.state, worse.found) == (WARNING, "p99 of a sync: n1 200 ms")
 
 
+@pytest.mark.parametrize(
+    ("optimised", "state", "remark"),
+    [("yes", OK, ", optimised"), ("unknown", OK, ""), ("no", WARNING, ", built without optimisation")],
+)
+def test_each_nodes_interpreter_is_named_and_only_one_known_to_be_slow_warns(optimised, state, remark):
+    now = survey(f'kv_interpreter_info{{interpreter="CPython 3.11.7",optimised="{optimised}"}} 1\n')
+    found = findings(survey(), now)["interpreter"]
+    assert (found.state, found.found) == (
+        state,
+        f"CPython 3.11.7{remark}: n1; not reported by this release: n2",
+    )
+
+
 def test_a_quantile_of_nothing_is_none() -> None:
     same = Figures(sync_buckets(1, 1))
     assert quantile(0.99, "kv_wal_fsync_duration_seconds", same, same) is None
@@ -190,7 +203,7 @@ def unchecked(now: Survey) -> set[str]:
 
 
 def test_no_check_passes_for_lack_of_answers() -> None:
-    by_figures = {"lag", "disk space", "syncs", "processor", "open files", "clocks"}
+    by_figures = {"lag", "disk space", "syncs", "processor", "open files", "clocks", "interpreter"}
     assert unchecked(survey(n2=NodeSeen(None, "refused"))) == by_figures
     silent = survey(feature_level=0, feature_levels={"n1": 1, "n2": None})
     assert unchecked(silent) >= {"serving", "replicas", "transactions", "versions", "settings", "health"}

@@ -30,6 +30,7 @@ def test_counters_gauges_and_histograms_are_exported_with_their_names() -> None:
     assert found["kv_wal_fsyncs_total", labels()] == 3
     assert found["kv_raft_is_leader", labels(shard="7")] == 1
     assert found["kv_build_info", labels(version="1.2.3", node="n1")] == 1
+    assert [name for name, _ in found].count("kv_interpreter_info") == 1
     assert found["kv_wal_fsync_duration_seconds_bucket", labels(le="0.0001")] == 1
     assert found["kv_wal_fsync_duration_seconds_bucket", labels(le="0.0005")] == 2
     assert found["kv_wal_fsync_duration_seconds_bucket", labels(le="5.0")] == 2
