@@ -10,7 +10,7 @@ from kvstore.node.api.context import Context
 from kvstore.node.api.reserved import ELECTIONS, LOCKS
 from kvstore.node.api.shards import shard_named
 from kvstore.node.meta import cluster_map
-from kvstore.node.replication.calls import Answer, ReadAnswer
+from kvstore.node.replication.calls import Answer
 from kvstore.node.runtime.promises import Promise, gather
 from kvstore.store import commands
 from kvstore.store.backup_commands import PinHistory
@@ -18,7 +18,8 @@ from kvstore.types import META_SHARD, ShardId
 from kvstore.wire import api
 
 PAGE_ITEMS: Final = 500
-"""Some milliseconds of the node's loop: requests of others wait for no more than that."""
+SLICE_ITEMS: Final = 125
+"""Keys that are read in one pass of the node's loop, in about a millisecond. Others wait no longer."""
 PAGE_BYTES: Final = 1 << 20
 PIN_MS: Final = 120_000
 """How long a backup's revisions stay readable without a keepalive."""
@@ -83,23 +84,28 @@ def page(context: Context, request: Request, number: str, query: api.Query) -> N
     if shard == META_SHARD:
         context.answer_by(request, _records(context, request, query.get("after", b"")))
         return
-    options: dict[str, Any] = {"revision": _revision(query), "limit": PAGE_ITEMS, "bytes": PAGE_BYTES}
-    if "after" in query:
-        options["after"] = query["after"]
+    context.answer_by(request, _keys(context, request, shard, _revision(query), query.get("after")))
 
-    def arrived(answer: ReadAnswer | None, error: BaseException | None) -> None:
-        if answer is None:
-            assert error is not None
-            context.fail(request, error)
-            return
-        found, has_more, _, last = answer.value
-        items = [
-            [key, value, content_type, lease, deadline_ms]
-            for key, value, _, _, _, content_type, lease, deadline_ms in found
-            if not key.startswith((LOCKS, ELECTIONS))
-        ]
-        content = {"items": items, "next": last if has_more else None}
-        context.respond_content(request, 200, content, context.head(request))
 
-    query_of_shard = ("scan", b"", None, options)
-    context.router.read_then(shard, query_of_shard, "linearizable", context.deadline(request), arrived)
+async def _keys(
+    context: Context, request: Request, shard: ShardId, revision: int, after: bytes | None
+) -> None:
+    deadline = context.deadline(request)
+    rows: list[Any] = []
+    bytes_left, has_more = PAGE_BYTES, True
+    while has_more and len(rows) < PAGE_ITEMS and bytes_left > 0:
+        limit = min(SLICE_ITEMS, PAGE_ITEMS - len(rows))
+        options: dict[str, Any] = {"revision": revision, "limit": limit, "bytes": bytes_left}
+        if after is not None:
+            options["after"] = after
+        answer = await context.router.read(shard, ("scan", b"", None, options), "linearizable", deadline)
+        found, has_more, _, after = answer.value
+        rows += found
+        bytes_left -= sum(len(row[0]) + len(row[1]) for row in found)
+    items = [
+        [key, value, content_type, lease, deadline_ms]
+        for key, value, _, _, _, content_type, lease, deadline_ms in rows
+        if not key.startswith((LOCKS, ELECTIONS))
+    ]
+    content = {"items": items, "next": after if has_more else None}
+    context.respond_content(request, 200, content, context.head(request))

@@ -36,6 +36,27 @@ def test_a_backup_holds_every_key_as_it_was(monkeypatch: Any) -> None:
     }
 
 
+def test_a_page_is_read_in_slices_and_keeps_both_of_its_bounds(monkeypatch: Any) -> None:
+    monkeypatch.setattr(backup, "SLICE_ITEMS", 2)
+    node = ApiNode()
+    keys = [b"{a}%d" % number for number in range(9)]
+    for key in keys:
+        node.put(key.decode())
+    shard = max(node.ask("POST", "/v1/backup").content["shards"], key=lambda each: each["revision"])
+
+    def first_page() -> tuple[list[bytes], bytes | None]:
+        content = node.ask(
+            "GET", f"/v1/backup/{shard['id']}?revision={shard['revision']}", accept=MSGPACK
+        ).content
+        return [row[0] for row in content["items"]], content["next"]
+
+    assert first_page() == (keys, None)
+    monkeypatch.setattr(backup, "PAGE_ITEMS", 5)
+    assert first_page() == (keys[:5], keys[4])
+    monkeypatch.setattr(backup, "PAGE_BYTES", 3 * len(b"{a}0v"))
+    assert first_page() == (keys[:3], keys[2])
+
+
 def test_who_holds_a_lock_is_left_out() -> None:
     node = ApiNode()
     assert node.ask_json("POST", "/v1/locks/jobs", {"ttl": "10s"}).status == 200
