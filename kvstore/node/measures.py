@@ -64,6 +64,7 @@ class Tally:
         "commands_failed",
         "commit_seconds",
         "entries_applied",
+        "reads_served",
     )
 
     def __init__(self) -> None:
@@ -72,5 +73,6 @@ class Tally:
         self.commands_failed = 0
         """Proposed here, and another leader's entry took the place of theirs."""
         self.entries_applied = 0
+        self.reads_served = 0
         self.commit_seconds = Histogram(REQUEST_BOUNDS_S)
         self.apply_seconds = Histogram(DISK_BOUNDS_S)

@@ -24,6 +24,7 @@ from kvstore.node.runtime.protocols import Lane, Runtime, Timer, Transport
 from kvstore.node.snapshots.transfer import (
     Pace,
     SnapshotSettings,
+    Yielding,
     chunk_length,
     manifest_fault,
     total_bytes,
@@ -81,6 +82,8 @@ class Fetch:
         """The directory exists and holds only what the manifest names."""
         self.is_gone = False
         """The sender has dropped it: wait for the next offer."""
+        self.is_urgent = False
+        """An earlier fetch was outrun by the shard's writes, so this one does not yield to callers."""
         self.is_finishing = False
         self.is_over = False
         self.round = 0
@@ -125,6 +128,7 @@ class SnapshotReceiver:
         settings: SnapshotSettings,
         on_complete: Callable[[ShardId, SnapshotMeta, str], None],
         on_failed: Callable[[ShardId, str], None] = lambda shard, reason: None,
+        yielding: Yielding | None = None,
     ) -> None:
         self._runtime = runtime
         self._transport = transport
@@ -134,6 +138,8 @@ class SnapshotReceiver:
         self._on_failed = on_failed
         self._fetches: dict[ShardId, Fetch] = {}
         self._pace = Pace(settings.bytes_per_s)
+        self._yielding = yielding or Yielding()
+        self._written_at = 0.0
         self._turn = 0
         self._sweep_s = settings.retry_s / 2
         self._sweep_timer: Timer | None = None
@@ -287,8 +293,15 @@ class SnapshotReceiver:
         fetch.writing.add(place)
         path = join(fetch.directory, file.name)
         offset = place[1] * fetch.manifest.chunk_bytes
+        queued_at = self._runtime.now()
 
         def written() -> None:
+            now = self._runtime.now()
+            if not fetch.is_urgent:
+                # The time behind other chunks in the lane is theirs.
+                worked_s = now - max(queued_at, self._written_at)
+                self._pace.stretch(len(content), self._yielding.rest_s(now, worked_s))
+            self._written_at = now
             fetch.writing.discard(place)
             fetch.written.add(place)
             fetch.bytes_done += len(content)
@@ -390,6 +403,7 @@ class SnapshotReceiver:
         heir = Fetch(fetch.shard, source, meta, fetch.directory, self._runtime.now())
         heir.leftovers = fetch.on_disk()
         heir.owns_directory = fetch.owns_directory
+        heir.is_urgent = True
         return heir
 
     # ---- time --------------------------------------------------------------------------------------

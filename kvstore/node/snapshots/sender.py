@@ -16,7 +16,7 @@ import google_crc32c
 
 from kvstore.files import Files, join
 from kvstore.node.runtime.protocols import Lane, Runtime, Transport
-from kvstore.node.snapshots.transfer import Pace, SnapshotSettings, chunk_count, chunk_length
+from kvstore.node.snapshots.transfer import Pace, SnapshotSettings, Yielding, chunk_count, chunk_length
 from kvstore.raft.messages import SnapshotMeta
 from kvstore.types import LogIndex, NodeId, ShardId, Term
 from kvstore.wire import peer
@@ -49,6 +49,8 @@ class Kept:
         self.waiting_for_manifest: set[NodeId] = set()
         self.used_at = now
         self.is_dropped = False
+        self.is_urgent = False
+        """It replaces a checkpoint that the shard's writes have outrun, so it does not yield to callers."""
 
 
 class SnapshotSender:
@@ -62,6 +64,7 @@ class SnapshotSender:
         files: Files,
         settings: SnapshotSettings,
         on_missing: Callable[[ShardId, NodeId], None] = lambda shard, node: None,
+        yielding: Yielding | None = None,
     ) -> None:
         self._runtime = runtime
         self._transport = transport
@@ -70,6 +73,7 @@ class SnapshotSender:
         self._on_missing = on_missing
         self._kept: dict[ShardId, Kept] = {}
         self._pace = Pace(settings.bytes_per_s)
+        self._yielding = yielding or Yielding()
         self._waiting: deque[tuple[NodeId, SnapshotChunkRequest]] = deque()
         self._is_reading = False
         self._is_sweeping = False
@@ -87,7 +91,8 @@ class SnapshotSender:
         """Take over a checkpoint. False: too many are in use; the directory is removed all the same."""
         if self._is_closed:
             return False
-        if shard in self._kept:
+        is_renewed = shard in self._kept
+        if is_renewed:
             self.drop(shard)
         elif len(self._kept) >= self._settings.kept_max:
             idle = self._idlest()
@@ -96,6 +101,7 @@ class SnapshotSender:
                 return False
             self.drop(idle.shard)
         kept = Kept(shard, meta, directory, self._runtime.rng.randbytes(16), self._runtime.now())
+        kept.is_urgent = is_renewed
         self._kept[shard] = kept
         self._runtime.in_thread(
             lambda: self._files.list(directory),
@@ -181,7 +187,7 @@ class SnapshotSender:
         self._is_reading = True
         self._runtime.in_thread(
             lambda: _read(self._files, path, offset, length),
-            lambda content, error: self._read(node, request, kept, content, error),
+            lambda content, error: self._read(node, request, kept, now, content, error),
             lane="files",
         )
 
@@ -194,6 +200,7 @@ class SnapshotSender:
         node: NodeId,
         request: SnapshotChunkRequest,
         kept: Kept,
+        begun_at: float,
         content: bytes,
         error: BaseException | None,
     ) -> None:
@@ -206,6 +213,7 @@ class SnapshotSender:
                 node,
                 SnapshotChunk(request.shard, request.snapshot, request.file, request.chunk, content),
             )
+            self._pace.stretch(len(content), self._rest_s(kept, begun_at))
         self._read_next()
 
     def _gone(self, node: NodeId, request: SnapshotChunkRequest) -> None:
@@ -227,13 +235,14 @@ class SnapshotSender:
             self._complete(kept, done)
             return
         name, chunk_bytes = names.popleft(), self._settings.chunk_bytes
+        begun_at = self._runtime.now()
 
         def checked(file: SnapshotFile, error: BaseException | None) -> None:
             if error is not None:
                 self._fail(kept, error)
             else:
                 done.append(file)
-                self._checksum(kept, names, done)
+                self._runtime.call_later(self._rest_s(kept, begun_at), self._checksum, kept, names, done)
 
         path = join(kept.directory, name)
         self._runtime.in_thread(
@@ -250,6 +259,10 @@ class SnapshotSender:
         kept.waiting_for_manifest.clear()
 
     # ---- small parts -------------------------------------------------------------------------------
+
+    def _rest_s(self, kept: Kept, begun_at: float) -> float:
+        now = self._runtime.now()
+        return 0.0 if kept.is_urgent else self._yielding.rest_s(now, now - begun_at)
 
     def _fail(self, kept: Kept, error: BaseException) -> None:
         if kept.is_dropped:

@@ -8,9 +8,20 @@ a lost frame, a reconnect or a repeated request costs nothing but time. See `sen
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Final
+
 import msgspec
 
 from kvstore.wire.snapshot_messages import SnapshotFile, SnapshotManifest
+
+REST_FACTOR: Final = 5.0
+"""A transfer that yields allows so many times as long for a piece of work as the work took."""
+REST_S_MAX: Final = 0.06
+"""After one piece of work. It leaves the busiest node about 4 MiB a second in chunks of the default size."""
+CALLS_PER_S_MIN: Final = 20.0
+"""A node's own housekeeping makes fewer."""
+LOOK_S: Final = 0.5
 
 
 class SnapshotSettings(msgspec.Struct, frozen=True):
@@ -45,6 +56,32 @@ class Pace:
 
     def take(self, now: float, count: int) -> None:
         self._free_at = max(self._free_at, now) + count * self._seconds_per_byte
+
+    def stretch(self, count: int, seconds: float) -> None:
+        """Let `count` bytes that were taken already use up `seconds`, if that is longer than at the rate."""
+        self._free_at += max(0.0, seconds - count * self._seconds_per_byte)
+
+
+class Yielding:
+    """How long transfers rest so that callers come first. `call_count` counts what this node has served.
+
+    Work is timed from when it is handed to its thread until the loop takes the result. That includes waits
+    for the disk, for a core and for the loop, so the rest grows with whichever of them callers are short of.
+    """
+
+    def __init__(self, call_count: Callable[[], int] = int) -> None:
+        self._call_count = call_count
+        self._looked_at = 0.0
+        self._counted = 0
+        self._has_callers = False
+
+    def rest_s(self, now: float, worked_s: float) -> float:
+        """The rest after a piece of work; 0 on a node without callers."""
+        if now - self._looked_at >= LOOK_S:
+            count = self._call_count()
+            self._has_callers = count - self._counted >= CALLS_PER_S_MIN * (now - self._looked_at)
+            self._looked_at, self._counted = now, count
+        return min(REST_S_MAX, REST_FACTOR * worked_s) if self._has_callers else 0.0
 
 
 def chunk_count(file_bytes: int, chunk_bytes: int) -> int:

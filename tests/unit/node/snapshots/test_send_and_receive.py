@@ -13,7 +13,7 @@ from kvstore.files import OsFiles
 from kvstore.node.runtime.protocols import Lane
 from kvstore.node.snapshots.receiver import SnapshotReceiver
 from kvstore.node.snapshots.sender import SnapshotSender
-from kvstore.node.snapshots.transfer import SnapshotSettings
+from kvstore.node.snapshots.transfer import SnapshotSettings, Yielding
 from kvstore.raft.messages import Configuration, SnapshotMeta
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, Term
 from kvstore.wire.peer import PeerMessage, decode, encode
@@ -74,10 +74,18 @@ class End:
         return True
 
 
+class Busy(Yielding):
+    def rest_s(self, now: float, worked_s: float) -> float:
+        return 0.05
+
+
 class Transfer:
     """Two possible senders and one receiver."""
 
-    def __init__(self, tmp_path: Path, settings: SnapshotSettings = SMALL) -> None:
+    def __init__(
+        self, tmp_path: Path, settings: SnapshotSettings = SMALL, busy: NodeId | None = None
+    ) -> None:
+        self.yielding = {busy: Busy()}
         self.runtime = FakeRuntime()
         self.files = OsFiles()
         self.root = tmp_path
@@ -94,6 +102,7 @@ class Transfer:
             settings,
             on_complete=lambda *arguments: self.completed.append(arguments),
             on_failed=lambda shard, reason: self.failed.append(reason),
+            yielding=self.yielding.get(FOLLOWER),
         )
         self.wire.nodes[FOLLOWER] = self._to_receiver
         self.target = str(tmp_path / "tablets" / "7-1-aa")
@@ -105,6 +114,7 @@ class Transfer:
             self.files,
             settings,
             on_missing=lambda *arguments: self.missing.append(arguments),
+            yielding=self.yielding.get(node),
         )
 
         def receive(source: NodeId, message: PeerMessage) -> None:
@@ -171,6 +181,28 @@ def test_a_checkpoint_arrives_byte_for_byte_with_its_meta(transfer: Transfer) ->
     assert transfer.held() == contents
     assert transfer.failed == []
     assert transfer.receiver.progress(SHARD) is None
+
+
+@pytest.mark.parametrize("busy", [LEADER, FOLLOWER])
+def test_either_end_yields_to_its_callers(tmp_path: Path, busy: NodeId) -> None:
+    transfer, contents = Transfer(tmp_path, busy=busy), contents_of(1, 100_000)
+    transfer.offer(40, contents)
+    transfer.fetch(40)
+    transfer.runtime.run(4)
+    assert not transfer.completed
+    transfer.runtime.run(2)
+    assert transfer.held() == contents
+
+
+@pytest.mark.parametrize("busy", [LEADER, FOLLOWER])
+def test_a_snapshot_that_writes_have_outrun_stops_yielding(tmp_path: Path, busy: NodeId) -> None:
+    """Else a shard that is written faster than the yielding pace would never arrive."""
+    transfer = Transfer(tmp_path, busy=busy)
+    for index in (40, 50):
+        transfer.offer(index, contents_of(index, 100_000))
+        transfer.fetch(index)
+        transfer.runtime.run(1)
+    assert transfer.completed == [(SHARD, meta_at(50), transfer.target)]
 
 
 def test_an_empty_checkpoint_is_complete_at_once(transfer: Transfer) -> None:

@@ -2,7 +2,15 @@
 
 import pytest
 
-from kvstore.node.snapshots.transfer import Pace, chunk_count, chunk_length, manifest_fault, total_bytes
+from kvstore.node.snapshots.transfer import (
+    REST_S_MAX,
+    Pace,
+    Yielding,
+    chunk_count,
+    chunk_length,
+    manifest_fault,
+    total_bytes,
+)
 from kvstore.raft.messages import Configuration, SnapshotMeta
 from kvstore.types import LogIndex, ShardId, Term
 from kvstore.wire.snapshot_messages import SnapshotFile, SnapshotManifest
@@ -54,3 +62,23 @@ def test_pace_does_not_save_up_while_idle() -> None:
         pace.take(1000.0, 50)
         taken += 50
     assert taken <= 150
+
+
+def test_stretching_slows_the_pace_but_never_speeds_it_up() -> None:
+    pace = Pace(1000, burst_s=0.0)
+    pace.take(0.0, 100)
+    pace.stretch(100, 0.01)
+    assert pace.delay(0.0) == pytest.approx(0.1)
+    pace.stretch(100, 0.5)
+    assert pace.delay(0.0) == pytest.approx(0.5)
+
+
+def test_transfers_rest_only_while_there_are_callers_and_not_for_long() -> None:
+    calls = 0
+    yielding = Yielding(lambda: calls)
+    calls += 5
+    assert yielding.rest_s(1.0, 0.002) == 0, "housekeeping is no caller"
+    calls += 100
+    assert 0 < yielding.rest_s(2.0, 0.002) < yielding.rest_s(2.0, 0.004) < REST_S_MAX
+    assert yielding.rest_s(2.1, 9.0) == REST_S_MAX
+    assert yielding.rest_s(3.0, 0.002) == 0
