@@ -29,7 +29,7 @@ from pathlib import Path
 from chaos.targets.local import PROJECT, LocalCluster
 from kvstore.client import Client
 from tests.bench import foreground
-from tests.support.transfers import OPENING, Transfers, balance, open_accounts
+from tests.support.transfers import OPENING, Transfers, open_accounts
 
 ACCOUNTS = 1000
 WARM_S = 5.0
@@ -114,7 +114,9 @@ def _holds(place: Path, shards: int, backups: list[Path]) -> bool:
     ):
         for backup in backups:
             _kvctl(cluster, "backup", "restore", str(backup))
-            right += balance(client, ACCOUNTS) == ACCOUNTS * OPENING
+            # By a scan: one transaction spans at most 64 shards.
+            balances = [int(item.value) for item in client.scan()]
+            right += (len(balances), sum(balances)) == (ACCOUNTS, ACCOUNTS * OPENING)
             client.delete_range("")
     print(f"restored into {shards} shards: the sum holds in {right} of {len(backups)}")
     return right == len(backups)
