@@ -24,8 +24,10 @@ def copy_time_s(method=None):
             story.ask(leader, method, "/v1/kv/key-1", b"v" if method == "PUT" else b"")
             story.world.after(0.01, call)
 
-    story.run(2.0)
+    # The first look at the rate of calls reaches back to the start: let the puts above fade from it.
+    story.run(10.0)
     call()
+    story.run(4.0)
     story.wish(story.goal)
     story.until(lambda: snapshots.receiver.bytes_received > 0)
     begun = story.world.now
