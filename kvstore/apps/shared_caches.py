@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, overload
 from kvstore.apps.following import check_client
 from kvstore.apps.functions import FunctionCall, Names, key_of
 from kvstore.apps.store_loads import loads_of
-from kvstore.client import arguments, cached, operations
-from kvstore.client.plan import Call, is_session_unknown
+from kvstore.client import arguments, cached, op
+from kvstore.client.op import Operation
+from kvstore.client.plan import is_session_unknown
 from kvstore.errors import KvError, OutcomeUnknown
 from kvstore.limiter.policy import check_name
 
@@ -30,13 +31,13 @@ REPLICATED_TTL: Final = "10m"
 class _Entries(Protocol):
     """How entries are asked for."""
 
-    def get(self, key: str | bytes) -> Call[Any]: ...
+    def get(self, key: str | bytes) -> Operation[Any]: ...
 
     def put(
         self, key: str | bytes, value: str | bytes, ttl: Duration | None, *, if_absent: bool = False
-    ) -> Call[Any]: ...
+    ) -> Operation[Any]: ...
 
-    def delete(self, key: str | bytes) -> Call[Any]: ...
+    def delete(self, key: str | bytes) -> Operation[Any]: ...
 
     def value(self, found: Any) -> bytes | None:
         """What a `get` has found."""
@@ -52,15 +53,15 @@ class _InMemory:
         self._name = name
         self._ttl = ttl
 
-    def get(self, key: str | bytes) -> Call[bytes | None]:
+    def get(self, key: str | bytes) -> Operation[bytes | None]:
         return cached.get(self._name, key)
 
     def put(
         self, key: str | bytes, value: str | bytes, ttl: Duration | None, *, if_absent: bool = False
-    ) -> Call[bool]:
+    ) -> Operation[bool]:
         return cached.put(self._name, key, value, self._ttl if ttl is None else ttl, if_absent=if_absent)
 
-    def delete(self, key: str | bytes) -> Call[bool]:
+    def delete(self, key: str | bytes) -> Operation[bool]:
         return cached.delete(self._name, key)
 
     def value(self, found: bytes | None) -> bytes | None:
@@ -77,17 +78,17 @@ class _Replicated:
         self._prefix = f"_cached/{name}/".encode()
         self._ttl_s = REPLICATED_TTL if ttl is None else ttl
 
-    def get(self, key: str | bytes) -> Call[Any]:
-        return operations.get(self._key(key))
+    def get(self, key: str | bytes) -> Operation[Any]:
+        return op.get(self._key(key))
 
     def put(
         self, key: str | bytes, value: str | bytes, ttl: Duration | None, *, if_absent: bool = False
-    ) -> Call[Any]:
+    ) -> Operation[Any]:
         ttl = self._ttl_s if ttl is None else ttl
-        return operations.put(self._key(key), value, ttl=ttl, if_absent=if_absent)
+        return op.put(self._key(key), value, ttl=ttl, if_absent=if_absent)
 
-    def delete(self, key: str | bytes) -> Call[Any]:
-        return operations.delete(self._key(key))
+    def delete(self, key: str | bytes) -> Operation[Any]:
+        return op.delete(self._key(key))
 
     def value(self, found: Any) -> bytes | None:
         return None if found is None else found.value

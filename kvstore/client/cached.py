@@ -32,6 +32,27 @@ class CachedOperation(Operation[T]):
         self.path = f"/v1/caches/{cache}"
         self.key = f"_cached/{cache}/".encode() + self.key
 
+    def as_call(self) -> Call[T]:
+        key: bytes = self.fields["key"]
+        # As `codec.key_path`: proxies would fold a path that ends in dots.
+        path = f"{self.path}/{quote(key, safe='') if key.strip(b'.') else '%2E' * len(key)}"
+        return Call(
+            Kind.WRITE if self.is_write else Kind.READ,
+            self.name.upper(),
+            codec.query(path, ttl=self.fields.get("ttl")),
+            self._decode,
+            self.fields.get("value", b""),
+            self._headers(),
+            key=self.key,
+            absent=() if self.is_write else codec.KEY_ABSENT,
+            is_cached=True,
+        )
+
+    def _decode(self, reply: Reply) -> Any:
+        if self.is_write:
+            return super()._decode(reply)
+        return None if reply.status == 404 else reply.body
+
     def result(self, fields: dict[str, Any], *, replayed: bool = False) -> Any:
         if self.name == "get":
             return codec.octets(fields, "value")
@@ -40,67 +61,23 @@ class CachedOperation(Operation[T]):
         return codec.integer(fields, "deleted") > 0
 
 
-def get(cache: str, key: str | bytes) -> Call[bytes | None]:
+def get(cache: str, key: str | bytes) -> Operation[bytes | None]:
     """The value of an entry, None if it is not there."""
-    operation: CachedOperation[bytes | None] = CachedOperation(cache, "get", key, {})
-    return Call(
-        Kind.READ,
-        "GET",
-        _target(operation),
-        lambda reply: None if reply.status == 404 else reply.body,
-        key=operation.key,
-        absent=("key-not-found",),
-        operation=operation,
-        is_cached=True,
-    )
+    return CachedOperation(cache, "get", key, {})
 
 
 def put(
     cache: str, key: str | bytes, value: str | bytes, ttl: Duration | None = None, *, if_absent: bool = False
-) -> Call[bool]:
+) -> Operation[bool]:
     """Whether it is kept: a value may be too large. `if_absent` raises Conflict if there is an entry."""
-    body = codec.value_bytes(value)
-    fields: dict[str, Any] = {"value": body}
+    fields: dict[str, Any] = {"value": codec.value_bytes(value)}
     if ttl is not None:
         fields["ttl"] = codec.milliseconds(arguments.seconds(ttl, "ttl"))
     if if_absent:
         fields["if_absent"] = True
-    operation: CachedOperation[bool] = CachedOperation(cache, "put", key, fields)
-    target = codec.query(_target(operation), ttl=fields.get("ttl"))
-    return _write(operation, "PUT", target, body, (("If-None-Match", "*"),) if if_absent else ())
+    return CachedOperation(cache, "put", key, fields)
 
 
-def delete(cache: str, key: str | bytes) -> Call[bool]:
+def delete(cache: str, key: str | bytes) -> Operation[bool]:
     """Whether it was there."""
-    operation: CachedOperation[bool] = CachedOperation(cache, "delete", key, {})
-    return _write(operation, "DELETE", _target(operation), b"", ())
-
-
-def _write(
-    operation: CachedOperation[bool],
-    method: str,
-    target: str,
-    body: bytes,
-    headers: tuple[tuple[str, str], ...],
-) -> Call[bool]:
-    def decode(reply: Reply) -> bool:
-        found: bool = operation.result(codec.document(reply))
-        return found
-
-    return Call(
-        Kind.WRITE,
-        method,
-        target,
-        decode,
-        body,
-        headers,
-        key=operation.key,
-        operation=operation,
-        is_cached=True,
-    )
-
-
-def _target(operation: CachedOperation[Any]) -> str:
-    key: bytes = operation.fields["key"]
-    # As `codec.key_path`: proxies would fold a path that ends in dots.
-    return f"{operation.path}/{quote(key, safe='') if key.strip(b'.') else '%2E' * len(key)}"
+    return CachedOperation(cache, "delete", key, {})

@@ -20,6 +20,8 @@ from kvstore.errors import BY_CODE, InvalidArgument, KvError, NotApplied, Outcom
 MSGPACK = "application/msgpack"
 OCTETS = "application/octet-stream"
 """Media type of a value that was given none, as a read of its key tells it."""
+KEY_ABSENT = ("key-not-found",)
+"""The codes of a 404 that answers a read of a key."""
 _USUAL = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-._~/:"
 
 
@@ -101,17 +103,17 @@ def integer(fields: Mapping[str, Any], name: str) -> int:
 
 def octets(fields: Mapping[str, Any], name: str) -> bytes:
     """Return a key or value: bytes, UTF-8 text, or base64 under the name with `_b64`. Absent is empty."""
+    found = fields.get(name)
+    if isinstance(found, bytes):
+        return found
     encoded = fields.get(f"{name}_b64")
     if isinstance(encoded, str):
         try:
             return b64decode(encoded, validate=True)
         except ValueError as error:
             raise Garbled(f"{name}_b64: {error}") from error
-    found = fields.get(name)
     if found is None:
         return b""
-    if isinstance(found, bytes):
-        return found
     if isinstance(found, str):
         return found.encode("utf-8", "surrogateescape")
     raise Garbled(f"expected bytes or text {name!r}, got {type(found).__name__}")
@@ -122,14 +124,14 @@ def item(fields: Mapping[str, Any], key: bytes | None = None, *, content_type: s
     `content_type` is for an item that names none."""
     ttl_ms = fields.get("ttl_ms")
     return Item(
-        key=octets(fields, "key") if key is None else key,
-        value=octets(fields, "value"),
-        revision=integer(fields, "revision"),
-        create_revision=fields.get("create_revision") or 0,
-        version=fields.get("version") or 0,
-        lease=fields.get("lease"),
-        ttl_s=ttl_ms / 1000 if isinstance(ttl_ms, int) else None,
-        content_type=fields.get("content_type") or content_type,
+        octets(fields, "key") if key is None else key,
+        octets(fields, "value"),
+        integer(fields, "revision"),
+        fields.get("create_revision") or 0,
+        fields.get("version") or 0,
+        fields.get("lease"),
+        ttl_ms / 1000 if isinstance(ttl_ms, int) else None,
+        fields.get("content_type") or content_type,
     )
 
 

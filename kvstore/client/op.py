@@ -1,19 +1,23 @@
-"""Operations as values, for batches and transactions.
+"""Operations as values: for batches and transactions, and for single calls.
 
 await kv.commit([when("stock").value.ne("0")], then=[op.incr("stock", -1), op.put("order/7", "ann")])
 """
 
 from __future__ import annotations
 
+import json
+from functools import cache
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from kvstore.client import arguments, codec
 from kvstore.client.arguments import INT64_MAX, INT64_MIN
 from kvstore.client.codec import Garbled
+from kvstore.client.plan import Call, Kind
 from kvstore.errors import InvalidArgument, KvError, RevisionInFuture
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
+    from kvstore.client.exchange import Reply
     from kvstore.client.item import Item
     from kvstore.client.results import DeleteResult, IncrResult, PutResult
 
@@ -61,7 +65,7 @@ class Pending(Generic[T]):
 class Operation(Generic[T]):
     """One operation: its encoded form, and where its result goes."""
 
-    __slots__ = ("bytes_count", "fields", "key", "name", "pending")
+    __slots__ = ("bytes_count", "fields", "is_write", "key", "name", "pending")
 
     path = "/v1/batch"
     """Of the requests that take it with others."""
@@ -70,36 +74,72 @@ class Operation(Generic[T]):
 
     def __init__(self, name: str, key: str | bytes, fields: dict[str, Any]) -> None:
         self.name = name
-        self.key = codec.key_bytes(key)
-        self.fields: dict[str, Any] = {"op": name, "key": self.key} | fields
-        self.bytes_count = len(self.key) + len(fields.get("value", b"")) + _OP_OVERHEAD_BYTES
+        self.is_write = name != "get"
+        self.key = key = codec.key_bytes(key)
+        self.fields: dict[str, Any] = {"op": name, "key": key, **fields}
+        self.bytes_count = len(key) + len(fields.get("value", b"")) + _OP_OVERHEAD_BYTES
         self.pending: Pending[Any] = Pending()
 
-    @property
-    def is_write(self) -> bool:
-        return self.name != "get"
+    def as_call(self) -> Call[T]:
+        """The request that carries this operation alone. Most calls of a busy client never need it."""
+        fields, path = self.fields, codec.key_path(self.key)
+        if not self.is_write:
+            target = codec.query(path, revision=fields["revision"]) if "revision" in fields else path
+            return Call(Kind.READ, "GET", target, self._decode, key=self.key, absent=codec.KEY_ABSENT)
+        if self.name == "incr":
+            method, target = "POST", codec.query(path, op="incr")
+            body = json.dumps({name: fields.get(name) for name in ("by", "min", "max")}).encode()
+        else:
+            method, body, prev = self.name.upper(), fields.get("value", b""), 1 if "prev" in fields else None
+            target = codec.query(path, ttl=fields.get("ttl"), lease=fields.get("lease"), prev=prev)
+        return Call(Kind.WRITE, method, target, self._decode, body, self._headers(), key=self.key)
+
+    def _headers(self) -> tuple[tuple[str, str], ...]:
+        fields, headers = self.fields, []
+        if self.name == "incr":
+            headers.append(("Content-Type", "application/json"))
+        if "if_absent" in fields:
+            headers.append(("If-None-Match", "*"))
+        if "if_revision" in fields:
+            headers.append(("If-Match", f'"{fields["if_revision"]}"'))
+        if "prev" in fields:
+            headers.append(("Accept", codec.MSGPACK))
+        if "content_type" in fields:
+            headers.append(("Content-Type", fields["content_type"]))
+        return tuple(headers)
+
+    def _decode(self, reply: Reply) -> Any:
+        """The result in the answer to `as_call`."""
+        if not self.is_write:
+            return None if reply.status == 404 else codec.item_from_headers(self.key, reply)
+        replayed = reply.headers.get("idempotency-replayed") == "true"
+        return self.result(codec.document(reply), replayed=replayed)
 
     def outcome(self, fields: Any, *, replayed: bool = False) -> Any:
         """Decode one result of an answer: what the operation returns, or its KvError. Raises Garbled."""
         if not isinstance(fields, dict):
             raise Garbled("a result that is not an object")
         status = codec.integer(fields, "status")
-        if self.name == "get" and status == 404:
+        if status < 400:
+            return self.result(fields, replayed=replayed)
+        if status == 404 and not self.is_write:
             return None
-        if status >= 400:
-            return codec.from_fields(fields, status, is_write=self.is_write)
-        return self.result(fields, replayed=replayed)
+        return codec.from_fields(fields, status, is_write=self.is_write)
 
     def result(self, fields: dict[str, Any], *, replayed: bool = False) -> Any:
-        match self.name:
-            case "put":
-                return _put_result(fields, self.key, replayed)
-            case "get":
-                return codec.item(fields, self.key, content_type=codec.OCTETS)
-            case "delete":
-                return _delete_result(fields, self.key, replayed)
-            case _:
-                return _incr_result(fields, replayed)
+        if not self.is_write:
+            return codec.item(fields, self.key, content_type=codec.OCTETS)
+        if self.name == "incr":
+            value = codec.integer(fields, "value")
+            return _results().IncrResult(value, codec.integer(fields, "revision"), replayed)
+        before = fields.get("prev")
+        prev = codec.item(before, self.key) if isinstance(before, dict) else None
+        if self.name == "put":
+            revision, version = codec.integer(fields, "revision"), codec.integer(fields, "version")
+            return _results().PutResult(revision, version, bool(fields.get("created")), prev, replayed)
+        found = fields.get("revision")
+        deleted = codec.integer(fields, "deleted")
+        return _results().DeleteResult(deleted, found if isinstance(found, int) else None, prev, replayed)
 
 
 def put(
@@ -117,7 +157,7 @@ def put(
     if ttl is not None:
         fields["ttl"] = codec.milliseconds(arguments.seconds(ttl, "ttl"))
     if lease is not None:
-        fields["lease"] = arguments.text(lease, "lease, the id of one,")
+        fields["lease"] = arguments.encodable_text(lease, "lease, the id of one,")
     if if_revision is not None:
         if if_absent:
             raise InvalidArgument("give either if_revision or if_absent")
@@ -170,39 +210,10 @@ def check(operation: Any) -> None:
         raise TypeError(f"expected what op.put(…) and its like make, not {type(operation).__name__}")
 
 
-# Each imports its result, which programs that only read do not need.
+@cache
+def _results() -> Any:
+    """Programs that only read start faster without this module. An import statement in each call would cost
+    as much as making the result."""
+    from kvstore.client import results
 
-
-def _put_result(fields: dict[str, Any], key: bytes, replayed: bool) -> PutResult:
-    from kvstore.client.results import PutResult
-
-    return PutResult(
-        revision=codec.integer(fields, "revision"),
-        version=codec.integer(fields, "version"),
-        created=bool(fields.get("created")),
-        prev=_prev(fields, key),
-        replayed=replayed,
-    )
-
-
-def _delete_result(fields: dict[str, Any], key: bytes, replayed: bool) -> DeleteResult:
-    from kvstore.client.results import DeleteResult
-
-    revision = fields.get("revision")
-    return DeleteResult(
-        deleted=codec.integer(fields, "deleted"),
-        revision=revision if isinstance(revision, int) else None,
-        prev=_prev(fields, key),
-        replayed=replayed,
-    )
-
-
-def _incr_result(fields: dict[str, Any], replayed: bool) -> IncrResult:
-    from kvstore.client.results import IncrResult
-
-    return IncrResult(codec.integer(fields, "value"), codec.integer(fields, "revision"), replayed)
-
-
-def _prev(fields: dict[str, Any], key: bytes) -> Item | None:
-    found = fields.get("prev")
-    return codec.item(found, key) if isinstance(found, dict) else None
+    return results

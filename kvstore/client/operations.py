@@ -1,6 +1,6 @@
-"""Every operation of the clients as a `Call`: which request it is, and how its answer reads.
+"""Reads, ranges and documents as a `Call`: which request it is, and how its answer reads.
 
-Both clients build their calls here, so that they cannot differ in anything but how they wait.
+Both clients build their calls here and in `op`, so that they cannot differ in anything but how they wait.
 """
 
 from __future__ import annotations
@@ -19,14 +19,12 @@ from kvstore.errors import InvalidArgument, ReadTimeout
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
-    from kvstore.client.results import DeleteResult, IncrResult, PutResult
 
 T = TypeVar("T")
 
 ACCEPT_MSGPACK = ("Accept", codec.MSGPACK)
 JSON_BODY = ("Content-Type", "application/json")
 CONSISTENCIES = ("linearizable", "lease", "stale")
-_ABSENT = ("key-not-found",)
 PAGE_ITEMS = 500
 """Items that one request of a scan asks for."""
 
@@ -106,85 +104,21 @@ def _read_parameters(consistency: str, max_staleness_s: float | None) -> dict[st
 # Single keys.
 
 
-def put(key: str | bytes, value: str | bytes, **options: Any) -> Call[PutResult]:
-    """`options` are those of `op.put`."""
-    operation = op.put(key, value, **options)
-    fields = operation.fields
-    headers = _conditions(fields)
-    if "content_type" in fields:
-        headers.append(("Content-Type", fields["content_type"]))
-    target = codec.query(
-        codec.key_path(operation.key),
-        ttl=fields.get("ttl"),
-        lease=fields.get("lease"),
-        prev=1 if "prev" in fields else None,
-    )
-    return _write(operation, "PUT", target, fields["value"], headers)
-
-
-def delete(key: str | bytes, **options: Any) -> Call[DeleteResult]:
-    """`options` are those of `op.delete`."""
-    operation = op.delete(key, **options)
-    fields = operation.fields
-    target = codec.query(codec.key_path(operation.key), prev=1 if "prev" in fields else None)
-    return _write(operation, "DELETE", target, b"", _conditions(fields))
-
-
-def incr(key: str | bytes, by: int = 1, **options: Any) -> Call[IncrResult]:
-    """`options` are those of `op.incr`."""
-    operation = op.incr(key, by, **options)
-    body = {name: operation.fields.get(name) for name in ("by", "min", "max")}
-    target = codec.query(codec.key_path(operation.key), op="incr")
-    return _write(operation, "POST", target, json.dumps(body).encode(), [JSON_BODY])
-
-
-def _write(
-    operation: Operation[T], method: str, target: str, body: bytes, headers: list[tuple[str, str]]
-) -> Call[T]:
-    def decode(reply: Reply) -> T:
-        replayed = reply.headers.get("idempotency-replayed") == "true"
-        result: T = operation.result(codec.document(reply), replayed=replayed)
-        return result
-
-    return Call(
-        Kind.WRITE, method, target, decode, body, tuple(headers), key=operation.key, operation=operation
-    )
-
-
-def _conditions(fields: dict[str, Any]) -> list[tuple[str, str]]:
-    headers = []
-    if "if_absent" in fields:
-        headers.append(("If-None-Match", "*"))
-    if "if_revision" in fields:
-        headers.append(("If-Match", f'"{fields["if_revision"]}"'))
-    if "prev" in fields:
-        headers.append(ACCEPT_MSGPACK)
-    return headers
-
-
 def get(
     key: str | bytes,
     *,
     revision: int | None = None,
     consistency: str = "linearizable",
     max_staleness: Duration | None = None,
-) -> Call[Item | None]:
+) -> Operation[Item | None] | Call[Item | None]:
+    """Only a linearizable read can be an operation of a batch."""
     operation = op.get(key, revision=revision)
-    encoded = operation.key
-    target = codec.key_path(encoded)
-    if revision is not None or consistency != "linearizable" or max_staleness is not None:
-        parameters = _read_parameters(consistency, staleness_s(consistency, max_staleness))
-        target = codec.query(target, revision=operation.fields.get("revision"), **parameters)
-    return Call(
-        Kind.READ,
-        "GET",
-        target,
-        lambda reply: None if reply.status == 404 else codec.item_from_headers(encoded, reply),
-        key=encoded,
-        is_anywhere=consistency == "stale",
-        absent=_ABSENT,
-        operation=operation if consistency == "linearizable" else None,
-    )
+    if consistency == "linearizable" and max_staleness is None:
+        return operation
+    parameters = _read_parameters(consistency, staleness_s(consistency, max_staleness))
+    path = codec.key_path(operation.key)
+    target = codec.query(path, revision=operation.fields.get("revision"), **parameters)
+    return operation.as_call()._replace(target=target, is_anywhere=consistency == "stale")
 
 
 def wait_for(key: str | bytes, revision: int, wait_s: float) -> Call[Item | None]:
@@ -207,7 +141,7 @@ def wait_for(key: str | bytes, revision: int, wait_s: float) -> Call[Item | None
         decode,
         headers=(("If-None-Match", f'"{known}"'),),
         key=encoded,
-        absent=_ABSENT,
+        absent=codec.KEY_ABSENT,
         wait_s=wait_s,
         waiting=waiting,
     )

@@ -46,7 +46,6 @@ from kvstore.errors import (
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
-    from kvstore.client.op import Operation
 
 T = TypeVar("T")
 Plan = Generator[Send | Sleep, Event, T]
@@ -138,10 +137,16 @@ class Call(NamedTuple, Generic[T]):
     """Makes target and body anew for what is left of the wait, in seconds."""
     told_identity: Callable[[Ticket], None] | None = None
     """Is told each identity that it goes under."""
-    operation: Operation[T] | None = None
-    """The same as a part of a batch, for a call that may go with others."""
     is_cached: bool = False
     """Of a cache in the memory of the shard's leader: `KV-Clock` and `KV-Since` are its dates then."""
+
+    @property
+    def is_write(self) -> bool:
+        return self.kind is Kind.WRITE
+
+    def as_call(self) -> Call[T]:
+        """Lets code that sends one request take a call or an `Operation` alike."""
+        return self
 
 
 class Core:
@@ -182,7 +187,7 @@ def time_limit_s(timeout: Duration) -> float:
 
 def execute(core: Core, call: Call[T], timeout_s: float, start: Event) -> Plan[T]:
     """Carry out `call` before `start.now + timeout_s`. The plan must be closed if it is abandoned."""
-    return (yield from _Execution(core, call, timeout_s, start).run())
+    return _Execution(core, call, timeout_s, start).run()
 
 
 def prepare(core: Core, timeout_s: float, start: Event) -> Plan[None]:

@@ -97,7 +97,7 @@ def _exchange(core: Core, address: str, waiting: dict[int, _Waiting]) -> SharedP
         if event.chunk:
             try:
                 for place, answer in answers.feed(event.chunk):
-                    yield from _settle(waiting, [numbers[place]], event._replace(chunk=None, reply=answer))
+                    yield from _settle(waiting, [numbers[place]], Event(event.now, event.rng, answer))
             except (Garbled, LookupError) as error:
                 failure = Failure(Fault.GARBLED, str(error))
                 yield from _settle(waiting, numbers, event._replace(chunk=None, failure=failure))

@@ -12,7 +12,7 @@ from itertools import chain
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from kvstore.client import arguments, codec, operations, transactions
+from kvstore.client import arguments, codec, op, operations, transactions
 from kvstore.client import coordination as claim_plans
 from kvstore.client.aio import coordination, txn
 from kvstore.client.aio.coalesce import Coalescer
@@ -140,7 +140,7 @@ class AsyncClient:
             Conflict: the condition does not hold; `fields["current_revision"]` says what is there.
             OutcomeUnknown: the deadline came first; the value may have been written.
         """
-        call = operations.put(
+        operation = op.put(
             key,
             value,
             ttl=ttl,
@@ -150,7 +150,7 @@ class AsyncClient:
             prev=prev,
             content_type=content_type,
         )
-        return await self._call(call, timeout)
+        return await self._call(operation, timeout)
 
     async def get(
         self,
@@ -180,7 +180,7 @@ class AsyncClient:
         timeout: Duration | None = None,
     ) -> DeleteResult:
         """Delete a key; `deleted` is 0 if it didn't exist. Raises like `put`."""
-        return await self._call(operations.delete(key, if_revision=if_revision, prev=prev), timeout)
+        return await self._call(op.delete(key, if_revision=if_revision, prev=prev), timeout)
 
     async def incr(
         self,
@@ -197,7 +197,7 @@ class AsyncClient:
             NotANumber: the key holds something else.
             OutOfRange: the sum would leave [min, max] or 64 bits; nothing is changed.
         """
-        return await self._call(operations.incr(key, by, min=min, max=max), timeout)
+        return await self._call(op.incr(key, by, min=min, max=max), timeout)
 
     # Many keys.
 

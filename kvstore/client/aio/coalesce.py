@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from kvstore import forks
 from kvstore.client import coalesce
 from kvstore.client.aio.driver import Driver, event
-from kvstore.client.coalesce import Group, Lanes, Member, Place, Route, Shared
+from kvstore.client.coalesce import Group, Lane, Lanes, Members, Place, Shared
+from kvstore.client.op import Operation
 from kvstore.client.plan import Call
 from kvstore.errors import KvError
 
@@ -34,59 +36,55 @@ class Coalescer(forks.PerProcess):
         """A child has nothing under way, whatever its parent had."""
         self._lanes = Lanes(self._driver.core)
 
-    async def call(self, call: Call[T], within: Duration | None) -> T:
+    def call(self, call: Operation[T] | Call[T], within: Duration | None) -> Awaitable[T]:
+        """The result must be awaited at once. This is no coroutine, so that most calls cost one future."""
         limit_s = self._driver.limit(within)
-        self._driver.check_loop()
+        loop = self._driver.check_loop()
         self._notice_fork()
-        now = asyncio.get_running_loop().time()
-        route = coalesce.route_of(self._driver.core, call, limit_s, now)
+        now = loop.time()
+        route = self._lanes.route(call, limit_s, now)
         if route is None:
-            return await self._driver.call_within(call, limit_s)
-        place, shard = route
-        lane = self._lanes.at(place)
-        if lane.awaited_count or lane.group is not None:
-            result: T = await self._join(route, call, limit_s)
-            return result
-        group = lane.group = _TimedGroup(now)
+            return self._driver.call_within(call.as_call(), limit_s)
+        lane, shard = route
+        group = lane.group
+        if group is None:
+            group = lane.group = _TimedGroup(now)
+            if not lane.awaited_count:
+                return self._go_first(lane, group, call, shard, limit_s)
+            group.timer = loop.call_later(self._lanes.hold_s, self._leave, lane.place, group)
+        waiter: asyncio.Future[T] = loop.create_future()
+        group.add(call, shard, limit_s, waiter)
+        if group.is_full:
+            self._leave(lane.place, group)
+        return waiter
+
+    async def _go_first(
+        self,
+        lane: Lane[_TimedGroup],
+        group: _TimedGroup,
+        call: Operation[T] | Call[T],
+        shard: int,
+        limit_s: float,
+    ) -> T:
+        """Nothing is under way that this call would wait for."""
         try:
             # Let those come along who call in the same turn of the loop, as all do that one answer woke.
             await asyncio.sleep(0)
         except BaseException:
-            self._leave(place, group)
+            self._leave(lane.place, group)
             raise
-        if group.members:
-            waiter = self._join(route, call, limit_s)
-            self._leave(place, group)
-            result = await waiter
-            return result
-        lane.group = None
-        shared = self._lanes.send(place, {shard}, now)
+        if group.count and not group.has_left:
+            waiter: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+            group.add(call, shard, limit_s, waiter)
+            self._leave(lane.place, group)
+            return await waiter
+        if lane.group is group:
+            lane.group = None
+        shared = self._lanes.send(lane.place, {shard}, group.began_at)
         try:
-            return await self._driver.call_within(call, limit_s)
+            return await self._driver.call_within(call.as_call(), limit_s)
         finally:
             self._answered(shared, shard)
-
-    def _join(self, route: Route, call: Call[Any], limit_s: float) -> asyncio.Future[Any]:
-        loop = asyncio.get_running_loop()
-        waiter: asyncio.Future[Any] = loop.create_future()
-
-        def settle(outcome: Any) -> None:
-            if waiter.done():
-                return
-            if isinstance(outcome, BaseException):
-                waiter.set_exception(outcome)
-            else:
-                waiter.set_result(outcome)
-
-        place, lane = route.place, self._lanes.at(route.place)
-        group = lane.group
-        if group is None:
-            group = lane.group = _TimedGroup(loop.time())
-            group.timer = loop.call_later(self._lanes.hold_s, self._leave, place, group)
-        group.add(Member(call, route.shard, limit_s, settle, waiter.done))
-        if group.is_full:
-            self._leave(place, group)
-        return waiter
 
     def _answered(self, shared: Shared[_TimedGroup], shard: int) -> None:
         loop = asyncio.get_running_loop()
@@ -105,12 +103,12 @@ class Coalescer(forks.PerProcess):
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _carry(self, shared: Shared[_TimedGroup], parts: list[list[Member]], began_at: float) -> None:
+    async def _carry(self, shared: Shared[_TimedGroup], parts: list[Members], began_at: float) -> None:
         told = partial(self._answered, shared)
         plan = coalesce.carry_all(self._driver.core, shared.place, parts, began_at, told, event())
         try:
             await self._driver.share(plan)
         except KvError as error:
             for part in parts:
-                coalesce.fail_all(part, error)
-                told(part[0].shard)
+                part.fail(error)
+                told(part.shard)

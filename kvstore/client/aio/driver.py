@@ -84,8 +84,9 @@ class Driver(forks.PerProcess):
     def __reduce__(self) -> NoReturn:
         raise TypeError("a client can not be sent to another process: make one there")
 
-    def check_loop(self) -> None:
-        """Raise RuntimeError on any loop but the first: connections and waiting calls belong to that one."""
+    def check_loop(self) -> asyncio.AbstractEventLoop:
+        """Return the running loop. Raises RuntimeError on any loop but the first: connections and waiting
+        calls belong to that one."""
         self._notice_fork()
         loop = asyncio.get_running_loop()
         if self._loop is None:
@@ -95,6 +96,7 @@ class Driver(forks.PerProcess):
                 "an AsyncClient belongs to the event loop of its first call: make one in each asyncio.run, "
                 "and use a web framework's test client in a `with` block"
             )
+        return loop
 
     async def close(self) -> None:
         """Goes on when whoever waits for it is cancelled."""

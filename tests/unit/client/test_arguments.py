@@ -23,7 +23,7 @@ NO_TEXT = (5, 0, True, 3.5, None, [104, 105], {}, ("a", "b"), Fraction(1, 2))
 @pytest.mark.parametrize("given", NO_TEXT, ids=repr)
 def test_what_is_neither_text_nor_bytes_is_refused_wherever_a_value_is_taken(given: Any) -> None:
     for wrong in (
-        lambda: operations.put("k", given),
+        lambda: op.put("k", given).as_call(),
         lambda: Batch().put("k", given),
         lambda: OptimisticTxn().put("k", given),
         lambda: when("k").value.eq(given),
@@ -36,10 +36,10 @@ def test_what_is_neither_text_nor_bytes_is_refused_wherever_a_value_is_taken(giv
 @pytest.mark.parametrize("given", NO_TEXT, ids=repr)
 def test_what_is_neither_text_nor_bytes_is_refused_wherever_a_key_or_name_is_taken(given: Any) -> None:
     for wrong in (
-        lambda: operations.put(given, "v"),
-        lambda: operations.get(given),
-        lambda: operations.incr(given),
-        lambda: operations.delete(given),
+        lambda: op.put(given, "v").as_call(),
+        lambda: operations.get(given).as_call(),
+        lambda: op.incr(given).as_call(),
+        lambda: op.delete(given).as_call(),
         lambda: operations.explain(given),
         lambda: operations.wait_for(given, 0, 1.0),
         lambda: operations.delete_range(given),
@@ -63,13 +63,13 @@ def test_a_number_is_no_prefix_of_every_key() -> None:
 
 
 def test_buffers_are_taken_for_their_bytes() -> None:
-    assert operations.put(bytearray(b"k"), memoryview(b"v")).body == b"v"
-    assert operations.put("k", memoryview(b"abcd")[::2]).body == b"ac"
+    assert op.put(bytearray(b"k"), memoryview(b"v")).as_call().body == b"v"
+    assert op.put("k", memoryview(b"abcd")[::2]).as_call().body == b"ac"
 
 
 def test_half_of_a_surrogate_pair_is_refused_without_being_shown() -> None:
     with pytest.raises(InvalidArgument, match="surrogate") as caught:
-        operations.put("k", "secret\ud800")
+        op.put("k", "secret\ud800").as_call()
     assert "secret" not in str(caught.value)
 
 
@@ -80,7 +80,7 @@ def test_half_of_a_surrogate_pair_is_refused_without_being_shown() -> None:
 )  # fmt: skip
 def test_durations_are_those_of_the_api_and_of_python(given: Any, seconds: float) -> None:
     assert arguments.seconds(given, "ttl") == seconds
-    assert operations.put("k", "v", ttl=given).target == f"/v1/kv/k?ttl={round(seconds * 1000)}ms"
+    assert op.put("k", "v", ttl=given).as_call().target == f"/v1/kv/k?ttl={round(seconds * 1000)}ms"
 
 
 @pytest.mark.parametrize(
@@ -139,7 +139,7 @@ def test_values_out_of_range_are_refused(wrong: Any) -> None:
         lambda: op.put("k", "v", lease=7),  # type: ignore[arg-type]
         lambda: operations.Pages("5"),  # type: ignore[arg-type]
         lambda: commit(when("k").absent(), [], []),
-        lambda: commit([], [operations.get("k")], []),  # type: ignore[list-item]
+        lambda: commit([], [operations.get("k").as_call()], []),  # type: ignore[list-item]
         lambda: Batch().add("put"),  # type: ignore[arg-type]
         lambda: watched("k", None, prev=False, from_=7, snapshot=False),  # type: ignore[arg-type]
         lambda: Client(["127.0.0.1:7401"]),  # type: ignore[arg-type]

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.client import AsyncClient, Client, Conflict, InvalidArgument, KvError, operations
+from kvstore.client import AsyncClient, Client, Conflict, InvalidArgument, KvError, op
 from kvstore.client.blocking.http import Pool
 from kvstore.client.coalesce import (
     HOLD_S,
@@ -21,14 +21,11 @@ from kvstore.client.coalesce import (
     OPS_MAX,
     Group,
     Lanes,
-    Member,
     Place,
     Shared,
-    request_of,
-    route_of,
+    carry,
 )
-from kvstore.client.exchange import Failure, Reply, Send
-from kvstore.client.plan import Kind
+from kvstore.client.exchange import Event, Failure, Reply, Send
 from kvstore.client.results import IncrResult
 from tests.support.client_script import Script, known_core
 from tests.support.fake_cluster import Answer, FakeCluster, Seen, problem
@@ -77,7 +74,7 @@ def hold_first(cluster: FakeCluster, method: str, seconds: float = 0.2) -> None:
     cluster.before = before
 
 
-PLACE = Place("127.0.0.1:1", None, Kind.READ, False, 1.0)
+PLACE = Place("127.0.0.1:1", None, False, True, 1.0)
 
 BOTH = pytest.mark.parametrize("kind", ["blocking", "asyncio"])
 
@@ -174,11 +171,14 @@ def test_calls_to_different_shards_do_not_wait_for_each_other(kind: str, cluster
 
 
 @BOTH
+@pytest.mark.parametrize(
+    "bad", [("incr", ("one", 2**70), {}), ("put", ("one", "v"), {"lease": "\ud800"})], ids=["number", "text"]
+)
 def test_an_argument_that_cannot_be_sent_is_refused_before_it_joins_others(
-    kind: str, cluster: FakeCluster
+    kind: str, cluster: FakeCluster, bad: Any
 ) -> None:
     hold_first(cluster, "POST")
-    outcomes = together(kind, cluster, [("incr", ("one",), {})] * 5 + [("incr", ("one", 2**70), {})])
+    outcomes = together(kind, cluster, [("incr", ("one",), {})] * 5 + [bad])
     assert isinstance(outcomes.pop(), InvalidArgument)
     assert sorted(result.value for result in outcomes) == [1, 2, 3, 4, 5]
 
@@ -260,6 +260,22 @@ async def test_cancelled_call_takes_none_with_it(cluster: FakeCluster) -> None:
     assert sum(not isinstance(outcome, BaseException) for outcome in outcomes) == 4
 
 
+def test_calls_that_go_in_a_batch_build_no_request_of_their_own(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    built: list[bytes] = []
+    as_call = op.Operation.as_call
+
+    def noted(operation: Any) -> Any:
+        built.append(operation.key)
+        return as_call(operation)
+
+    monkeypatch.setattr(op.Operation, "as_call", noted)
+    outcomes = together("asyncio", cluster, [("incr", ("one",), {})] * 5)
+    assert sorted(result.value for result in outcomes) == [1, 2, 3, 4, 5]
+    assert built == [b"routes"]
+
+
 async def test_program_of_a_call_or_two_sends_each_alone(cluster: FakeCluster) -> None:
     hold_first(cluster, "PUT")
     async with AsyncClient(*cluster.endpoints, timeout=10.0, direct=False) as client:
@@ -270,47 +286,64 @@ async def test_program_of_a_call_or_two_sends_each_alone(cluster: FakeCluster) -
 # A group by itself.
 
 
-def members(count: int) -> tuple[list[Member], list[Any]]:
-    outcomes: list[Any] = [None] * count
+class Outcome:
+    """A waiter."""
 
-    def member(number: int) -> Member:
-        def settle(outcome: Any) -> None:
-            outcomes[number] = outcome
+    def __init__(self) -> None:
+        self.value: Any = None
 
-        key = f"{{a}}{number}"
-        return Member(operations.put(key, "v"), 0, 5.0, settle, lambda: False)
+    def done(self) -> bool:
+        return self.value is not None
 
-    return [member(number) for number in range(count)], outcomes
+    def set_result(self, value: Any) -> None:
+        assert self.value is None
+        self.value = value
+
+    set_exception = set_result
+
+
+def two_puts() -> tuple[Script, list[Outcome]]:
+    group, outcomes, core = Group(0.0), [Outcome(), Outcome()], known_core()
+    for number, outcome in enumerate(outcomes):
+        group.add(op.put(f"{{a}}{number}", "v"), 0, 5.0, outcome)
+    [part] = group.parts()
+    return Script(core, carry(core, part, 5.0, Event(0.0, 0.5))), outcomes
 
 
 def test_who_is_settled_is_told_while_the_rest_is_tried_again() -> None:
-    group, outcomes = members(2)
-    script = Script(known_core(), request_of(group).call())
+    script, (first, second) = two_puts()
     script.reply(200, results({"status": 201, "revision": 5, "version": 1, "created": True}, refusal(429)))
-    assert outcomes[0].revision == 5
-    assert outcomes[1] is None
+    assert first.value.revision == 5
+    assert not second.done()
     script.wake()
     again = {"status": 201, "revision": 5, "version": 1, "created": True}
     script.reply(200, results(again, {"status": 200, "revision": 6, "version": 2, "created": False}))
     assert script.is_over
-    assert outcomes[1].revision == 6
+    assert second.value.revision == 6
 
 
 def test_error_of_an_operation_has_the_id_of_its_request() -> None:
-    group, outcomes = members(2)
-    script = Script(known_core(), request_of(group).call())
+    script, outcomes = two_puts()
     content = results(refusal(412, "precondition-failed"), refusal(400, "invalid-argument"))
     script.reply(200, content, **{"kv-request-id": "r-7"})
-    assert [type(outcome) for outcome in outcomes] == [Conflict, InvalidArgument]
-    assert [outcome.request_id for outcome in outcomes] == ["r-7", "r-7"]
+    assert [type(outcome.value) for outcome in outcomes] == [Conflict, InvalidArgument]
+    assert [outcome.value.request_id for outcome in outcomes] == ["r-7", "r-7"]
 
 
 def test_error_of_an_operation_does_not_name_a_place_that_its_caller_never_saw() -> None:
-    group, outcomes = members(2)
-    script = Script(known_core(), request_of(group).call())
+    script, outcomes = two_puts()
     refused = {"status": 413, "code": "too-large", "detail": "$.ops[1].key has 5000 bytes"}
     script.reply(200, results({"status": 201, "revision": 5, "version": 1, "created": True}, refused))
-    assert str(outcomes[1]) == "the key has 5000 bytes"
+    assert str(outcomes[1].value) == "the key has 5000 bytes"
+
+
+def test_a_call_whose_caller_has_gone_is_not_sent() -> None:
+    group, waiters = Group(0.0), [Outcome(), Outcome(), Outcome()]
+    for shard, waiter in zip((0, 0, 1), waiters, strict=True):
+        group.add(op.put("k", "v"), shard, 5.0, waiter)
+    for waiter in waiters[1:]:
+        waiter.set_exception(asyncio.CancelledError())
+    assert [list(part.calls) for part in group.parts()] == [waiters[:1]]
 
 
 def results(*each: dict[str, Any]) -> dict[str, Any]:
@@ -323,13 +356,13 @@ def refusal(status: int, code: str = "overloaded") -> dict[str, Any]:
 
 def test_group_is_full_of_many_calls_or_of_large_ones() -> None:
     group = Group(0.0)
-    for member in members(OPS_MAX)[0]:
+    for _ in range(OPS_MAX):
         assert not group.is_full
-        group.add(member)
+        group.add(op.put("k", "v"), 0, 5.0, Outcome())
     assert group.is_full
     large = Group(0.0)
     value = b"x" * (600 << 10)
-    large.add(Member(operations.put("k", value), 0, 5.0, lambda _: None, lambda: False))
+    large.add(op.put("k", value), 0, 5.0, Outcome())
     assert large.is_full
 
 
@@ -353,9 +386,9 @@ def test_a_shard_that_is_overtaken_gathers_apart_until_it_answers_in_time() -> N
     key_of = {core.routes.shard_of(key): key for key in (b"k%d" % number for number in range(50))}
 
     def shard_apart(shard: int) -> int | None:
-        route = route_of(core, operations.get(key_of[shard]), 5.0, 0.0)
+        route = lanes.route(op.get(key_of[shard]), 5.0, 0.0)
         assert route is not None
-        return route.place.shard
+        return route[0].place.shard
 
     lanes: Lanes[Group] = Lanes(core)
     first = sent(lanes, 0, 1, now=0.0)

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.client import operations
+from kvstore.client import op, operations
 from kvstore.client.exchange import Event, Fault
 from kvstore.client.plan import (
     ATTEMPT_S_MIN,
@@ -39,11 +39,11 @@ VALUE_HEADERS = {"kv_revision": "7", "kv_version": "1", "kv_create_revision": "7
 
 
 def put(core: Core | None = None, timeout_s: float = 5.0, **keywords: Any) -> Script:
-    return Script(core or known_core(), operations.put("key", b"v", **keywords), timeout_s)
+    return Script(core or known_core(), op.put("key", b"v", **keywords).as_call(), timeout_s)
 
 
 def get(core: Core | None = None, timeout_s: float = 5.0) -> Script:
-    return Script(core or known_core(), operations.get("key"), timeout_s)
+    return Script(core or known_core(), operations.get("key").as_call(), timeout_s)
 
 
 # Where it goes.
@@ -143,7 +143,7 @@ def test_stale_reads_are_spread_over_all_replicas() -> None:
     core = known_core()
     asked = set()
     for _ in range(3):
-        script = Script(core, operations.get("key", consistency="stale"))
+        script = Script(core, operations.get("key", consistency="stale").as_call())
         asked.add(script.send.address)
         assert "consistency=stale" in script.send.request.target
     assert asked == set(ENDPOINTS)
@@ -209,7 +209,7 @@ def test_the_clock_of_an_answer_dates_the_next_write() -> None:
 def test_a_clock_that_is_too_old_is_not_sent() -> None:
     core = known_core()
     core.routes.is_fetch_due(90.0)
-    plan = execute(core, operations.put("key", b"v"), 5.0, Event(90.0, 0.5))
+    plan = execute(core, op.put("key", b"v").as_call(), 5.0, Event(90.0, 0.5))
     effect = next(plan)
     assert "KV-Since" not in effect.request.headers  # type: ignore[union-attr]
 

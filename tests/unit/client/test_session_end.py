@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from kvstore.client import AsyncClient, Client, operations
+from kvstore.client import AsyncClient, Client, op, operations
 from kvstore.client.exchange import Event, Failure, Fault, Send
 from kvstore.client.plan import Core
 from kvstore.client.session_end import SESSION_END_S, end_session
@@ -19,7 +19,7 @@ WRITTEN = {"revision": 7, "version": 1, "created": True}
 
 
 def written(core: Core, shard: int = 2) -> None:
-    script = Script(core, operations.put("key", b"v"))
+    script = Script(core, op.put("key", b"v").as_call())
     script.reply(200, WRITTEN, kv_shard=str(shard), kv_clock="5")
 
 
@@ -52,7 +52,7 @@ def test_it_names_what_is_acknowledged_and_where_to_the_node_that_answered_last(
 def test_an_open_write_is_not_acknowledged() -> None:
     core = known_core()
     written(core)
-    still_open = Script(core, operations.put("other", b"v"))
+    still_open = Script(core, op.put("other", b"v").as_call())
     sent = told(core)
     assert not still_open.is_over
     assert sent is not None
@@ -62,21 +62,21 @@ def test_an_open_write_is_not_acknowledged() -> None:
 def test_whoever_wrote_nothing_says_nothing() -> None:
     core = known_core()
     assert told(core) is None
-    script = Script(core, operations.get("key"))
+    script = Script(core, operations.get("key").as_call())
     script.problem(404, "key-not-found", headers={"kv_shard": "1", "kv_clock": "5"})
     assert told(core) is None
 
 
 def test_a_write_that_no_shard_answered_leaves_nothing_to_say() -> None:
     core = known_core()
-    script = Script(core, operations.put("key", b"v"), 1.0)
+    script = Script(core, op.put("key", b"v").as_call(), 1.0)
     script.problem(503, "no-leader", headers={"kv_shard": "1", "kv_clock": "5"})
     assert told(core) is None
 
 
 def test_a_refusal_is_a_result_that_is_kept_too() -> None:
     core = known_core()
-    script = Script(core, operations.put("key", b"v", if_absent=True))
+    script = Script(core, op.put("key", b"v", if_absent=True).as_call())
     with pytest.raises(Conflict):
         script.problem(412, "precondition-failed", headers={"kv_shard": "1", "kv_clock": "5"})
     assert told(core) is not None
