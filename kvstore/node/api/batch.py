@@ -87,13 +87,14 @@ def plan_of(context: Context, ops: list[bodies.BatchOp], caller: Caller) -> Plan
         code, pack = _PACKERS[type(op)]
         codes[position] = code
         try:
-            api.check_key(key, context.key_bytes_max, f"{where}.key")
+            if not 0 < len(key) <= context.key_bytes_max:
+                api.check_key(key, context.key_bytes_max, f"{where}.key")
             if code != GET:
                 check_writable(key, context.view.feature_level(), f"{where}.key")
             if caller is not ANYBODY:
                 judge(caller, key, code, op)
             packed = pack(context, op, key, where)
-            if lease_of(packed) is not None:
+            if code == commands.PUT and lease_of(packed) is not None:
                 plan.has_leases = True
         except (TooLarge, Unsupported, Denied) as error:
             plan.outcomes[position] = error
@@ -349,32 +350,29 @@ class _Run:
                     "version": outcome[2],
                     "created": outcome[3],
                 }
+            elif code == GET and outcome is not None and not isinstance(outcome, BaseException):
+                key, deadline_ms, status = plan.keys[position], outcome[-1], 200
+                fields = {"status": status, **item_fields(outcome, is_msgpack, key), "ttl_ms": None}
+                if deadline_ms is not None:
+                    fields["ttl_ms"] = ttl_ms(deadline_ms, self.clocks[self.context.shard_of(key)])
             else:
-                fields = _fields(code, outcome, is_msgpack, plan.keys[position])
+                fields = _fields(code, outcome, is_msgpack)
                 status = fields["status"]
-                if code == GET and status == 200:
-                    fields["ttl_ms"] = self.ttl_ms(plan.keys[position], outcome)
             yield fields
             counts[code, status] = counts.get((code, status), 0) + 1
         for (code, status), count in counts.items():
             self.context.metrics.requests.of(_NAMES[code], str(status)).value += count
 
-    def ttl_ms(self, key: bytes, item: list[Any]) -> int | None:
-        """How long the key has yet to live; None: until somebody deletes it."""
-        return ttl_ms(item[-1], self.clocks[self.context.shard_of(key)])
-
 
 _NAMES = {commands.PUT: "put", GET: "get", commands.DELETE: "delete", commands.INCR: "incr"}
 
 
-def _fields(code: int, outcome: Any, is_msgpack: bool, key: bytes) -> dict[str, Any]:
-    """One operation's result, as the single request would have answered it, with its status."""
+def _fields(code: int, outcome: Any, is_msgpack: bool) -> dict[str, Any]:
+    """The result of a write, or of a get without an item, as the single request would have answered it."""
     if isinstance(outcome, BaseException):
         return failure_fields(outcome)
     if code == GET:
-        if outcome is None:
-            return {"status": 404}
-        return {"status": 200, **item_fields(outcome, is_msgpack, key)}
+        return {"status": 404}
     refusal = error_of(outcome)
     if refusal is not None:
         return failure_fields(refusal)
