@@ -17,7 +17,7 @@ unless it is renewed: a backup that died holds nothing for long.
 from __future__ import annotations
 
 from collections import deque
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
@@ -41,7 +41,7 @@ Pins = dict[int, int]
 _decode_pins = msgspec.msgpack.Decoder(Pins).decode
 
 
-class _Record(NamedTuple):
+class _Record(msgspec.Struct, gc=False):
     key: bytes
     first_revision: int
     head: ChangeHead

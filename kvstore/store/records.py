@@ -96,7 +96,7 @@ def pack_change(clock_ms: int, last_revision: int, others: list[bytes], changes:
 CHANGE_FIELDS: Final = 4
 
 
-class ChangeHead(NamedTuple):
+class ChangeHead(msgspec.Struct, frozen=True, gc=False):
     clock_ms: int
     last_revision: int
     change_count: int

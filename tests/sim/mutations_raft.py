@@ -9,10 +9,11 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from kvstore.node.disk.tablets import Tablets
+from kvstore.node.replication import waves
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.router import Router
-from kvstore.raft import candidate, leader, quorum, replication
+from kvstore.raft import candidate, leader, quorum, replication, rounds
 from kvstore.raft.core import Core
 from kvstore.raft.messages import HardState
 from kvstore.raft.rounds import confirm_rounds
@@ -86,6 +87,55 @@ def read_below_confirmed_index() -> Iterator[None]:
         return answer(self, has_time)
 
     with patch.object(Replica, "answer_indexed_reads", at_once):
+        yield
+
+
+@planted(6, "any follower's answer confirms a leader's reads, whatever its term")
+def read_with_a_peer_of_any_term() -> Iterator[None]:
+    index_with = rounds.index_with
+    with patch.object(rounds, "index_with", lambda core, peer, term: index_with(core, peer, core.term)):
+        yield
+
+
+@planted(5, "a leader and one follower confirm reads before the leader has committed in its term")
+def read_with_a_peer_before_first_commit() -> Iterator[None]:
+    def early(core: Core, peer: Any, term: Any) -> Any:
+        return core.commit if peer in core.partners and term == core.term else None
+
+    with patch.object(rounds, "index_with", early):
+        yield
+
+
+@planted(6, "a leader and one follower confirm reads in a group of any size")
+def read_with_any_peer() -> Iterator[None]:
+    rebuild = leader.rebuild_progress
+
+    def all_are_partners(core: Core) -> None:
+        rebuild(core)
+        core.partners = tuple(peer.replica for peer in core.peers)
+
+    with patch.object(leader, "rebuild_progress", all_are_partners):
+        yield
+
+
+@planted(39, "a broken link to the leader ends the promise to it")
+def broken_link_ends_the_promise() -> Iterator[None]:
+    def at_once(self: Core, turn: int) -> None:
+        self.promise_left, self.elapsed = 0, self.election_timeout
+
+    with patch.object(Core, "suspect_leader", at_once):
+        yield
+
+
+@planted(21, "a leader rests although it hears no quorum")
+def rest_without_a_quorum() -> Iterator[None]:
+    with patch.object(leader, "rest", lambda core: core.quiet):
+        yield
+
+
+@planted(22, "writes wait for the wave before them, however long that takes")
+def wave_without_an_end() -> Iterator[None]:
+    with patch.object(waves, "HOLD_S", 3600.0):
         yield
 
 

@@ -145,11 +145,11 @@ def voter_loses_power_when_its_vote_has_left() -> None:
     has_voted: list[Message] = []
 
     def lets_n2_win_with_the_vote_of_n3(source: NodeId, target: NodeId, message: Message) -> bool:
-        if isinstance(message, VoteReply) and source == N3 and message.is_granted and not message.is_pre_vote:
-            # The meta shard elects too.
-            if not has_voted and _term(script, N3) == term:
-                script.world.after(0.0, script.cut_power, N3)
-                has_voted.append(message)
+        is_vote = isinstance(message, VoteReply) and message.is_granted and not message.is_pre_vote
+        # The meta shard elects too.
+        if is_vote and source == N3 and not has_voted and _term(script, N3) == term:
+            script.world.after(0.0, script.cut_power, N3)
+            has_voted.append(message)
         return not isinstance(message, VoteRequest) or source == N2
 
     script.sift(lets_n2_win_with_the_vote_of_n3)

@@ -524,12 +524,12 @@ class TestLeases:
 class TestTime:
     def test_ticks_missed_in_a_stall_are_dropped(self, group: HostGroup) -> None:
         node = group[N2]
-        before = node.replica().core.ticks
+        before = node.host.resting.tick_count
         node.runtime.paused_until = group.world.now + 3.0
         group.run(3.0)
         node.runtime.paused_until = 0.0
         group.run(1.0)
-        assert 18 <= node.replica().core.ticks - before <= 23
+        assert 18 <= node.host.resting.tick_count - before <= 23
 
     def test_pitfall_22_a_disk_that_never_answers_ends_the_process(self) -> None:
         group = HostGroup(settings=HostSettings(disk_dead_s=5.0))
