@@ -409,4 +409,6 @@ def _some(names: list[Any]) -> str:
 
 
 def _milliseconds(seconds: float) -> str:
-    return "over 5 s" if seconds == float("inf") else f"{seconds * 1000:.3g} ms"
+    if seconds == float("inf"):
+        return "over 5 s"
+    return f"{seconds * 1000:.3g} ms" if seconds < 0.1 else f"{seconds * 1000:.0f} ms"

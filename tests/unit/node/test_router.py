@@ -484,6 +484,21 @@ class TestStaleReads:
         read = group.read(N2, b"a", "stale")
         assert 1.9 < read.answer.staleness_s < 2.3
 
+    def test_heartbeats_that_waited_for_a_frozen_process_do_not_make_it_fresh(self, group: HostGroup) -> None:
+        group.run(1.0)
+        beat = sent(group, peer.NodeHeartbeat, N1)
+        group.run(0.1)
+        group[N2].runtime.paused_until = group.world.now + 3.0
+        group.part(N2)
+        group.write(N1, commands.put(b"a", b"1")).wait()
+        group.world.run_until(group[N2].runtime.paused_until + 0.001)
+        group.deliver(N1, N2, *beat)
+        answer = group.read(N2, b"a", "stale").answer
+        assert (answer.value, answer.staleness_s >= 3.0) == (None, True)
+        group.network.cut.clear()
+        group.run(1.0)
+        assert group.read(N2, b"a", "stale").answer.staleness_s < 0.15
+
     def test_what_is_too_old_is_read_from_the_leader(self, group: HostGroup) -> None:
         group.run(0.5)
         group.part(N2)
