@@ -11,6 +11,7 @@ import pytest
 
 from kvstore.node.moves import steps
 from kvstore.node.moves.endings import Endings
+from kvstore.raft.messages import Heartbeat
 from kvstore.types import NodeId, ReplicaId, ShardId, node_of
 from kvstore.wire import peer
 from tests.sim.move_story import MoveStory
@@ -23,6 +24,7 @@ def ask_before_anybody_knows(story: MoveStory) -> None:
     die then, the others would need the old vote to elect one of them."""
     old = story.hosted(story.victim)
     assert old is not None
+    story.cluster.network.sift = lambda source, target, message: None if _is_notice(message) else message
     story.wish(story.goal)
     story.until(lambda: steps.is_left_out(story.configuration(), old))
     leader = story.leader()
@@ -30,6 +32,11 @@ def ask_before_anybody_knows(story: MoveStory) -> None:
     question = peer.MembershipQuestion(SHARD, old)
     leader.node.host.on_message[peer.MembershipQuestion](story.victim, question)
     story.check_whole()
+
+
+def _is_notice(message: peer.PeerMessage) -> bool:
+    first = message.messages[0] if isinstance(message, peer.RaftMessages) else None
+    return isinstance(first, Heartbeat) and first.round == 0
 
 
 def ask_as_a_learner(story: MoveStory) -> None:

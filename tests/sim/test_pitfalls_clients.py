@@ -108,7 +108,8 @@ def _send_again_whatever_it_is(patch: pytest.MonkeyPatch) -> None:
 
     def sweep_eagerly(router: Router, now: float) -> None:
         sweep(router, now)
-        for number, (call, *_rest) in list(router._forwards.items()):
+        for number, forward in list(router._forwards.items()):
+            call = forward.call
             if call.deadline - now < 1.5:
                 del router._forwards[number]
                 call.deadline += 1.0

@@ -282,7 +282,8 @@ def deposed_leader_hears_that_a_node_is_alive() -> None:
     _write_at(script, _leaders(script)[0])
     script.world.run_until(script.process(N1).runtime.paused_until)
     assert script.replica(N1).led_term is not None, "n1 does not know yet"
-    read = script.send(N1, "GET", "/v1/kv/a")
+    # Its lease is over, so this read waits for a round.
+    read = script.send(N1, "GET", "/v1/kv/a?consistency=lease")
     script.run(0.001)
     script.network.inject(N2, N1, held[0])
     script.run(0.2)
