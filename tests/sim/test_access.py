@@ -133,3 +133,16 @@ def test_a_new_cluster_without_users_asks_for_no_token_and_tells_its_checks_once
             assert json.loads(answer.body)["checks" if answer.status == 200 else "failed"]
             if answer.status == 200:
                 waiting.remove(name)
+
+
+def test_a_waiting_read_is_not_taken_for_a_stranger_before_the_node_has_read_the_users() -> None:
+    """Seed 669: the feature level rose while a request waited, and authentication was never on."""
+    script = Script()
+    script.start()
+    script.run(2.0)
+    poll = script.send(N1, "GET", "/v1/kv/a?wait=1s", headers={"If-None-Match": '"0"'})
+    script.run(0.9)
+    access = script.process(N1).node.access
+    access._as_of, access.is_open = -1, False
+    script.run_until(lambda: poll.is_done, 1.0, "the wait ends")
+    assert poll.status == 503

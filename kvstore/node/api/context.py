@@ -12,7 +12,7 @@ from multidict import istr
 
 from kvstore import config
 from kvstore.access.tokens import claimed_user
-from kvstore.errors import KvError, OutcomeUnknown, Unauthenticated, WrongRoute
+from kvstore.errors import KvError, NotReady, OutcomeUnknown, Unauthenticated, WrongRoute
 from kvstore.http.messages import JSON, MSGPACK, Headers, Request, Response
 from kvstore.node.api.view import ClusterView
 from kvstore.node.backup.cut import Stand
@@ -172,7 +172,11 @@ class Context:
         return msgspec.structs.replace(found, session=session)
 
     def judge_again(self, request: Request) -> None:
-        """After a long wait: what the caller may do can have changed."""
+        """After a long wait: what the caller may do can have changed.
+
+        Raises: NotReady, if the cluster was upgraded meanwhile and this node has not read its users yet."""
+        if not self.access.is_known:
+            raise NotReady("this node has not read the cluster's users yet: ask again", retry_after=1)
         request.caller = self.access.present(credentials_of(request))
 
     def identity(self, request: Request) -> commands.Identity | None:
