@@ -633,6 +633,10 @@ class Router:
                 del self._forwards[number]
                 call.is_doubtful = call.is_doubtful or call.is_write
                 self.dispatch(call)
+            elif not self._transport.is_connected(node) and self.leader_node(call.shard) != node:
+                # It must not be sent again, and its caller need not wait for the deadline to learn that.
+                del self._forwards[number]
+                call.fail(OutcomeUnknown(f"{node} led shard {call.shard} and was lost before it answered"))
 
     def _is_lost(self, call: Call, node: NodeId) -> bool:
         """The answer will hardly come: the link is down, or somebody else leads now."""

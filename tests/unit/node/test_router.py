@@ -131,6 +131,15 @@ class TestWrites:
         group.network.sift = None
         assert count(group) == 1
 
+    def test_a_write_without_identity_ends_as_unknown_once_its_dead_leader_is_replaced(
+        self, group: HostGroup
+    ) -> None:
+        outcome = group.write(N2, INCR)
+        group.run(0.0001)
+        group[N1].stop()
+        with pytest.raises(OutcomeUnknown, match="was lost before it answered"):
+            outcome.wait(1.25)
+
     def test_a_write_with_identity_is_sent_again_when_another_leads_and_counts_once(
         self, group: HostGroup
     ) -> None:
