@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from kvstore.node.replication.replica import Replica
 from kvstore.raft.invariants import InvariantViolated
-from kvstore.raft.messages import Configuration
+from kvstore.raft.messages import CONFIGURATION, Configuration
 from kvstore.raft.quorum import majority
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, node_of
 
@@ -43,10 +43,11 @@ class Membership:
                 f"shard {replica.shard} has other members at index {machine.applied} on {replica.me}: "
                 f"{known}, tablet {machine.configuration}, core {core.configuration}"
             )
-        self._follow(replica.shard, machine.applied, known)
+        self._follow(replica, known)
 
-    def _follow(self, shard: ShardId, index: int, configuration: Configuration) -> None:
+    def _follow(self, replica: Replica, configuration: Configuration) -> None:
         """A voter leaves only when another votes in its place, or when there is one too many."""
+        shard, index = replica.shard, replica.machine.applied
         if configuration.is_joint:
             return
         before_index, before = self._newest.setdefault(shard, (index, configuration))
@@ -54,7 +55,7 @@ class Membership:
             return
         self._newest[shard] = index, configuration
         for member in {*before.members()} - {*configuration.members()}:
-            self._left[shard, member] = index, configuration
+            self._left[shard, member] = _index_of_change(replica), configuration
         self._check_newcomers(shard, before_index, before, configuration)
         gone = {*before.voters} - {*configuration.members()}
         wanted = min(len(before.voters), self._cluster.config.replication)
@@ -102,6 +103,13 @@ class Membership:
         if len(knowing) >= majority(len(configuration.voters)):
             return None
         return f"{replica.me} ends, but of shard {replica.shard} only {knowing} know for good that it is out"
+
+
+def _index_of_change(replica: Replica) -> int:
+    """Of the entry whose configuration is in force. Later ones may have been applied with it (seed 698)."""
+    log = replica.core.log
+    applied = log.between(log.base_index, replica.machine.applied)
+    return max((entry.index for entry in applied if entry.kind == CONFIGURATION), default=log.base_index)
 
 
 def unmet_wishes(cluster: SimCluster) -> list[str]:
