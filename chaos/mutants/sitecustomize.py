@@ -34,7 +34,7 @@ def reads_without_quorum() -> None:
 
 def reads_anywhere() -> None:
     """A follower answers a linearizable read from what it has applied, without asking its leader."""
-    from kvstore.node.router import Router
+    from kvstore.node.replication.router import Router
 
     then: Any = Router.read_then
 
@@ -83,7 +83,7 @@ def retries_run_again() -> None:
 
 def entries_survive_the_term() -> None:
     """What a leader had cached is there again when it leads again."""
-    from kvstore.node import caches
+    from kvstore.extensions.caches import service as caches
 
     start_of = caches.start_of
 

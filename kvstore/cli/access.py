@@ -172,7 +172,7 @@ def reset(settings: Settings, directory: str, name: str) -> None:
     """
     from kvstore.cli.quarantine import held_by_its_owner
     from kvstore.files import OsFiles
-    from kvstore.node.meta.new_admin import NewAdmin, leave
+    from kvstore.node.meta.admin_reset import NewAdmin, leave
     from kvstore.node.repair.verdicts import stopped_node
 
     token, hashes = new_token(name)

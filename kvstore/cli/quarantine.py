@@ -122,7 +122,7 @@ def _row(finding: Finding, *, is_lifted: bool) -> dict[str, Any]:
 def _engines(files: Any, directory: str) -> Engines:
     """What the node keeps its tablets in, as they show."""
     from kvstore.store import MemoryEngines, RocksEngines
-    from kvstore.store.engine import kinds_of
+    from kvstore.store.engine.interface import kinds_of
 
     is_memory = any(
         "memory" in kinds_of(files, str(tablet)) for tablet in Path(directory, "tablets").glob("*")

@@ -1,4 +1,4 @@
-"""Fills a cluster from a backup that has been verified. The node's side is in `node/api/restore.py`."""
+"""Fills a cluster from a backup that has been verified. The node's side is in `ports/http/restore.py`."""
 
 from __future__ import annotations
 

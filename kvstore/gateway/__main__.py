@@ -15,7 +15,7 @@ from kvstore.config import ConfigError
 from kvstore.gateway.certificates import GatewayCertificates
 from kvstore.gateway.loading import Source, as_config_error, load
 from kvstore.gateway.reading import printable
-from kvstore.node.runtime.log_lines import LogLines
+from kvstore.runtime.log_lines import LogLines
 
 OK, USAGE = 0, 2
 STDERR = 2

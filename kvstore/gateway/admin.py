@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from kvstore.errors import KvError, MethodNotAllowed, NotFound
 from kvstore.gateway.metrics import GatewayMetrics
 from kvstore.http.messages import JSON, Request, Response
-from kvstore.node.telemetry.metrics import CONTENT_TYPE
+from kvstore.runtime.metrics import CONTENT_TYPE
 from kvstore.wire.api import flag_of, parse_query, problem, split_target
 
 

@@ -18,10 +18,10 @@ from kvstore.gateway.steps.authentication import Authentication, NoTokens, Verif
 from kvstore.gateway.steps.body import BodyHolder
 from kvstore.gateway.steps.idempotency import Idempotency, without_store
 from kvstore.gateway.steps.identity import Identity
-from kvstore.gateway.steps.limits import SharedLimits
 from kvstore.gateway.steps.pages import ASKED_FOR_WHOLE, Page, Section
 from kvstore.gateway.steps.preflights import answer_options
 from kvstore.gateway.steps.proxy import Proxy
+from kvstore.gateway.steps.rate_limit import SharedLimits
 from kvstore.gateway.steps.routes import Routes
 from kvstore.gateway.steps.tokens import TokenAuthentication
 from kvstore.patterns import Pattern

@@ -10,7 +10,7 @@ import msgspec
 
 from kvstore.gateway.tokens import Token
 from kvstore.http.messages import BodyStream, Request, Response
-from kvstore.node.runtime.promises import Promise
+from kvstore.runtime.promises import Promise
 
 
 class Principal(msgspec.Struct, frozen=True):

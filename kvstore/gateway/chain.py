@@ -25,9 +25,9 @@ from multidict import istr
 from kvstore.apps.callers import Callers
 from kvstore.errors import InvalidArgument, MethodNotAllowed
 from kvstore.gateway.call import Call, Step
-from kvstore.gateway.steps.limits import AddressLimit
 from kvstore.gateway.steps.paths import host_of, one_form
 from kvstore.gateway.steps.preflights import asked_method
+from kvstore.gateway.steps.rate_limit import AddressLimit
 from kvstore.gateway.steps.routes import Routes
 from kvstore.gateway.steps.trace import next_traceparent
 from kvstore.wire.api import split_target

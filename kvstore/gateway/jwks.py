@@ -15,7 +15,7 @@ from kvstore.gateway.backends.target import Target
 from kvstore.gateway.own_requests import ask
 from kvstore.gateway.steps.pages import Timer
 from kvstore.gateway.steps.proxy import Proxy
-from kvstore.node.runtime.promises import Promise
+from kvstore.runtime.promises import Promise
 
 if TYPE_CHECKING:
     from kvstore.gateway.steps.jwt import JwtVerifier

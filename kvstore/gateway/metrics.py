@@ -11,8 +11,8 @@ from prometheus_client.metrics_core import Metric
 from kvstore import __version__
 from kvstore.gateway.journal import Entry
 from kvstore.gateway.registry import Registry
-from kvstore.node.measures import REQUEST_BOUNDS_S, Histogram
-from kvstore.node.telemetry.metrics import Family, Number
+from kvstore.runtime.measures import REQUEST_BOUNDS_S, Histogram
+from kvstore.runtime.metrics import Family, Number
 
 _METHODS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
 

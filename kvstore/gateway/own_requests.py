@@ -10,7 +10,7 @@ from urllib.parse import quote
 from kvstore.gateway.backends.failures import BackendFailure
 from kvstore.gateway.call import Call, Step, go_through
 from kvstore.http.messages import NO_HEADERS, BodyStream, Request, Response
-from kvstore.node.runtime.promises import Promise
+from kvstore.runtime.promises import Promise
 
 ANSWER_BYTES_MAX: Final = 1_048_576
 

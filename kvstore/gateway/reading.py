@@ -20,7 +20,7 @@ from kvstore.config.yaml_scalars import schema_of
 from kvstore.config.yaml_text import read_yaml, shown
 from kvstore.errors import InvalidArgument
 from kvstore.gateway import passport, settings
-from kvstore.gateway.flaws import flaws_in
+from kvstore.gateway.route_checks import flaws_in
 from kvstore.gateway.settings import Seconds, Settings
 from kvstore.limiter.policy import parse_rate
 from kvstore.patterns import Pattern

@@ -13,7 +13,7 @@ from kvstore.gateway.backends.backend import Backend
 from kvstore.gateway.backends.breaker import Breaker
 from kvstore.gateway.backends.target import Target
 from kvstore.gateway.reading import origin_of
-from kvstore.gateway.steps.limits import AddressLimit
+from kvstore.gateway.steps.rate_limit import AddressLimit
 from kvstore.gateway.steps.shedder import Shedder
 
 _Key = tuple[str, settings.Breaker, settings.Seconds]

@@ -35,12 +35,12 @@ from kvstore.gateway.registry import Registry
 from kvstore.gateway.settings import Settings
 from kvstore.gateway.steps.body import BodyHolder
 from kvstore.gateway.steps.idempotency import Idempotency
-from kvstore.gateway.steps.limits import SharedLimits
+from kvstore.gateway.steps.rate_limit import SharedLimits
 from kvstore.gateway.steps.tokens import TokenAuthentication
 from kvstore.gateway.store import Store
 from kvstore.http.server import HttpLimits, HttpServer, TlsPort
-from kvstore.node.runtime.allocator import keep_large_blocks
-from kvstore.node.runtime.open_files import raise_limit
+from kvstore.runtime.allocator import keep_large_blocks
+from kvstore.runtime.open_files import raise_limit
 
 log = logging.getLogger(__name__)
 

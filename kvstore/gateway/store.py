@@ -14,7 +14,7 @@ from kvstore.client.aio.client import AsyncClient
 from kvstore.errors import Denied, KvError, RateLimited
 from kvstore.gateway import tokens
 from kvstore.gateway.failure_log import FailureLog
-from kvstore.node.runtime.promises import Promise
+from kvstore.runtime.promises import Promise
 
 TOKENS_MAX: Final = 50_000
 """Kept in memory, with those that do not exist."""

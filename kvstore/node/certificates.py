@@ -10,7 +10,7 @@ from typing import Final
 from kvstore.config import Config
 from kvstore.config.settings import PeerTlsFiles, TlsFiles
 from kvstore.errors import Fatal
-from kvstore.node.runtime.protocols import Runtime
+from kvstore.runtime.protocols import Runtime
 from kvstore.tls.certificates import Certificate, CertificateError, Files, node_uri
 from kvstore.types import NodeId
 

@@ -16,15 +16,13 @@ from typing import Final, NamedTuple
 from kvstore import __version__
 from kvstore.errors import Unsupported
 from kvstore.raft import messages as raft
-from kvstore.store import (
-    backup_commands,
-    commands,
-    counter_commands,
-    lease_commands,
-    lock_commands,
-    recovery_commands,
-    txn_commands,
-)
+from kvstore.store import commands
+from kvstore.store.counters import ops as counter_commands
+from kvstore.store.leases import ops as lease_commands
+from kvstore.store.locks import ops as lock_commands
+from kvstore.store.majority_loss import ops as recovery_commands
+from kvstore.store.restore import ops as backup_commands
+from kvstore.store.txn import ops as txn_commands
 from kvstore.wal import record as wal
 from kvstore.wire import boot_messages, peer, snapshot_messages
 

@@ -9,7 +9,7 @@ from kvstore.node.disk.maintenance import MaintenanceSettings
 from kvstore.node.replication.host import HostSettings
 from kvstore.node.replication.replica import ReplicaLimits
 from kvstore.raft import RaftSettings
-from kvstore.store.limits import StoreLimits
+from kvstore.store.format.bounds import StoreLimits
 from kvstore.types import NodeId
 from kvstore.wal import WalSettings
 

@@ -16,12 +16,12 @@ Caveats: `flush` and `checkpoint` block; a scan's iterator ends with the next wr
 previous values lose them in replayed answers; nothing here checks sizes, `commands.check` and the API do.
 """
 
-from kvstore.store.engine import Engine, Engines
-from kvstore.store.limits import StoreLimits
+from kvstore.store.engine.interface import Engine, Engines
+from kvstore.store.engine.memory import MemoryEngines
+from kvstore.store.engine.rocks import RocksEngines
+from kvstore.store.format.bounds import StoreLimits
 from kvstore.store.machine import Machine, read_snapshot_meta
-from kvstore.store.memory import MemoryEngines
 from kvstore.store.results import CommandResult
-from kvstore.store.rocks import RocksEngines
 
 __all__ = [
     "CommandResult",

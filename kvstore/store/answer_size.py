@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from kvstore.errors import TooLarge
-from kvstore.store.key_commands import DELETE, INCR, PUT
+from kvstore.store.kv.ops import DELETE, INCR, PUT
 from kvstore.store.ops import Packed
-from kvstore.store.txn_commands import transaction_of
+from kvstore.store.txn.ops import transaction_of
 
 SHARD_ANSWER_BYTES_MAX: Final = 8 << 20
 """With the 4 MiB that a transaction may read, this leaves room for keys in a frame of 16 MiB."""

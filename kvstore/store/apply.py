@@ -6,23 +6,20 @@ from collections import deque
 from typing import Any, Final
 
 from kvstore.errors import Fatal
-from kvstore.store import (
-    compaction,
-    counters,
-    expiry,
-    lease_ends,
-    leases,
-    lock_queue,
-    mvcc,
-    recovery,
-    restore,
-    transactions,
-)
+from kvstore.store import expiry
+from kvstore.store.counters import apply as counters
 from kvstore.store.identity import Identity
-from kvstore.store.key_commands import PUT
+from kvstore.store.kv import compaction, mvcc
+from kvstore.store.kv.ops import PUT
+from kvstore.store.leases import apply as leases
+from kvstore.store.leases import ends as lease_ends
+from kvstore.store.locks import queue as lock_queue
+from kvstore.store.majority_loss import apply as recovery
 from kvstore.store.ops import Kind, Packed
+from kvstore.store.restore import apply as restore
 from kvstore.store.results import REFUSED, SESSION_CAP, SESSION_UNKNOWN, CommandResult, Result
 from kvstore.store.sessions import Earlier, Session, runs_of
+from kvstore.store.txn import apply as transactions
 from kvstore.store.write_batch import WriteBatch
 
 APPLY: Final[dict[int, Kind]] = {

@@ -26,8 +26,9 @@ import msgspec
 
 from kvstore.errors import InvalidArgument
 from kvstore.store.apply import APPLY
+from kvstore.store.format.bounds import StoreLimits
 from kvstore.store.identity import PRINCIPAL_BYTES_MAX, Identity, check_identity
-from kvstore.store.key_commands import (
+from kvstore.store.kv.ops import (
     DELETE,
     DELETE_RANGE,
     EXPIRE,
@@ -43,9 +44,8 @@ from kvstore.store.key_commands import (
     PutOptions,
     SetLimits,
 )
-from kvstore.store.limits import StoreLimits
 from kvstore.store.ops import Op, Packed, checked
-from kvstore.store.txn_commands import transaction_of
+from kvstore.store.txn.ops import transaction_of
 
 __all__ = [
     "DELETE",

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.store import keys
-from kvstore.store.engine import Engine
+from kvstore.store.engine.interface import Engine
+from kvstore.store.format import keys
 
 KEY: Final = 1
 """Subject: the key. It is removed."""

@@ -13,20 +13,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from kvstore.store import (
-    counters,
-    deadlines,
-    keys,
-    lease_ends,
-    leases,
-    lock_queue,
-    mvcc,
-    transactions,
-)
-from kvstore.store.key_commands import Expire
+from kvstore.store import deadlines
+from kvstore.store.counters import apply as counters
+from kvstore.store.format import keys
+from kvstore.store.format.records import CHANGE_EXPIRE
+from kvstore.store.kv import mvcc
+from kvstore.store.kv.ops import Expire
+from kvstore.store.leases import apply as leases
+from kvstore.store.leases import ends as lease_ends
+from kvstore.store.locks import queue as lock_queue
 from kvstore.store.ops import Kind, by_code
-from kvstore.store.records import CHANGE_EXPIRE
 from kvstore.store.results import OK, Result
+from kvstore.store.txn import apply as transactions
 from kvstore.store.write_batch import WriteBatch
 
 EXPIRED_MAX: Final = 1000

@@ -27,20 +27,23 @@ import msgspec
 from kvstore.errors import Corrupt, DiskFailed, DiskFull, Fatal
 from kvstore.raft import membership
 from kvstore.raft.messages import CONFIGURATION, NORMAL, Configuration, Entry, SnapshotMeta
-from kvstore.store import answer_size, commands, counters, keys, mvcc, queries, records
+from kvstore.store import answer_size, commands, queries
 from kvstore.store.apply import NOWHERE, apply_once, apply_ops, run_ops
-from kvstore.store.compaction import Compaction
+from kvstore.store.counters import apply as counters
 from kvstore.store.deadlines import Deadlines
-from kvstore.store.engine import Engine, Engines
-from kvstore.store.head_cache import HeadCache, HeadCacheBudget
-from kvstore.store.intents import Intents
-from kvstore.store.lease_hints import Ends
-from kvstore.store.limits import StoreLimits
+from kvstore.store.engine.head_cache import HeadCache, HeadCacheBudget
+from kvstore.store.engine.interface import Engine, Engines
+from kvstore.store.format import keys, records
+from kvstore.store.format.bounds import StoreLimits
+from kvstore.store.format.records import Meta
+from kvstore.store.kv import mvcc
+from kvstore.store.kv.compaction import Compaction
+from kvstore.store.leases.hints import Ends
 from kvstore.store.ops import Packed
-from kvstore.store.records import Meta
-from kvstore.store.restore import SETTLING, Restoring
+from kvstore.store.restore.apply import SETTLING, Restoring
 from kvstore.store.results import CommandResult
 from kvstore.store.sessions import Sessions
+from kvstore.store.txn.intents import Intents
 from kvstore.store.write_batch import WriteBatch
 from kvstore.types import ClockMs, LogIndex, Revision, Term
 

@@ -48,10 +48,16 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from kvstore.errors import Compacted, Corrupt, InvalidArgument, RevisionInFuture
-from kvstore.store import changes, counters, keys, lease_queries, lock_queue, records, recovery, restore
-from kvstore.store.engine import Engine
+from kvstore.store.counters import apply as counters
+from kvstore.store.engine.interface import Engine
+from kvstore.store.format import keys, records
+from kvstore.store.format.records import HEAD_BYTES, Change, Meta, unpack_head
 from kvstore.store.identity import Identity
-from kvstore.store.records import HEAD_BYTES, Change, Meta, unpack_head
+from kvstore.store.kv import changes
+from kvstore.store.leases import queries as lease_queries
+from kvstore.store.locks import queue as lock_queue
+from kvstore.store.majority_loss import apply as recovery
+from kvstore.store.restore import apply as restore
 from kvstore.store.sessions import Sessions
 
 KEYS_MAX: Final = 10_000

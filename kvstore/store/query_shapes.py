@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Meta
 
 from kvstore.errors import InvalidArgument
-from kvstore.store.counter_commands import Group, Subject
+from kvstore.store.counters.ops import Group, Subject
 from kvstore.store.identity import Identity
 
 Count = Annotated[int, Meta(ge=0)]

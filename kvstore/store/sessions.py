@@ -20,10 +20,10 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
-from kvstore.store import keys, records
-from kvstore.store.engine import Engine
+from kvstore.store.engine.interface import Engine
+from kvstore.store.format import keys, records
+from kvstore.store.format.records import SessionHeader
 from kvstore.store.identity import Identity, TxnIdentity
-from kvstore.store.records import SessionHeader
 from kvstore.store.results import IDENTITY_MISMATCH, SESSION_UNKNOWN, Result
 from kvstore.store.write_batch import WriteBatch
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from kvstore.store import keys
+from kvstore.store.format import keys
 
 
 class Wait(NamedTuple):

@@ -14,24 +14,18 @@ from typing import TYPE_CHECKING, Any, Final
 
 import google_crc32c
 
-from kvstore.store import keys, records
 from kvstore.store.deadlines import Deadlines, deadline_key
-from kvstore.store.engine import Engine
-from kvstore.store.head_cache import RECORD_BYTES_MAX
-from kvstore.store.intents import Intents
-from kvstore.store.lease_hints import Ends
-from kvstore.store.limits import StoreLimits
-from kvstore.store.records import (
-    CHANGE_FIELDS,
-    INLINE_BYTES_MAX,
-    SAME_REVISION,
-    Logged,
-    Meta,
-)
+from kvstore.store.engine.head_cache import RECORD_BYTES_MAX
+from kvstore.store.engine.interface import Engine
+from kvstore.store.format import keys, records
+from kvstore.store.format.bounds import StoreLimits
+from kvstore.store.format.records import CHANGE_FIELDS, INLINE_BYTES_MAX, SAME_REVISION, Logged, Meta
+from kvstore.store.leases.hints import Ends
+from kvstore.store.txn.intents import Intents
 
 # Ops reach what mirrors the tablet through the write batch, and the mirrors write into it.
 if TYPE_CHECKING:
-    from kvstore.store.restore import Restoring
+    from kvstore.store.restore.apply import Restoring
     from kvstore.store.sessions import Sessions
 
 _STAND: Final = struct.Struct(">8Q")

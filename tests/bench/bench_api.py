@@ -16,10 +16,10 @@ import msgpack
 
 from kvstore.http.connection import Connection
 from kvstore.http.server import HttpServer
-from kvstore.node.api import Api
 from kvstore.node.replication.calls import Answer, Done, ReadAnswer
 from kvstore.node.watch import Watches
 from kvstore.placement import ShardMap
+from kvstore.ports.http import Api
 from kvstore.store.commands import decode
 from kvstore.store.results import CommandResult
 from kvstore.types import ShardId

@@ -8,7 +8,7 @@ import time
 from kvstore.files import OsFiles
 from kvstore.raft.messages import NORMAL, Configuration, Entry
 from kvstore.store import Engines, Machine, MemoryEngines, RocksEngines, commands
-from kvstore.store.head_cache import HeadCacheBudget
+from kvstore.store.engine.head_cache import HeadCacheBudget
 from kvstore.types import LogIndex, Term
 
 KEYS = 100_000

@@ -20,7 +20,7 @@ from kvstore.cli.main import cli
 from kvstore.config.settings import describe_settings
 from kvstore.gateway import __main__ as kvgateway
 from kvstore.gateway.metrics import GatewayMetrics
-from kvstore.node import __main__ as kvstored
+from kvstore.server import main as kvstored
 from tests.support.api_node import ApiNode
 
 Entry = tuple[str, list[str]]

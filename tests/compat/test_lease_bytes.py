@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.store import MemoryEngines, commands, lease_commands
-from kvstore.store.leases import EXPIRED, REVOKED
+from kvstore.store import MemoryEngines, commands
+from kvstore.store.leases import ops as lease_commands
+from kvstore.store.leases.apply import EXPIRED, REVOKED
 from tests.support.sim_files import SimFiles
 from tests.support.tablets import Tablet
 

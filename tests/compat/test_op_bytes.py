@@ -10,19 +10,14 @@ import msgspec
 import pytest
 
 from kvstore.limiter.limit import Algorithm, Limit
-from kvstore.store import (
-    MemoryEngines,
-    StoreLimits,
-    apply,
-    backup_commands,
-    commands,
-    counter_commands,
-    lease_commands,
-    lock_commands,
-    recovery_commands,
-    txn_commands,
-)
-from kvstore.store.key_commands import PutOptions, RangeOptions
+from kvstore.store import MemoryEngines, StoreLimits, apply, commands
+from kvstore.store.counters import ops as counter_commands
+from kvstore.store.kv.ops import PutOptions, RangeOptions
+from kvstore.store.leases import ops as lease_commands
+from kvstore.store.locks import ops as lock_commands
+from kvstore.store.majority_loss import ops as recovery_commands
+from kvstore.store.restore import ops as backup_commands
+from kvstore.store.txn import ops as txn_commands
 from tests.support.sim_files import SimFiles
 from tests.support.tablets import Tablet
 

@@ -12,7 +12,7 @@ import pytest
 from kvstore.raft.messages import Configuration
 from kvstore.store import Machine, MemoryEngines, StoreLimits, commands
 from kvstore.store.commands import Identity
-from kvstore.store.memory import FILE
+from kvstore.store.engine.memory import FILE
 from kvstore.types import ReplicaId
 from tests.support.sim_files import SimFiles
 from tests.support.tablets import Tablet

@@ -6,10 +6,11 @@ With KV_REWRITE_GOLDEN=1 the file is written anew.
 
 from pathlib import Path
 
-from kvstore.store import MemoryEngines, commands, txn_commands
+from kvstore.store import MemoryEngines, commands
 from kvstore.store.identity import TxnIdentity
-from kvstore.store.intents import Committed, Intents, Prepared, Refused, decode_record
-from kvstore.store.transactions import COMMITTED, YES
+from kvstore.store.txn import ops as txn_commands
+from kvstore.store.txn.apply import COMMITTED, YES
+from kvstore.store.txn.intents import Committed, Intents, Prepared, Refused, decode_record
 from tests.support.sim_files import SimFiles
 from tests.support.tablets import Tablet
 

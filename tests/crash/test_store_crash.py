@@ -12,9 +12,10 @@ import pytest
 
 from kvstore.files import OsFiles
 from kvstore.raft.messages import NORMAL, Entry
-from kvstore.store import Machine, RocksEngines, commands, keys
+from kvstore.store import Machine, RocksEngines, commands
 from kvstore.store.commands import Identity
-from kvstore.store.records import Meta
+from kvstore.store.format import keys
+from kvstore.store.format.records import Meta
 from kvstore.types import LogIndex, Term
 from tests.support.shares import few
 from tests.support.tablets import Tablet, make_engines

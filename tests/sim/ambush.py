@@ -25,7 +25,7 @@ from kvstore.raft.messages import (
     VoteReply,
     VoteRequest,
 )
-from kvstore.store import txn_commands
+from kvstore.store.txn import ops as txn_commands
 from kvstore.types import NodeId, ShardId, node_of
 from kvstore.wire import peer
 

@@ -18,7 +18,6 @@ from multidict import CIMultiDict, CIMultiDictProxy
 from kvstore.config import Config, NodeConfig, config_hash, parse_config
 from kvstore.http.messages import BodyStream, Request, Response
 from kvstore.http.messages import Sink as RequestSink
-from kvstore.node.api import Api
 from kvstore.node.boot.identity import DataDirectory
 from kvstore.node.disk.maintenance import MaintenanceSettings
 from kvstore.node.disk.trim import TrimSettings
@@ -28,12 +27,13 @@ from kvstore.node.node import Node
 from kvstore.node.peers.handshake import Addresses
 from kvstore.node.repair import verdicts
 from kvstore.node.replication.replica import Replica
-from kvstore.node.runtime.protocols import Lane
 from kvstore.node.telemetry.raft_trace import Observe
-from kvstore.node.view import NodeView
 from kvstore.placement import ShardMap
-from kvstore.store.engine import Engines
-from kvstore.store.memory import MemoryEngines
+from kvstore.ports.http import Api
+from kvstore.runtime.protocols import Lane
+from kvstore.service.admin import NodeView
+from kvstore.store.engine.interface import Engines
+from kvstore.store.engine.memory import MemoryEngines
 from kvstore.types import NodeId, ShardId
 from kvstore.wire import peer
 from kvstore.wire.peer import PeerProtocolError

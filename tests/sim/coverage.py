@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from tests.sim.scenario import Outcome
 
 FAKES: dict[str, tuple[str, ...]] = {
-    "tests.sim.world (time, random numbers, threads)": ("kvstore.node.runtime.aio",),
+    "tests.sim.world (time, random numbers, threads)": ("kvstore.runtime.aio",),
     "tests.sim.network (transport)": ("kvstore.node.peers.callers", "kvstore.node.peers.links"),
-    "tests.sim.cluster (join)": ("kvstore.node.join",),
+    "tests.sim.cluster (join)": ("kvstore.server.join",),
     "tests.sim.cluster.Sink (sockets, HTTP)": (
         "kvstore.http.body",
         "kvstore.http.connection",
@@ -32,18 +32,18 @@ FAKES: dict[str, tuple[str, ...]] = {
         "kvstore.http.stream",
     ),
     "tests.sim.cluster.Process (process: signals, memory, metrics' export, watchdog thread)": (
-        "kvstore.node.__main__",
-        "kvstore.node.runtime.allocator",
-        "kvstore.node.runtime.gc_pauses",
-        "kvstore.node.runtime.log_lines",
-        "kvstore.node.runtime.open_files",
-        "kvstore.node.probe",
+        "kvstore.server.main",
+        "kvstore.runtime.allocator",
+        "kvstore.runtime.gc_pauses",
+        "kvstore.runtime.log_lines",
+        "kvstore.runtime.open_files",
+        "kvstore.server.probe",
         "kvstore.node.telemetry.scrape",
-        "kvstore.node.server",
+        "kvstore.server.process",
         "kvstore.node.disk.watchdog",
     ),
     "tests.support.sim_files (disk)": ("kvstore.files.OsFiles",),
-    "kvstore.store.memory (tablets; not with --rocksdb)": ("kvstore.store.rocks",),
+    "kvstore.store.engine.memory (tablets; not with --rocksdb)": ("kvstore.store.engine.rocks",),
     "nothing (a tool to look at logs)": ("kvstore.wal.dump",),
     "nothing (the simulated network speaks no TLS)": (
         "kvstore.tls.client",

@@ -15,10 +15,10 @@ from typing import Any
 
 from kvstore.errors import InvalidArgument
 from kvstore.files import join
-from kvstore.node.runtime.protocols import Lane
 from kvstore.raft import NotLeader, ProposalDropped
 from kvstore.raft.membership import Change
 from kvstore.raft.messages import Configuration
+from kvstore.runtime.protocols import Lane
 from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, node_of
 from tests.sim.ambush import Ambush
 from tests.sim.cluster import DATA, Process, SimCluster

@@ -13,7 +13,7 @@ from typing import Any
 from chaos.checkers.lifetimes import check_lives
 from chaos.history import History, Operation, Outcome
 from kvstore.http.messages import Response
-from kvstore.store import keys
+from kvstore.store.format import keys
 from tests.sim.caller import Ask, Attempt, Caller, parse
 from tests.sim.cluster import SimCluster
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from kvstore.node.meta.cluster_map import Wish, encode, wish_key
 from kvstore.node.node import Node
-from kvstore.node.runtime.promises import spawn
+from kvstore.runtime.promises import spawn
 from kvstore.types import NodeId, ShardId, node_of
 from tests.sim.rebuild_story import SHARD, Story
 

@@ -7,10 +7,10 @@ from typing import Any
 from unittest.mock import patch
 
 from kvstore.cache.repeats import Found, Repeats
-from kvstore.node import caches
-from kvstore.node.caches import Caches
+from kvstore.extensions.caches import service as caches
+from kvstore.extensions.caches.service import Caches
 from kvstore.node.replication.replica import Replica
-from kvstore.node.router import Router
+from kvstore.node.replication.router import Router
 from tests.sim.plant import planted
 
 

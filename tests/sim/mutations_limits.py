@@ -8,12 +8,14 @@ from unittest.mock import patch
 
 import msgspec
 
+from kvstore.extensions.limits.service import Limits, Run
 from kvstore.limiter import algorithms
 from kvstore.limiter.limit import Limit
-from kvstore.node import router
-from kvstore.node.limits import Limits, Run
-from kvstore.store import apply, counter_commands, counters
-from kvstore.store.counter_commands import Charge, GiveBack
+from kvstore.node.replication import router
+from kvstore.store import apply
+from kvstore.store.counters import apply as counters
+from kvstore.store.counters import ops as counter_commands
+from kvstore.store.counters.ops import Charge, GiveBack
 from kvstore.store.identity import Identity
 from kvstore.store.ops import Kind
 from kvstore.store.results import Result

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch
 
-from kvstore.store.lock_queue import Queue
+from kvstore.store.locks.queue import Queue
 from tests.sim.plant import planted
 
 

@@ -12,7 +12,7 @@ from kvstore.node.disk.tablets import Tablets
 from kvstore.node.replication import waves
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
-from kvstore.node.router import Router
+from kvstore.node.replication.router import Router
 from kvstore.raft import candidate, leader, quorum, replication, rounds
 from kvstore.raft.core import Core
 from kvstore.raft.messages import HardState

@@ -11,13 +11,14 @@ from kvstore.node.disk.maintenance import Maintenance
 from kvstore.node.disk.tablets import Tablets
 from kvstore.node.replication.log_writer import LogWriter
 from kvstore.node.replication.replica import Replica
-from kvstore.node.router import Router
+from kvstore.node.replication.router import Router
 from kvstore.node.snapshots.sender import SnapshotSender
 from kvstore.raft import follower, output
 from kvstore.raft.core import Core
 from kvstore.raft.log import RaftLog
-from kvstore.store import apply, keys
-from kvstore.store.memory import MemoryEngine
+from kvstore.store import apply
+from kvstore.store.engine.memory import MemoryEngine
+from kvstore.store.format import keys
 from kvstore.store.results import CommandResult
 from kvstore.store.sessions import Session, Sessions
 from kvstore.wal import Wal, recovery

@@ -11,8 +11,10 @@ from kvstore.node.replication import replica
 from kvstore.node.replication.replica import Replica
 from kvstore.node.watch import positions
 from kvstore.node.watch.feed import Feed, Run
-from kvstore.store import apply, commands, expiry, lease_commands, leases
-from kvstore.store.key_commands import Expire
+from kvstore.store import apply, commands, expiry
+from kvstore.store.kv.ops import Expire
+from kvstore.store.leases import apply as leases
+from kvstore.store.leases import ops as lease_commands
 from kvstore.store.ops import Kind
 from kvstore.store.results import Result
 from tests.sim.plant import planted

@@ -9,14 +9,14 @@ from unittest.mock import patch
 import msgspec
 
 from kvstore.node.txn import coordinator as transactions
-from kvstore.node.txn import recovery
+from kvstore.node.txn import resolver as recovery
 from kvstore.node.txn.coordinator import Vote
-from kvstore.store import compaction, mvcc
-from kvstore.store import transactions as store_transactions
 from kvstore.store.apply import APPLY
-from kvstore.store.intents import Intents
-from kvstore.store.transactions import YES
-from kvstore.store.txn_commands import PAUSE
+from kvstore.store.kv import compaction, mvcc
+from kvstore.store.txn import apply as store_transactions
+from kvstore.store.txn.apply import YES
+from kvstore.store.txn.intents import Intents
+from kvstore.store.txn.ops import PAUSE
 from tests.sim.plant import planted
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 
-from kvstore.node.runtime.protocols import Lane
+from kvstore.runtime.protocols import Lane
 from kvstore.types import NodeId
 from kvstore.wire import peer
 from tests.sim.world import SimRuntime, World

@@ -21,7 +21,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from kvstore.files import File, Lock, OsFiles, join
-from kvstore.store.rocks import RocksEngine, RocksEngines
+from kvstore.store.engine.rocks import RocksEngine, RocksEngines
 from tests.support.sim_files import SimFiles
 
 REAL = ("/data/tablets", "/data/snapshots")

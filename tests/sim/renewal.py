@@ -13,8 +13,8 @@ import msgspec
 from kvstore.errors import Unsupported
 from kvstore.http.messages import Response
 from kvstore.node.features import NODE_PREFIX, SUPPORTED, Features
-from kvstore.node.runtime.protocols import Lane
 from kvstore.raft.messages import NORMAL, AppendRequest
+from kvstore.runtime.protocols import Lane
 from kvstore.types import META_SHARD, LogIndex, NodeId
 from kvstore.wire import peer
 from tests.sim.cluster import Process

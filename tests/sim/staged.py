@@ -10,9 +10,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from kvstore.node.runtime.protocols import Lane
 from kvstore.raft.membership import Change
 from kvstore.raft.progress import ProgressState
+from kvstore.runtime.protocols import Lane
 from kvstore.types import NodeId, ShardId, Term, node_of
 from tests.sim.ambush import MOVE_MOMENTS, TXN_MOMENTS
 

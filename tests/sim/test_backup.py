@@ -13,7 +13,7 @@ from kvstore.config.settings import History
 from kvstore.node.features import ACCESS_KEY
 from kvstore.node.meta import access
 from kvstore.store import commands
-from kvstore.store.txn_commands import DECIDE, Pause
+from kvstore.store.txn.ops import DECIDE, Pause
 from kvstore.types import NodeId
 from kvstore.wire import peer
 from tests.sim.access_clients import bearer

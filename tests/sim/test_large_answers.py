@@ -9,9 +9,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from kvstore.node import caches
-from kvstore.node.api import answers, ranges
+from kvstore.extensions.caches import service as caches
 from kvstore.node.replication.host import READS_S
+from kvstore.ports.http import answers, ranges
 from kvstore.store import answer_size
 from kvstore.types import NodeId
 from kvstore.wire import peer

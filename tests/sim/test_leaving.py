@@ -10,7 +10,7 @@ import pytest
 from kvstore.node.boot.identity import DirectoryRefused, Removed
 from kvstore.node.meta.cluster_map import Wish, encode, wish_key
 from kvstore.node.meta.joining import has_entered
-from kvstore.node.runtime.promises import spawn
+from kvstore.runtime.promises import spawn
 from kvstore.types import META_SHARD, NodeId, ShardId
 from tests.sim.cluster import DATA
 from tests.sim.script import N1, N2, N3, Script

@@ -6,7 +6,7 @@ import json
 from unittest.mock import patch
 
 from chaos.checkers.limits import ADMITTED_SHARE
-from kvstore.node.limits import Run
+from kvstore.extensions.limits.service import Run
 from kvstore.types import NodeId
 from kvstore.wire import peer
 from tests.sim.mutations import MUTATIONS

@@ -12,8 +12,8 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.node.boot.agreement import Boot, ClusterKnowsMe
+from kvstore.node.boot.first_start import Settling
 from kvstore.node.boot.identity import DataDirectory
-from kvstore.node.boot.settling import Settling
 from kvstore.node.disk.tablets import Tablets
 from kvstore.node.node import Node
 from kvstore.node.peers.handshake import Addresses

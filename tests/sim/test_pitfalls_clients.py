@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from kvstore.config.settings import Limits, Sessions
-from kvstore.node.router import Router
+from kvstore.node.replication.router import Router
 from kvstore.types import NodeId
 from kvstore.wire import peer
 from tests.sim.guards import execute_every_time

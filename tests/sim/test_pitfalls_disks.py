@@ -10,7 +10,7 @@ import pytest
 from kvstore.errors import WalPoisoned
 from kvstore.node.replication import log_writer
 from kvstore.node.replication.host import Host
-from kvstore.node.router import Router
+from kvstore.node.replication.router import Router
 from kvstore.raft import Core, output
 from kvstore.raft.log import Flight
 from kvstore.types import NodeId, ShardId

@@ -13,7 +13,11 @@ import pytest
 
 from kvstore.http.messages import Response
 from kvstore.node.leases.ends import LeaseEnds
-from kvstore.store import apply, commands, keys, lease_commands, lease_ends, leases
+from kvstore.store import apply, commands
+from kvstore.store.format import keys
+from kvstore.store.leases import apply as leases
+from kvstore.store.leases import ends as lease_ends
+from kvstore.store.leases import ops as lease_commands
 from kvstore.store.ops import Kind
 from kvstore.store.write_batch import WriteBatch
 from kvstore.types import NodeId

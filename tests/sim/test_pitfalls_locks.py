@@ -12,12 +12,14 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from kvstore.node.api.locks import Taking
 from kvstore.node.replication.calls import Call, ReadAnswer
 from kvstore.node.replication.replica import Replica
+from kvstore.ports.http.locks import Taking
 from kvstore.raft.messages import AppendRequest
-from kvstore.store import apply, commands, lock_commands, lock_queue
-from kvstore.store.lock_queue import Queue
+from kvstore.store import apply, commands
+from kvstore.store.locks import ops as lock_commands
+from kvstore.store.locks import queue as lock_queue
+from kvstore.store.locks.queue import Queue
 from kvstore.store.write_batch import WriteBatch
 from kvstore.types import NodeId
 from kvstore.wire import peer

@@ -12,7 +12,7 @@ import pytest
 from kvstore.node.replication.calls import Call
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
-from kvstore.node.router import Router
+from kvstore.node.replication.router import Router
 from kvstore.raft import Core, leader
 from kvstore.raft.messages import (
     AppendReply,

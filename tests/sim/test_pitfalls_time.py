@@ -15,8 +15,9 @@ from kvstore.node.replication.calls import Call, ReadAnswer
 from kvstore.node.replication.replica import FOLLOWED_PACE, Replica
 from kvstore.node.replication.shard_clocks import ShardClocks
 from kvstore.raft.messages import AppendRequest
-from kvstore.store import apply, commands, deadlines, expiry, keys
-from kvstore.store.key_commands import Expire
+from kvstore.store import apply, commands, deadlines, expiry
+from kvstore.store.format import keys
+from kvstore.store.kv.ops import Expire
 from kvstore.store.ops import Kind
 from kvstore.store.write_batch import WriteBatch
 from kvstore.types import Term

@@ -11,10 +11,13 @@ import pytest
 
 from kvstore.errors import OutcomeUnknown
 from kvstore.node.replication.replica import Replica
-from kvstore.node.txn import coordinator, recovery
-from kvstore.store import apply, commands, deadlines, expiry, transactions, txn_commands
-from kvstore.store.intents import Intents
+from kvstore.node.txn import coordinator
+from kvstore.node.txn import resolver as recovery
+from kvstore.store import apply, commands, deadlines, expiry
 from kvstore.store.results import LOCKED, CommandResult
+from kvstore.store.txn import apply as transactions
+from kvstore.store.txn import ops as txn_commands
+from kvstore.store.txn.intents import Intents
 from kvstore.store.write_batch import WriteBatch
 from kvstore.types import NodeId
 from kvstore.wire import peer

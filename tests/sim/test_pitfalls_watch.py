@@ -15,14 +15,14 @@ import pytest
 from kvstore.config import History
 from kvstore.errors import Compacted
 from kvstore.http.messages import Request, Response
-from kvstore.node.api import ranges
-from kvstore.node.api import watch as watch_api
 from kvstore.node.disk.maintenance import MaintenanceSettings
-from kvstore.node.router import Router
+from kvstore.node.replication.router import Router
 from kvstore.node.watch import positions
 from kvstore.node.watch.feed import Feed, Run
 from kvstore.node.watch.lines import Event
 from kvstore.node.watch.watcher import Watcher
+from kvstore.ports.http import ranges
+from kvstore.ports.http import watch as watch_api
 from kvstore.raft.messages import AppendRequest
 from kvstore.store import queries
 from kvstore.types import NodeId

@@ -17,8 +17,17 @@ from multidict import CIMultiDict, CIMultiDictProxy
 from kvstore.config import Config, NodeConfig
 from kvstore.errors import KvError
 from kvstore.http.messages import Headers, Request, Response
-from kvstore.node.api import Api
-from kvstore.node.api.view import (
+from kvstore.node.features import Features
+from kvstore.node.meta.access import Access
+from kvstore.node.meta.cluster_map import ClusterMap, Settings
+from kvstore.node.meta.records import MetaRecords
+from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer
+from kvstore.node.watch import Watches
+from kvstore.placement import ShardMap
+from kvstore.ports.http import Api
+from kvstore.raft.messages import NORMAL, Configuration, Entry
+from kvstore.runtime.promises import Promise
+from kvstore.service.cluster_state import (
     AddedNodeRow,
     Check,
     ClusterRow,
@@ -34,28 +43,16 @@ from kvstore.node.api.view import (
     ShardRow,
     TornRow,
 )
-from kvstore.node.features import Features
-from kvstore.node.meta.access import Access
-from kvstore.node.meta.cluster_map import ClusterMap, Settings
-from kvstore.node.meta.records import MetaRecords
-from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer
-from kvstore.node.runtime.promises import Promise
-from kvstore.node.watch import Watches
-from kvstore.placement import ShardMap
-from kvstore.raft.messages import NORMAL, Configuration, Entry
-from kvstore.store import (
-    StoreLimits,
-    commands,
-    compaction,
-    lease_commands,
-    lease_ends,
-    leases,
-    lock_queue,
-    restore,
-    txn_commands,
-)
+from kvstore.store import StoreLimits, commands
+from kvstore.store.engine.memory import MemoryEngines
+from kvstore.store.kv import compaction
+from kvstore.store.leases import apply as leases
+from kvstore.store.leases import ends as lease_ends
+from kvstore.store.leases import ops as lease_commands
+from kvstore.store.locks import queue as lock_queue
 from kvstore.store.machine import Machine
-from kvstore.store.memory import MemoryEngines
+from kvstore.store.restore import apply as restore
+from kvstore.store.txn import ops as txn_commands
 from kvstore.store.waits import WAITS
 from kvstore.types import META_SHARD, LogIndex, NodeId, ReplicaId, ShardId, Term
 from kvstore.wire.bodies import RecoverBody

@@ -18,7 +18,7 @@ from kvstore.gateway.registry import Registry
 from kvstore.gateway.steps.authentication import Verifier
 from kvstore.gateway.steps.body import BodyHolder
 from kvstore.gateway.steps.idempotency import Idempotency
-from kvstore.gateway.steps.limits import SharedLimits
+from kvstore.gateway.steps.rate_limit import SharedLimits
 from kvstore.gateway.steps.tokens import TokenAuthentication
 from kvstore.gateway.store import Store
 from kvstore.http.server import HttpLimits, HttpServer

@@ -15,16 +15,16 @@ from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.node.replication.heartbeats import NodeHeartbeats
 from kvstore.node.replication.host import Host, HostSettings
 from kvstore.node.replication.replica import Replica, ReplicaLimits
+from kvstore.node.replication.router import Router
 from kvstore.node.replication.shard_clocks import ShardClocks
 from kvstore.node.replication.state_hashes import StateHashes
-from kvstore.node.router import Router
-from kvstore.node.runtime.protocols import Lane
 from kvstore.placement import ShardMap
 from kvstore.raft import NO_SNAPSHOT, Core, RaftSettings, Restored
 from kvstore.raft.messages import Configuration, HardState
+from kvstore.runtime.protocols import Lane
 from kvstore.store import commands
+from kvstore.store.engine.memory import MemoryEngines
 from kvstore.store.machine import Machine
-from kvstore.store.memory import MemoryEngines
 from kvstore.types import Incarnation, LogIndex, NodeId, ShardId, replica_id
 from kvstore.wal import Record
 from kvstore.wire import peer

@@ -7,11 +7,11 @@ from typing import Any
 
 from kvstore.errors import KvError, OutcomeUnknown
 from kvstore.node.replication.calls import Answer
-from kvstore.node.runtime.promises import Promise
+from kvstore.runtime.promises import Promise
 from kvstore.store import commands
 from kvstore.store.results import OK, CommandResult
-from kvstore.store.transactions import COMMITTED, NO, YES
-from kvstore.store.txn_commands import DECIDE, PREPARE
+from kvstore.store.txn.apply import COMMITTED, NO, YES
+from kvstore.store.txn.ops import DECIDE, PREPARE
 from kvstore.types import ShardId
 from tests.support.api_node import PaperRuntime
 

@@ -2,9 +2,10 @@
 
 from typing import Any
 
-from kvstore.store import commands, txn_commands
+from kvstore.store import commands
 from kvstore.store.results import OK
-from kvstore.store.txn_commands import FIELDS, OPERATORS
+from kvstore.store.txn import ops as txn_commands
+from kvstore.store.txn.ops import FIELDS, OPERATORS
 from tests.support.tablets import Tablet
 
 EXCHANGE = ([], [commands.put(b"a", b"new"), [0, b"b"]], [])

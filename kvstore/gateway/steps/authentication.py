@@ -10,7 +10,7 @@ from kvstore.gateway.call import Call, Principal
 from kvstore.gateway.problems import CallerGone, StoreUnavailable
 from kvstore.gateway.steps.preflights import is_preflight
 from kvstore.http.messages import Headers
-from kvstore.node.runtime.promises import Promise, spawn
+from kvstore.runtime.promises import Promise, spawn
 
 
 class UnknownKey(Unauthenticated):

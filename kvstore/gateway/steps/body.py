@@ -6,7 +6,7 @@ from typing import Final
 
 from kvstore.gateway.call import Call
 from kvstore.gateway.problems import CallerGone
-from kvstore.node.runtime.promises import Promise
+from kvstore.runtime.promises import Promise
 
 HELD_BYTES_MAX: Final = 8 * 1024 * 1024
 ALL_HELD_BYTES_MAX: Final = 256 * 1024 * 1024

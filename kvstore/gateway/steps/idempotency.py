@@ -13,7 +13,7 @@ from kvstore.gateway.idempotent_answers import Answers, Kept, Place
 from kvstore.gateway.problems import InProgress, LimitReached, NotReplayable, StoreUnavailable
 from kvstore.gateway.store import Store
 from kvstore.http.messages import BodyStream, RelayedResponse, Request, Response, Sink
-from kvstore.node.runtime.promises import Promise
+from kvstore.runtime.promises import Promise
 
 ANSWER_BYTES_MAX: Final = 256 * 1024
 RUNNING_S: Final = 300

@@ -18,7 +18,7 @@ from kvstore.errors import Unauthenticated
 from kvstore.gateway.call import Principal
 from kvstore.gateway.problems import StoreUnavailable
 from kvstore.gateway.steps.authentication import UnknownKey
-from kvstore.node.runtime.promises import Promise
+from kvstore.runtime.promises import Promise
 
 LEEWAY_S: Final = 10
 """How much the clocks of the issuer and the gateway may differ."""

@@ -15,7 +15,7 @@ from kvstore.gateway.problems import LimitReached
 from kvstore.gateway.store import TOKENS_MAX, Store
 from kvstore.gateway.tokens import PREFIX
 from kvstore.limiter.subject import caller, subject_of
-from kvstore.node.runtime.promises import Promise
+from kvstore.runtime.promises import Promise
 
 UNKNOWN_MAX: Final = 20_000
 UNKNOWN_S: Final = 10

@@ -21,7 +21,7 @@ from kvstore.gateway.failure_log import FailureLog
 from kvstore.gateway.own_requests import ask
 from kvstore.gateway.problems import CallerGone
 from kvstore.http.messages import JSON, Response
-from kvstore.node.runtime.promises import Promise, spawn
+from kvstore.runtime.promises import Promise, spawn
 
 ASKED_FOR_WHOLE: Final = frozenset(
     {

@@ -15,7 +15,7 @@ from kvstore.gateway.backends.target import Target
 from kvstore.gateway.call import Call
 from kvstore.gateway.problems import CallerGone
 from kvstore.http.messages import BodyStream, RelayedResponse
-from kvstore.node.runtime.promises import Promise
+from kvstore.runtime.promises import Promise
 
 REPEATABLE: Final = frozenset({"GET", "HEAD"})
 ATTEMPTS_MAX: Final = 3

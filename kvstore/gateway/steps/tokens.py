@@ -16,8 +16,8 @@ from kvstore.gateway.steps.paths import flaw_of
 from kvstore.gateway.steps.preflights import is_preflight
 from kvstore.gateway.store import Store
 from kvstore.gateway.tokens import ID_CHARS, PREFIX, Token, hash_of, read_token
-from kvstore.node.runtime.promises import Promise
 from kvstore.patterns import Pattern
+from kvstore.runtime.promises import Promise
 
 log = logging.getLogger(__name__)
 

@@ -16,10 +16,11 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from kvstore.errors import Unavailable
-from kvstore.node.router import Router
-from kvstore.node.runtime.promises import gather, sleep, spawn
-from kvstore.node.runtime.protocols import Runtime
-from kvstore.store import commands, txn_commands
+from kvstore.node.replication.router import Router
+from kvstore.runtime.promises import gather, sleep, spawn
+from kvstore.runtime.protocols import Runtime
+from kvstore.store import commands
+from kvstore.store.txn import ops as txn_commands
 from kvstore.types import ShardId
 
 OPEN_S_MAX: Final = 1.0

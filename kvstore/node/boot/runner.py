@@ -13,7 +13,7 @@ from typing import Final
 from kvstore.errors import Fatal
 from kvstore.node.boot.agreement import Boot
 from kvstore.node.boot.identity import DataDirectory, Identity
-from kvstore.node.runtime.protocols import Runtime
+from kvstore.runtime.protocols import Runtime
 from kvstore.types import NodeId
 from kvstore.wire.boot_messages import BootState
 

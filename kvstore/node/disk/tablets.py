@@ -23,7 +23,7 @@ from kvstore.files import FOUND_BY_FSCK, REMEDIES, Files, explained, join
 from kvstore.node.boot.identity import DirectoryRefused
 from kvstore.raft import Core, RaftSettings, Restored
 from kvstore.raft.messages import Configuration, SnapshotMeta
-from kvstore.store.engine import Engine, Engines, kinds_of
+from kvstore.store.engine.interface import Engine, Engines, kinds_of
 from kvstore.store.machine import Machine
 from kvstore.types import Incarnation, NodeId, ReplicaId, ShardId, incarnation_of, node_of, replica_id
 from kvstore.wal import Key, Recovered, RecoveredReplica, ShardCreated

@@ -13,7 +13,7 @@ import msgspec
 
 from kvstore.node.disk.maintenance import MIB, Maintenance
 from kvstore.node.replication.host import Host
-from kvstore.store.engine import Engines
+from kvstore.store.engine.interface import Engines
 from kvstore.types import NodeId
 from kvstore.wal import Wal
 

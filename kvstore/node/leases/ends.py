@@ -14,10 +14,10 @@ from kvstore.errors import KvError
 from kvstore.node.leases.keepalive import tell_shard
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
-from kvstore.node.router import Router
-from kvstore.node.runtime.promises import gather, spawn
-from kvstore.store.lease_commands import EndedGrant
-from kvstore.store.leases import REVOKED
+from kvstore.node.replication.router import Router
+from kvstore.runtime.promises import gather, spawn
+from kvstore.store.leases.apply import REVOKED
+from kvstore.store.leases.ops import EndedGrant
 from kvstore.types import ShardId
 
 log = logging.getLogger(__name__)

@@ -16,13 +16,15 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvstore.errors import KvError, NotApplied, Unavailable
-from kvstore.node.router import Router
-from kvstore.node.runtime.promises import Promise, gather, sleep, spawn
-from kvstore.node.runtime.protocols import Runtime
-from kvstore.store import commands, keys, lease_commands
-from kvstore.store.key_commands import PutOptions, lease_of, tied
-from kvstore.store.lease_commands import EndedGrant
-from kvstore.store.leases import Lease
+from kvstore.node.replication.router import Router
+from kvstore.runtime.promises import Promise, gather, sleep, spawn
+from kvstore.runtime.protocols import Runtime
+from kvstore.store import commands
+from kvstore.store.format import keys
+from kvstore.store.kv.ops import PutOptions, lease_of, tied
+from kvstore.store.leases import ops as lease_commands
+from kvstore.store.leases.apply import Lease
+from kvstore.store.leases.ops import EndedGrant
 from kvstore.store.results import OK
 from kvstore.types import ShardId
 

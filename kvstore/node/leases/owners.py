@@ -5,9 +5,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from kvstore.node.router import Router
-from kvstore.node.runtime.promises import gather, spawn
-from kvstore.store import commands, lease_commands
+from kvstore.node.replication.router import Router
+from kvstore.runtime.promises import gather, spawn
+from kvstore.store import commands
+from kvstore.store.leases import ops as lease_commands
 from kvstore.types import ShardId
 
 

@@ -19,13 +19,13 @@ from kvstore.access.grants import EVERYTHING, NOTHING
 from kvstore.access.tokens import claimed_user, hash_of, token_in
 from kvstore.errors import AccessRefused, Denied, KvError, NotReady, Unauthenticated, Unsupported
 from kvstore.node.features import ACCESS_KEY, Features
+from kvstore.node.meta.audit import NO_NAME, Refusals
 from kvstore.node.meta.cluster_map import JOINING, ClusterMap
 from kvstore.node.meta.records import MetaRecords
-from kvstore.node.meta.refusals import NO_NAME, Refusals
 from kvstore.node.replication.calls import ReadAnswer
-from kvstore.node.router import Router
-from kvstore.node.runtime.promises import Promise, sleep
-from kvstore.node.runtime.protocols import Runtime
+from kvstore.node.replication.router import Router
+from kvstore.runtime.promises import Promise, sleep
+from kvstore.runtime.protocols import Runtime
 from kvstore.types import META_SHARD, NodeId
 
 log = logging.getLogger(__name__)

@@ -17,10 +17,10 @@ from kvstore.files import Files, join, read_atomic
 from kvstore.node.boot.sealed import seal, unseal
 from kvstore.node.meta.cluster_map import ClusterMap, wish_key
 from kvstore.node.replication.host import Host
-from kvstore.node.router import Router
-from kvstore.node.runtime.promises import Promise, spawn
+from kvstore.node.replication.router import Router
 from kvstore.node.scans import scan_all
 from kvstore.node.watch.source import Source
+from kvstore.runtime.promises import Promise, spawn
 from kvstore.types import META_SHARD
 
 log = logging.getLogger(__name__)

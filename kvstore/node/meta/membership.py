@@ -28,8 +28,8 @@ from kvstore.node.meta.cluster_map import (
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.meta.removals import lost_without
 from kvstore.node.replication.status import Status, newest_leaders
-from kvstore.node.runtime.promises import sleep
-from kvstore.node.runtime.protocols import Runtime
+from kvstore.runtime.promises import sleep
+from kvstore.runtime.protocols import Runtime
 from kvstore.types import NodeId, ShardId
 from kvstore.wire.peer import StatusReply
 

@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterable
 from kvstore.errors import KvError
 from kvstore.node.features import LEVEL_KEY, SETTINGS_KEY
 from kvstore.node.meta.cluster_map import NodeRecord, Settings, announced_over, encode, node_key
-from kvstore.node.router import Router
-from kvstore.node.runtime.promises import gather, spawn
-from kvstore.node.runtime.protocols import Runtime
+from kvstore.node.replication.router import Router
+from kvstore.runtime.promises import gather, spawn
+from kvstore.runtime.protocols import Runtime
 from kvstore.store import commands
 from kvstore.store.results import OK
 from kvstore.types import META_SHARD, NodeId

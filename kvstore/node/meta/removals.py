@@ -16,8 +16,8 @@ from kvstore.node.meta.cluster_map import REMOVED, ClusterMap, decode_node, enco
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.status import Status, newest_leaders
-from kvstore.node.runtime.promises import spawn
 from kvstore.raft import quorum
+from kvstore.runtime.promises import spawn
 from kvstore.types import META_SHARD, NodeId, ShardId, node_of
 from kvstore.wire.peer import StatusReply
 

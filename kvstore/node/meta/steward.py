@@ -28,7 +28,6 @@ from kvstore.node.meta.cluster_map import (
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.status import Status, newest_leaders
-from kvstore.node.runtime.promises import Promise, spawn
 from kvstore.placement import Member, Placement, ShardMap, place
 from kvstore.placement.steward import (
     Group,
@@ -39,6 +38,7 @@ from kvstore.placement.steward import (
     next_transfer,
     starting_map,
 )
+from kvstore.runtime.promises import Promise, spawn
 from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, Term, node_of
 from kvstore.wire.peer import LedShard, StatusReply
 

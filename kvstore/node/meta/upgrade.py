@@ -23,7 +23,7 @@ from kvstore.node.features import LEVELS
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.status import Status
-from kvstore.node.runtime.promises import Promise, spawn
+from kvstore.runtime.promises import Promise, spawn
 from kvstore.types import NodeId
 from kvstore.wire.peer import StatusReply
 

@@ -16,9 +16,9 @@ from kvstore.errors import KvError, NoLeader, Overloaded
 from kvstore.node.moves.steps import incarnations, next_change
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
-from kvstore.node.runtime.protocols import Transport
 from kvstore.raft import NotLeader, ProposalDropped
 from kvstore.raft.membership import Change
+from kvstore.runtime.protocols import Transport
 from kvstore.types import Incarnation, LogIndex, NodeId, ReplicaId, ShardId, Term, node_of
 from kvstore.wire import peer
 

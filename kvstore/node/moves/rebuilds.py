@@ -14,8 +14,8 @@ from kvstore.node.moves.driver import Moves, Outlook
 from kvstore.node.moves.endings import Endings
 from kvstore.node.moves.steps import replacement
 from kvstore.node.replication.host import Host
-from kvstore.node.runtime.promises import Promise
-from kvstore.node.runtime.protocols import Lane, Timer
+from kvstore.runtime.promises import Promise
+from kvstore.runtime.protocols import Lane, Timer
 from kvstore.types import NodeId, ReplicaId, ShardId, node_of
 from kvstore.wire import peer
 

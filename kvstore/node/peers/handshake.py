@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from kvstore.node.features import LEVELS, Features, release_for
-from kvstore.node.runtime.protocols import Lane
+from kvstore.runtime.protocols import Lane
 from kvstore.types import NodeId
 from kvstore.wire.peer import PROTOCOL, AddressBook, Hello, NodeAddress
 

@@ -35,8 +35,8 @@ from kvstore.errors import Fatal
 from kvstore.http.parser import HttpProcessingError
 from kvstore.node.peers.callers import Caller, Callers, runs_twice
 from kvstore.node.peers.handshake import Handshake
-from kvstore.node.runtime.aio import boottime
-from kvstore.node.runtime.protocols import Lane
+from kvstore.runtime.aio import boottime
+from kvstore.runtime.protocols import Lane
 from kvstore.tls.certificates import Shown, common_name_of, node_uri, uris_of
 from kvstore.tls.failures import speaks_plain, told_of_tls
 from kvstore.tls.transport import ServerTransport

@@ -19,7 +19,7 @@ from functools import partial
 from kvstore.errors import WrongRoute
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
-from kvstore.node.runtime.protocols import Lane, Transport
+from kvstore.runtime.protocols import Lane, Transport
 from kvstore.types import LogIndex, NodeId, ShardId, node_of
 from kvstore.wire.peer import IndexReply, IndexRequest
 

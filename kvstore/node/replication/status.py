@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping
 
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
-from kvstore.node.runtime.promises import Promise
-from kvstore.node.runtime.protocols import Lane, Timer, Transport
+from kvstore.runtime.promises import Promise
+from kvstore.runtime.protocols import Lane, Timer, Transport
 from kvstore.types import NodeId, ShardId, node_of
 from kvstore.wire.peer import LedShard, SnapshotFetch, StatusReply, StatusRequest
 

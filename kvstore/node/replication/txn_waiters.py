@@ -16,8 +16,9 @@ from typing import Final, NamedTuple
 
 from kvstore.errors import Overloaded, TxnConflict
 from kvstore.node.replication.calls import Call, Stage
-from kvstore.store import commands, txn_commands
-from kvstore.store.intents import Intents, keys_of
+from kvstore.store import commands
+from kvstore.store.txn import ops as txn_commands
+from kvstore.store.txn.intents import Intents, keys_of
 
 CALLS_MAX: Final = 4096
 BYTES_MAX: Final = 16 << 20

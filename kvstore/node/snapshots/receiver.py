@@ -20,7 +20,6 @@ from typing import NamedTuple
 import google_crc32c
 
 from kvstore.files import Files, is_full, join, parent
-from kvstore.node.runtime.protocols import Lane, Runtime, Timer, Transport
 from kvstore.node.snapshots.transfer import (
     Pace,
     SnapshotSettings,
@@ -30,6 +29,7 @@ from kvstore.node.snapshots.transfer import (
     total_bytes,
 )
 from kvstore.raft.messages import SnapshotMeta
+from kvstore.runtime.protocols import Lane, Runtime, Timer, Transport
 from kvstore.types import NodeId, ShardId
 from kvstore.wire import peer
 from kvstore.wire.snapshot_messages import (

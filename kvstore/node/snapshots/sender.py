@@ -15,9 +15,9 @@ from collections.abc import Callable
 import google_crc32c
 
 from kvstore.files import Files, join
-from kvstore.node.runtime.protocols import Lane, Runtime, Transport
 from kvstore.node.snapshots.transfer import Pace, SnapshotSettings, Yielding, chunk_count, chunk_length
 from kvstore.raft.messages import SnapshotMeta
+from kvstore.runtime.protocols import Lane, Runtime, Transport
 from kvstore.types import LogIndex, NodeId, ShardId, Term
 from kvstore.wire import peer
 from kvstore.wire.snapshot_messages import (

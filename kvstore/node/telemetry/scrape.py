@@ -8,8 +8,8 @@ from kvstore.http.server import HttpServer
 from kvstore.node.node import Node
 from kvstore.node.peers.links import PeerLinks
 from kvstore.node.replication.replica import Replica
-from kvstore.node.runtime.gc_pauses import GcPauses
 from kvstore.node.telemetry.metrics import NodeMetrics
+from kvstore.runtime.gc_pauses import GcPauses
 from kvstore.types import node_of
 
 

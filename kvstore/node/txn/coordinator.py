@@ -28,14 +28,15 @@ import msgspec
 from kvstore.errors import KvError, NoLeader, NotApplied, OutcomeUnknown, TxnConflict, Unavailable
 from kvstore.node.leases.keepalive import TIES_MAX, Leases
 from kvstore.node.replication.calls import Answer
-from kvstore.node.router import Router
-from kvstore.node.runtime.promises import Promise, gather, sleep, spawn
-from kvstore.node.runtime.protocols import Runtime
-from kvstore.store import commands, txn_commands
+from kvstore.node.replication.router import Router
+from kvstore.runtime.promises import Promise, gather, sleep, spawn
+from kvstore.runtime.protocols import Runtime
+from kvstore.store import commands
 from kvstore.store.identity import TxnIdentity
-from kvstore.store.key_commands import lease_of, tied
+from kvstore.store.kv.ops import lease_of, tied
 from kvstore.store.results import IDENTITY_MISMATCH, LOCKED, OK, REFUSED, error_of, is_of_txn
-from kvstore.store.transactions import COMMITTED, EARLIER, NO, UNDER_WAY, YES, Outcome, outcome_of
+from kvstore.store.txn import ops as txn_commands
+from kvstore.store.txn.apply import COMMITTED, EARLIER, NO, UNDER_WAY, YES, Outcome, outcome_of
 from kvstore.types import ShardId
 
 NOT_AFTER_MS: Final = 10_000

@@ -8,14 +8,14 @@ from typing import Any, Final
 
 from kvstore.errors import Overloaded, Unavailable
 from kvstore.http.messages import BodyStream
-from kvstore.node.router import Router
-from kvstore.node.runtime.protocols import Runtime
+from kvstore.node.replication.router import Router
 from kvstore.node.watch.feed import Feed
 from kvstore.node.watch.interests import Interest
 from kvstore.node.watch.lines import Event, Style
 from kvstore.node.watch.positions import At, behind, seal_all
 from kvstore.node.watch.source import Source
 from kvstore.node.watch.watcher import Listener, Part, Watcher
+from kvstore.runtime.protocols import Runtime
 from kvstore.types import ShardId
 from kvstore.wire.api import problem_document
 

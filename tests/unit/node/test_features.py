@@ -12,9 +12,10 @@ from kvstore.errors import Unsupported
 from kvstore.node import features
 from kvstore.node.features import LEVELS, NODE_PREFIX, SUPPORTED, Features
 from kvstore.raft.messages import Message
-from kvstore.store import commands, queries, txn_commands
+from kvstore.store import commands, queries
 from kvstore.store.apply import APPLY
-from kvstore.store.key_commands import PutOptions, RangeOptions
+from kvstore.store.kv.ops import PutOptions, RangeOptions
+from kvstore.store.txn import ops as txn_commands
 from kvstore.wal import Record
 from kvstore.wire.peer import PeerMessage
 

@@ -10,8 +10,8 @@ from kvstore.access.directory import EMPTY, ON
 from kvstore.access.tokens import hash_of
 from kvstore.errors import DiskFull
 from kvstore.node.health import JOIN_S, Health
-from kvstore.node.runtime.promises import spawn
-from kvstore.store.intents import Pending
+from kvstore.runtime.promises import spawn
+from kvstore.store.txn.intents import Pending
 from kvstore.types import META_SHARD, NodeId
 from tests.sim.script import N1, N2, N3, Script
 

@@ -9,8 +9,8 @@ import pytest
 
 from kvstore.errors import Corrupt, DiskFailed
 from kvstore.node.boot.identity import DirectoryRefused
-from kvstore.store.limits import StoreLimits
-from kvstore.store.memory import MemoryEngine, MemoryEngines
+from kvstore.store.engine.memory import MemoryEngine, MemoryEngines
+from kvstore.store.format.bounds import StoreLimits
 from kvstore.types import META_SHARD, NodeId, ReplicaId
 from kvstore.wire import peer
 from kvstore.wire.boot_messages import MEMBER

@@ -6,16 +6,11 @@ from pathlib import Path
 import pytest
 
 from kvstore.raft.messages import Configuration, Entry
-from kvstore.store import (
-    Machine,
-    StoreLimits,
-    commands,
-    lease_commands,
-    lock_commands,
-    sessions,
-    txn_commands,
-)
+from kvstore.store import Machine, StoreLimits, commands, sessions
 from kvstore.store.commands import Identity, Op
+from kvstore.store.leases import ops as lease_commands
+from kvstore.store.locks import ops as lock_commands
+from kvstore.store.txn import ops as txn_commands
 from kvstore.types import ReplicaId
 from tests.support.tablets import MakeTablet, Tablet
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from kvstore.errors import Compacted, Corrupt, RevisionInFuture
 from kvstore.store import StoreLimits, commands, queries
-from kvstore.store.compaction import Compaction
+from kvstore.store.kv.compaction import Compaction
 from kvstore.store.write_batch import WriteBatch
 from tests.support.tablets import MakeTablet, Tablet, make_engines
 

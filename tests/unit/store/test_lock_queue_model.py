@@ -12,8 +12,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import astuple
 
-from kvstore.store import commands, lock_commands, lock_queue
-from kvstore.store.lock_commands import Enter, Leave, Renew
+from kvstore.store import commands
+from kvstore.store.locks import ops as lock_commands
+from kvstore.store.locks import queue as lock_queue
+from kvstore.store.locks.ops import Enter, Leave, Renew
 from tests.support.shares import few
 from tests.support.tablets import Tablet, make_engines
 

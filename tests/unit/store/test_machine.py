@@ -13,8 +13,9 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from kvstore.errors import Corrupt, DiskFailed, DiskFull, Fatal
 from kvstore.raft import membership
 from kvstore.raft.messages import Configuration, Entry, SnapshotMeta
-from kvstore.store import Engines, Machine, StoreLimits, commands, keys, read_snapshot_meta
+from kvstore.store import Engines, Machine, StoreLimits, commands, read_snapshot_meta
 from kvstore.store.commands import Identity
+from kvstore.store.format import keys
 from kvstore.types import LogIndex, ReplicaId, Term
 from tests.support.tablets import VOTERS, MakeTablet, Tablet, make_engines
 

@@ -4,11 +4,11 @@ import pytest
 
 from kvstore.store import Engines, StoreLimits
 from kvstore.store.deadlines import Deadlines
-from kvstore.store.engine import Engine
-from kvstore.store.intents import Intents
-from kvstore.store.records import Meta
-from kvstore.store.restore import Restoring
+from kvstore.store.engine.interface import Engine
+from kvstore.store.format.records import Meta
+from kvstore.store.restore.apply import Restoring
 from kvstore.store.sessions import Sessions
+from kvstore.store.txn.intents import Intents
 from kvstore.store.write_batch import WriteBatch
 
 

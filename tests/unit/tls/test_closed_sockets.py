@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore.node.server import Server
+from kvstore.server.process import Server
 from kvstore.tls.certificates import Certificate, client_context
 from kvstore.tls.transport import ServerTransport
 from tests.support.certificates import Certificates

@@ -8,9 +8,9 @@ import pytest
 
 from kvstore.errors import NoLeader, Unavailable
 from kvstore.node.backup.cut import AGAIN_S, Stand, cut
-from kvstore.node.runtime.promises import Promise, spawn
+from kvstore.runtime.promises import Promise, spawn
 from kvstore.store.results import OK
-from kvstore.store.txn_commands import PAUSE
+from kvstore.store.txn.ops import PAUSE
 from kvstore.types import ShardId
 from tests.support.api_node import PaperRuntime
 from tests.support.scripted_shards import CLOCK_MS, Shards, X, Y, Z

@@ -13,10 +13,10 @@ from kvstore.node.disk.tablets import Opened, Tablets
 from kvstore.raft import RaftSettings
 from kvstore.raft.messages import NORMAL, Configuration, Entry, HardState, SnapshotMeta
 from kvstore.store import commands
-from kvstore.store.engine import Engine
+from kvstore.store.engine.interface import Engine
+from kvstore.store.engine.memory import MemoryEngines
+from kvstore.store.engine.rocks import RocksEngines
 from kvstore.store.machine import Machine
-from kvstore.store.memory import MemoryEngines
-from kvstore.store.rocks import RocksEngines
 from kvstore.types import Incarnation, LogIndex, NodeId, ReplicaId, ShardId, Term
 from kvstore.wal import Key, Recovered, RecoveredReplica, ShardCreated, SnapshotInstalled
 from kvstore.wire.boot_messages import ShardPlan

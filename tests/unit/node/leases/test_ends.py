@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 
 from kvstore.node.leases.keepalive import Leases
-from kvstore.node.runtime.promises import spawn
-from kvstore.store import commands, lease_commands
+from kvstore.runtime.promises import spawn
+from kvstore.store import commands
+from kvstore.store.leases import ops as lease_commands
 from tests.support.host_group import N1, N2, HostedNode, HostGroup
 from tests.support.shares import few
 

@@ -7,7 +7,7 @@ import pytest
 from kvstore.errors import Compacted
 from kvstore.node.meta.cluster_map import ClusterMap, Wish, encode, wish_key
 from kvstore.node.meta.follower import FILE
-from kvstore.node.runtime.promises import spawn
+from kvstore.runtime.promises import spawn
 from kvstore.store import queries
 from kvstore.types import META_SHARD, NodeId, ShardId
 from tests.sim.script import N1, Script

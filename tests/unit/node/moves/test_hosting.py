@@ -12,7 +12,7 @@ from kvstore.node.features import Features
 from kvstore.node.moves.hosting import Hosting
 from kvstore.node.repair.quarantine import Quarantine
 from kvstore.raft.messages import Configuration
-from kvstore.store.memory import MemoryEngines
+from kvstore.store.engine.memory import MemoryEngines
 from kvstore.types import Incarnation, NodeId, ReplicaId, ShardId
 from kvstore.wal import Quarantined, Recovered, RecoveredReplica, ShardCreated, ShardDestroyed
 from kvstore.wire import peer

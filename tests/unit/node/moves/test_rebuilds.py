@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvstore.errors import InvalidArgument, Unavailable
-from kvstore.node.view import check_lost, newest_on, pending_on
 from kvstore.raft.messages import Configuration
+from kvstore.service.admin import check_lost, newest_on, pending_on
 from kvstore.types import LogIndex, NodeId, ReplicaId, Term
 from kvstore.wire.peer import LedShard, StatusReply
 from tests.unit.node.moves.groups import LEARNING, N1, NEW, OLD, SHARD, SWAPPED, THREE

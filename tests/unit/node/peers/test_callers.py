@@ -1,7 +1,7 @@
 """Which accepted socket is a peer's link, and which process is the peer."""
 
 from kvstore.node.peers.callers import SOCKETS_PER_LANE_MAX, Caller, Callers
-from kvstore.node.runtime.protocols import Lane
+from kvstore.runtime.protocols import Lane
 from kvstore.wire.peer import PROTOCOL, Hello, NodeAddress
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from kvstore.node.features import Features
 from kvstore.node.peers.handshake import Addresses, Handshake
-from kvstore.node.runtime.protocols import Lane
+from kvstore.runtime.protocols import Lane
 from kvstore.types import NodeId
 from kvstore.wire.peer import PROTOCOL, Hello, NodeAddress
 

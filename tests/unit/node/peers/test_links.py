@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.node.peers.handshake import Addresses, Handshake
 from kvstore.node.peers.links import PATH, STRANGERS_MAX, LinkSettings, PeerLinks
-from kvstore.node.runtime.protocols import Lane
+from kvstore.runtime.protocols import Lane
 from kvstore.types import NodeId
 from kvstore.wire.peer import AddressBook, Hello, Refusal, decode, encode
 from tests.support.http_socket import until

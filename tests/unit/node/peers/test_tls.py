@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.node.peers.links import LinkTls
-from kvstore.node.runtime.protocols import Lane
+from kvstore.runtime.protocols import Lane
 from kvstore.tls.certificates import Certificate, Files
 from kvstore.types import NodeId
 from tests.support.certificates import Certificates

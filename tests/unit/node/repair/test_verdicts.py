@@ -14,8 +14,8 @@ from kvstore.node.disk.tablets import Tablets
 from kvstore.node.repair import verdicts
 from kvstore.raft.messages import NORMAL, Configuration, Entry, SnapshotMeta
 from kvstore.store import commands
+from kvstore.store.engine.memory import MemoryEngines
 from kvstore.store.machine import Machine
-from kvstore.store.memory import MemoryEngines
 from kvstore.types import Incarnation, LogIndex, NodeId, ReplicaId, ShardId, Term
 from kvstore.wal import (
     Entries,

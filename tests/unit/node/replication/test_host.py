@@ -13,9 +13,9 @@ from kvstore.errors import Corrupt, DiskFull, Fatal, NoLeader, OutcomeUnknown, U
 from kvstore.node.replication import host as host_module
 from kvstore.node.replication.host import HostSettings
 from kvstore.node.replication.replica import Replica, ReplicaLimits
-from kvstore.node.runtime.protocols import Lane
 from kvstore.raft import Core
 from kvstore.raft.messages import AppendReply, AppendRequest, Entry, Heartbeat, Message, VoteReply
+from kvstore.runtime.protocols import Lane
 from kvstore.store import commands
 from kvstore.store.machine import Machine
 from kvstore.types import Incarnation, LogIndex, NodeId, ReplicaId, ShardId, Term

@@ -26,8 +26,8 @@ from kvstore.node.replication.replica import Replica, ReplicaLimits
 from kvstore.raft import Core, ProposalDropped
 from kvstore.raft.messages import CONFIGURATION, NORMAL, Configuration, Entry, Ready, SnapshotMeta
 from kvstore.store import commands
+from kvstore.store.engine.memory import MemoryEngines
 from kvstore.store.machine import Machine
-from kvstore.store.memory import MemoryEngines
 from kvstore.store.results import CommandResult
 from kvstore.types import Incarnation, LogIndex, ReplicaId, ShardId, Term
 from tests.support.raft_core import campaign, make_core, settled_leader, work

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.node.replication.status import ASK_S, Status
-from kvstore.node.runtime.promises import Promise
+from kvstore.runtime.promises import Promise
 from kvstore.store import commands
 from kvstore.types import NodeId, ReplicaId
 from kvstore.wire.peer import StatusReply

@@ -8,8 +8,9 @@ from kvstore.errors import KvError, Overloaded, TxnConflict
 from kvstore.node.replication import txn_waiters as held
 from kvstore.node.replication.calls import Call, Stage
 from kvstore.node.replication.txn_waiters import TxnWaiters
-from kvstore.store import MemoryEngines, commands, txn_commands
-from kvstore.store.intents import Intents, Lock, Pending
+from kvstore.store import MemoryEngines, commands
+from kvstore.store.txn import ops as txn_commands
+from kvstore.store.txn.intents import Intents, Lock, Pending
 from kvstore.types import ShardId
 from tests.support.sim_files import SimFiles
 

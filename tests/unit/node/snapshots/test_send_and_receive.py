@@ -10,11 +10,11 @@ import msgspec
 import pytest
 
 from kvstore.files import OsFiles
-from kvstore.node.runtime.protocols import Lane
 from kvstore.node.snapshots.receiver import SnapshotReceiver
 from kvstore.node.snapshots.sender import SnapshotSender
 from kvstore.node.snapshots.transfer import SnapshotSettings, Yielding
 from kvstore.raft.messages import Configuration, SnapshotMeta
+from kvstore.runtime.protocols import Lane
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, Term
 from kvstore.wire.peer import PeerMessage, decode, encode
 from kvstore.wire.snapshot_messages import (

@@ -10,12 +10,12 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from kvstore.http.server import HttpServer
 from kvstore.node.certificates import NodeCertificates
-from kvstore.node.measures import Histogram
 from kvstore.node.peers.links import LinkCounters
-from kvstore.node.runtime.gc_pauses import GcPauses
 from kvstore.node.telemetry import metrics as metrics_module
-from kvstore.node.telemetry.metrics import Number
+from kvstore.runtime.metrics import Number
 from kvstore.node.telemetry.scrape import scraper
+from kvstore.runtime.gc_pauses import GcPauses
+from kvstore.runtime.measures import Histogram
 from kvstore.tls.dates import Dates, Period
 from kvstore.types import NodeId
 from tests.sim.script import N1, N2, N3, Script

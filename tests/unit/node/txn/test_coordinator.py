@@ -14,13 +14,13 @@ from kvstore.errors import (
     Overloaded,
     TxnConflict,
 )
-from kvstore.node.runtime.promises import Promise, spawn
 from kvstore.node.txn.coordinator import FINISH_EVERY_S, NOT_AFTER_MS, RESEND_S, Done, Plan, Transactions
+from kvstore.runtime.promises import Promise, spawn
 from kvstore.store import commands
 from kvstore.store.commands import Identity
 from kvstore.store.results import NOT_A_NUMBER, OK, REFUSED
-from kvstore.store.transactions import COMMITTED, EARLIER, NO, UNDER_WAY, YES
-from kvstore.store.txn_commands import DECIDE, FINISH, PREPARE
+from kvstore.store.txn.apply import COMMITTED, EARLIER, NO, UNDER_WAY, YES
+from kvstore.store.txn.ops import DECIDE, FINISH, PREPARE
 from kvstore.types import ShardId
 from tests.support.api_node import PaperRuntime
 from tests.support.scripted_shards import CLOCK_MS, Shards, X, Y, Z, results_of

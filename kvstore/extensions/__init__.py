@@ -1,0 +1,1 @@
+"""Applications that run inside a node: rate limits, caches and experiments."""

@@ -1,0 +1,1 @@
+"""Caches in the memory of the shard leaders."""

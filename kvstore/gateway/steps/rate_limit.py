@@ -1,0 +1,107 @@
+"""Who asks too often: by address in this process, and by the policies and tokens of the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Any
+
+from kvstore.apps.limiter import Limiter
+from kvstore.apps.verdict import Verdict
+from kvstore.errors import Unavailable
+from kvstore.gateway.call import Call
+from kvstore.gateway.problems import CallerGone, LimitReached, StoreUnavailable
+from kvstore.gateway.store import Store
+from kvstore.limiter.limit import Algorithm
+from kvstore.limiter.policy import parse_rate
+from kvstore.limiter.subject import caller, subject_of
+from kvstore.runtime.promises import Promise
+
+
+class AddressLimit:
+    """Comes before everything that costs more, for callers who are nobody yet."""
+
+    def __init__(self, limit: str) -> None:
+        self.limit = limit
+        is_exact = parse_rate({"rate": limit}).algorithm is Algorithm.SLIDING_LOG
+        self._limiter = Limiter(limit if is_exact else {"rate": limit, "algorithm": "sliding-counter"})
+
+    def __call__(self, call: Call) -> None:
+        """Raises: LimitReached."""
+        verdict = self._limiter.judge(subject_of("ip", caller(ip=call.address)) or "")
+        if not verdict.allowed:
+            after_s = max(1, -(-verdict.retry_after_ms // 1000))
+            raise LimitReached("too many requests came from this address", {"Retry-After": str(after_s)})
+
+
+class SharedLimits:
+    """One check of the cluster for all policies that count the request, and the limit of its token."""
+
+    def __init__(self, store: Store, call_later: Callable[..., Any]) -> None:
+        self._store = store
+        self._call_later = call_later
+        self.knows_policies = True
+        """False while requests pass because the store has never answered."""
+
+    def __call__(self, call: Call) -> Promise[None] | None:
+        """Raises, or the promise fails with: LimitReached, StoreUnavailable."""
+        who, token = call.principal, call.token
+        user, tier = (None, None) if who is None else (_encodable(who.subject), _encodable(who.tier) or None)
+        key, own = (None, ()) if token is None else (token.record.api_key, token.limits)
+        limiter, endpoint = self._store.limiter, call.endpoint
+        verdict = limiter.check_here(
+            user=user, key=key, ip=call.address, endpoint=endpoint, tier=tier, own=own
+        )
+        if verdict is not None:
+            _admit(call, verdict)
+            return None
+        admitted: Promise[None] = Promise()
+        call.on_gone = lambda: admitted.fail(CallerGone("the caller left while its limits were checked"))
+        checking = limiter.check(user=user, key=key, ip=call.address, endpoint=endpoint, tier=tier, own=own)
+        self._store.run(checking).on_done(lambda checked: self._checked(call, checked, admitted))
+        return admitted
+
+    def _checked(self, call: Call, checked: Promise[Verdict], admitted: Promise[None]) -> None:
+        if isinstance(checked.error, Unavailable):
+            self.knows_policies = False
+            admitted.resolve(None)  # the policies were never read: there is nothing to judge by
+            return
+        self.knows_policies = True
+        if not self._store.limiter.is_in_contact:
+            self._store.report(
+                "the store gave no verdict on limits: each policy does what its on_outage says"
+            )
+        try:
+            verdict = checked.result()
+            _admit(call, verdict)
+        except Exception as error:  # noqa: BLE001 - handed to whoever answers the call
+            admitted.fail(error)
+        else:
+            if verdict.delay:
+                self._call_later(verdict.delay, admitted.resolve, None)
+            else:
+                admitted.resolve(None)
+
+
+def _encodable(claim: str) -> str:
+    """The JSON of a token may hold half of a surrogate pair, which the store cannot be sent."""
+    return claim if claim.isascii() else claim.encode("utf-8", "backslashreplace").decode()
+
+
+def _admit(call: Call, verdict: Verdict) -> None:
+    if verdict.allowed:
+        call.answer_fields = _header_lines(verdict)
+        return
+    if verdict.is_outage:
+        raise StoreUnavailable("rate limits cannot be checked at the moment", retry_after=1)
+    names = [each.policy for each in verdict.judged if not each.verdict.allowed]
+    headers = {name: value for name, value in verdict.headers.items() if name != "Cache-Control"}
+    raise LimitReached(
+        f"the limit of {' and '.join(names)} is reached", headers, **{"violated-policies": names}
+    )
+
+
+@lru_cache(1024)
+def _header_lines(verdict: Verdict) -> str:
+    """All requests that are admitted from one allowance have the same verdict."""
+    return "".join(f"{name}: {value}\r\n" for name, value in verdict.headers.items())

@@ -1,0 +1,90 @@
+"""From "member" to hosting: what a later start rests on is written down before any replica speaks.
+
+That is where everybody is, what the cluster was founded with, and for how long this node promises not to
+vote. The last one binds the next life too: started again with a shorter `timeouts.election_ms_min`, it waits
+until the old promise is over.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any
+
+from msgspec.structs import replace
+
+from kvstore.config import Config, agreed_facts, as_text, config_hash
+from kvstore.errors import Fatal
+from kvstore.node.boot.founding import in_force
+from kvstore.node.boot.identity import DataDirectory
+from kvstore.node.peers.handshake import Addresses
+from kvstore.runtime.protocols import Runtime
+
+log = logging.getLogger(__name__)
+
+
+class Settling:
+    """`written` is the configuration as its file says, `held` the one that this process runs with."""
+
+    def __init__(
+        self, written: Config, held: Config, directory: DataDirectory, addresses: Addresses, runtime: Runtime
+    ) -> None:
+        self._written = written
+        self._held = held
+        self._directory = directory
+        self._addresses = addresses
+        self._runtime = runtime
+
+    def check(self) -> None:
+        """The cluster may have been founded while this node, which had only heard of the proposal, was
+        restarted with another file.
+
+        Raises:
+            Fatal: the cluster is not what this process was started for.
+        """
+        if in_force(self._held, self._directory.identity)[0] != self._held:
+            raise Fatal(f"{self._held.file} was changed during the first boot: start this node again")
+
+    def write_down(self, go_on: Callable[[], None]) -> None:
+        """Call `go_on` once all is durable; at once if it was already."""
+        identity = self._directory.identity
+        if replace(identity, **self._fields()) == identity:
+            go_on()
+            return
+
+        def saved(result: Any, error: BaseException | None) -> None:
+            self._on_saved(result, error)
+            go_on()
+
+        def save() -> None:
+            fields = self._fields()
+            self._runtime.in_thread(lambda: self._directory.save_with(**fields), saved, lane="files")
+
+        if self._written.timeouts.election_ms_min < identity.election_ms:
+            log.info("waits %d ms: it may have promised not to vote for so long", identity.election_ms)
+            self._runtime.call_later(identity.election_ms / 1000, save)
+        else:
+            save()
+
+    def _fields(self) -> dict[str, Any]:
+        identity = self._directory.identity
+        assert identity.accepted is not None, "a member knows its plan"
+        founded = identity.founded
+        if not founded and identity.accepted.config_hash == config_hash(self._written):
+            founded = as_text(agreed_facts(self._written))
+        return {
+            "addresses": self._addresses.all(),
+            "founded": founded,
+            "election_ms": self._written.timeouts.election_ms_min,
+        }
+
+    def save_addresses(self) -> None:
+        book = self._addresses.all()
+        self._runtime.in_thread(
+            lambda: self._directory.save_with(addresses=book), self._on_saved, lane="files"
+        )
+
+    def _on_saved(self, _result: Any, error: BaseException | None) -> None:
+        if error is not None:
+            # A full disk must not keep a node from serving what it has.
+            log.warning("identity of %s could not be written: %s", self._directory.path, error)

@@ -1,0 +1,304 @@
+"""Recovers all shards without a majority, in steps that may be repeated: plan, take, settle, open.
+
+    take      the meta shard first, where the dead nodes are removed for ever; then each other shard goes on
+              from one copy, closed
+    settle    transactions over several shards are decided, and those named that are torn
+    open      all shards serve
+
+Nothing is remembered here. What is done shows in the shards, so that after a crash of anybody the same steps
+go on, from any node.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from kvstore.errors import InvalidArgument, NodeRefused, NotReady, Unsupported
+from kvstore.node.features import WISH_PREFIX
+from kvstore.node.majority_loss.copies import Copies
+from kvstore.node.majority_loss.plan import Loss, homes_without, losses
+from kvstore.node.majority_loss.transactions import Known, Ledger, Torn, questions, settle
+from kvstore.node.meta.cluster_map import (
+    JOINING,
+    REMOVED,
+    ClusterMap,
+    Wish,
+    decode_node,
+    decode_wish,
+    encode,
+    node_key,
+    wish_key,
+)
+from kvstore.node.meta.records import MetaRecords
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.router import Router
+from kvstore.runtime.promises import gather, sleep, spawn
+from kvstore.store import commands
+from kvstore.store.majority_loss.ops import EndRecovery, Settle
+from kvstore.store.restore.apply import SETTLING
+from kvstore.store.results import error_of
+from kvstore.store.txn.apply import COMMITTED, YES
+from kvstore.store.txn.ops import Ask
+from kvstore.types import META_SHARD, NodeId, ShardId, node_of
+from kvstore.wire.peer import Copy
+
+log = logging.getLogger(__name__)
+
+LOOK_S: Final = 0.1
+ROWS: Final = 2_000
+OPS_MAX: Final = 500
+"""Decisions in one command."""
+NAMED_MAX: Final = 1_000
+"""Torn transactions whose keys are looked up."""
+
+
+class Plan(NamedTuple):
+    losses: list[Loss]
+    """The meta shard first."""
+    unsettled: list[ShardId]
+    """Shards that an earlier run has left closed."""
+
+
+class TornKeys(NamedTuple):
+    torn: Torn
+    keys: list[bytes]
+    """What it has written, as far as that is known."""
+
+
+class Recovery:
+    """`shards` are the data shards."""
+
+    def __init__(
+        self,
+        cluster_map: ClusterMap,
+        host: Host,
+        router: Router,
+        records: MetaRecords,
+        copies: Copies,
+        shards: Sequence[ShardId],
+    ) -> None:
+        self._map = cluster_map
+        self._host = host
+        self._router = router
+        self._records = records
+        self._copies = copies
+        self._shards = shards
+
+    # ---- plan ------------------------------------------------------------------------------------
+
+    async def plan(self, dead: Collection[NodeId], deadline: float) -> Plan:
+        """Changes nothing.
+
+        Raises: InvalidArgument, for a node that there is not; NodeRefused, if a dead node answers, or one
+        that
+            is not dead does not; NotReady, while some shard may still find a leader; Unsupported."""
+        if WISH_PREFIX in self._host.features.meta_keys:
+            raise Unsupported("recovery needs feature level 1, and this cluster was never upgraded to it")
+        self._check_named(dead)
+        while True:
+            copies = await self._copies.ask(self._map.running())
+            self._check_answers(dead, copies)
+            found = losses((META_SHARD, *self._shards), copies)
+            hopeful = [
+                each.shard
+                for each in found
+                if any(copy.hears_leader for copy in (each.copy, *each.others) if copy is not None)
+            ]
+            if not hopeful:
+                break
+            if self._host.runtime.now() + LOOK_S > deadline:
+                raise NotReady(f"{_names(hopeful)} has heard a leader just now", retry_after=1)
+            await sleep(self._host.runtime, LOOK_S)
+        settling = {copy.shard for rows in copies.values() for copy in rows if copy.is_settling}
+        return Plan(found, sorted(settling - {each.shard for each in found}))
+
+    def _check_named(self, dead: Collection[NodeId]) -> None:
+        strangers = sorted({*dead} - self._map.nodes.keys())
+        if not dead or strangers:
+            known = ", ".join(self._map.running())
+            what = f"there is no node {strangers[0]}" if strangers else "name the nodes that are dead"
+            raise InvalidArgument(f"{what}: {known} are in the cluster")
+        if self._host.me in dead:
+            raise NodeRefused(f"{self._host.me} answers this request: it is not dead")
+
+    def _check_answers(self, dead: Collection[NodeId], copies: Mapping[NodeId, Sequence[Copy]]) -> None:
+        up = sorted({*dead} & copies.keys())
+        if up:
+            raise NodeRefused(f"{', '.join(up)} answers: switch it off for good, or do not name it dead")
+        silent = [
+            node
+            for node in self._map.running()
+            if node not in copies and node not in dead and self._map.nodes[node].state != JOINING
+        ]
+        if silent:
+            raise NodeRefused(
+                f"{', '.join(silent)} does not answer, and may have better copies: start it, or name it dead"
+            )
+
+    # ---- take ------------------------------------------------------------------------------------
+
+    async def take(self, dead: Collection[NodeId], revision: int, deadline: float) -> Plan:
+        """Have every lost shard go on from one copy, and remove the dead nodes. Where none is lost nothing is
+        done.
+
+        Raises: as `plan`; NodeRefused, if a shard has no copy left; Unavailable, if a node can not take one;
+            NoLeader, OutcomeUnknown: ask again."""
+        plan = await self.plan(dead, deadline)
+        gone = [each.shard for each in plan.losses if each.copy is None]
+        if gone:
+            raise NodeRefused(
+                f"no copy is left of {_names(gone)}: only a backup brings the store back", shards=gone
+            )
+        if not plan.losses:
+            return plan
+        by_shard = {each.shard: each for each in plan.losses}
+        if META_SHARD in by_shard:
+            await self._take_one(by_shard[META_SHARD], revision, deadline)
+        for node in sorted(dead):
+            await self._remove(node, deadline)
+        await gather(
+            [
+                spawn(self._wish(shard, dead, by_shard.get(shard), deadline))
+                for shard in (META_SHARD, *self._shards)
+            ]
+        )
+        await gather(
+            [spawn(self._take_one(each, 0, deadline)) for each in plan.losses if each.shard != META_SHARD]
+        )
+        return plan
+
+    async def _take_one(self, loss: Loss, revision: int, deadline: float) -> None:
+        assert loss.copy is not None, "no copy, no heir"
+        heir, shard = loss.heir, loss.shard
+        others = [node_of(each.replica) for each in loss.others]
+        await self._copies.take(others, shard, heir, revision, deadline)
+        await self._copies.take([node_of(heir)], shard, heir, revision, deadline)
+        # It has a leader once it answers.
+        await self._router.read(shard, ("restore",), "linearizable", deadline)
+
+    async def _remove(self, node: NodeId, deadline: float) -> None:
+        """None of its replicas may ever speak again: two of them could make a majority of old members."""
+
+        def wanted(held: bytes | None) -> bytes | None:
+            record = self._map.nodes[node] if held is None else decode_node(held)
+            if record.state == REMOVED:
+                return None
+            return encode(replace(record, state=REMOVED, is_leaving=False))
+
+        await self._records.replace(node_key(node), wanted, deadline)
+
+    async def _wish(
+        self, shard: ShardId, dead: Collection[NodeId], loss: Loss | None, deadline: float
+    ) -> None:
+        def wanted(held: bytes | None) -> bytes | None:
+            homes = self._router.homes.get(shard, ()) if held is None else decode_wish(held).homes
+            left = homes_without(homes, dead, loss)
+            return None if left == homes or not left else encode(Wish(left))
+
+        await self._records.replace(wish_key(shard), wanted, deadline)
+
+    # ---- settle ----------------------------------------------------------------------------------
+
+    async def settle(self, deadline: float) -> list[TornKeys]:
+        """Decide what is undecided in the closed shards; the transactions that are torn.
+
+        Raises: NoLeader, OutcomeUnknown: ask again."""
+        closed = await self._closed(deadline)
+        if not closed:
+            return []
+        ledgers = dict(
+            zip(
+                self._shards,
+                await gather([spawn(self._ledger(shard, deadline)) for shard in self._shards]),
+                strict=True,
+            )
+        )
+        asked: dict[ShardId, list[Ask]] = {}
+        for shard, question in questions(ledgers):
+            asked.setdefault(shard, []).append(question)
+        await gather([spawn(self._ask(ledgers[shard], shard, ops, deadline)) for shard, ops in asked.items()])
+        found = settle(ledgers)
+        await gather(
+            [
+                spawn(self._write(shard, Settle(closed[shard], list(ops[first : first + OPS_MAX])), deadline))
+                for shard, ops in found.ops.items()
+                for first in range(0, len(ops), OPS_MAX)
+            ]
+        )
+        rows = [
+            TornKeys(each, await self._keys_of(each, deadline) if number < NAMED_MAX else [])
+            for number, each in enumerate(found.torn)
+        ]
+        for torn, keys in rows:
+            log.warning(
+                "transaction=%s is torn: done in shards %s, lost in %s, keys %s",
+                torn.txid.hex(),
+                list(torn.done),
+                torn.lost,
+                keys,
+            )
+        return rows
+
+    async def _closed(self, deadline: float) -> dict[ShardId, bytes]:
+        """Shards that wait for the settlement, with the id of their recovery."""
+        reads = [self._router.read(shard, ("restore",), "linearizable", deadline) for shard in self._shards]
+        stands = zip(self._shards, await gather(reads), strict=True)
+        return {shard: stand.value[0] for shard, stand in stands if stand.value[1] == SETTLING}
+
+    async def _ledger(self, shard: ShardId, deadline: float) -> Ledger:
+        known: dict[bytes, Known] = {}
+        after = b""
+        while True:
+            answer = await self._router.read(shard, ("txns", after, ROWS), "linearizable", deadline)
+            clock_ms, rows, has_more = answer.value
+            known |= {txid: Known(state, participants, detail) for txid, state, participants, detail in rows}
+            if not has_more:
+                return Ledger(answer.clock_ms if clock_ms is None else clock_ms, clock_ms is not None, known)
+            after = rows[-1][0]
+
+    async def _ask(self, ledger: Ledger, shard: ShardId, questions: list[Ask], deadline: float) -> None:
+        for question in questions:
+            _, state, *rest = await self._write(shard, question, deadline)
+            detail = [rest[0][3], rest[0][1]] if state == COMMITTED else rest[0] if state == YES else None
+            ledger.known[question.txid] = Known(state, [], detail)
+
+    async def _write(self, shard: ShardId, op: commands.Op, deadline: float) -> list[Any]:
+        answer = await self._router.write(shard, commands.encode(None, (op,)), True, deadline)
+        result: list[Any] = answer.result.results[0]
+        refusal = error_of(result)
+        if refusal is not None:
+            raise refusal
+        return result
+
+    async def _keys_of(self, torn: Torn, deadline: float) -> list[bytes]:
+        found: set[bytes] = set()
+        for shard, revision in torn.done.items():
+            if revision:
+                answer = await self._router.read(shard, ("written", revision), "linearizable", deadline)
+                found.update(answer.value)
+        return sorted(found)
+
+    # ---- open ------------------------------------------------------------------------------------
+
+    async def open(self, revision: int, deadline: float) -> list[ShardId]:
+        """Have all closed shards serve. Only after `settle`.
+
+        Raises: NoLeader, OutcomeUnknown: ask again."""
+        closed = await self._closed(deadline)
+        await gather(
+            [
+                spawn(self._write(shard, EndRecovery(recovery_id, revision), deadline))
+                for shard, recovery_id in closed.items()
+            ]
+        )
+        return sorted(closed)
+
+
+def _names(shards: Sequence[ShardId]) -> str:
+    names = ["the meta shard" if shard == META_SHARD else f"shard {shard}" for shard in shards]
+    more = f" and {len(names) - 5} more" if len(names) > 5 else ""
+    return ", ".join(names[:5]) + more

@@ -1,0 +1,85 @@
+"""An administrator whom an operator has entered beside the data of a stopped node, for want of a token that
+works.
+
+Who can write there could read all data too, so that nothing is given away. The node makes the change like any
+other, in the meta shard, once it is up and the cluster answers.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+import msgspec
+
+from kvstore.errors import KvError
+from kvstore.files import Files, join, read_atomic
+from kvstore.node.boot.sealed import seal, unseal
+from kvstore.node.meta.access import Access
+from kvstore.node.meta.audit import audit
+from kvstore.runtime.promises import spawn
+from kvstore.runtime.protocols import Runtime
+
+log = logging.getLogger(__name__)
+
+FILE: Final = "new_admin"
+MAGIC: Final = b"KVNA"
+WRITE_S: Final = 5.0
+RETRY_S: Final = 0.5
+
+
+class NewAdmin(msgspec.Struct, frozen=True):
+    name: str
+    tokens: dict[str, str]
+    """SHA-256 by id."""
+
+
+_encode = msgspec.json.Encoder().encode
+_decode = msgspec.json.Decoder(NewAdmin).decode
+
+
+def leave(files: Files, data: str, admin: NewAdmin) -> None:
+    """For the next start of the node, whose data directory the caller holds. Raises: OSError, Fatal."""
+    files.write_atomic(join(data, FILE), seal(MAGIC, _encode(admin)))
+
+
+class AdminEntry:
+    """Enters whoever was left, until it has succeeded."""
+
+    def __init__(self, access: Access, runtime: Runtime, files: Files, data: str) -> None:
+        self._access = access
+        self._runtime = runtime
+        self._files = files
+        self._path = join(data, FILE)
+
+    def start(self) -> None:
+        if not self._files.exists(self._path):
+            return
+        body = unseal(MAGIC, read_atomic(self._files, self._path))
+        if body is None:
+            log.warning("%s is damaged and left out: enter the administrator again", self._path)
+            return
+        self._enter(_decode(body))
+
+    def _enter(self, admin: NewAdmin) -> None:
+        async def write() -> None:
+            deadline = self._runtime.now() + WRITE_S
+            await self._access.change(lambda held: held.with_admin(admin.name, admin.tokens), deadline)
+
+        def done(error: BaseException | None) -> None:
+            if isinstance(error, KvError):
+                log.info("the new administrator is not entered yet: %s", error)
+                self._runtime.call_later(RETRY_S, self._enter, admin)
+            elif error is not None:
+                raise error
+            else:
+                audit("admin reset", "", self._path, subject=admin.name, tokens=sorted(admin.tokens))
+                self._runtime.in_thread(lambda: self._files.remove(self._path), self._removed, lane="files")
+
+        spawn(write()).on_done(lambda outcome: done(outcome.error))
+
+    def _removed(self, _result: object, error: BaseException | None) -> None:
+        if error is not None:
+            log.warning(
+                "%s could not be removed, and is entered again at the next start: %s", self._path, error
+            )

@@ -1,0 +1,287 @@
+"""What all handlers share: the router, the view of the cluster, limits, and how answers are made."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any
+
+import msgspec
+from multidict import istr
+
+from kvstore import config
+from kvstore.access.tokens import claimed_user
+from kvstore.errors import KvError, NotReady, OutcomeUnknown, Unauthenticated, WrongRoute
+from kvstore.extensions.caches.service import Caches
+from kvstore.extensions.experiments.service import Experiments
+from kvstore.extensions.limits.service import Limits
+from kvstore.http.messages import JSON, MSGPACK, Headers, Request, Response
+from kvstore.node.backup.cut import Stand
+from kvstore.node.leases.keepalive import Leases
+from kvstore.node.meta.access import Access, Credentials
+from kvstore.node.replication.router import Router
+from kvstore.node.telemetry.metrics import NodeMetrics
+from kvstore.node.txn.coordinator import Transactions
+from kvstore.node.watch import Watches
+from kvstore.runtime.promises import Promise, spawn
+from kvstore.runtime.protocols import Runtime
+from kvstore.runtime.turns import Turns
+from kvstore.service.cluster_state import ClusterView
+from kvstore.store import commands
+from kvstore.types import ShardId
+from kvstore.wire import api
+
+log = logging.getLogger(__name__)
+
+_encode_json = msgspec.json.Encoder().encode
+_encode_msgpack = msgspec.msgpack.Encoder().encode
+
+CONSISTENCIES = ("linearizable", "lease", "stale")
+
+
+AUTHORIZATION = istr("Authorization")
+_SCHEMES = b'WWW-Authenticate: Bearer realm="kvstore"\r\nWWW-Authenticate: Basic realm="kvstore"\r\n'
+
+
+def credentials_of(request: Request) -> Credentials:
+    return request.headers.get(AUTHORIZATION), request.client_name, request.address
+
+
+class ApiSettings(msgspec.Struct, frozen=True):
+    limits: config.Limits = config.Limits()
+    request_s: float = 5.0
+    """Deadline of a request without KV-Timeout."""
+    session_window: int = 1024
+    session_lifetime_s: float = 600.0
+    cluster: str = ""
+    version: str = "0"
+    is_tls: bool = False
+    """Clients may have come by TLS."""
+
+
+class Context:
+    """One per node. `now` is `Runtime.now`: deadlines are absolute in it."""
+
+    __slots__ = (
+        "_fresh",
+        "_next_id",
+        "_prefix",
+        "_secret",
+        "access",
+        "answers_bytes",
+        "caches",
+        "call_soon",
+        "cut",
+        "deadline_s",
+        "experiments",
+        "handle",
+        "key_bytes_max",
+        "leases",
+        "limits",
+        "metrics",
+        "now",
+        "rate_limits",
+        "router",
+        "settings",
+        "shard_of",
+        "transactions",
+        "turns",
+        "view",
+        "watches",
+    )
+
+    def __init__(
+        self,
+        router: Router,
+        view: ClusterView,
+        runtime: Runtime,
+        settings: ApiSettings,
+        metrics: NodeMetrics,
+        id_prefix: str,
+        secret: bytes,
+        leases: Leases,
+        watches: Watches,
+        transactions: Transactions,
+        rate_limits: Limits,
+        experiments: Experiments,
+        caches: Caches,
+        cut: Callable[[float], Awaitable[dict[ShardId, Stand]]],
+        handle: Callable[[Request], None],
+        access: Access,
+    ) -> None:
+        self.router = router
+        self.watches = watches
+        self.shard_of = router.shard_of
+        self.leases = leases
+        self.view = view
+        self.now = runtime.now
+        self.call_soon = runtime.call_soon
+        self.turns = Turns(runtime)
+        self.settings = settings
+        self.limits = settings.limits
+        self.key_bytes_max = settings.limits.key_bytes_max
+        self.deadline_s = settings.request_s
+        self.metrics = metrics
+        self._prefix = id_prefix.encode()
+        self._next_id = 0
+        self._secret = secret
+        self.transactions = transactions
+        self.rate_limits = rate_limits
+        self.experiments = experiments
+        self.caches = caches
+        self.cut = cut
+        """Takes the deadline; see `node.backup.cut`."""
+        self.handle = handle
+        """The entry for all requests, for those that come inside another."""
+        self.access = access
+        self.answers_bytes = 0
+        """Of values that were read for answers and are not sent yet (`answers.py`)."""
+        self._fresh = 0
+
+    def fresh_bytes(self, count: int) -> bytes:
+        """Up to 64 bytes that nobody has seen or can guess."""
+        self._fresh += 1
+        return hashlib.blake2b(b"%d" % self._fresh, key=self._secret, digest_size=count).digest()
+
+    # --- of a request -----------------------------------------------------------------------------
+
+    def take_request_id(self, headers: Headers) -> bytes:
+        """The caller's id if it is sane, else one of ours: unique by the process' prefix and a count."""
+        given = api.request_id_of(headers)
+        if given is not None:
+            return given.encode()
+        self._next_id += 1
+        return b"%b-%x" % (self._prefix, self._next_id)
+
+    def deadline(self, request: Request) -> float:
+        return request.started_s + api.timeout_s(request.headers, self.deadline_s)
+
+    @staticmethod
+    def identity_given(request: Request) -> api.Identity | None:
+        """Sessions and keys are those of the user that the request names, whether names are needed or not: a
+        write that is repeated while that changes is still the same."""
+        headers = request.headers
+        found = api.identity_of(headers, request.method, request.target, request.body)
+        if found is None:
+            return None
+        user = request.caller.name or claimed_user(headers.get(AUTHORIZATION), request.client_name)
+        if not user:
+            return found
+        session = b"u" + api.digest(16, user.encode("utf-8", "surrogateescape"), found.session)
+        return msgspec.structs.replace(found, session=session)
+
+    def judge_again(self, request: Request) -> None:
+        """After a long wait: what the caller may do can have changed.
+
+        Raises: NotReady, if the cluster was upgraded meanwhile and this node has not read its users yet."""
+        if not self.access.is_known:
+            raise NotReady("this node has not read the cluster's users yet: ask again", retry_after=1)
+        request.caller = self.access.present(credentials_of(request))
+
+    def identity(self, request: Request) -> commands.Identity | None:
+        """The write identity that the request carries, charged to its caller's share."""
+        found = self.identity_given(request)
+        if found is None:
+            return None
+        return commands.Identity(
+            found.session,
+            found.sequence,
+            0,
+            found.acked_below,
+            found.since_ms,
+            found.body_hash,
+            request.address.encode()[: commands.PRINCIPAL_BYTES_MAX],
+        )
+
+    def is_elsewhere(self, request: Request, shard: ShardId, redirect: bool) -> bool:
+        """Whether the request must go to the shard's leader by itself; if so it has been answered or
+        an error raised: 307 if it asked for a redirect, 421 if it routes itself by an old epoch.
+
+        Raises: WrongRoute.
+        """
+        epoch = api.epoch_of(request.headers)
+        if epoch is None and not redirect:
+            return False
+        view = self.view
+        leader = view.leader_of(shard)
+        if leader is None or leader == view.me:
+            return False
+        address = view.client_address(leader)
+        if redirect and address is not None:
+            # Without a scheme it is that of the request.
+            scheme = b"" if self.settings.is_tls else b"http:"
+            head = b"Location: %b//%b%b\r\n" % (scheme, address.encode(), _path_of(request.target))
+            self.respond(request, Response(307, head + self.head(request)))
+            return True
+        current = view.epoch()
+        if epoch is not None and epoch != current:
+            raise WrongRoute(
+                f"shard {shard} is led by {leader}, and the routes are at epoch {current}",
+                shard=shard,
+                leader=leader,
+                address=address,
+                epoch=current,
+            )
+        return False
+
+    # --- of an answer -----------------------------------------------------------------------------
+
+    @staticmethod
+    def head(request: Request, clock_ms: int | None = None) -> bytes:
+        """The header lines every answer carries; KV-Shard where one shard answered."""
+        if request.shard is None:
+            return b"KV-Request-Id: %b\r\n" % request.id
+        if clock_ms is None:
+            return b"KV-Shard: %d\r\nKV-Request-Id: %b\r\n" % (request.shard, request.id)
+        return b"KV-Shard: %d\r\nKV-Request-Id: %b\r\nKV-Clock: %d\r\n" % (
+            request.shard,
+            request.id,
+            clock_ms,
+        )
+
+    def respond(self, request: Request, response: Response) -> None:
+        request.respond(response)
+        self.metrics.observe_request(
+            request.route, request.method, response.status, self.now() - request.started_s
+        )
+
+    def respond_content(self, request: Request, status: int, content: Any, head: bytes = b"") -> None:
+        """Answer with a container, in the format that the caller accepts."""
+        if api.wants_msgpack(request.headers):
+            response = Response(status, MSGPACK + head, _encode_msgpack(content))
+        else:
+            response = Response(status, JSON + head, _encode_json(content))
+        self.respond(request, response)
+
+    def answer_by(self, request: Request, work: Coroutine[Any, Any, None]) -> None:
+        """Let `work` answer the request. If it fails before it has, the error is the answer."""
+
+        def ended(outcome: Promise[None]) -> None:
+            if outcome.error is None:
+                return
+            if request.is_answered:
+                log.error("stream of request %s broke off", request.id.decode(), exc_info=outcome.error)
+            else:
+                self.fail(request, outcome.error)
+
+        spawn(work).on_done(ended)
+
+    def fail(self, request: Request, error: BaseException, more_head: bytes = b"") -> None:
+        """Answer with what went wrong. An error that is not a `KvError` is our own fault."""
+        if not isinstance(error, KvError):
+            log.error("request %s failed", request.id.decode(), exc_info=error)
+            # It may have failed behind the proposal, so nothing may be promised about a write.
+            kind = KvError if request.method in ("GET", "HEAD") else OutcomeUnknown
+            error = kind("the node failed to handle this request; its log says more")
+        error.request_id = request.id.decode()
+        if isinstance(error, Unauthenticated):
+            more_head += _SCHEMES
+        status, head, body = api.problem(error)
+        self.respond(request, Response(status, head + self.head(request) + more_head, body))
+
+
+def _path_of(target: str) -> bytes:
+    """The target to repeat at another node, whose host the caller's own must not override."""
+    path, query = api.split_target(target)
+    return (path + ("?" + query if query else "")).encode("utf-8", "surrogateescape")

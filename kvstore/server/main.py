@@ -1,0 +1,143 @@
+"""`kvstored`: run one node of a cluster."""
+
+import argparse
+import logging
+import os
+import signal
+import sys
+from collections.abc import Sequence
+from typing import Any
+
+from kvstore import __version__
+from kvstore.config import Config, ConfigError, parse_config
+from kvstore.errors import Fatal
+from kvstore.files import OsFiles, join
+from kvstore.runtime.log_lines import LogLines
+from kvstore.types import NodeId
+
+log = logging.getLogger("kvstore")
+
+FAILURE, USAGE = 1, 2
+STDERR = 2
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    # SIGHUP asks for files to be read again. It must not end a process that is still starting.
+    signal.signal(signal.SIGHUP, lambda number, frame: None)
+    sys.exit(run(sys.argv[1:] if arguments is None else arguments))
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Parse the command line, run the node, return the exit code."""
+    parser = argparse.ArgumentParser(prog="kvstored", description="Run one node of a kvstore cluster.")
+    parser.register("action", None, _Last)
+    parser.set_defaults(written={})
+    where = parser.add_mutually_exclusive_group(required=True)
+    where.add_argument("--config", metavar="FILE", help="cluster.yaml")
+    where.add_argument(
+        "--join",
+        metavar="HOST:PORT",
+        help="add this node to the running cluster with a node at this client address; started again, go on",
+    )
+    parser.add_argument("--node", required=True, metavar="ID", help="which node this is")
+    parser.add_argument("--data", metavar="DIR", help="data directory (default: data/ID)")
+    joining = parser.add_argument_group("with --join")
+    joining.add_argument("--client", metavar="HOST:PORT", help="for clients (default: a free port from 7401)")
+    joining.add_argument("--peer", metavar="HOST:PORT", help="for nodes (default: a free port from 7501)")
+    joining.add_argument("--bind", metavar="IP", help="listen there (default: where the addresses lead)")
+    joining.add_argument("--host", metavar="LABEL", help="machine that it runs on (default: its name)")
+    joining.add_argument("--zone", metavar="LABEL", help="what else fails together")
+    joining.add_argument("--weight", type=float, metavar="N", help="share of the data (default: 1)")
+    joining.add_argument("--tls", metavar="DIR", help="directory with ID.crt, ID.key and ca.crt")
+    joining.add_argument("--token", help="as `kvctl node add` prints it (default: KVCTL_TOKEN)")
+    parser.add_argument("--log-level", default="info", choices=["debug", "info", "warning", "error"])
+    parser.add_argument(
+        "--probe", action="store_true", help="ask the running node: exit code 0 if it is ready"
+    )
+    parser.add_argument("--version", action="version", version=f"kvstored {__version__}")
+    options = parser.parse_args(arguments)
+    logging.basicConfig(level=options.log_level.upper(), handlers=[LogLines(STDERR)])
+    if not __debug__:
+        print("kvstored: refuses to run without assertions (python -O)", file=sys.stderr)  # noqa: T201
+        return USAGE
+    for option, values in options.written.items():
+        if len(set(values)) > 1:
+            log.warning("%s is given %d times: only the last one counts", option, len(values))
+    if options.join == "":
+        parser.error("--join: expected HOST:PORT, found nothing")
+    about_itself = {
+        name: getattr(options, name) for name in ("client", "peer", "bind", "host", "zone", "weight")
+    }
+    given = {name: value for name, value in about_itself.items() if value is not None}
+    if options.tls is not None and not options.join:
+        parser.error("--tls goes with --join; with --config the file says it")
+    if options.token is not None and not options.join:
+        parser.error("--token goes with --join")
+    if given and not options.join:
+        parser.error(f"--{min(given)} goes with --join; with --config the file says it")
+    me = NodeId(options.node)
+    data = options.data or join("data", me)
+    if options.data == "":
+        log.warning("--data is empty: the data directory is %s", os.path.abspath(data))
+    try:
+        if options.join:
+            config = _join(options, me, data, given)
+        else:
+            with open(options.config, "rb") as file:
+                content = file.read()
+            is_founded = options.probe or _is_founded(data)
+            config = parse_config(content, file=options.config, environment=os.environ, is_founded=is_founded)
+        config.node(me)
+    except OSError as error:
+        print(f"kvstored: {error.filename}: {error.strerror}", file=sys.stderr)  # noqa: T201
+        return USAGE
+    except ConfigError as error:
+        print(f"kvstored: {error}", file=sys.stderr)  # noqa: T201
+        return USAGE
+    except Fatal as error:
+        print(f"kvstored: {error}", file=sys.stderr)  # noqa: T201
+        return FAILURE
+    if options.probe:
+        from kvstore.server import probe
+
+        if problem := probe.unreadiness(config.node(options.node)):
+            print(f"kvstored: {problem}", file=sys.stderr)  # noqa: T201
+        return FAILURE if problem else 0
+    for warning in config.warnings():
+        log.warning("%s", warning)
+    from kvstore.server import process as server
+
+    return server.run(config, me, data)
+
+
+class _Last(argparse.Action):
+    """Keeps the last value of an option, as argparse does, and all its values in `written`."""
+
+    def __call__(
+        self, parser: object, namespace: argparse.Namespace, values: Any, option: str | None = None
+    ) -> None:
+        namespace.written.setdefault(self.option_strings[0], []).append(values)
+        setattr(namespace, self.dest, values)
+
+
+def _is_founded(data: str) -> bool:
+    from kvstore.node.boot.identity import was_member
+
+    try:
+        return was_member(OsFiles(), data)
+    except (Fatal, OSError):
+        return True  # the start fails, and says what is wrong with the directory
+
+
+def _join(options: argparse.Namespace, me: NodeId, data: str, given: dict[str, Any]) -> Config:
+    from kvstore.server import join
+
+    if options.probe:
+        return join.kept(data, me, given, os.environ)
+    try:
+        certificates = None if options.tls is None else os.path.abspath(options.tls)
+        token = (options.token or os.environ.get("KVCTL_TOKEN", "")).strip() or None
+        place = join.place_of(options.join, certificates, me, token)
+        return join.configuration(place, me, data, given, os.environ, certificates)
+    except KeyboardInterrupt:
+        raise Fatal("stopped before the cluster had answered") from None

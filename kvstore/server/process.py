@@ -1,0 +1,323 @@
+"""One node as a process: sockets, signals and logging around a `Node`.
+
+Exit codes: 0 after a clean stop, 1 after a failure, 2 when the command line or configuration is wrong.
+A fatal error ends the process without ceremony: whatever was not acknowledged was not promised.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import logging
+import os
+import signal
+import sys
+from datetime import UTC, datetime
+from functools import partial
+
+from kvstore.config import Config, config_hash, split_address
+from kvstore.errors import Fatal
+from kvstore.files import OsFiles
+from kvstore.http.server import HttpLimits, HttpServer, TlsPort
+from kvstore.node import certificates
+from kvstore.node.boot.identity import Removed
+from kvstore.node.disk.watchdog import watch_log
+from kvstore.node.features import Features
+from kvstore.node.node import Node
+from kvstore.node.peers.handshake import Addresses, Handshake
+from kvstore.node.peers.links import LinkSettings, LinkTls, PeerLinks
+from kvstore.node.telemetry.raft_trace import Observe, open_trace
+from kvstore.node.telemetry.scrape import scraper
+from kvstore.ports.http import Api
+from kvstore.runtime.aio import AioRuntime
+from kvstore.runtime.allocator import keep_large_blocks, release_free_memory
+from kvstore.runtime.gc_pauses import GcPauses
+from kvstore.runtime.open_files import BACKLOG_MAX, Shares, files_advised, raise_limit, share
+from kvstore.service.admin import NodeView
+from kvstore.store.engine.interface import Engines
+from kvstore.store.engine.memory import MemoryEngines
+from kvstore.store.engine.rocks import RocksEngines
+from kvstore.tls.failures import is_broken_connection
+from kvstore.types import NodeId
+
+log = logging.getLogger(__name__)
+
+SWITCH_INTERVAL_S = 0.0005
+"""The log thread must get the interpreter soon after its sync: 5 ms, the default, is many syncs."""
+GC_THRESHOLDS = (50_000, 20, 50)
+PLAIN_PATHS = frozenset({"/livez", "/readyz"})
+"""Supervisors and balancers ask these, and show no certificate worth judging."""
+HAND_OVER_S = 0.5
+"""A clean stop waits this long for peers to take over the leaderships."""
+
+
+class Server:
+    """Builds the parts on the running loop; `run` returns the exit code."""
+
+    def __init__(self, config: Config, me: NodeId, data: str) -> None:
+        self._config = config
+        self._me = me
+        self._data = data
+        self._mine = config.node(me)
+        self._stopping = asyncio.Event()
+        self._failure: BaseException | None = None
+        self._files = OsFiles()
+        self._runtime = AioRuntime(asyncio.get_running_loop())
+        self._pauses = GcPauses(self._runtime.now)
+        self._addresses = Addresses()
+        self._features = Features()
+        self._certificates = certificates.load(config, me, lambda: datetime.now(UTC).timestamp())
+        self._handshake = Handshake(
+            config.cluster,
+            me,
+            self._runtime.rng.getrandbits(63),
+            config_hash(config),
+            self._addresses,
+            lambda node: self._node.knows(node),
+            lambda node: self._node.cluster_map.has_removed(node),
+            self._features,
+            speaks_tls=config.tls.client is not None,
+        )
+        self._links = PeerLinks(
+            self._handshake,
+            lambda node, lane, frame: self._node.host.on_frame(node, lane, frame),
+            self._runtime.rng,
+            LinkSettings(outbox_bytes_max=config.limits.peer_outbox_bytes_max),
+            on_hello=lambda hello: self._node.on_hello(hello),
+            on_link=lambda node, is_up: self._node.greet(node) if is_up else None,
+            seeds={NodeId(each.id): each.peer for each in config.nodes},
+            tls=self._peer_tls(),
+        )
+        self._links.on_fatal = self._on_fatal
+        self._engines = self._make_engines()
+        self._node = self._make_node()
+        self._node.certificates = self._certificates
+        self._node.trim.release_memory = release_free_memory
+        node = self._node
+        view = NodeView(node, self._links)
+        api = Api(node.router, view, config, self._runtime, node.watches, node.access)
+        limits = _http_limits(config, self._share_files())
+        self._http = HttpServer(api.handle, limits, api.body_limit, api.refusal)
+        api.metrics.on_scrape(scraper(api.metrics, self._node, self._links, self._http, self._pauses))
+
+    def _peer_tls(self) -> LinkTls | None:
+        peer = self._certificates.peer
+        if peer is None:
+            return None
+        return LinkTls(lambda: peer.shown, self._config.cluster, self._config.tls.allow_plain)
+
+    def _client_tls(self) -> TlsPort | None:
+        client = self._certificates.client
+        if client is None:
+            return None
+        return TlsPort(client.accepting, self._config.tls.allow_plain, PLAIN_PATHS)
+
+    def _make_engines(self) -> Engines:
+        storage = self._config.storage
+        if storage.engine == "memory":
+            return MemoryEngines(self._files)
+        shards = self._config.shards
+        engines = RocksEngines(self._files, storage.block_cache_bytes, storage.write_buffer_bytes, shards)
+        if engines.write_buffer_bytes > storage.write_buffer_bytes:
+            log.warning(
+                "storage.write_buffer_bytes is too small for %d shards: using %d instead of %d",
+                shards,
+                engines.write_buffer_bytes,
+                storage.write_buffer_bytes,
+            )
+        return engines
+
+    def _share_files(self) -> Shares | None:
+        """Divide the files that the process may open between tablets and connections; None: no limit.
+
+        Raises:
+            Fatal: there are too few for the tablets of this node.
+        """
+        tablets = self._node.tablets_max() if isinstance(self._engines, RocksEngines) else 0
+        peers, connections = len(self._node.cluster_map.nodes) - 1, self._config.limits.connections_max
+        advised = files_advised(tablets, peers, connections)
+        files = raise_limit(advised)
+        if files is None:
+            return None
+        shares = share(files, tablets, peers, connections)
+        if shares is None:
+            raise Fatal(
+                f"{tablets} tablets need more open files than the {files} that the process may have: "
+                f"set `ulimit -n` to {advised}"
+            )
+        if isinstance(self._engines, RocksEngines):
+            self._engines.tables_max = shares.tables
+        if shares.connections < connections:
+            log.warning(
+                "at most %d connections, not %d: the process may open %d files%s; set `ulimit -n` to %d",
+                shares.connections,
+                connections,
+                files,
+                f", and its {tablets} tablets alone can come to need them" if shares.is_tight else "",
+                advised,
+            )
+        return shares
+
+    def _make_node(self) -> Node:
+        return Node(
+            self._config,
+            self._me,
+            self._runtime,
+            self._links,
+            self._files,
+            self._data,
+            self._engines,
+            self._addresses,
+            self._on_fatal,
+            self._open_trace(),
+            self._features,
+        )
+
+    def _open_trace(self) -> Observe:
+        path = os.environ.get("KVSTORE_RAFT_TRACE")
+        try:
+            return open_trace(path, self._me)
+        except OSError as error:
+            raise Fatal(f"KVSTORE_RAFT_TRACE: cannot write {path}: {error.strerror or error}") from error
+
+    async def run(self) -> int:
+        """Serve until a signal or a fatal error; returns the exit code.
+
+        Raises:
+            Fatal: an address cannot be listened on.
+        """
+        loop = asyncio.get_running_loop()
+        loop.set_exception_handler(self._on_loop_error)
+        for number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(number, self._stopping.set)
+        loop.add_signal_handler(signal.SIGHUP, self._certificates.reload, self._runtime)
+        await self._listen()
+        self._handshake.cluster_id = self._node.boot.identity.cluster_id
+        self._node.on_member = self._on_member
+        self._node.on_addresses = self._dial_all
+        self._node.link_problem = self._links.problems.get
+        self._dial_all()
+        watch_log(self._log_busy_s, self._config.timeouts.disk_dead_s)
+        self._node.start()
+        gc.collect()
+        gc.freeze()
+        gc.set_threshold(*GC_THRESHOLDS)
+        self._pauses.start()
+        self._certificates.keep_fresh(self._runtime)
+        log.info("node %s serves clients on %s, peers on %s", self._me, self._mine.client, self._mine.peer)
+        async with asyncio.TaskGroup() as group:
+            dialling = group.create_task(self._links.run())
+            await self._stopping.wait()
+            code = await self._shut_down()
+            dialling.cancel()
+        return code
+
+    def _log_busy_s(self) -> float:
+        writer = self._node.host.log
+        return 0.0 if writer.is_disk_full else writer.busy_s(self._runtime.now())
+
+    def _on_member(self) -> None:
+        self._handshake.cluster_id = self._node.boot.identity.cluster_id
+        self._links.reset()
+
+    def _dial_all(self) -> None:
+        self._links.set_addresses(self._addresses.peers(but=self._me))
+
+    async def _listen(self) -> None:
+        for name, address, listen in (
+            ("client", self._mine.client, partial(self._http.start, tls=self._client_tls())),
+            ("peer", self._mine.peer, self._links.listen),
+        ):
+            host, port = split_address(address)
+            try:
+                await listen(self._mine.bind or host, port)
+            except OSError as error:
+                problem = error.strerror or str(error)
+                raise Fatal(f"cannot listen on {name} address {address}: {problem}") from error
+
+    async def _shut_down(self) -> int:
+        self._end_if_failed()
+        log.info("node %s is stopping", self._me)
+        self._node.health.is_leaving = True
+        await self._drain()
+        self._end_if_failed()
+        self._node.hand_over()
+        await asyncio.sleep(HAND_OVER_S if self._node.host.peers else 0)
+        self._node.watches.stop()
+        self._node.router.end_waits()
+        await self._http.stop(self._config.timeouts.stop_s)
+        self._end_if_failed()
+        self._node.stop()
+        await self._links.close()
+        hung = self._runtime.stop()
+        if hung:
+            log.error("threads still hang at the end: %s", ", ".join(hung))
+            return 1
+        self._node.close()
+        return 0
+
+    def _end_if_failed(self) -> None:
+        if self._failure is not None:
+            log.critical("node %s stops: %s", self._me, self._failure)
+            # Nothing that runs in a thread may go on to acknowledge; the process ends here.
+            os._exit(1)
+
+    async def _drain(self) -> None:
+        """Serve on, not ready, until balancers have noticed. A failure or a second signal ends it early."""
+        self._stopping.clear()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._config.timeouts.drain_s):
+                await self._stopping.wait()
+
+    def _on_fatal(self, error: BaseException) -> None:
+        if isinstance(error, Removed):
+            log.warning("node %s stops: %s", self._me, error)
+        else:
+            self._failure = error
+        self._stopping.set()
+
+    def _on_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
+        """A fault of ours outside any request: going on could fake data."""
+        error = context.get("exception")
+        if is_broken_connection(context):
+            log.debug("a TLS link to another node broke: %r", error)
+            return
+        loop.default_exception_handler(context)
+        if isinstance(error, Exception) and not isinstance(error, OSError):
+            self._on_fatal(error)
+
+
+def _http_limits(config: Config, files: Shares | None = None) -> HttpLimits:
+    limits, timeouts = config.limits, config.timeouts
+    return HttpLimits(
+        header_bytes_max=limits.header_bytes_max,
+        body_bytes_max=limits.batch_bytes_max,
+        connections_max=limits.connections_max if files is None else files.connections,
+        backlog=BACKLOG_MAX if files is None else files.backlog,
+        connections_per_address_max=limits.connections_per_address_max,
+        header_s=timeouts.header_s,
+        body_s=timeouts.body_s,
+        idle_s=timeouts.idle_s,
+    )
+
+
+def run(config: Config, me: NodeId, data: str) -> int:
+    """Run one node until it is told to stop or must."""
+    keep_large_blocks()
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
+    try:
+        import uvloop
+    except ImportError:
+        runner = asyncio.run
+    else:
+        runner = uvloop.run
+
+    async def main() -> int:
+        return await Server(config, me, data).run()
+
+    try:
+        return runner(main())
+    except Fatal as error:
+        log.critical("node %s cannot start: %s", me, error)
+        return 1

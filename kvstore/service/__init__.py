@@ -1,0 +1,1 @@
+"""What a caller can do, independent of any protocol."""

@@ -1,0 +1,1 @@
+"""Replicated counters for rate limits."""

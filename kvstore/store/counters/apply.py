@@ -1,0 +1,277 @@
+"""The counters of rate limits: records without versions, that no watch tells of.
+
+| record | content |
+|---|---|
+| `a` length of group, group, subject | its deadline (8 bytes), then the state (`limiter.algorithms`) |
+| `b` group | the bytes of the group's counters (8 bytes), then the subject that was last looked at |
+
+**Deadlines.** A counter has one, which charges do not move. When it comes, a counter in which nothing counts
+any more goes; another is looked at again when that may be so, a minute later at the earliest.
+
+**Room.** A new counter of a group that is full takes the place of the least charged of eight, but of none
+above half of its limit. If there is no such one, the newcomer is judged and not remembered. A counter that is
+there is always charged, so made-up names neither fill the tablet nor let anybody pass who is counted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import islice
+from typing import Any, Final
+
+from kvstore.limiter import algorithms, allowance
+from kvstore.limiter.algorithms import Verdict, end_ms, judge_all, spent_permille
+from kvstore.limiter.counters import CANDIDATES, reserved_bytes
+from kvstore.limiter.limit import HEAD_BYTES, Limit
+from kvstore.store import deadlines
+from kvstore.store.counters.ops import CHARGE, Charge, GiveBack, Reset, Take, limit_of
+from kvstore.store.format import keys
+from kvstore.store.ops import Kind, Packed, by_code
+from kvstore.store.results import OK, Result
+from kvstore.store.write_batch import WriteBatch
+
+LOOK_MS_MIN: Final = 60_000
+"""A counter is not looked at more often than this."""
+LOOKED_AT: Final = 8 * CANDIDATES
+"""Counters looked at when a group is full: the least charged of each eight goes."""
+VERDICT_FIELDS: Final = 6
+"""allowed, remaining, retry after, reset and delay (ms), the packed limit that this was judged by"""
+
+_DUE_BYTES: Final = 8
+
+
+def apply_charge(batch: WriteBatch, op: Charge) -> Result:
+    """-> `[OK, clock, place, verdict fields of each counter, one after the other]`."""
+    now_ms = batch.clock_ms
+    if len(op.counters) == 1:
+        # Most checks are of one counter, and hundreds may come in an entry.
+        [(group, subject, packed)] = op.counters
+        counter = _Counter(batch, group, subject)
+        held, limit = counter.state, limit_of(packed)
+        verdict, state = algorithms.judge(held, now_ms, limit, op.cost)
+        counter.keep(state, op.room_bytes)
+        return [OK, now_ms, op.place, *_fields(verdict, newer_limit(held, limit))]
+    counters = [_Counter(batch, group, subject) for group, subject, _ in op.counters]
+    result, charged = _judge([counter.state for counter in counters], op, now_ms)
+    if charged is not None:
+        for counter, state in zip(counters, charged, strict=True):
+            counter.keep(state, op.room_bytes)
+    return result
+
+
+def _judge(states: list[bytes | None], op: Charge, now_ms: int) -> tuple[Result, list[bytes | None] | None]:
+    """The result, and the new states if all allow it."""
+    charges = [
+        algorithms.Charge(state, limit_of(packed), op.cost)
+        for state, (_, _, packed) in zip(states, op.counters, strict=True)
+    ]
+    is_allowed, judged = judge_all(charges, now_ms)
+    result: Result = [OK, now_ms, op.place]
+    for (verdict, _), (state, limit, _) in zip(judged, charges, strict=True):
+        result += _fields(verdict, newer_limit(state, limit))
+    return result, [state for _, state in judged] if is_allowed else None
+
+
+def _fields(verdict: Verdict, limit: Limit) -> tuple[Any, ...]:
+    return (
+        verdict.allowed,
+        verdict.remaining,
+        verdict.retry_after_ms,
+        verdict.reset_ms,
+        verdict.delay_ms,
+        limit.packed,
+    )
+
+
+def newer_limit(state: bytes | None, limit: Limit) -> Limit:
+    """The limit that counts: that of the state, if it is of a later revision."""
+    if state is None or state.startswith(limit.packed):
+        return limit
+    held = limit_of(state[:HEAD_BYTES])
+    return held if held.revision > limit.revision else limit
+
+
+def refusals(
+    find: Callable[[bytes], bytes | None], ops: Sequence[Packed], now_ms: int, *, is_identified: bool
+) -> list[Result] | None:
+    """The results of ops that would all be refused, so that nobody need log them; else None. `find` looks a
+    record up."""
+    results = []
+    for op in ops:
+        if op[0] != CHARGE:
+            return None
+        charge = Charge(*op[1:])
+        if charge.is_kept and is_identified:
+            return None
+        states = [_state_in(find(_key(group, subject))) for group, subject, _ in charge.counters]
+        result, charged = _judge(states, charge, now_ms)
+        if charged is not None:
+            return None
+        results.append(result)
+    return results
+
+
+def apply_give_back(batch: WriteBatch, op: GiveBack) -> Result:
+    """-> `[OK, clock]`."""
+    for group, subject, packed in op.counters:
+        counter = _Counter(batch, group, subject)
+        if counter.state is not None:
+            left = algorithms.give_back(
+                counter.state, batch.clock_ms, limit_of(packed), op.cost, op.charged_ms
+            )
+            counter.keep(left, 0)
+    return [OK, batch.clock_ms]
+
+
+def apply_reset(batch: WriteBatch, op: Reset) -> Result:
+    """-> `[OK, clock, whether there was a counter]`."""
+    counter = _Counter(batch, op.group, op.subject)
+    was_there = counter.state is not None
+    counter.keep(None, 0)
+    return [OK, batch.clock_ms, was_there]
+
+
+def apply_take(batch: WriteBatch, op: Take) -> Result:
+    """-> `[OK, clock, granted, for how long (ms)]`."""
+    group, subject, packed = op.counter
+    counter, outstanding = _Counter(batch, group, subject), _Counter(batch, taken_of(group), subject)
+    grant = allowance.grant(
+        counter.state, outstanding.state, batch.clock_ms, limit_of(packed), op.prefetch, op.wanted
+    )
+    if grant.granted:
+        counter.keep(grant.state, op.room_bytes)
+        outstanding.keep(grant.outstanding, op.room_bytes)
+    return [OK, batch.clock_ms, grant.granted, grant.life_ms]
+
+
+def taken_of(group: bytes) -> bytes:
+    """The group that counts what processes hold in advance of another group's limits."""
+    return group + b"/"
+
+
+def expire(batch: WriteBatch, due_ms: int, subject: bytes) -> bool:
+    """A counter's deadline has come; `subject` is what follows the first byte of its record key."""
+    end = 1 + subject[0]
+    counter = _Counter(batch, subject[1:end], subject[end:])
+    if counter.state is None or counter.due_ms != due_ms:
+        batch.remove_deadline(due_ms, deadlines.COUNTER, subject)
+    elif end_ms(counter.state) <= batch.clock_ms:
+        counter.keep(None, 0)
+    else:
+        batch.remove_deadline(due_ms, deadlines.COUNTER, subject)
+        counter.look_at(max(end_ms(counter.state), batch.clock_ms + LOOK_MS_MIN))
+    return True
+
+
+def find_states(get_many: Callable[[list[bytes]], Sequence[bytes | None]], named: Any) -> list[bytes | None]:
+    """The states of counters, each named by group and subject."""
+    return [_state_in(record) for record in get_many([_key(group, subject) for group, subject in named])]
+
+
+def _key(group: bytes, subject: bytes) -> bytes:
+    return keys.counters_of(group) + subject
+
+
+def _state_in(record: bytes | None) -> bytes | None:
+    return None if record is None else record[_DUE_BYTES:]
+
+
+class _Counter:
+    """A counter as the write batch has it."""
+
+    __slots__ = ("_batch", "_group", "_subject", "due_ms", "key", "state")
+
+    def __init__(self, batch: WriteBatch, group: bytes, subject: bytes) -> None:
+        self._batch = batch
+        self._group = group
+        self._subject = subject
+        self.key = _key(group, subject)
+        record = batch.head(self.key)
+        self.state = _state_in(record)
+        self.due_ms = 0 if record is None else int.from_bytes(record[:_DUE_BYTES], "big")
+
+    def keep(self, state: bytes | None, room_bytes: int) -> None:
+        """Write the new state; None: the counter goes."""
+        if state is self.state:
+            return
+        # Another counter of the same op may have taken its place since it was read.
+        held = None if self._batch.heads[self.key] is None else self.state
+        self.state = state
+        is_as_long = held is not None and state is not None and len(held) == len(state)
+        growth = 0 if is_as_long else self._bytes(state) - self._bytes(held)
+        if growth:
+            room = _Room(self._batch, self._group)
+            if held is None and not room.has(growth, room_bytes):
+                return
+            room.take(growth)
+        if state is None:
+            self._batch.set_head(self.key, None)
+            self._batch.remove_deadline(self.due_ms, deadlines.COUNTER, self.key[1:])
+        elif held is None:
+            self.look_at(self._batch.clock_ms + max(limit_of(state[:HEAD_BYTES]).period_ms, LOOK_MS_MIN))
+        else:
+            self._write()
+
+    def look_at(self, due_ms: int) -> None:
+        """Set the deadline, and write the counter."""
+        self.due_ms = due_ms
+        self._batch.set_deadline(due_ms, deadlines.COUNTER, self.key[1:])
+        self._write()
+
+    def _write(self) -> None:
+        assert self.state is not None, "a counter that goes is not written"
+        self._batch.set_head(self.key, self.due_ms.to_bytes(_DUE_BYTES, "big") + self.state)
+
+    def _bytes(self, state: bytes | None) -> int:
+        return 0 if state is None else reserved_bytes(len(self._subject), state)
+
+
+class _Room:
+    """What the counters of a group take."""
+
+    def __init__(self, batch: WriteBatch, group: bytes) -> None:
+        self._batch = batch
+        self._group = group
+        self._key = keys.counter_room(group)
+        record = batch.head(self._key) or bytes(8)
+        self._taken = int.from_bytes(record[:8], "big")
+        self._looked_at = record[8:]
+
+    def take(self, growth: int) -> None:
+        self._taken += growth
+        record = self._taken.to_bytes(8, "big") + self._looked_at if self._taken else None
+        self._batch.set_head(self._key, record)
+
+    def has(self, growth: int, bytes_max: int) -> bool:
+        """Whether a newcomer fits in, if need be in the place of others."""
+        if self._taken + growth > bytes_max:
+            self._remove_some()
+        return self._taken + growth <= bytes_max
+
+    def _remove_some(self) -> None:
+        found = self._next()
+        now_ms = self._batch.clock_ms
+        for first in range(0, len(found), CANDIDATES):
+            eight = found[first : first + CANDIDATES]
+            spent, subject = min((spent_permille(state, now_ms), subject) for subject, state in eight)
+            if spent <= 500:
+                _Counter(self._batch, self._group, subject).keep(None, 0)
+        # Each of those that went has written the room anew.
+        record = self._batch.head(self._key) or bytes(8)
+        self._taken = int.from_bytes(record[:8], "big")
+        self._looked_at = found[-1][0] if found else b""
+        self.take(0)
+
+    def _next(self) -> list[tuple[bytes, bytes]]:
+        """Subjects and states of the counters whose turn it is to be looked at."""
+        prefix = keys.counters_of(self._group)
+        start, end = prefix + self._looked_at + b"\x00", prefix + b"\xff"
+        found = list(islice(self._batch.scan(start, end), LOOKED_AT))
+        if len(found) < LOOKED_AT:
+            found += islice(self._batch.scan(prefix, start), LOOKED_AT - len(found))
+        return [(key[len(prefix) :], record[_DUE_BYTES:]) for key, record in found]
+
+
+APPLY: Final[dict[int, Kind]] = by_code(
+    {Charge: apply_charge, GiveBack: apply_give_back, Reset: apply_reset, Take: apply_take}
+)

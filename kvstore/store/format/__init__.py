@@ -1,0 +1,1 @@
+"""The layout of keys and records in a tablet."""

@@ -1,0 +1,278 @@
+"""What each op does to a tablet. Deterministic: the write batch and the op are all it looks at.
+
+A write of a key replaces its head. The old head goes, as it is, into the entry's change record, so that
+history costs no record of its own; marks lead to it (`records.MARK_EVERY`). Every op that changes
+something takes the next revision.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from itertools import islice
+from typing import Any, Final
+
+import msgspec
+
+from kvstore.store import deadlines
+from kvstore.store.engine.head_cache import RECORD_BYTES_MAX
+from kvstore.store.format import keys, records
+from kvstore.store.format.bounds import StoreLimits
+from kvstore.store.format.records import (
+    CHANGE_DELETE,
+    CHANGE_PUT,
+    INLINE_BYTES_MAX,
+    MARK_EVERY,
+    NO_ATTRIBUTES,
+    SAME_REVISION,
+    Attributes,
+    pack_plain_head,
+    unpack_head,
+)
+from kvstore.store.kv.ops import DELETE, INCR, PUT, Delete, DeleteRange, Incr, Put, SetLimits
+from kvstore.store.leases import apply as leases
+from kvstore.store.ops import INT64_MAX, INT64_MIN, Kind, Packed, by_code
+from kvstore.store.results import NOT_A_NUMBER, OK, OUT_OF_RANGE, PRECONDITION_FAILED, Result
+from kvstore.store.write_batch import WriteBatch
+
+RANGE_KEYS_MAX: Final = 10_000
+RANGE_BYTES_MAX: Final = 8 << 20
+"""Bounds of one range delete, so that one entry can not hold up a node; the result says `more`."""
+
+_NO_OPTIONS: Final[Mapping[str, Any]] = {}
+_UNKNOWN: Final = object()
+_KEYED: Final = frozenset((PUT, DELETE, INCR))
+
+
+def heads_of(payloads: list[list[Any] | None]) -> list[bytes]:
+    """Record keys of the heads that the commands of some entries will look at."""
+    return [
+        b"h" + op[1]
+        for payload in payloads
+        if payload is not None
+        for command in payload[1:]
+        for op in command[1:]
+        if op[0] in _KEYED
+    ]
+
+
+def apply_plain_puts(
+    batch: WriteBatch, ops: list[Packed], position: int, results: list[Result] | deque[Result]
+) -> int:
+    """The hot loop: a run of puts without options, from `position` on; gives the position behind it.
+    Same effect as `_apply_put`, which a test compares."""
+    writes, heads = batch.writes, batch.heads
+    changed, answer, known = batch.changes.extend, results.append, heads.get
+    revision, created = batch.revision, 0
+    for op in islice(ops, position, None):
+        if len(op) != 3 or op[0] != 1:
+            break
+        _, key, value = op
+        revision += 1
+        record_key = b"h" + key
+        old: Any = known(record_key, _UNKNOWN)
+        if old is _UNKNOWN:
+            old = batch.head(record_key)
+        if old is None:
+            created += 1
+            record = pack_plain_head(0, revision, revision, 1) + value
+            writes[record_key] = heads[record_key] = record
+            changed((key, 0, 0, None))
+            answer([0, revision, 1, True, None])
+        else:
+            flags, replaced, create_revision, version = unpack_head(old)
+            version += 1
+            if flags:
+                detach(batch, key, old)
+            record = pack_plain_head(0, revision, create_revision, version) + value
+            writes[record_key] = heads[record_key] = record
+            if version % MARK_EVERY == 0 or len(old) > INLINE_BYTES_MAX:
+                old = batch.keep_old(key, old, revision, version % MARK_EVERY == 0)
+            changed((key, replaced, 0, old))
+            answer([0, revision, version, False, None])
+        if len(record) > RECORD_BYTES_MAX:
+            batch.large_heads.append(record_key)
+    position += revision - batch.revision
+    batch.revision = revision
+    batch.key_count += created
+    return position
+
+
+def _refusal(old: bytes | None, options: Mapping[str, Any]) -> Result | None:
+    """The result of a condition that does not hold."""
+    current = unpack_head(old)[1] if old is not None else 0
+    wanted = options.get("if_revision")
+    if (
+        (wanted is not None and wanted != current)
+        or (options.get("if_absent") and current)
+        or (options.get("if_present") and not current)
+    ):
+        return [PRECONDITION_FAILED, current]
+    return None
+
+
+def detach(batch: WriteBatch, key: bytes, old: bytes) -> None:
+    """Forget what else in the tablet leads to the key, before its head `old` goes, which has attributes."""
+    _, attributes = records.value_and_attributes(old)
+    if attributes.deadline_ms is not None:
+        batch.remove_deadline(attributes.deadline_ms, deadlines.KEY, key)
+    if attributes.lease is not None:
+        leases.detach(batch, attributes.lease, key)
+
+
+def write_head(
+    batch: WriteBatch, key: bytes, old: bytes | None, value: bytes, attributes: Attributes
+) -> tuple[int, int]:
+    """Make `value` the key's newest version. Returns its revision and version."""
+    assert key not in batch.intents.locks, "a write of a key that a transaction holds"
+    flag = batch.take_revision()
+    revision = batch.revision
+    if old is None:
+        replaced, create_revision, version = 0, revision, 1
+        kept: bytes | bool | None = None
+        batch.key_count += 1
+    else:
+        flags, replaced, create_revision, version = unpack_head(old)
+        version += 1
+        if flags:
+            detach(batch, key, old)
+        kept = batch.keep_old(key, old, revision, version % MARK_EVERY == 0)
+    batch.set_head(b"h" + key, records.pack_head(revision, create_revision, version, value, attributes))
+    if attributes.deadline_ms is not None:
+        batch.set_deadline(attributes.deadline_ms, deadlines.KEY, key)
+    if attributes.lease is not None:
+        leases.attach(batch, attributes.lease, key)
+    batch.changes.extend((key, replaced, CHANGE_PUT | flag, kept))
+    return revision, version
+
+
+def _apply_put(batch: WriteBatch, op: Put) -> Result:
+    key = op.key
+    options: Mapping[str, Any] = op.options or _NO_OPTIONS
+    old = batch.head(b"h" + key)
+    refusal = _refusal(old, options) if options else None
+    if refusal is not None:
+        return refusal
+    lease: bytes | None = options.get(leases.TIED)
+    if "lease" in options:
+        lease, refusal = leases.claim(batch, options)
+        if refusal is not None:
+            return refusal
+    attributes = _attributes_of(batch, options, lease)
+    revision, version = write_head(batch, key, old, op.value, attributes)
+    prev = records.item(old) if old is not None and options.get("prev") else None
+    return [OK, revision, version, old is None, prev]
+
+
+def _attributes_of(batch: WriteBatch, options: Mapping[str, Any], lease: bytes | None) -> Attributes:
+    if not options:
+        return NO_ATTRIBUTES
+    ttl_ms = options.get("ttl_ms")
+    deadline_ms = None if ttl_ms is None else batch.clock_ms + ttl_ms
+    return Attributes(options.get("content_type") or None, lease, deadline_ms)
+
+
+def _apply_delete(batch: WriteBatch, op: Delete) -> Result:
+    key = op.key
+    options: Mapping[str, Any] = op.options or _NO_OPTIONS
+    old = batch.head(b"h" + key)
+    refusal = _refusal(old, options) if options else None
+    if refusal is not None:
+        return refusal
+    if old is None:
+        return [OK, batch.revision, 0, None]
+    _remove(batch, key, old, CHANGE_DELETE | batch.take_revision())
+    return [OK, batch.revision, 1, records.item(old) if options.get("prev") else None]
+
+
+def remove(batch: WriteBatch, key: bytes, kind: int) -> None:
+    """Remove a present key at the next revision."""
+    old = batch.head(b"h" + key)
+    assert old is not None, "removal of an absent key"
+    _remove(batch, key, old, kind | batch.take_revision())
+
+
+def _remove(batch: WriteBatch, key: bytes, old: bytes, kind: int) -> None:
+    """Remove a present key at `batch.revision`."""
+    assert key not in batch.intents.locks, "a removal of a key that a transaction holds"
+    flags, replaced, *_ = unpack_head(old)
+    if flags:
+        detach(batch, key, old)
+    kept = batch.keep_old(key, old, batch.revision, True)
+    batch.set_head(b"h" + key, None)
+    batch.key_count -= 1
+    batch.changes.extend((key, replaced, kind, kept))
+
+
+def _apply_incr(batch: WriteBatch, op: Incr) -> Result:
+    refusal = incr_refusal(batch, op)
+    if refusal is not None:
+        return refusal
+    old = batch.head(b"h" + op.key)
+    value, attributes = records.value_and_attributes(old) if old is not None else (b"0", NO_ATTRIBUTES)
+    total = int(value) + op.by
+    revision, _ = write_head(batch, op.key, old, b"%d" % total, attributes)
+    return [OK, revision, total]
+
+
+def incr_refusal(batch: WriteBatch, op: Incr) -> Result | None:
+    """Why an INCR cannot be carried out on the key as it is, else None."""
+    old = batch.head(b"h" + op.key)
+    current = decimal(records.value_and_attributes(old)[0]) if old is not None else 0
+    if current is None:
+        return [NOT_A_NUMBER]
+    total = current + op.by
+    if (
+        not INT64_MIN <= total <= INT64_MAX
+        or (op.low is not None and total < op.low)
+        or (op.high is not None and total > op.high)
+    ):
+        return [OUT_OF_RANGE, current]
+    return None
+
+
+def decimal(value: bytes) -> int | None:
+    """A 64-bit decimal integer as `incr` writes it: no spaces, plus signs or leading zeros."""
+    if not 0 < len(value) <= 20 or not value.removeprefix(b"-").isdigit():
+        return None
+    parsed = int(value)
+    if b"%d" % parsed != value or not INT64_MIN <= parsed <= INT64_MAX:
+        return None
+    return parsed
+
+
+def _apply_delete_range(batch: WriteBatch, op: DeleteRange) -> Result:
+    end = keys.HEAD_END if op.end is None else b"h" + op.end
+    limit = min((op.options or _NO_OPTIONS).get("limit", RANGE_KEYS_MAX), RANGE_KEYS_MAX)
+    found: list[tuple[bytes, bytes]] = []
+    byte_count, has_more = 0, False
+    for record_key, record in batch.scan(b"h" + op.start, end):
+        if len(found) >= limit or byte_count >= RANGE_BYTES_MAX:
+            has_more = True
+            break
+        found.append((record_key[1:], record))
+        byte_count += len(record)
+    kind = CHANGE_DELETE
+    if found:
+        batch.revision += 1
+    for key, record in found:
+        _remove(batch, key, record, kind)
+        kind = CHANGE_DELETE | SAME_REVISION
+    return [OK, batch.revision, len(found), has_more]
+
+
+def _apply_limits(batch: WriteBatch, op: SetLimits) -> Result:
+    batch.limits = msgspec.convert(op.limits, StoreLimits)
+    batch.writes[keys.LIMITS] = records.pack_limits(batch.limits)
+    return [OK, batch.revision]
+
+
+APPLY: Final[dict[int, Kind]] = by_code(
+    {
+        Put: _apply_put,
+        Delete: _apply_delete,
+        Incr: _apply_incr,
+        DeleteRange: _apply_delete_range,
+        SetLimits: _apply_limits,
+    }
+)

@@ -1,0 +1,102 @@
+"""What the end of a lease does on the shards of its keys.
+
+Home has committed the end; whoever drives it tells each shard that is registered. A shard deletes the keys
+of that very grant, a slice with each entry, and leaves an end mark first, so that what is attached
+late is refused. Being told twice is being told once.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterator
+from typing import Final
+
+from kvstore.store import deadlines
+from kvstore.store.format import keys
+from kvstore.store.format.records import CHANGE_DELETE, CHANGE_EXPIRE
+from kvstore.store.kv import mvcc
+from kvstore.store.leases.apply import EXPIRED
+from kvstore.store.leases.ops import Ended
+from kvstore.store.ops import Kind, by_code
+from kvstore.store.results import OK, Result
+from kvstore.store.write_batch import WriteBatch
+
+MARK_MS: Final = 600_000
+"""For how long an end mark stays. A put that is on its way names a not-after of at most a minute or two
+behind the end (`node/leases/keepalive.py`): this leaves room for clocks that stood still."""
+KEYS_MAX: Final = 1000
+"""Most keys that one op deletes, whatever it asks for."""
+
+Written = dict[bytes, bytes | None]
+
+
+def apply_ended(batch: WriteBatch, op: Ended) -> Result:
+    """-> `[OK, revision, deleted, [is finished, ...]]`."""
+    limit = room = min(op.limit, KEYS_MAX)
+    written = _written_since(batch)
+    finished = []
+    for lease_id, generation, kind in op.grants:
+        _mark(batch, lease_id, generation)
+        deleted, is_finished = _delete(batch, written, lease_id, generation, kind, room)
+        room -= deleted
+        finished.append(is_finished)
+    return [OK, batch.revision, limit - room, finished]
+
+
+def _delete(
+    batch: WriteBatch, written: Written, lease_id: bytes, generation: int, kind: int, room: int
+) -> tuple[int, bool]:
+    """Delete keys of one grant that no transaction holds; how many, and whether there are no more."""
+    change = CHANGE_EXPIRE if kind == EXPIRED else CHANGE_DELETE
+    deleted = held = 0
+    for key in _keys_of(batch, written, lease_id, generation):
+        if deleted == room or held == KEYS_MAX:
+            return deleted, False
+        if key in batch.intents.locks:
+            held += 1
+        else:
+            mvcc.remove(batch, key, change)
+            deleted += 1
+    return deleted, held == 0
+
+
+def _mark(batch: WriteBatch, lease_id: bytes, generation: int) -> None:
+    record_key = keys.lease_mark(lease_id, generation)
+    if batch.get(record_key) is None:
+        batch.writes[record_key] = b""
+        batch.set_deadline(batch.clock_ms + MARK_MS, deadlines.LEASE_MARK, record_key[1:])
+
+
+def expire_mark(batch: WriteBatch, due_ms: int, subject: bytes) -> bool:
+    """The handler of an end mark's deadline."""
+    batch.writes[keys.LEASE_MARK + subject] = None
+    batch.remove_deadline(due_ms, deadlines.LEASE_MARK, subject)
+    return True
+
+
+def _written_since(batch: WriteBatch) -> Written:
+    """Ties of keys to leases that the engine does not know yet."""
+    return {
+        key: value
+        for layer in (batch.pending, batch.writes)
+        for key, value in layer.items()
+        if key.startswith(keys.LEASED_KEY)
+    }
+
+
+def _keys_of(batch: WriteBatch, written: Written, lease_id: bytes, generation: int) -> Iterator[bytes]:
+    """Keys of the grant in their order, whatever of them is in the engine by now."""
+    prefix = keys.leased_keys_of(lease_id, generation)
+    added = sorted(key for key, value in written.items() if value is not None and key.startswith(prefix))
+    stored = (
+        key
+        for key, _ in batch.engine.scan(prefix, keys.leased_keys_of(lease_id, generation + 1))
+        if key not in written
+    )
+    for record_key in heapq.merge(stored, added):
+        # An op may name a grant twice.
+        if batch.writes.get(record_key, b"") is not None:
+            yield record_key[len(prefix) :]
+
+
+APPLY: Final[dict[int, Kind]] = by_code({Ended: apply_ended})

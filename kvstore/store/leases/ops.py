@@ -1,0 +1,89 @@
+"""Ops of leases. What they do is in `leases` and `lease_ends`."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+from msgspec import Meta
+
+from kvstore.store.kv.ops import LEASE_ID_BYTES_MAX
+from kvstore.store.ops import Count, Positive, Shape
+
+GRANT: Final = 7
+RENEW: Final = 8
+REVOKE: Final = 9
+ATTACH: Final = 10
+ENDED: Final = 11
+SHARD_DONE: Final = 12
+GRANT_TO: Final = 13
+OWN: Final = 14
+
+OWNER_BYTES_MAX: Final = 255
+
+LeaseId = Annotated[bytes, Meta(min_length=1, max_length=LEASE_ID_BYTES_MAX)]
+Owner = Annotated[bytes, Meta(min_length=1, max_length=OWNER_BYTES_MAX)]
+Shard = Annotated[int, Meta(ge=0, le=(1 << 32) - 1)]
+EndKind = Annotated[int, Meta(ge=1, le=2)]
+"""`leases.REVOKED` or `leases.EXPIRED`."""
+EndedGrant = tuple[LeaseId, Positive, EndKind]
+"""A grant, by the lease's id and its generation, and how it ended."""
+
+
+class Grant(Shape, frozen=True, tag=GRANT):
+    """Begin a lease at its home."""
+
+    lease_id: LeaseId
+    ttl_ms: Positive
+
+
+class GrantTo(Shape, frozen=True, tag=GRANT_TO):
+    """Begin a lease that is somebody's."""
+
+    lease_id: LeaseId
+    ttl_ms: Positive
+    owner: Owner
+
+
+class Own(Shape, frozen=True, tag=OWN):
+    """Those of these leases that are nobody's become the owner's."""
+
+    SHRINKS = True
+    lease_ids: list[LeaseId]
+    owner: Owner
+
+
+class Renew(Shape, frozen=True, tag=RENEW):
+    SHRINKS = True
+    """Or a nearly full disk would end leases that are kept alive."""
+    lease_ids: list[LeaseId]
+
+
+class Revoke(Shape, frozen=True, tag=REVOKE):
+    SHRINKS = True
+    lease_id: LeaseId
+    generation: Count
+    """0: the caller found no such lease."""
+
+
+class Attach(Shape, frozen=True, tag=ATTACH):
+    """At home: keys of the grant may lie on that shard."""
+
+    lease_id: LeaseId
+    generation: Positive
+    shard: Shard
+
+
+class Ended(Shape, frozen=True, tag=ENDED):
+    """At a key's shard: these grants have ended, delete at most `limit` of their keys."""
+
+    SHRINKS = True
+    grants: list[EndedGrant]
+    limit: Positive
+
+
+class ShardDone(Shape, frozen=True, tag=SHARD_DONE):
+    """At home: shards that have no keys of a grant any more."""
+
+    SHRINKS = True
+    done: list[tuple[Positive, Shard]]
+    """Generation and shard."""

@@ -1,0 +1,1 @@
+"""Continuing a shard from one replica after its majority is lost."""

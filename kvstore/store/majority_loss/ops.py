@@ -1,0 +1,49 @@
+"""Ops of a shard that has lost the majority of its replicas and goes on from one copy. What they do is in
+`recovery`."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final
+
+from msgspec import Meta
+
+from kvstore.store.ops import Count, Shape, checked_among
+from kvstore.store.txn.ops import ASK, DECIDE, Ask, Decide
+
+BEGIN_RECOVERY: Final = 40
+SETTLE: Final = 41
+END_RECOVERY: Final = 42
+
+_SETTLING: Final[dict[int, type[Shape]]] = {DECIDE: Decide, ASK: Ask}
+
+RecoveryId = Annotated[bytes, Meta(min_length=1, max_length=256)]
+
+
+class BeginRecovery(Shape, frozen=True, tag=BEGIN_RECOVERY):
+    """Close the shard, also to whoever carries or ends transactions."""
+
+    SHRINKS = True
+    recovery_id: RecoveryId
+
+
+class Settle(Shape, frozen=True, tag=SETTLE):
+    """Decide transactions in a shard that this recovery has closed."""
+
+    SHRINKS = True
+    recovery_id: RecoveryId
+    ops: list[Any]
+    """Each a `Decide`, or an `Ask` that refuses what is not there."""
+
+    def fault(self) -> str | None:
+        if any(checked_among(op, _SETTLING) is None for op in self.ops):
+            return "transactions are settled by decisions and questions"
+        return None
+
+
+class EndRecovery(Shape, frozen=True, tag=END_RECOVERY):
+    """Open the shard."""
+
+    SHRINKS = True
+    recovery_id: RecoveryId
+    revision: Count
+    """The shard goes on from there, if it is lower."""

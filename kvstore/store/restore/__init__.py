@@ -1,0 +1,1 @@
+"""Pausing a shard for a backup, and filling a shard from one."""

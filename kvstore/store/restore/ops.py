@@ -1,0 +1,64 @@
+"""Ops for making a backup and for filling a store from one. What they do is in `compaction` and `restore`."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final
+
+from msgspec import Meta
+
+from kvstore.store.kv.ops import PUT, Put
+from kvstore.store.leases.ops import GRANT, RENEW, Grant, Renew
+from kvstore.store.ops import Count, Shape, checked_among
+
+BEGIN_RESTORE: Final = 28
+RESTORE: Final = 29
+END_RESTORE: Final = 30
+PIN_HISTORY: Final = 31
+
+RestoreId = Annotated[bytes, Meta(min_length=1, max_length=64)]
+
+_RESTORING: Final[dict[int, type[Shape]]] = {
+    PUT: Put,
+    GRANT: Grant,
+    RENEW: Renew,
+}
+
+
+class PinHistory(Shape, frozen=True, tag=PIN_HISTORY):
+    """Keep a revision readable for a time, whatever the limits of the history say."""
+
+    SHRINKS = True  # a store with a full disk needs its backup most
+    revision: Count | None
+    """None: the present one."""
+    length_ms: Annotated[int, Meta(ge=1, le=3_600_000)]
+
+
+class BeginRestore(Shape, frozen=True, tag=BEGIN_RESTORE):
+    """Close the shard to everybody else, if it holds no key."""
+
+    restore_id: RestoreId
+    revision: Count
+    """The shard goes on from there, if it is lower."""
+    clock_ms: Annotated[int, Meta(ge=0, le=1 << 48)] = 0
+    """No shard clock of the store that was backed up is beyond this; 0: not known."""
+
+
+class Restore(Shape, frozen=True, tag=RESTORE):
+    """Carry out ops in a shard that this restore has closed. Keys that exist are not put again."""
+
+    restore_id: RestoreId
+    ops: list[Any]
+
+    def fault(self) -> str | None:
+        if any(checked_among(op, _RESTORING) is None for op in self.ops):
+            return "a restore consists of puts, grants and renewals"
+        return None
+
+
+class EndRestore(Shape, frozen=True, tag=END_RESTORE):
+    """Open the shard again."""
+
+    SHRINKS = True
+    restore_id: RestoreId
+    is_whole: bool
+    """False: it is given up. Each such op deletes some keys, and the last one opens the shard."""

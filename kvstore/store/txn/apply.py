@@ -1,0 +1,356 @@
+"""What the ops of transactions do to a tablet.
+
+Over keys of one shard a transaction is one op, TXN. Over several it is one PREPARE per shard, which locks
+the shard's keys and votes, and then one DECIDE per shard. What a shard answers about a transaction is
+`[OK, state, ...]`:
+
+| state | answer | meaning |
+|---|---|---|
+| UNKNOWN | `[0, 0]` | nothing was heard of it here |
+| YES | `[0, 1, vote]` | prepared: it waits for the decision, with its keys held |
+| COMMITTED | `[0, 2, result]` | carried out; the result is that of TXN |
+| NO | `[0, 3]` | it never will be carried out here |
+| EARLIER | `[0, 4, result]` | no, for an earlier try of the same request was carried out |
+| UNDER_WAY | `[0, 5]` | no, for an earlier try of the same request is prepared |
+
+A vote is `[compares hold, fault of then, fault of else]`. The transaction is decided as soon as every shard
+has voted yes, by the votes alone (`outcome_of`), so that whoever has seen them all decides the same. One no
+decides it too. What makes a no final is the log of its shard: a prepare past its not-after is refused, and
+until then the no is remembered (pitfall 33). So a transaction's id must never be used with two not-afters:
+a request that is tried again is a transaction of its own, and finds what became of earlier ones by its
+session.
+
+Nothing here waits. A prepare that meets a lock votes no, or, if it says so, applies as LOCKED without a
+trace, to be proposed again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from kvstore.store import deadlines
+from kvstore.store.format import records
+from kvstore.store.identity import TxnIdentity
+from kvstore.store.kv import mvcc
+from kvstore.store.kv.ops import PUT, Incr, Put
+from kvstore.store.leases import apply as leases
+from kvstore.store.ops import Kind, Packed, by_code
+from kvstore.store.results import (
+    IDENTITY_MISMATCH,
+    OK,
+    READS_TOO_LARGE,
+    REFUSED,
+    SESSION_CAP,
+    SESSION_UNKNOWN,
+    TXN_FAILED,
+    Result,
+    is_of_txn,
+)
+from kvstore.store.sessions import Earlier
+from kvstore.store.txn import compares
+from kvstore.store.txn.intents import Committed, Prepared, Record, Refused, lock_sets
+from kvstore.store.txn.ops import AHEAD_MS_MAX, Ask, Decide, Finish, Get, Pause, Prepare, Txn, branch_op
+from kvstore.store.write_batch import WriteBatch
+
+UNKNOWN: Final = 0
+YES: Final = 1
+COMMITTED: Final = 2
+NO: Final = 3
+EARLIER: Final = 4
+UNDER_WAY: Final = 5
+
+READ_BYTES_MAX: Final = 4 << 20
+"""Of the values that one branch reads in one shard."""
+RESULT_BYTES_MAX: Final = 1 << 20
+"""A decided transaction's result above this is kept without the values that it read."""
+FINISHED_KEPT_MS: Final = 10_000
+"""A finished transaction's result is kept so long for those who missed the answer; a session keeps it for
+its own lifetime."""
+MARK_GRID_MS: Final = 5_000
+"""Records go at multiples of this, many with one entry."""
+GROUP_MAX: Final = 100
+"""Records that go with one deadline."""
+PREPARED_MAX: Final = 4096
+"""Prepared transactions of one shard; more vote no."""
+
+
+class Outcome(NamedTuple):
+    """What the votes of all shards amount to."""
+
+    commits: bool
+    branch: bool
+    fault: tuple[int, list[Any]] | None
+    """Which vote (by position) has the fault that stops it, and the fault."""
+
+
+def outcome_of(votes: Sequence[list[Any]]) -> Outcome:
+    """The decision, given a yes of every shard."""
+    branch = all(vote[0] for vote in votes)
+    for position, vote in enumerate(votes):
+        fault = vote[1] if branch else vote[2]
+        if fault is not None:
+            return Outcome(False, branch, (position, fault))
+    return Outcome(True, branch, None)
+
+
+# ---- one shard ------------------------------------------------------------------------------------
+
+
+def _apply_txn(batch: WriteBatch, op: Txn) -> Result:
+    branch = compares.hold(batch, op.compares)
+    ops = op.then if branch else op.otherwise
+    fault = _fault_of(batch, ops)
+    if fault is not None:
+        return [REFUSED] if _is_late(fault) else [TXN_FAILED, *fault, branch]
+    return _carry_out(batch, ops, branch)
+
+
+def _fault_of(batch: WriteBatch, ops: Iterable[Packed]) -> list[Any] | None:
+    """`[index, result]` of an op that cannot be carried out, so that nothing of its branch may be."""
+    read_bytes = 0
+    for index, op in enumerate(map(branch_op, ops)):
+        if isinstance(op, Get):
+            read_bytes += len(batch.head(b"h" + op.key) or b"")
+            if read_bytes > READ_BYTES_MAX:
+                return [index, [READS_TOO_LARGE, READ_BYTES_MAX]]
+        elif isinstance(op, Incr):
+            # Its key is written nowhere else in the branch: the state at hand is the one it will meet.
+            refusal = mvcc.incr_refusal(batch, op)
+            if refusal is not None:
+                return [index, refusal]
+        elif isinstance(op, Put) and op.options and "lease" in op.options:
+            refusal = leases.refusal_of(batch, op.options)
+            if refusal is not None:
+                return [index, refusal]
+    return None
+
+
+def _is_late(fault: list[Any] | None) -> bool:
+    """A put's tie to its lease must be built anew, and with it the transaction."""
+    return fault is not None and fault[1][0] == REFUSED
+
+
+def _carry_out(batch: WriteBatch, ops: Iterable[Packed], branch: bool) -> Result:
+    """All changes of the branch, at one revision."""
+    results: list[Result] = []
+    batch.share_revision(True)
+    for packed in ops:
+        op = branch_op(packed)
+        if isinstance(op, Get):
+            head = batch.head(b"h" + op.key)
+            results.append([OK, None if head is None else records.item(head)])
+        else:
+            results.append(mvcc.APPLY[packed[0]].apply(batch, op))
+    batch.share_revision(False)
+    assert all(result[0] == OK for result in results), "an op of a transaction failed behind its check"
+    return [OK, batch.revision, results, branch]
+
+
+# ---- several shards -------------------------------------------------------------------------------
+
+
+def _state(record: Record | None) -> Result:
+    match record:
+        case None:
+            return [OK, UNKNOWN]
+        case Prepared():
+            return [OK, YES, record.vote]
+        case Committed():
+            return [OK, COMMITTED, record.result]
+        case Refused():
+            return [OK, NO]
+
+
+def _apply_prepare(batch: WriteBatch, op: Prepare) -> Result:
+    txid, not_after_ms, intents = op.txid, op.not_after_ms, batch.intents
+    whose = op.whose and msgspec.convert(op.whose, TxnIdentity, builtin_types=(bytes,))
+    known = intents.record(batch, txid)
+    if known is not None:
+        return _state(known)
+    if batch.clock_ms > not_after_ms:
+        return [REFUSED]
+    if not_after_ms > batch.clock_ms + AHEAD_MS_MAX:
+        _refuse(batch, txid, not_after_ms)
+        return [REFUSED]
+    if whose is not None:
+        earlier = _earlier(batch, whose)
+        if earlier is not None:
+            # Final as well: no copy of this op may find another answer.
+            _refuse(batch, txid, not_after_ms)
+            if earlier[0] != OK:
+                return earlier
+            return [OK, EARLIER, earlier]
+        if intents.is_under_way(whose):
+            _refuse(batch, txid, not_after_ms)
+            return [OK, UNDER_WAY]
+    shared, exclusive = lock_sets(op)
+    is_paused = intents.is_paused(batch.clock_ms)
+    if is_paused or intents.is_blocked(shared, exclusive) or intents.prepared_count >= PREPARED_MAX:
+        if op.waits and not is_paused:
+            return intents.locked([op]).results[0]
+        _refuse(batch, txid, not_after_ms)
+        return [OK, NO]
+    faults = [_fault_of(batch, op.then), _fault_of(batch, op.otherwise)]
+    if any(map(_is_late, faults)):
+        _refuse(batch, txid, not_after_ms)
+        return [REFUSED]
+    vote = [compares.hold(batch, op.compares), *faults]
+    # A branch with a fault is never carried out.
+    then, otherwise = (
+        branch if fault is not None else _with_leases_reserved(batch, branch)
+        for branch, fault in zip((op.then, op.otherwise), faults, strict=True)
+    )
+    intents.hold(
+        batch,
+        txid,
+        Prepared(
+            not_after_ms, batch.clock_ms, op.participants, then, otherwise, vote, shared, exclusive, whose
+        ),
+    )
+    return [OK, YES, vote]
+
+
+def _earlier(batch: WriteBatch, whose: TxnIdentity) -> Result | None:
+    """What an earlier try of the same request has answered, or why no other may follow it; None: go ahead."""
+    session = batch.sessions.find(whose)
+    earlier = batch.sessions.recall(batch, session, whose)
+    if isinstance(earlier, Earlier):
+        result = earlier.results.get(0)
+        if result is not None:
+            return result if is_of_txn(result) else [IDENTITY_MISMATCH]
+        earlier = [SESSION_UNKNOWN] if earlier.is_stale else None
+    if earlier is None and not session.exists and not batch.sessions.has_room(batch, session):
+        return [SESSION_CAP]
+    return earlier
+
+
+def _with_leases_reserved(batch: WriteBatch, ops: list[Packed]) -> list[Packed]:
+    reserved = []
+    for packed in ops:
+        op = branch_op(packed)
+        if isinstance(op, Put) and op.options and "lease" in op.options:
+            packed = [PUT, op.key, op.value, leases.reserve(batch, op.key, op.options)]
+        reserved.append(packed)
+    return reserved
+
+
+def _let_leases_go(batch: WriteBatch, record: Prepared) -> None:
+    for op in map(branch_op, (*record.then, *record.otherwise)):
+        options: Mapping[str, Any] = (op.options or {}) if isinstance(op, Put) else {}
+        if leases.TIED in options:
+            leases.let_go(batch, op.key, options[leases.TIED])
+
+
+def _refuse(batch: WriteBatch, txid: bytes, not_after_ms: int) -> None:
+    """Make a no final. Past the not-after it needs no record."""
+    if batch.clock_ms > not_after_ms:
+        batch.intents.write(batch, txid, None)
+        return
+    until_ms = _on_grid(not_after_ms + 1)
+    batch.intents.write(batch, txid, Refused(until_ms))
+    batch.set_deadline(until_ms, deadlines.TXN_MARK, txid)
+
+
+def _on_grid(until_ms: int) -> int:
+    return -(-until_ms // MARK_GRID_MS) * MARK_GRID_MS
+
+
+def _apply_decide(batch: WriteBatch, op: Decide) -> Result:
+    txid, branch = op.txid, op.branch
+    record = batch.intents.record(batch, txid)
+    if not isinstance(record, Prepared):
+        return _state(record)
+    if op.commit and record.vote[1 if branch else 2] is not None:
+        # No votes amount to this decision.
+        return _state(record)
+    batch.intents.let_go(txid, record)
+    _let_leases_go(batch, record)
+    if not op.commit:
+        _refuse(batch, txid, record.not_after_ms)
+        return [OK, NO]
+    result = _carry_out(batch, record.then if branch else record.otherwise, branch)
+    if record.whose is not None:
+        batch.sessions.keep_decided(batch, record.whose, result)
+    kept = Committed(record.not_after_ms, batch.clock_ms, record.participants, _bounded(result))
+    batch.intents.write(batch, txid, kept)
+    return [OK, COMMITTED, result]
+
+
+def _bounded(result: Result) -> Result:
+    byte_count = sum(len(item[0] or b"") for each in result[2] if isinstance(item := each[-1], list) and item)
+    return result if byte_count <= RESULT_BYTES_MAX else records.without_values(result)
+
+
+def _apply_ask(batch: WriteBatch, op: Ask) -> Result:
+    record = batch.intents.record(batch, op.txid)
+    if record is None:
+        if batch.clock_ms > op.not_after_ms:
+            return [OK, NO]
+        if op.force:
+            _refuse(batch, op.txid, op.not_after_ms)
+            return [OK, NO]
+    return _state(record)
+
+
+def _apply_finish(batch: WriteBatch, op: Finish) -> Result:
+    over = [txid for txid in dict.fromkeys(op.txids) if batch.intents.is_committed(txid)]
+    for first in range(0, len(over), GROUP_MAX):
+        _finish(batch, over[first : first + GROUP_MAX])
+    return [OK, batch.revision]
+
+
+def _finish(batch: WriteBatch, txids: list[bytes]) -> None:
+    until_ms = batch.clock_ms + FINISHED_KEPT_MS
+    for txid in txids:
+        record = batch.intents.record(batch, txid)
+        assert isinstance(record, Committed), "a committed transaction has no such record"
+        until_ms = max(until_ms, record.not_after_ms + 1)
+    batch.intents.finish(batch, txids)
+    batch.set_deadline(_on_grid(until_ms), deadlines.TXN_GROUP, txids[0])
+
+
+def _apply_pause(batch: WriteBatch, op: Pause) -> Result:
+    """`[OK, this pause is in force, revision, prepared transactions]`. May be applied any number of times: a
+    pause that is over does not begin again."""
+    intents = batch.intents
+    is_in_force = intents.is_paused(batch.clock_ms)
+    if intents.pause.id == op.pause_id:
+        if is_in_force and op.length_ms == 0:
+            intents.set_pause(batch, op.pause_id, 0)
+            is_in_force = False
+    elif is_in_force:
+        is_in_force = False  # It is another's.
+    else:
+        is_in_force = op.length_ms > 0
+        intents.set_pause(batch, op.pause_id, batch.clock_ms + op.length_ms)
+    return [OK, is_in_force, batch.revision, intents.prepared_count]
+
+
+def expire_mark(batch: WriteBatch, due_ms: int, txid: bytes) -> bool:
+    """A no past its not-after: nobody asks for it any more."""
+    batch.remove_deadline(due_ms, deadlines.TXN_MARK, txid)
+    if isinstance(batch.intents.record(batch, txid), Refused):
+        batch.intents.write(batch, txid, None)
+    return True
+
+
+def expire_group(batch: WriteBatch, due_ms: int, first: bytes) -> bool:
+    """What every participant knows, past all not-afters: nobody asks for it any more."""
+    batch.remove_deadline(due_ms, deadlines.TXN_GROUP, first)
+    batch.intents.forget_group(batch, first)
+    return True
+
+
+APPLY: Final[dict[int, Kind]] = by_code(
+    {
+        Txn: _apply_txn,
+        Prepare: _apply_prepare,
+        Decide: _apply_decide,
+        Ask: _apply_ask,
+        Finish: _apply_finish,
+        Pause: _apply_pause,
+    }
+)

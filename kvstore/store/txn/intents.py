@@ -1,0 +1,360 @@
+"""What transactions hold in a tablet: their records, and the locks on keys until they are decided.
+
+| record | content |
+|---|---|
+| `p` txid | what became of the transaction here: `Prepared`, `Committed` or `Refused` |
+| `f` txid | ids of committed transactions, the first in the key too, that all participants have carried out |
+
+| `mp` | the newest `Pause` |
+
+The locks are those that the prepared ones name.
+
+A transaction holds the keys that it compares or reads together with others, and those that it writes alone.
+Whatever else would touch a held key applies as LOCKED, or waits: `meets` finds it out before a command
+does anything.
+
+The objects here only mirror the records, so that a tablet without transactions pays one look at an empty
+dict for each command. They are built from the tablet and built anew when a write batch fails.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence, Sized
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from kvstore.store.engine.interface import Engine
+from kvstore.store.format import keys
+from kvstore.store.identity import TxnIdentity
+from kvstore.store.kv.ops import DELETE, DELETE_RANGE, INCR, PUT
+from kvstore.store.locks.ops import ENTER, LEAVE
+from kvstore.store.ops import Packed
+from kvstore.store.results import LOCKED, CommandResult
+from kvstore.store.txn import ops as txn_commands
+from kvstore.store.txn.ops import Prepare, Txn
+
+if TYPE_CHECKING:
+    from kvstore.store.write_batch import WriteBatch
+
+
+class Prepared(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """Voted yes and holds its keys until the decision."""
+
+    not_after_ms: int
+    since_ms: int
+    """Shard clock of the vote."""
+    participants: list[tuple[int, int]]
+    """All shards, this one included, each with the not-after in its clock."""
+    then: list[Any]
+    otherwise: list[Any]
+    vote: list[Any]
+    """`[compares hold, fault of then, fault of otherwise]`, a fault being `[index, result]` or None."""
+    shared: list[bytes]
+    exclusive: list[bytes]
+    whose: TxnIdentity | None
+
+
+class Committed(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """Carried out here. Kept at least until all participants have done so."""
+
+    not_after_ms: int
+    since_ms: int
+    """Shard clock of the decision."""
+    participants: list[tuple[int, int]]
+    result: list[Any]
+
+
+class Refused(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """A no. It outlives the not-after, past which a prepare is refused anyway."""
+
+    until_ms: int
+
+
+Record = Prepared | Committed | Refused
+
+
+class Pause(msgspec.Struct, frozen=True, array_like=True):
+    """No transaction is prepared before the shard clock `until_ms`."""
+
+    id: bytes = b""
+    until_ms: int = 0
+
+
+KEPT_BYTES_MAX: Final = 4096
+"""Open records up to this size stay in memory too."""
+
+decode_record = msgspec.msgpack.Decoder(Record).decode
+_decode_pause = msgspec.msgpack.Decoder(Pause).decode
+_encode = msgspec.msgpack.Encoder().encode
+_decode_group = msgspec.msgpack.Decoder(list[bytes]).decode
+
+
+class Lock(NamedTuple):
+    is_exclusive: bool
+    holders: tuple[bytes, ...]
+
+
+class Pending(NamedTuple):
+    """A transaction that somebody must still bring to its end."""
+
+    since_ms: int
+    """Shard clock of the vote, or of the decision."""
+    participants: list[tuple[int, int]]
+    vote: list[Any] | None
+    """None: it is committed."""
+    branch: bool
+    """Of a committed one."""
+
+    @property
+    def is_committed(self) -> bool:
+        return self.vote is None
+
+
+class Intents:
+    """Mirror of one tablet's locks and open transactions; also how a write batch changes them."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self.releases = 0
+        """Grows whenever locks go: who waits for one looks again."""
+        self.met = 0
+        """Grows with every command that applies as LOCKED."""
+        self.reset()
+
+    def reset(self) -> None:
+        """Take everything from the tablet."""
+        self.releases += 1
+        self.locks: dict[bytes, Lock] = {}
+        self.exclusive_count = 0
+        self.prepared_count = 0
+        self.pending: dict[bytes, Pending] = {}
+        self._identities: dict[tuple[bytes, int], bytes] = {}
+        """Prepared transactions by session and sequence."""
+        self._known: dict[bytes, Record | None] = {}
+        """Every transaction that has a record; the record itself, if somebody will soon ask for it."""
+        for key, packed in self._engine.scan(keys.TXN, keys.TXN_END):
+            txid, record = key[1:], decode_record(packed)
+            self._mirror(txid, record, len(packed))
+            if isinstance(record, Prepared):
+                self._lock(txid, record)
+        for _, packed in self._engine.scan(keys.FINISHED, keys.FINISHED_END):
+            self._settle(_decode_group(packed))
+        paused = self._engine.get(keys.PAUSE)
+        self.pause = Pause() if paused is None else _decode_pause(paused)
+
+    # ---- records ---------------------------------------------------------------------------------
+
+    def record(self, batch: WriteBatch, txid: bytes) -> Record | None:
+        record = self._known.get(txid)
+        if record is None and txid in self._known:
+            packed = batch.get(keys.TXN + txid)
+            assert packed is not None, "a mirrored transaction has no record"
+            record = decode_record(packed)
+        return record
+
+    def write(self, batch: WriteBatch, txid: bytes, record: Record | None) -> None:
+        packed = batch.writes[keys.TXN + txid] = None if record is None else _encode(record)
+        self._mirror(txid, record, 0 if packed is None else len(packed))
+
+    def _mirror(self, txid: bytes, record: Record | None, byte_count: int) -> None:
+        old = self.pending.pop(txid, None)
+        self.prepared_count -= old is not None and not old.is_committed
+        if record is None:
+            self._known.pop(txid, None)
+            return
+        self._known[txid] = None
+        if isinstance(record, Prepared):
+            self.prepared_count += 1
+            self.pending[txid] = Pending(record.since_ms, record.participants, record.vote, False)
+            if record.whose is not None:
+                self._identities[record.whose.session, record.whose.sequence] = txid
+        elif isinstance(record, Committed):
+            self.pending[txid] = Pending(record.since_ms, record.participants, None, record.result[3])
+        else:
+            return
+        if byte_count <= KEPT_BYTES_MAX:
+            self._known[txid] = record
+
+    def finish(self, batch: WriteBatch, txids: list[bytes]) -> None:
+        """All participants have carried them out: nobody must bring them to an end any more."""
+        batch.writes[keys.FINISHED + txids[0]] = _encode(txids)
+        self._settle(txids)
+
+    def _settle(self, txids: list[bytes]) -> None:
+        for txid in txids:
+            del self.pending[txid]
+            self._known[txid] = None
+
+    def forget_group(self, batch: WriteBatch, first: bytes) -> None:
+        """Remove what is left of a group that `finish` was told of."""
+        packed = batch.get(keys.FINISHED + first)
+        assert packed is not None, "a group of transactions has no record"
+        batch.writes[keys.FINISHED + first] = None
+        for txid in _decode_group(packed):
+            self.write(batch, txid, None)
+
+    def is_committed(self, txid: bytes) -> bool:
+        """Carried out here, and maybe not yet everywhere."""
+        pending = self.pending.get(txid)
+        return pending is not None and pending.is_committed
+
+    def is_under_way(self, whose: TxnIdentity) -> bool:
+        """Whether the same request is prepared already, under any id."""
+        return (whose.session, whose.sequence) in self._identities
+
+    # ---- pauses ----------------------------------------------------------------------------------
+
+    def is_paused(self, clock_ms: int) -> bool:
+        return clock_ms < self.pause.until_ms
+
+    def set_pause(self, batch: WriteBatch, pause_id: bytes, until_ms: int) -> None:
+        self.pause = Pause(pause_id, until_ms)
+        batch.writes[keys.PAUSE] = _encode(self.pause)
+
+    # ---- locks -----------------------------------------------------------------------------------
+
+    def hold(self, batch: WriteBatch, txid: bytes, record: Prepared) -> None:
+        """Lock a transaction's keys; nobody may stand in the way."""
+        self._lock(txid, record)
+        self.write(batch, txid, record)
+
+    def _lock(self, txid: bytes, record: Prepared) -> None:
+        for key in record.shared:
+            lock = self.locks.get(key)
+            holders = (txid,) if lock is None else (*lock.holders, txid)
+            self._set(key, Lock(False, holders))
+        for key in record.exclusive:
+            self._set(key, Lock(True, (txid,)))
+
+    def let_go(self, txid: bytes, record: Prepared) -> None:
+        """Unlock its keys. The caller writes what becomes of it."""
+        for key in (*record.shared, *record.exclusive):
+            lock = self.locks[key]
+            left = tuple(holder for holder in lock.holders if holder != txid)
+            self._set(key, Lock(lock.is_exclusive, left))
+        if record.whose is not None:
+            self._identities.pop((record.whose.session, record.whose.sequence), None)
+        self.releases += 1
+
+    def _set(self, key: bytes, lock: Lock) -> None:
+        old = self.locks.pop(key, None)
+        self.exclusive_count += lock.is_exclusive and bool(lock.holders)
+        self.exclusive_count -= old is not None and old.is_exclusive
+        if lock.holders:
+            self.locks[key] = lock
+
+    def is_blocked(self, shared: Iterable[bytes], exclusive: Iterable[bytes]) -> bool:
+        """Whether somebody holds one of these keys in a way that forbids to hold it like this."""
+        locks = self.locks
+        if any(key in locks for key in exclusive):
+            return True
+        return bool(self.exclusive_count) and any(key in locks and locks[key].is_exclusive for key in shared)
+
+    def meets(self, ops: Iterable[Packed]) -> bool:
+        """Whether one of the ops would touch a held key."""
+        for op in ops:
+            touches = TOUCHES.get(op[0])
+            if touches is not None and touches(self, op):
+                return True
+        return False
+
+    def holds_up(self, ops: Sequence[Packed]) -> bool:
+        """Whether a leader that keeps the command back must go on doing so; also for a prepare that waits."""
+        return self.meets(ops) or any(
+            op[0] == txn_commands.PREPARE and self.is_blocked(*lock_sets(Prepare(*op[1:]))) for op in ops
+        )
+
+    def locked(self, ops: Sized) -> CommandResult:
+        """The answer to a command that meets a held key: nothing of it happened."""
+        self.met += 1
+        return CommandResult(False, [[LOCKED]] * len(ops))
+
+    # ---- reads -----------------------------------------------------------------------------------
+
+    def writers_met(self, query: Collection[Any]) -> frozenset[bytes]:
+        """Transactions whose decision a read of the newest state has to wait for."""
+        if not self.exclusive_count:
+            return frozenset()
+        name, *arguments = query
+        if name == "wait":
+            return self._writers_of((arguments[0],))
+        if name == "get":
+            if len(arguments) > 1 and arguments[1] is not None:
+                return frozenset()
+            return self._writers_of((arguments[0],))
+        if name == "gets":
+            return self._writers_of(arguments[0])
+        if name in ("scan", "count"):
+            start, end, options = arguments
+            if options.get("revision") is not None:
+                return frozenset()
+            return self._writers_of(
+                [key for key in self.locks if start <= key and (end is None or key < end)]
+            )
+        return frozenset()
+
+    def oldest_s(self, clock_ms: int) -> float:
+        """Age in seconds of the oldest transaction that is prepared and not decided, 0 if there is none."""
+        since = [each.since_ms for each in self.pending.values() if not each.is_committed]
+        return max(0, clock_ms - min(since)) / 1000 if since else 0.0
+
+    def is_prepared(self, txid: bytes) -> bool:
+        pending = self.pending.get(txid)
+        return pending is not None and not pending.is_committed
+
+    def _writers_of(self, wanted: Iterable[bytes]) -> frozenset[bytes]:
+        held = (self.locks.get(key) for key in wanted)
+        return frozenset(lock.holders[0] for lock in held if lock is not None and lock.is_exclusive)
+
+
+def keys_of(ops: Iterable[Packed]) -> tuple[set[bytes], set[bytes]]:
+    """Keys that a command would hold together with others, and alone, as far as its ops name them."""
+    shared: set[bytes] = set()
+    exclusive: set[bytes] = set()
+    for op in ops:
+        transaction = txn_commands.transaction_of(op)
+        if transaction is not None:
+            read, written = lock_sets(transaction)
+            shared.update(read)
+            exclusive.update(written)
+        elif op[0] in (PUT, DELETE, INCR):
+            _, key, *_ = op
+            exclusive.add(key)
+    return shared, exclusive
+
+
+def lock_sets(transaction: Txn | Prepare) -> tuple[list[bytes], list[bytes]]:
+    """Keys that a transaction must hold together with others, and alone; both sorted."""
+    read = {key for key, *_ in transaction.compares}
+    written: set[bytes] = set()
+    for code, key, *_ in (*transaction.then, *transaction.otherwise):
+        (read if code == txn_commands.GET else written).add(key)
+    return sorted(read - written), sorted(written)
+
+
+def _key_is_held(intents: Intents, op: Packed) -> bool:
+    _, key, *_ = op
+    return key in intents.locks
+
+
+def _range_is_held(intents: Intents, op: Packed) -> bool:
+    _, start, end, *_ = op
+    return any(start <= key and (end is None or key < end) for key in intents.locks)
+
+
+def _txn_is_held(intents: Intents, op: Packed) -> bool:
+    return intents.is_blocked(*lock_sets(Txn(*op[1:])))
+
+
+TOUCHES: Final[dict[int, Callable[[Intents, Packed], bool]]] = {
+    PUT: _key_is_held,
+    DELETE: _key_is_held,
+    INCR: _key_is_held,
+    DELETE_RANGE: _range_is_held,
+    txn_commands.TXN: _txn_is_held,
+    ENTER: _key_is_held,
+    LEAVE: _key_is_held,
+}
+"""Whether an op touches a held key, by code. Every op that writes keys must be in here, but for the two that
+look for themselves: a prepare votes no, and a decision lets its keys go first."""

@@ -1,0 +1,89 @@
+"""POST /v1/backup and the pages of a shard."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvstore.ports.http import backup
+from tests.support.api_node import ApiNode
+
+MSGPACK = "application/msgpack"
+
+
+def pages(node: ApiNode) -> list[list[Any]]:
+    found = []
+    for shard in node.ask("POST", "/v1/backup").content["shards"]:
+        after = ""
+        while after is not None:
+            target = f"/v1/backup/{shard['id']}?revision={shard['revision']}{after}"
+            content = node.ask("GET", target, accept=MSGPACK).content
+            found += content["items"]
+            after = None if content["next"] is None else f"&after={content['next'].decode()}"
+    return found
+
+
+def test_a_backup_holds_every_key_as_it_was(monkeypatch: Any) -> None:
+    monkeypatch.setattr(backup, "PAGE_ITEMS", 3)
+    node = ApiNode()
+    for number in range(50):
+        node.put(f"k{number}")
+    node.ask("PUT", "/v1/kv/k1?ttl=5s", b"x", {"Content-Type": "a/b"})
+    shards = node.ask("POST", "/v1/backup").content["shards"]
+    assert [shard["id"] for shard in shards] == [0, 1, 2, 3]
+    found = {key: rest for key, *rest in pages(node)}
+    assert found == {b"k%d" % number: [b"v", None, None, None] for number in range(50)} | {
+        b"k1": [b"x", "a/b", None, node.router.clock_ms + 5_000]
+    }
+
+
+def test_a_page_is_read_in_slices_and_keeps_both_of_its_bounds(monkeypatch: Any) -> None:
+    monkeypatch.setattr(backup, "SLICE_ITEMS", 2)
+    node = ApiNode()
+    keys = [b"{a}%d" % number for number in range(9)]
+    for key in keys:
+        node.put(key.decode())
+    shard = max(node.ask("POST", "/v1/backup").content["shards"], key=lambda each: each["revision"])
+
+    def first_page() -> tuple[list[bytes], bytes | None]:
+        content = node.ask(
+            "GET", f"/v1/backup/{shard['id']}?revision={shard['revision']}", accept=MSGPACK
+        ).content
+        return [row[0] for row in content["items"]], content["next"]
+
+    assert first_page() == (keys, None)
+    monkeypatch.setattr(backup, "PAGE_ITEMS", 5)
+    assert first_page() == (keys[:5], keys[4])
+    monkeypatch.setattr(backup, "PAGE_BYTES", 3 * len(b"{a}0v"))
+    assert first_page() == (keys[:3], keys[2])
+
+
+def test_who_holds_a_lock_is_left_out() -> None:
+    node = ApiNode()
+    assert node.ask_json("POST", "/v1/locks/jobs", {"ttl": "10s"}).status == 200
+    node.put("a")
+    assert [key for key, *_ in pages(node)] == [b"a"]
+
+
+def test_what_can_not_be_read_is_refused() -> None:
+    node = ApiNode()
+    node.problem(node.ask("GET", "/v1/backup/0"), 400, "invalid-argument")
+    node.problem(node.ask("GET", "/v1/backup/0?revision=7"), 400, "revision-in-future")
+    node.problem(node.ask("GET", "/v1/backup/9?revision=0"), 404, "not-found")
+    node.problem(node.ask("PUT", "/v1/backup/0/keepalive"), 400, "invalid-argument")
+    node.problem(node.ask("PUT", "/v1/backup/0/keepalive?revision=7"), 400, "revision-in-future")
+
+
+def test_a_backup_outlasts_the_history_for_as_long_as_it_is_kept_alive() -> None:
+    node = ApiNode()
+    node.ask("PUT", "/v1/kv/a", b"old")
+    [shard] = [each for each in node.ask("POST", "/v1/backup").content["shards"] if each["revision"]]
+    path, at = f"/v1/backup/{shard['id']}", f"?revision={shard['revision']}"
+    for _ in range(10):
+        node.router.clock_ms += backup.PIN_MS - 1
+        node.put("a")
+        assert node.ask("PUT", f"{path}/keepalive{at}").content == {"ttl_ms": backup.PIN_MS}
+    assert node.ask("GET", path + at, accept=MSGPACK).content["items"][0][:2] == [b"a", b"old"]
+    node.router.clock_ms += backup.PIN_MS
+    node.put("a")
+    node.problem(node.ask("GET", path + at), 410, "compacted")
+    node.problem(node.ask("PUT", f"{path}/keepalive{at}"), 410, "compacted")

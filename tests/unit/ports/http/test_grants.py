@@ -1,0 +1,285 @@
+"""What every route, and every operation inside of one, needs where requests need a name."""
+
+from __future__ import annotations
+
+import json
+from typing import Any, NamedTuple
+
+import msgpack
+import pytest
+
+from kvstore.ports.http.table import NOTHING, OPERATIONS
+from tests.support.api_node import ApiNode, Reply
+from tests.support.users import add_user, as_user, secured, settled
+
+ANY_USER = "nothing but a name"
+JSON = {"Content-Type": "application/json"}
+PACKED = {"Content-Type": "application/msgpack"}
+
+
+class Row(NamedTuple):
+    """One request, the grant that it needs and one that is beside it."""
+
+    target: str
+    grant: str
+    neighbour: str | None = None
+    content: Any = None
+    is_packed: bool = False
+    method: str | None = None
+
+
+def plain(target: str, grant: str, content: Any = None) -> Row:
+    return Row(target, grant, None, content)
+
+
+OP = {"op": "put", "key": "app/1", "value": "v"}
+ADMIN_ROUTES = {
+    "limit_policy_put": ("/v1/limits/policies/p", {"rate": 5, "period": "1m"}),
+    "limit_policy_delete": ("/v1/limits/policies/p", None),
+    "experiment_put": ("/v1/experiments/e", {"variants": {"a": 1, "b": 1}}),
+    "experiment_delete": ("/v1/experiments/e", None),
+    "caches": ("/v1/caches", None),
+    "cache_put": ("/v1/caches/pages", {"capacity": "1MiB"}),
+    "cache_delete": ("/v1/caches/pages", None),
+    "lease_list": ("/v1/leases", None),
+    "cluster": ("/v1/cluster", None),
+    "upgrade": ("/v1/cluster/upgrade", None),
+    "recover": ("/v1/cluster/recover", {"step": "plan", "dead": ["n3"]}),
+    "nodes": ("/v1/nodes", None),
+    "node_add": ("/v1/nodes", {"id": "n9"}),
+    "node_remove": ("/v1/nodes/n3", None),
+    "node_drain": ("/v1/nodes/n3/drain", None),
+    "shards": ("/v1/shards", None),
+    "shard": ("/v1/shards/0", None),
+    "transfer": ("/v1/shards/0/transfer", {"to": "n2"}),
+    "rebuild": ("/v1/shards/0/rebuild", {"node": "n2"}),
+    "shard_move": ("/v1/shards/0/move", {"from": "n1", "to": "n2"}),
+    "backup": ("/v1/backup", None),
+    "backup_page": ("/v1/backup/0?revision=0", None),
+    "backup_keepalive": ("/v1/backup/0/keepalive?revision=0", None),
+    "restore": ("/v1/restore", None),
+    "auth": ("/v1/auth", None),
+    "auth_put": ("/v1/auth", {"mode": "on"}),
+    "users": ("/v1/users", None),
+    "user": ("/v1/users/root", None),
+    "user_put": ("/v1/users/new", {"roles": []}),
+    "user_tokens": ("/v1/users/root", {"tokens": {}}),
+    "user_delete": ("/v1/users/nobody", None),
+    "roles": ("/v1/roles", None),
+    "role": ("/v1/roles/root", None),
+    "role_put": ("/v1/roles/new", {"grants": []}),
+    "role_delete": ("/v1/roles/none", None),
+}
+ROWS: dict[str, Row] = {
+    "get": Row("/v1/kv/app/1", "read app/", "read apq/"),
+    "put": Row("/v1/kv/app/1", "write app/", "write apq/"),
+    "delete": Row("/v1/kv/app/1", "write app/", "read app/"),
+    "scan": Row("/v1/kv?prefix=app/", "read app/", "read app/1"),
+    "range_delete": Row("/v1/kv?prefix=app/&confirm=*", "write app/", "write app/1"),
+    "watch": Row("/v1/watch?prefix=app/", "read app/", "read app/1"),
+    "explain": Row("/v1/keys/app/1/explain", "read app/", "read apq/"),
+    "lock": Row("/v1/locks/app", "lock app", "lock apq", {"ttl": "5s"}),
+    "lock_holder": Row("/v1/locks/app", "lock app", "lock apq"),
+    "unlock": Row(f"/v1/locks/app/{'0' * 32}", "lock app", "lock apq"),
+    "lock_keepalive": Row(f"/v1/locks/app/{'0' * 32}/keepalive", "lock app", "lock apq"),
+    "campaign": Row("/v1/elections/app", "lock app", "lock apq", {"ttl": "5s", "value": "v"}),
+    "election": Row("/v1/elections/app", "lock app", "lock apq"),
+    "resign": Row(f"/v1/elections/app/{'0' * 32}", "lock app", "lock apq"),
+    "election_keepalive": Row(f"/v1/elections/app/{'0' * 32}/keepalive", "lock app", "lock apq"),
+    "limit_check": Row("/v1/limits/check", "limit", "experiment", {"user": "u"}),
+    "limit_peek": Row("/v1/limits/peek", "limit", "experiment", {"user": "u"}),
+    "limit_reset": Row("/v1/limits/reset", "limit", "experiment", {"name": "n", "subject": "s"}),
+    "limit_allowance": Row("/v1/limits/allowances", "limit", "experiment", {"policy": "p", "user": "u"}),
+    "limit_policies": Row("/v1/limits/policies", "limit", "experiment"),
+    "limit_policy": Row("/v1/limits/policies/p", "limit", "experiment"),
+    "experiments": Row("/v1/experiments", "experiment", "limit"),
+    "experiment": Row("/v1/experiments/e", "experiment", "limit"),
+    "evaluate": Row("/ofrep/v1/evaluate/flags/e", "experiment", "limit", {"context": {"targetingKey": "u"}}),
+    "evaluate_all": Row(
+        "/ofrep/v1/evaluate/flags", "experiment", "limit", {"context": {"targetingKey": "u"}}
+    ),
+    "cache": Row("/v1/caches/pages", "cache pages", "cache page"),
+    "cached_batch": Row(
+        "/v1/caches/pages", "cache pages", "cache page", {"ops": [{"op": "get", "key": "a"}]}
+    ),
+    "cached_get": Row("/v1/caches/pages/a", "cache pages", "cache page"),
+    "cached_put": Row("/v1/caches/pages/a", "cache pages", "cache page"),
+    "cached_delete": Row("/v1/caches/pages/a", "cache pages", "cache page"),
+    "metrics": Row("/metrics", "metrics", "limit"),
+    "txn": Row("/v1/txn", "write app/", "write apq/", {"then": [OP]}),
+    # Each of their operations is refused by itself: see below.
+    "incr": Row("/v1/kv/app/1?op=incr", ANY_USER),
+    "batch": Row("/v1/batch", ANY_USER, None, {"ops": [OP]}),
+    "requests": Row(
+        "/v1/requests",
+        ANY_USER,
+        None,
+        {"requests": [{"method": "GET", "target": "/v1/kv/a"}]},
+        is_packed=True,
+    ),
+    "lease_grant": plain("/v1/leases", ANY_USER, {"ttl": "10s"}),
+    "lease_keepalive_many": plain("/v1/leases/keepalive", ANY_USER, {"leases": []}),
+    "lease_get": plain("/v1/leases/x", ANY_USER),
+    "lease_revoke": plain("/v1/leases/x", ANY_USER),
+    "lease_keepalive": plain("/v1/leases/x/keepalive", ANY_USER),
+    "routes": plain("/v1/routes", ANY_USER),
+    "info": plain("/v1/info", ANY_USER),
+    "index": plain("/", ANY_USER),
+    "openapi": plain("/v1/openapi.json", ANY_USER),
+    "livez": plain("/livez", NOTHING),
+    "readyz": plain("/readyz", NOTHING),
+    **{name: Row(target, "admin", "read", content) for name, (target, content) in ADMIN_ROUTES.items()},
+}
+METHODS = {operation.name: operation.method for operation in OPERATIONS} | {"openapi": "GET"}
+
+
+def ask(node: ApiNode, name: str, user: str | None) -> Reply:
+    row = ROWS[name]
+    body = b"" if row.content is None else json.dumps(row.content).encode()
+    headers = JSON
+    if row.is_packed:
+        body, headers = msgpack.packb(row.content), PACKED
+    who = {} if user is None else as_user(user)
+    return settled(node, node.ask(METHODS[name], row.target, body, headers, **who))
+
+
+def test_every_route_has_a_row() -> None:
+    assert set(ROWS) == set(METHODS)
+
+
+@pytest.mark.parametrize("name", ROWS)
+def test_a_route_takes_its_grant_and_no_other(name: str) -> None:
+    row = ROWS[name]
+    if row.grant == NOTHING:
+        assert ask(secured(), name, None).status == 200
+        return
+    node = secured(poor=[])
+    nobody = ask(node, name, None)
+    assert node.problem(nobody, 401, "unauthenticated")
+    assert nobody.headers["WWW-Authenticate"].startswith("Bearer")
+    if row.grant == ANY_USER:
+        if name != "incr":
+            assert ask(node, name, "poor").status not in (401, 403)
+        return
+    assert "grant" in node.problem(ask(node, name, "poor"), 403, "denied")
+    if row.neighbour is not None:
+        add_user(node, "near", row.neighbour, by="root")
+        assert "grant" in node.problem(ask(node, name, "near"), 403, "denied")
+    add_user(node, "rich", row.grant, by="root")
+    assert ask(node, name, "rich").status not in (401, 403)
+
+
+# ---- operations inside of requests ---------------------------------------------------------------
+
+READ, WRITE = "read app/", "write app/"
+BOTH = [READ, WRITE]
+INSIDE: dict[str, tuple[dict[str, Any], list[str]]] = {
+    "get": ({"op": "get", "key": "app/1"}, [READ]),
+    "get of the past": ({"op": "get", "key": "app/1", "revision": 0}, [READ]),
+    "put": (OP, [WRITE]),
+    "put with ttl": (OP | {"ttl": "9s"}, [WRITE]),
+    "put with prev": (OP | {"prev": True}, BOTH),
+    "put if absent": (OP | {"if_absent": True}, BOTH),
+    "put if revision": (OP | {"if_revision": 0}, BOTH),
+    "delete": ({"op": "delete", "key": "app/1"}, [WRITE]),
+    "delete with prev": ({"op": "delete", "key": "app/1", "prev": True}, BOTH),
+    "delete if revision": ({"op": "delete", "key": "app/1", "if_revision": 0}, BOTH),
+    "incr": ({"op": "incr", "key": "app/n"}, BOTH),
+}
+
+
+@pytest.mark.parametrize("name", INSIDE)
+def test_each_operation_of_a_batch_is_judged_alone(name: str) -> None:
+    op, grants = INSIDE[name]
+    node = secured(rich=grants, near=[each.replace("app/", "apq/") for each in grants])
+    free = {"op": "put", "key": "apq/1", "value": "v"}
+    add_user(node, "rich", *grants, "write apq/1", by="root")
+    results = node.ask_json("POST", "/v1/batch", {"ops": [free, op]}, **as_user("rich")).content["results"]
+    assert 403 not in [each["status"] for each in results]
+    for missing in grants:
+        add_user(node, "poor", *[each for each in grants if each != missing], "write apq/1", by="root")
+        results = node.ask_json("POST", "/v1/batch", {"ops": [free, op]}, **as_user("poor")).content[
+            "results"
+        ]
+        assert results[0]["status"] in (200, 201)
+        assert (results[1]["status"], results[1]["code"]) == (403, "denied")
+        assert results[1]["grant"].startswith(missing)
+    results = node.ask_json("POST", "/v1/batch", {"ops": [op]}, **as_user("near")).content["results"]
+    assert results[0]["status"] == 403
+
+
+@pytest.mark.parametrize("branch", ["then", "else"])
+@pytest.mark.parametrize("name", [name for name in INSIDE if "if" not in name and "past" not in name])
+def test_a_transaction_is_judged_as_a_whole_with_both_branches(name: str, branch: str) -> None:
+    op, grants = INSIDE[name]
+    node = secured(rich=[*grants, "write apq/1"])
+    free = {"op": "put", "key": "apq/1", "value": "v"}
+    other = "else" if branch == "then" else "then"
+    body = {branch: [op], other: [free]}
+    assert node.ask_json("POST", "/v1/txn", body, **as_user("rich")).status == 200
+    for missing in grants:
+        add_user(node, "poor", *[each for each in grants if each != missing], "write apq/1", by="root")
+        node.router.calls.clear()
+        node.problem(node.ask_json("POST", "/v1/txn", body, **as_user("poor")), 403, "denied")
+        assert not node.router.calls
+
+
+def test_a_compare_needs_to_read() -> None:
+    node = secured(poor=["write app/", "read apq/"], rich="read app/")
+    body = {"if": [{"key": "app/1", "revision": {"eq": 0}}]}
+    node.problem(node.ask_json("POST", "/v1/txn", body, **as_user("poor")), 403, "denied")
+    assert node.ask_json("POST", "/v1/txn", body, **as_user("rich")).status == 200
+
+
+@pytest.mark.parametrize(
+    ("method", "target", "headers"),
+    [
+        ("PUT", "/v1/kv/app/1?prev=1", {}),
+        ("PUT", "/v1/kv/app/1", {"If-None-Match": "*"}),
+        ("PUT", "/v1/kv/app/1", {"If-Match": '"0"'}),
+        ("DELETE", "/v1/kv/app/1?prev=1", {}),
+        ("DELETE", "/v1/kv/app/1", {"If-Match": "*"}),
+        ("POST", "/v1/kv/app/1?op=incr", {}),
+    ],
+)
+def test_a_write_that_tells_what_was_there_needs_to_read(
+    method: str, target: str, headers: dict[str, str]
+) -> None:
+    node = secured(half="write app/", whole=BOTH)
+    refused = node.ask(method, target, b"", headers, **as_user("half"))
+    assert node.problem(refused, 403, "denied")["grant"] == "read app/1"
+    assert node.ask(method, target, b"", headers, **as_user("whole")).status not in (401, 403)
+
+
+def test_requests_inside_one_are_those_of_its_user() -> None:
+    node = secured(ann="write app/")
+    inner = [
+        {"method": "PUT", "target": "/v1/kv/app/1"},
+        {"method": "PUT", "target": "/v1/kv/b"},
+        {
+            "method": "PUT",
+            "target": "/v1/kv/b",
+            "headers": {"Authorization": as_user("root")["authorization"]},
+        },
+    ]
+    reply = node.ask_msgpack("POST", "/v1/requests", {"requests": inner}, **as_user("ann"))
+    unpacker = msgpack.Unpacker()
+    unpacker.feed(reply.body)
+    assert sorted((number, status) for number, status, *_ in unpacker) == [(0, 201), (1, 403), (2, 403)]
+
+
+def test_cursors_are_judged_like_the_range_that_they_stand_for() -> None:
+    node = secured(ann="read app/", bob="read b/", root2="admin")
+    for number in range(9):
+        node.ask("PUT", f"/v1/kv/app/{number}", b"", **as_user("root"))
+    cursor = node.ask("GET", "/v1/kv?prefix=app/&limit=3", **as_user("ann")).content["next"]
+    assert node.ask("GET", f"/v1/kv?cursor={cursor}", **as_user("ann")).content["count"] == 6
+    node.problem(node.ask("GET", f"/v1/kv?cursor={cursor}", **as_user("bob")), 403, "denied")
+
+
+def test_a_watch_of_several_keys_needs_a_grant_for_each_for_as_long_as_it_lasts() -> None:
+    node = secured(ann=["read a", "read c"])
+    node.problem(node.ask("GET", "/v1/watch?key=a&key=b&key=c", **as_user("ann")), 403, "denied")
+    reply = node.ask("GET", "/v1/watch?key=a&key=c", **as_user("ann"))
+    add_user(node, "ann", "read c", by="root")
+    assert [line["type"] for line in reply.lines] == ["start", "error"]

@@ -1,0 +1,188 @@
+"""`kvstored --join` as a process: it finds out what it was not told, and goes on when it is started again."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from kvstore.config import ConfigError, parse_config
+from kvstore.errors import Fatal
+from kvstore.server import join
+from kvstore.server import main as command
+from kvstore.types import NodeId
+from tests.support.certificates import Certificates
+from tests.unit.server.test_process import WAIT_S, Process, free_ports
+
+N2 = NodeId("n2")
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Process]:
+    """Of one node."""
+    node = Process(tmp_path, "history: {revisions: 7}")
+    with node.running() as process:
+        node.wait_until_ready(process)
+        yield node
+
+
+@contextmanager
+def joined(cluster: Process, *options: str) -> Iterator[subprocess.Popen[bytes]]:
+    arguments = ["--join", f"127.0.0.1:{cluster.client}", "--node", N2, "--data", "n2", *options]
+    process = subprocess.Popen([sys.executable, "-m", "kvstore.node", *arguments], cwd=cluster.directory)
+    try:
+        yield process
+    finally:
+        process.kill()
+        process.wait(WAIT_S)
+
+
+def wait_for_member(cluster: Process) -> dict[str, object]:
+    end = time.monotonic() + WAIT_S
+    while time.monotonic() < end:
+        rows = msgspec.json.decode(cluster.ask("GET", "/v1/nodes")[1])["nodes"]
+        if len(rows) == 2 and rows[1]["state"] == "member" and rows[1]["up"]:
+            return dict(rows[1])
+        time.sleep(0.05)
+    raise AssertionError("n2 is no member")
+
+
+def test_a_node_joins_without_a_file_and_goes_on_when_started_again(cluster: Process) -> None:
+    client, peer = free_ports(2)
+    with joined(cluster, "--client", f"127.0.0.1:{client}", "--host", "h2") as process:
+        row = wait_for_member(cluster)
+        assert (row["client"], row["host"]) == (f"127.0.0.1:{client}", "h2")
+        assert str(row["peer"]).startswith("127.0.0.1:")
+        process.send_signal(signal.SIGTERM)
+        assert process.wait(WAIT_S) == 0
+    kept = join.kept(str(cluster.directory / "n2"), N2, {}, {})
+    assert (kept.cluster, kept.history.revisions, kept.storage.engine) == ("demo", 7, "memory")
+    with joined(cluster, "--peer", f"127.0.0.1:{peer}"):
+        end = time.monotonic() + WAIT_S
+        while wait_for_member(cluster)["peer"] != f"127.0.0.1:{peer}":
+            assert time.monotonic() < end, "the new address is not known"
+            time.sleep(0.05)
+
+
+def test_what_the_cluster_refuses_is_told_and_ends_the_command(cluster: Process) -> None:
+    place, data = f"127.0.0.1:{cluster.client}", str(cluster.directory / "other")
+    with pytest.raises(Fatal, match=f"^{place}: the cluster has a node n1, with another data directory"):
+        join.configuration(join.Place(place), NodeId("n1"), data, {}, {})
+    assert join.configuration(join.Place(place), N2, data, {}, {}).node(N2), "the directory is still of use"
+
+
+def test_a_node_without_certificates_does_not_enter_where_nodes_speak_only_tls(tmp_path: Path) -> None:
+    Certificates(tmp_path / "certs").node("n1")
+    node = Process(tmp_path, "tls: {peer: {certificate: certs/n1.crt, key: certs/n1.key, ca: certs/ca.crt}}")
+    with node.running() as process:
+        node.wait_until_ready(process)
+        place, data = join.Place(f"127.0.0.1:{node.client}"), str(tmp_path / "n2")
+        with pytest.raises(ConfigError, match="--tls: expected the directory"):
+            join.configuration(place, N2, data, {}, {})
+        assert join.configuration(place, N2, data, {}, {}, "/certs").tls.peer.ca == "/certs/ca.crt"
+
+
+@pytest.fixture
+def restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """Of n2, with more text in its file, while a node of `cluster` answers."""
+
+    def configuration(more="", certificates=None, cluster="demo"):
+        nodes = [{"id": f"n{n}", "client": f"a:{n}", "peer": f"b:{n}"} for n in (1, 2)]
+        (tmp_path / "cluster.yaml").write_text(f"cluster: demo\nreplication: 1\nnodes: {nodes}\n{more}")
+        answer = {"cluster": cluster, "nodes": [{"id": "n1", "client": "c:1", "peer": "d:1"}]}
+        monkeypatch.setattr(join, "has_entered", lambda *arguments: True)
+        monkeypatch.setattr(join, "_ask", lambda *arguments: (200, answer, "127.0.0.1"))
+        return join.configuration(join.Place("c:1"), N2, str(tmp_path), {}, {}, certificates)
+
+    return configuration
+
+
+def test_tls_at_a_restart_turns_tls_on_and_says_that_plain_connections_are_still_taken(
+    restart, caplog
+) -> None:
+    tls = restart(certificates="/new").tls
+    assert tls.allow_plain
+    assert (tls.client.key, tls.peer.ca) == ("/new/{node}.key", "/new/ca.crt")
+    assert "accept plain connections too" in caplog.text
+
+
+def test_tls_at_a_restart_replaces_an_earlier_directory_and_not_paths_written_by_hand(
+    restart, caplog
+) -> None:
+    peer = "{certificate: '/old/{node}.crt', key: '/old/{node}.key', ca: /old/ca.crt}"
+    tls = restart(f"tls: {{client: {{certificate: /pub.crt, key: /pub.key}}, peer: {peer}}}", "/new").tls
+    assert (tls.client.key, tls.peer.key, tls.allow_plain) == ("/pub.key", "/new/{node}.key", False)
+    assert "--tls is not used for the client port" in caplog.text
+
+
+def test_join_at_a_restart_takes_no_addresses_from_another_cluster(restart, caplog) -> None:
+    assert restart().node("n1").peer == "d:1"
+    assert restart(cluster="other").node("n1").peer == "b:1"
+    assert "--join has no effect: c:1 is in cluster 'other'" in caplog.text
+
+
+def test_a_later_start_looks_for_the_others_where_they_are_now(monkeypatch: pytest.MonkeyPatch) -> None:
+    text = "\n".join(
+        [
+            "cluster: demo",
+            "replication: 1",
+            "nodes:",
+            *(f'  - {{id: n{n}, client: "a:{n}", peer: "b:{n}"}}' for n in (1, 2)),
+        ]
+    )
+    kept = parse_config(text)
+    rows = [{"id": "n1", "client": "c:1", "peer": "d:1"}, {"id": "n2", "client": "old:1", "peer": "old:2"}]
+    monkeypatch.setattr(join, "_ask", lambda *arguments: (200, {"nodes": rows}, "127.0.0.1"))
+    found = join._with_present_addresses(kept, join.Place("c:1"), N2)
+    assert [(each.client, each.peer) for each in found.nodes] == [("c:1", "d:1"), ("a:2", "b:2")]
+    monkeypatch.setattr(join, "_ask", lambda *arguments: (503, {"detail": "no"}, "127.0.0.1"))
+    assert join._with_present_addresses(kept, join.Place("c:1"), N2) == kept
+
+
+def test_beside_a_node_of_the_cluster_it_takes_that_nodes_address() -> None:
+    rows = [{"id": "n1", "client": "10.0.0.1:7401"}, {"id": "n2", "client": "[fd00::2]:7401"}]
+    assert join._host_of("n1", {"nodes": rows}) == "10.0.0.1"
+    assert join._host_of("n2", {"nodes": rows}) == "fd00::2"
+
+
+def test_a_port_that_is_taken_is_passed_over() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        found = join._free_address("127.0.0.1", port)
+    assert found.startswith("127.0.0.1:")
+    assert int(found.rpartition(":")[2]) > port
+
+
+def test_a_wrong_address_is_named_by_its_option() -> None:
+    with pytest.raises(ConfigError, match='--client: expected "host:port"'):
+        join._described({"id": "n4", "client": "here", "peer": "a:1"})
+
+
+def test_what_goes_with_join_only_is_a_usage_error_without_it(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit) as exit_:
+        command.run(["--config", os.devnull, "--node", "n1", "--peer", "a:1"])
+    assert exit_.value.code == command.USAGE
+    assert "--peer goes with --join" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [
+        (["--join", "here"], '--join: expected "host:port"'),
+        (["--join", "https://127.0.0.1:1"], "--join: expected --tls DIR"),
+        (["--join", "HTTPS://127.0.0.1:1"], "--join: expected --tls DIR"),
+        (["--join", "127.0.0.1:1", "--token", "a\nb"], "--token: expected a token"),
+    ],
+)
+def test_what_can_never_work_is_not_waited_for(options, said, capsys, tmp_path) -> None:
+    assert command.run([*options, "--node", "n4", "--data", str(tmp_path)]) == command.USAGE
+    assert said in capsys.readouterr().err

@@ -1,0 +1,159 @@
+"""Copies of documents, over real replicas: whole before they count, up to date, and never older again."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from kvstore.errors import NotReady
+from kvstore.node.watch import Watches
+from kvstore.runtime.promises import Promise, spawn
+from kvstore.service.documents import Document, Documents
+from kvstore.store import StoreLimits, commands
+from kvstore.types import NodeId
+from tests.support.host_group import N1, N2, HostGroup
+
+PREFIX = b"_limits/"
+
+
+@pytest.fixture
+def group() -> HostGroup:
+    group = HostGroup()
+    group.lead(N1)
+    return group
+
+
+def write(group: HostGroup, op: commands.Op) -> int:
+    revision: int = group.write(N1, op).wait().result.results[0][1]
+    return revision
+
+
+def put(group: HostGroup, name: str, value: str) -> int:
+    return write(group, commands.put(PREFIX + name.encode(), value.encode()))
+
+
+def copy_at(group: HostGroup, name: NodeId) -> tuple[Documents, list[tuple[bytes, bytes | None]]]:
+    node, told = group[name], []
+    watches = Watches(node.router, node.host.on_applied, node.runtime, 1000)  # type: ignore[arg-type]
+
+    def changed(name: bytes, document: Document | None) -> None:
+        told.append((name, None if document is None else document.value))
+
+    return Documents(PREFIX, node.router, watches, node.runtime, changed), told
+
+
+def ask(group: HostGroup, documents: Documents, timeout_s: float = 2.0) -> Promise[None]:
+    return spawn(documents.whole(group.world.now + timeout_s))
+
+
+@pytest.mark.parametrize("name", [N1, N2, NodeId("n4")])
+def test_a_copy_has_what_was_there_and_hears_of_changes_within_a_second(name: NodeId) -> None:
+    group = HostGroup(nodes=4, homes=3)
+    group.lead(N1)
+    put(group, "a", "1")
+    write(group, commands.put(b"other", b"x"))
+    documents, told = copy_at(group, name)
+    assert not documents.is_whole
+    asked = ask(group, documents)
+    group.run(0.5)
+    assert asked.is_done
+    assert documents.is_whole
+    assert told == [(b"a", b"1")]
+    put(group, "a", "2")
+    put(group, "b", "1")
+    write(group, commands.delete(PREFIX + b"b"))
+    group.run(1.0)
+    assert told[1:] == [(b"a", b"2"), (b"b", b"1"), (b"b", None)]
+
+
+def test_without_a_leader_a_copy_is_not_whole(group: HostGroup) -> None:
+    documents, _ = copy_at(group, N2)
+    group[N1].stop()
+    group.part(N2)
+    asked = ask(group, documents)
+    group.run(2.1)
+    assert isinstance(asked.error, NotReady)
+
+
+def test_a_copy_that_hears_nothing_more_is_not_whole_until_it_does(group: HostGroup) -> None:
+    documents, _ = copy_at(group, N2)
+    ask(group, documents)
+    group.run(0.5)
+    group.part(N2)
+    group.run(20.0)
+    assert not documents.is_whole
+    asked = ask(group, documents, timeout_s=5.0)
+    group.network.cut.clear()
+    group.run(3.0)
+    assert asked.is_done
+    assert asked.error is None
+
+
+def test_what_this_node_wrote_counts_at_once_and_is_told_once(group: HostGroup) -> None:
+    documents, told = copy_at(group, N2)
+    ask(group, documents)
+    group.run(0.5)
+    revision = put(group, "a", "2")
+    documents.put(b"a", Document(b"2", revision))
+    documents.put(b"a", Document(b"1", revision - 1))
+    group.run(1.0)
+    assert told == [(b"a", b"2")]
+    documents.delete(b"a", write(group, commands.delete(PREFIX + b"a")))
+    documents.put(b"a", Document(b"2", revision))
+    group.run(1.0)
+    assert told[1:] == [(b"a", None)]
+
+
+def test_a_copy_that_was_cut_off_for_too_long_is_made_anew(group: HostGroup) -> None:
+    write(group, commands.set_limits(StoreLimits(history_revisions=2)))
+    documents, _ = copy_at(group, N2)
+    put(group, "old", "1")
+    ask(group, documents)
+    group.run(0.5)
+    part: Any = next(iter(documents._watches.feeds[0].live.interests.parts))
+    part.feed.leave(part)
+    write(group, commands.delete(PREFIX + b"old"))
+    for number in range(9):
+        put(group, "new", str(number))
+    group.run(0.3)
+    part.feed.join(part)
+    group.run(1.0)
+    assert {name: each.value for name, each in documents.held.items()} == {b"new": b"8"}
+    assert documents.is_whole
+
+
+def test_large_documents_are_parsed_in_a_thread_and_only_the_newest_comes_into_force(
+    group: HostGroup,
+) -> None:
+    large = "x" * 2000
+    for name in "abc":
+        put(group, name, large)
+    node, jobs, told = group[N1], [], []
+    watches = Watches(node.router, node.host.on_applied, node.runtime, 1000)  # type: ignore[arg-type]
+    runtime: Any = SimpleNamespace(
+        now=node.runtime.now,
+        call_soon=node.runtime.call_soon,
+        call_later=node.runtime.call_later,
+        in_thread=lambda work, done, lane: jobs.append(lambda: done(work(), None)),
+    )
+    documents = Documents(
+        PREFIX,
+        node.router,
+        watches,
+        runtime,
+        lambda name, document: told.append((name, document and document.parsed)),
+        lambda name, document: len(document.value),
+    )
+    asked = ask(group, documents, 10.0)
+    group.run(0.5)
+    put(group, "a", large + "x")
+    write(group, commands.delete(PREFIX + b"b"))
+    group.run(0.5)
+    while jobs:
+        assert not asked.is_done
+        jobs.pop()()
+    group.run(0.1)
+    assert told == [(b"b", None), (b"c", 2000), (b"a", 2001)]
+    assert documents.is_whole

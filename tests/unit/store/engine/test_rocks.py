@@ -1,0 +1,226 @@
+"""What is particular to RocksDB: no log of its own, quiet, errors translated at the border."""
+
+import os
+import resource
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from kvstore.errors import Corrupt, DiskFailed, DiskFull, Fatal
+from kvstore.files import OsFiles
+from kvstore.store import RocksEngines
+from kvstore.store.engine.rocks import _translated
+from tests.support.other_user import as_other_user, open_place
+
+
+@pytest.fixture
+def engines() -> RocksEngines:
+    return RocksEngines(OsFiles(), 1 << 20, 1 << 20)
+
+
+def test_writes_leave_no_byte_in_a_log(engines: RocksEngines, tmp_path: Path) -> None:
+    engine = engines.open(str(tmp_path / "t"))
+    engine.write({b"a": b"x" * 1000})
+    assert sum(path.stat().st_size for path in (tmp_path / "t").glob("*.log")) == 0
+    engine.close()
+
+
+@pytest.mark.parametrize(("budget_bytes", "shard_count"), [(8 << 20, 64), (1 << 20, 32), (1, 32)])
+def test_a_few_writes_to_a_tablet_of_every_shard_flush_nothing(tmp_path, budget_bytes, shard_count):
+    """If filters and arena blocks of nearly empty buffers take the whole budget, every write flushes."""
+    engines = RocksEngines(OsFiles(), 1 << 20, budget_bytes, shard_count)
+    tablets = [engines.open(str(tmp_path / str(number))) for number in range(shard_count + 1)]
+    for key in range(10):
+        for tablet in tablets:
+            tablet.write({b"%d" % key: bytes(100)})
+    assert not engines.are_buffers_filling()
+    assert not list(tmp_path.glob("*/*.sst"))
+    for tablet in tablets:
+        tablet.close()
+
+
+def test_the_buffers_are_reported_as_filling_before_rocksdb_flushes_by_itself(tmp_path):
+    engines = RocksEngines(OsFiles(), 1 << 20, 4 << 20, 8)
+    tablets = [engines.open(str(tmp_path / str(number))) for number in range(8)]
+    for key in range(4000):
+        tablets[key % 8].write({b"%d" % key: bytes(1000)})
+        if engines.are_buffers_filling():
+            break
+    assert engines.are_buffers_filling()
+    assert not list(tmp_path.glob("*/*.sst"))
+    for tablet in tablets:
+        tablet.close()
+
+
+def test_a_tablet_opened_twice_is_refused(engines: RocksEngines, tmp_path: Path) -> None:
+    engine = engines.open(str(tmp_path / "t"))
+    with pytest.raises(Fatal, match="cannot open tablet"):
+        engines.open(str(tmp_path / "t"))
+    engine.close()
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_a_damaged_block_ends_no_scan_silently(engines: RocksEngines, tmp_path: Path, reverse: bool) -> None:
+    """The binding's own iteration stops there as if nothing followed."""
+    engine = engines.open(str(tmp_path / "t"))
+    engine.write({b"%04d" % number: b"x" * 100 for number in range(500)})
+    engine.flush()
+    engine.close()
+    table = next((tmp_path / "t").glob("*.sst"))
+    content = bytearray(table.read_bytes())
+    content[10_500] ^= 0xFF
+    table.write_bytes(content)
+    damaged = engines.open(str(tmp_path / "t"))
+    with pytest.raises(Corrupt):
+        list(damaged.scan(b"", b"\xff", reverse=reverse))
+    with pytest.raises(Corrupt):
+        damaged.get_many([b"%04d" % number for number in range(500)])
+    damaged.close()
+
+
+def test_a_missing_table_is_not_opened_as_if_it_were_empty(engines: RocksEngines, tmp_path: Path) -> None:
+    engine = engines.open(str(tmp_path / "t"))
+    engine.write({b"a": b"1"})
+    engine.flush()
+    engine.close()
+    next((tmp_path / "t").glob("*.sst")).unlink()
+    with pytest.raises(Fatal):
+        engines.open(str(tmp_path / "t"))
+
+
+@pytest.fixture
+def tablet(engines: RocksEngines) -> Iterator[Path]:
+    """A tablet with data, where other users may go."""
+    with open_place() as place:
+        engine = engines.open(str(place / "t"))
+        engine.write({b"%04d" % number: b"x" * 100 for number in range(500)})
+        engine.flush()
+        engine.close()
+        yield place / "t"
+
+
+@pytest.mark.parametrize("name", [".", "CURRENT", "MANIFEST-*", "*.sst", "LOCK"])
+def test_a_file_that_this_user_may_not_read_is_no_damage(
+    engines: RocksEngines, tablet: Path, name: str
+) -> None:
+    for path in [tablet, *tablet.iterdir()]:
+        path.chmod(0o777)
+    next(tablet.glob(name) if name != "." else iter([tablet])).chmod(0)
+    with as_other_user(), pytest.raises(DiskFailed, match=r"Permission denied.*: give it to the user"):
+        engines.open(str(tablet))
+    for path in [tablet, *tablet.iterdir()]:
+        path.chmod(0o777)
+    engines.open(str(tablet)).close()
+
+
+def test_neither_is_a_tablet_for_which_there_are_too_few_descriptors(
+    engines: RocksEngines, tablet: Path
+) -> None:
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with open(os.devnull, "rb") as last:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (last.fileno() + 3, hard))
+    try:
+        with pytest.raises(DiskFailed, match=r"Too many open files.*: raise the limit of open files"):
+            engines.open(str(tablet))
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    engines.open(str(tablet)).close()
+
+
+def test_a_tablet_closes_on_a_full_disk_too(
+    engines: RocksEngines, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Closing flushes once more; the node's clean stop is none the worse if that fails."""
+
+    class Full:
+        def close(self) -> None:
+            raise Exception("IO error: No space left on device: While appending to file")
+
+    engine = engines.open(str(tmp_path / "t"))
+    engine.close()
+    monkeypatch.setattr(engine, "_database", Full())
+    engine.close()
+    assert "No space left" in caplog.messages[0]
+
+
+@pytest.mark.parametrize("name", ["CURRENT", "MANIFEST-*", "*.sst"])
+def test_a_file_that_the_others_name_and_that_is_gone_is_damage(
+    engines: RocksEngines, tablet: Path, name: str
+) -> None:
+    next(tablet.glob(name)).unlink()
+    with pytest.raises(Corrupt):
+        engines.open(str(tablet))
+
+
+def test_a_tablet_is_verified_to_its_last_block_and_left_as_it_is(
+    engines: RocksEngines, tablet: Path
+) -> None:
+    before = sorted(tablet.iterdir())
+    assert engines.verify(str(tablet))
+    assert sorted(tablet.iterdir()) == before
+    table = next(tablet.glob("*.sst"))
+    content = bytearray(table.read_bytes())
+    content[10_500] ^= 0xFF
+    table.write_bytes(content)
+    with pytest.raises(Corrupt):
+        engines.verify(str(tablet))
+    assert not engines.verify(str(tablet / "absent"))
+
+
+@pytest.mark.parametrize(
+    ("message", "expected"),
+    [
+        ("IO error: No space left on device: While appending to file", DiskFull),
+        ("IO error: Disk quota exceeded", DiskFull),
+        ("Corruption: block checksum mismatch", Corrupt),
+        ("IO error: Input/output error", Fatal),
+        ("IO error: While pread offset 4096 len 16: /t/000008.sst: Input/output error", Fatal),
+        ("IO error: While fdatasync: /t/000009.sst: Input/output error", DiskFailed),
+        ("IO error: While open a file for appending: /t/MANIFEST: Input/output error", DiskFailed),
+        ("IO error: While lock file: /t/LOCK: Resource temporarily unavailable", DiskFailed),
+        ("IO error: While open a file for random read: /t/8.sst: Too many open files", DiskFailed),
+        ("Corruption: IO error: While open a file for random read: /t/8.sst: Permission denied", DiskFailed),
+        ("IO error: No such file or directory: While opening a file: /t/MANIFEST-5", Corrupt),
+        ("Not implemented: an option of another version", Fatal),
+    ],
+)
+def test_errors_are_translated(message: str, expected: type[Exception]) -> None:
+    assert type(_translated(Exception(message), "cannot write")) is expected
+
+
+def test_what_was_deleted_leaves_the_disk_without_other_writes(engines: RocksEngines, tmp_path: Path) -> None:
+    engine = engines.open(str(tmp_path / "tablet"))
+    names = [b"a%08d" % number for number in range(20_000)]
+
+    def file_bytes() -> int:
+        while True:
+            with suppress(FileNotFoundError):  # a compaction has just removed it
+                return sum(path.stat().st_size for path in (tmp_path / "tablet").glob("*.sst"))
+
+    engine.write(dict.fromkeys(names, bytes(60)))
+    engine.flush()
+    assert file_bytes() > 100_000
+    engine.write(dict.fromkeys(names))
+    engine.flush()
+    deadline = time.monotonic() + 30
+    while file_bytes() > 10_000:
+        assert time.monotonic() < deadline, f"{file_bytes()} bytes are left"
+        time.sleep(0.01)
+    engine.close()
+
+
+def test_a_trim_frees_only_the_cache_that_tablets_cannot_need(engines: RocksEngines, tmp_path: Path) -> None:
+    engine = engines.open(str(tmp_path / "t"))
+    records = {b"%04d" % number: os.urandom(100) for number in range(2000)}
+    engine.write(records)
+    engine.flush()
+    for _ in range(2):
+        assert engine.get_many(list(records)) == list(records.values())
+        engines.trim_cache(engine.byte_count())
+        assert engines._cache.get_usage() > 200_000
+        engines.trim_cache(0)
+        assert engines._cache.get_usage() < 50_000
+    engine.close()
