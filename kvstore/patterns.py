@@ -114,7 +114,7 @@ def is_placeholder(segment: str) -> bool:
     return _PLACEHOLDER.fullmatch(segment) is not None
 
 
-def flaws_of(texts: Iterable[str]) -> list[str]:
+def problems_of(texts: Iterable[str]) -> list[str]:
     """The flaws of well-formed patterns."""
     return [flaw for text in texts if (flaw := Pattern(text).flaw)]
 

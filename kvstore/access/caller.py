@@ -92,5 +92,5 @@ def _let(caller: Caller, grant: str) -> None:
     """Nobody is refused anything."""
 
 
-ANYBODY: Final = Caller("", EVERYTHING, _let)
+UNRESTRICTED: Final = Caller("", EVERYTHING, _let)
 """Whoever asks while requests need no name."""

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 from kvstore.apps.following import AsyncFollowing, Copy, Following, is_refusal
 from kvstore.client import Delete, Expire, Put, Resynced, arguments
 from kvstore.errors import InvalidArgument, KvError, Unavailable
-from kvstore.experiments.document import parse_design
+from kvstore.experiments.document import parse_definition
 from kvstore.experiments.experiment import UNKNOWN, Experiment, Variant
 
 if TYPE_CHECKING:
@@ -100,7 +100,7 @@ class _Copy(Generic[E]):
         """One that cannot be read, as a later release may write it, stays as it was."""
         name = _name(key)
         try:
-            return Experiment(name, parse_design(json.loads(value)))
+            return Experiment(name, parse_definition(json.loads(value)))
         except (ValueError, RecursionError, InvalidArgument) as error:
             log.warning("experiment %s cannot be read: %s", name, error)
             return self._experiments.get(name)

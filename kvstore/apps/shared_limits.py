@@ -20,7 +20,7 @@ from kvstore.errors import InvalidArgument, Unavailable
 from kvstore.limiter import algorithms
 from kvstore.limiter.allowance import Allowance, life_ms, outstanding_limit
 from kvstore.limiter.counters import Counters
-from kvstore.limiter.headers import Judged
+from kvstore.limiter.headers import PolicyVerdict
 from kvstore.limiter.limit import RATE_MAX, Algorithm, Limit
 from kvstore.limiter.matching import Match, matches
 from kvstore.limiter.policy import ALGORITHMS, OwnLimit
@@ -261,7 +261,7 @@ class SharedLimits:
         asked.last = Verdict(True, judged=judged)
         return self._as_before(asked, cost) or verdict
 
-    def _judged(self, asked: Asked, cost: int, answer: Mapping[str, Any]) -> list[Judged]:
+    def _judged(self, asked: Asked, cost: int, answer: Mapping[str, Any]) -> list[PolicyVerdict]:
         found = []
         for each in answer.get("limits", ()):
             name, rate, remaining = each["policy"], each["limit"], each["remaining"]
@@ -272,7 +272,7 @@ class SharedLimits:
             is_refused = not answer["allowed"] and (name == answer.get("policy") or remaining < cost)
             after_ms = answer.get("retry_after_ms", 0) if is_refused else 0
             verdict = algorithms.Verdict(not is_refused, remaining, after_ms, each["reset_ms"], 0)
-            found.append(Judged(name, _shown(rate, period_ms), verdict))
+            found.append(PolicyVerdict(name, _shown(rate, period_ms), verdict))
         return found
 
     def _as_before(self, asked: Asked, cost: int) -> Verdict | None:
@@ -318,7 +318,7 @@ class SharedLimits:
             counters = self._alone.get(name)
             if counters is None:
                 counters = self._alone[name] = Counters(ALONE_BYTES_MAX, self._clock_ns, Lock(), time.sleep)
-            judged.append(Judged(each.policy, each.limit, judge(counters, subject, each.limit, cost)))
+            judged.append(PolicyVerdict(each.policy, each.limit, judge(counters, subject, each.limit, cost)))
         after_ms = max((each.verdict.retry_after_ms for each in judged), default=0)
         delay_ms = max((each.verdict.delay_ms for each in judged), default=0)
         is_allowed = all(each.verdict.allowed for each in judged)

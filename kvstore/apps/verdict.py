@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from kvstore.errors import RateLimited, Unavailable
-from kvstore.limiter.headers import Judged, headers_of, tightest_of, whole_seconds
+from kvstore.limiter.headers import PolicyVerdict, headers_of, tightest_of, whole_seconds
 from kvstore.wire.api import problem_document
 
 
@@ -20,7 +20,7 @@ class Verdict(msgspec.Struct, frozen=True):
     """Leaky buckets: seconds that an allowed request has to wait for its turn."""
     is_outage: bool = False
     """Refused because the cluster cannot be asked, by a policy that is `closed` then."""
-    judged: tuple[Judged, ...] = ()
+    judged: tuple[PolicyVerdict, ...] = ()
     """What each policy said that counts the request."""
 
     @property

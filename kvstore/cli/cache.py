@@ -29,11 +29,11 @@ cache = LazyGroup("cache", help=_HELP, short_help="Caches in the memory of the n
 def _parse(tree: Any) -> Mapping[str, Document]:
     from kvstore.errors import InvalidArgument
     from kvstore.limiter.policy import check_name
-    from kvstore.wire.cache_bodies import document_of, parse_design
+    from kvstore.wire.cache_bodies import document_of, parse_definition
 
     if not isinstance(tree, Mapping):
         raise InvalidArgument("expected caches by name")
-    return {check_name(name): document_of(parse_design(each, f"{name}.")) for name, each in tree.items()}
+    return {check_name(name): document_of(parse_definition(each, f"{name}.")) for name, each in tree.items()}
 
 
 _CACHES = Documents("/v1/caches", "cache", "caches", _parse)

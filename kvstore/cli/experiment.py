@@ -32,18 +32,18 @@ experiment = LazyGroup(
 
 def _parse(tree: Any) -> Mapping[str, Document]:
     from kvstore.errors import InvalidArgument
-    from kvstore.experiments.document import document_of, parse_design
-    from kvstore.experiments.faults import check_design
+    from kvstore.experiments.document import document_of, parse_definition
+    from kvstore.experiments.faults import validate_definition
     from kvstore.limiter.policy import check_name
 
     if not isinstance(tree, Mapping):
         raise InvalidArgument("expected experiments by name")
-    designs = {check_name(name): parse_design(each, f"{name}.") for name, each in tree.items()}
-    for name, design in designs.items():
-        check_design(design, f"{name}.")
+    definitions = {check_name(name): parse_definition(each, f"{name}.") for name, each in tree.items()}
+    for name, definition in definitions.items():
+        validate_definition(definition, f"{name}.")
         if tree[name].get("traffic", "") is None:
             output.warn(f"{name}.traffic has no value, so all users take part")
-    return {name: document_of(design) for name, design in designs.items()}
+    return {name: document_of(definition) for name, definition in definitions.items()}
 
 
 def _schema() -> Schema:
@@ -127,15 +127,15 @@ def evaluate(settings: Settings, name: str, user: str, attributes: tuple[str, ..
     Example:
       kvctl experiment eval button ann country=de age=31 || true
     """
-    from kvstore.experiments.document import parse_design
+    from kvstore.experiments.document import parse_definition
     from kvstore.experiments.experiment import Experiment
 
     if not user:
         raise Failure("USER must not be empty", exit_codes.USAGE)
     told = dict(map(_attribute, attributes))
     with settings.client() as client:
-        design = parse_design(_EXPERIMENTS.fetch(client, name))
-    variant = Experiment(name, design).assign(user, told)
+        definition = parse_definition(_EXPERIMENTS.fetch(client, name))
+    variant = Experiment(name, definition).assign(user, told)
     output.show(settings.form(), variant._asdict())
 
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from kvstore.documents import check_names, refuse, share_of
 from kvstore.experiments.buckets import BUCKETS, HASHES
-from kvstore.experiments.experiment import Design, Weighted
+from kvstore.experiments.experiment import Definition, Weighted
 from kvstore.experiments.targeting import OPERATORS, ORDERS, Condition
 
 VARIANTS_MAX: Final = 100
@@ -26,15 +26,16 @@ VALUES_MAX: Final = 10_000
 NAME_CHARS_MAX: Final = 128
 
 
-def parse_design(document: Any, at: str = "") -> Design:
-    """Reads all that was ever stored; a new document must also pass `faults.check_design`. `at` stands before
+def parse_definition(document: Any, at: str = "") -> Definition:
+    """Reads all that was ever stored; a new document must also pass `faults.validate_definition`. `at`
+    stands before
     the names of fields in errors."""
     given = _mapping(document, at.rstrip(".") or "the experiment", "fields like variants")
     check_names(given, at, ("variants", "traffic", "target", "hash"))
     scheme = given.get("hash", "fnv1a")
     if not isinstance(scheme, str) or scheme not in HASHES:
         refuse(f"{at}hash", f"one of {', '.join(HASHES)}", scheme)
-    return Design(
+    return Definition(
         _variants(given.get("variants"), f"{at}variants"),
         _traffic(given.get("traffic"), f"{at}traffic"),
         _target(given.get("target"), f"{at}target"),
@@ -42,19 +43,19 @@ def parse_design(document: Any, at: str = "") -> Design:
     )
 
 
-def document_of(design: Design) -> dict[str, Any]:
-    """The design as it is stored and shown. `parse_design` reads it back."""
+def document_of(definition: Definition) -> dict[str, Any]:
+    """The design as it is stored and shown. `parse_definition` reads it back."""
     target: dict[str, dict[str, Any]] = {}
-    for attribute, operator, wanted in design.target:
+    for attribute, operator, wanted in definition.target:
         target.setdefault(attribute, {})[operator] = wanted
     return {
         "variants": {
             name: weight if value == name else {"weight": weight, "value": value}
-            for name, weight, value in design.variants
+            for name, weight, value in definition.variants
         },
-        "traffic": f"{design.traffic * 100 / BUCKETS:g}%",
+        "traffic": f"{definition.traffic * 100 / BUCKETS:g}%",
         **({"target": target} if target else {}),
-        "hash": design.hash,
+        "hash": definition.hash,
     }
 
 

@@ -39,7 +39,7 @@ class Weighted(NamedTuple):
     value: Any
 
 
-class Design(NamedTuple):
+class Definition(NamedTuple):
     variants: tuple[Weighted, ...]
     traffic: int = BUCKETS
     """So many buckets of all take part."""
@@ -61,12 +61,12 @@ class Experiment:
 
     __slots__ = ("_bucket_of", "_ends", "_outside", "_starts", "_taking_part", "_target", "_untargeted")
 
-    def __init__(self, name: str, design: Design) -> None:
-        variants, ranges = design.variants, design.ranges()
+    def __init__(self, name: str, definition: Definition) -> None:
+        variants, ranges = definition.variants, definition.ranges()
         self._starts = [each.start for each in ranges]
         self._ends = [each.stop for each in ranges]
-        self._bucket_of = HASHES[design.hash](name)
-        self._target = Target(design.target)
+        self._bucket_of = HASHES[definition.hash](name)
+        self._target = Target(definition.target)
         self._taking_part = [Variant(each.name, each.value, "split") for each in variants]
         self._outside = Variant(variants[0].name, variants[0].value, "traffic")
         self._untargeted = Variant(variants[0].name, variants[0].value, "target")

@@ -10,17 +10,17 @@ from typing import Any, Final
 
 from kvstore.documents import field_error, refuse, shown
 from kvstore.experiments.buckets import BUCKETS
-from kvstore.experiments.experiment import Design
+from kvstore.experiments.experiment import Definition
 from kvstore.experiments.targeting import OPERATORS, ORDERS
 
 _PERCENT: Final = BUCKETS // 100
 
 
-def check_design(design: Design, at: str = "") -> None:
+def validate_definition(definition: Definition, at: str = "") -> None:
     """`at` stands before the names of fields in errors. Raises InvalidArgument."""
-    _check_shares(design, at)
+    _check_shares(definition, at)
     by_attribute: dict[str, dict[str, Any]] = {}
-    for attribute, operator, wanted in design.target:
+    for attribute, operator, wanted in definition.target:
         by_attribute.setdefault(attribute, {})[operator] = wanted
         if attribute == "user":
             _check_user(operator, wanted, f"{at}target.user.{operator}")
@@ -33,42 +33,42 @@ def check_design(design: Design, at: str = "") -> None:
 # --- shares ----------------------------------------------------------------------------------------
 
 
-def _check_shares(design: Design, at: str) -> None:
-    if not design.traffic:
+def _check_shares(definition: Definition, at: str) -> None:
+    if not definition.traffic:
         return
-    is_coarse = design.hash == "fnv1a-mod100"
+    is_coarse = definition.hash == "fnv1a-mod100"
     step = "1%" if is_coarse else "0.01%"
-    shares = _shares(design)
-    if is_coarse and sum(shares) != design.traffic:
+    shares = _shares(definition)
+    if is_coarse and sum(shares) != definition.traffic:
         raise field_error(
             f"{at}traffic",
             f": fnv1a-mod100 gives each variant whole percents, so {sum(shares) / _PERCENT:g}% would take "
-            f"part instead of {design.traffic / _PERCENT:g}%: {_remedy(design)}",
+            f"part instead of {definition.traffic / _PERCENT:g}%: {_remedy(definition)}",
         )
-    for variant, share in zip(design.variants, shares, strict=True):
+    for variant, share in zip(definition.variants, shares, strict=True):
         if variant.weight and not share:
             raise field_error(
                 f"{at}variants.{variant.name}",
                 f": nobody would get it, because its weight's part of the traffic is below {step}, the "
-                f"smallest share that {design.hash} can give: {_remedy(design)}",
+                f"smallest share that {definition.hash} can give: {_remedy(definition)}",
             )
 
 
-def _shares(design: Design) -> list[int]:
+def _shares(definition: Definition) -> list[int]:
     """The share of all users that each variant gets, in buckets. `fnv1a-mod100` puts a whole percent of the
     users into every hundredth bucket."""
-    step = _PERCENT if design.hash == "fnv1a-mod100" else 1
-    return [step * (-each.start // step - -each.stop // step) for each in design.ranges()]
+    step = _PERCENT if definition.hash == "fnv1a-mod100" else 1
+    return [step * (-each.start // step - -each.stop // step) for each in definition.ranges()]
 
 
-def _remedy(design: Design) -> str:
+def _remedy(definition: Definition) -> str:
     """Another hash or other weights would move users, so the nearest traffic that works comes first."""
-    percents = sorted(range(_PERCENT, BUCKETS + 1, _PERCENT), key=lambda each: abs(each - design.traffic))
+    percents = sorted(range(_PERCENT, BUCKETS + 1, _PERCENT), key=lambda each: abs(each - definition.traffic))
     for traffic in percents:
-        shares = _shares(design._replace(traffic=traffic))
-        is_exact = design.hash == "fnv1a" or sum(shares) == traffic
+        shares = _shares(definition._replace(traffic=traffic))
+        is_exact = definition.hash == "fnv1a" or sum(shares) == traffic
         if is_exact and all(
-            share for each, share in zip(design.variants, shares, strict=True) if each.weight
+            share for each, share in zip(definition.variants, shares, strict=True) if each.weight
         ):
             return f"a traffic of {traffic // _PERCENT}% works"
     return "choose weights that are closer to each other"

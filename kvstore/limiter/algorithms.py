@@ -59,7 +59,7 @@ class Charge(NamedTuple):
     cost: int
 
 
-def judge_all(charges: Sequence[Charge], now_ms: int) -> tuple[bool, list[tuple[Verdict, bytes | None]]]:
+def evaluate_all(charges: Sequence[Charge], now_ms: int) -> tuple[bool, list[tuple[Verdict, bytes | None]]]:
     """Charge all counters or, if one of them refuses, none. Each verdict is that counter's own."""
     judged = [judge(state, now_ms, limit, cost) for state, limit, cost in charges]
     if all(verdict.allowed for verdict, _ in judged):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from kvstore.limiter.algorithms import Charge, judge, judge_all
+from kvstore.limiter.algorithms import Charge, evaluate_all, judge
 from kvstore.limiter.limit import Algorithm, Limit
 
 LIFE_MS_MAX: Final = 1000
@@ -54,7 +54,7 @@ def grant(
     count = min(wanted, _free(state, now_ms, limit) // 2, _free(outstanding, now_ms, bound))
     if count < 1:
         return Grant(0, 0, state, outstanding)
-    _, judged = judge_all([Charge(state, limit, count), Charge(outstanding, bound, count)], now_ms)
+    _, judged = evaluate_all([Charge(state, limit, count), Charge(outstanding, bound, count)], now_ms)
     (verdict, charged), (_, taken) = judged
     life = life_ms(limit, prefetch)
     if limit.algorithm is Algorithm.FIXED_WINDOW:

@@ -13,7 +13,7 @@ from kvstore.limiter.algorithms import Verdict
 from kvstore.limiter.limit import Limit
 
 
-class Judged(NamedTuple):
+class PolicyVerdict(NamedTuple):
     """What one policy said to a request. Names of policies need no escape (`policy.check_name`)."""
 
     policy: str
@@ -21,7 +21,7 @@ class Judged(NamedTuple):
     verdict: Verdict
 
 
-def headers_of(judged: Sequence[Judged]) -> dict[str, str]:
+def headers_of(judged: Sequence[PolicyVerdict]) -> dict[str, str]:
     """The headers of an answer, also of one that refuses. Empty if nothing is limited."""
     tightest = tightest_of(judged)
     if tightest is None:
@@ -37,13 +37,13 @@ def headers_of(judged: Sequence[Judged]) -> dict[str, str]:
     return headers
 
 
-def tightest_of(judged: Sequence[Judged]) -> Judged | None:
+def tightest_of(judged: Sequence[PolicyVerdict]) -> PolicyVerdict | None:
     """Of those that refuse the one that does so longest, else the one with the least left."""
     limiting = [each for each in judged if not each.limit.only_counts]
     return min(limiting, key=_room) if len(limiting) > 1 else limiting[0] if limiting else None
 
 
-def _room(judged: Judged) -> tuple[bool, int, int, int]:
+def _room(judged: PolicyVerdict) -> tuple[bool, int, int, int]:
     verdict = judged.verdict
     return verdict.allowed, -verdict.retry_after_ms, verdict.remaining, -verdict.reset_ms
 

@@ -135,5 +135,5 @@ def _by_prefix(limits: dict[str, Limit | None]) -> dict[int, list[tuple[int, dic
 
 
 def matches(rules: Iterable[Rule], caller: Caller) -> list[Match]:
-    """All that are to be charged for one request, or none of them (`algorithms.judge_all`)."""
+    """All that are to be charged for one request, or none of them (`algorithms.evaluate_all`)."""
     return [found for rule in rules if (found := rule.match(caller)) is not None]

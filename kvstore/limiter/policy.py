@@ -16,7 +16,7 @@ from kvstore.documents import check_names, refuse, share_of, shown
 from kvstore.errors import InvalidArgument
 from kvstore.limiter.limit import BUCKETS, PERIOD_MS_MAX, RATE_MAX, Algorithm, Limit
 from kvstore.limiter.subject import IDENTITIES, Identity, hashed_key
-from kvstore.patterns import Pattern, flaws_of
+from kvstore.patterns import Pattern, problems_of
 
 OnOutage = Literal["open", "closed", "local"]
 Network = IPv4Network | IPv6Network
@@ -77,7 +77,7 @@ def parse_policies(document: Any) -> dict[str, Policy]:
 def parse_new_policy(document: Any, at: str = "") -> Policy:
     """A policy that is about to be written. Unlike a stored one, it may have no pattern that cannot match."""
     policy = parse_policy(document, at)
-    for flaw in flaws_of(policy.endpoints):
+    for flaw in problems_of(policy.endpoints):
         raise InvalidArgument(f"{at}endpoints: {flaw}", field=f"{at}endpoints")
     return policy
 

@@ -29,7 +29,7 @@ from kvstore.wire import boot_messages, peer, snapshot_messages
 LEVEL_KEY: Final = b"level"
 """In the meta shard: the level in force, in decimal."""
 NODE_PREFIX: Final = b"node/"
-WISH_PREFIX: Final = b"wish/"
+PLACEMENT_PREFIX: Final = b"wish/"
 SETTINGS_KEY: Final = b"settings"
 """In the meta shard: nodes, where shards should be, and what that rests on (`meta/cluster_map.py`)."""
 ACCESS_KEY: Final = b"access"
@@ -189,7 +189,7 @@ LEVELS: Final = (
             recovery_commands.END_RECOVERY,
         ),
         queries=("counters", "lease_owners", "restore", "txns", "written"),
-        meta_keys=(NODE_PREFIX, WISH_PREFIX, SETTINGS_KEY, ACCESS_KEY),
+        meta_keys=(NODE_PREFIX, PLACEMENT_PREFIX, SETTINGS_KEY, ACCESS_KEY),
         reserved=(b"_cached/", b"_caches/", b"_experiments/", b"_gateway/", b"_limits/"),
     ),
 )
@@ -235,7 +235,7 @@ class Features:
     @property
     def may_move(self) -> bool:
         """Whether replicas may come to other nodes, and leave them."""
-        return WISH_PREFIX not in self.meta_keys
+        return PLACEMENT_PREFIX not in self.meta_keys
 
     def check_command(self, command: bytes, *, is_meta: bool = False) -> None:
         """Raises: Unsupported, if the command holds what is not in force yet."""

@@ -22,11 +22,11 @@ from kvstore.node.majority_loss.steps import TornKeys
 from kvstore.node.meta.cluster_map import (
     JOINING,
     MEMBER,
+    DesiredPlacement,
     NodeRecord,
-    Wish,
-    decode_wish,
+    decode_placement,
     encode,
-    wish_key,
+    placement_key,
 )
 from kvstore.node.moves.manual import moved
 from kvstore.node.moves.progress import Move, moves_of
@@ -281,7 +281,7 @@ class NodeView:
         return ShardRow(shard, start, end, node_of(led.leader), led.term, rows, led.applied, led.keys, moves)
 
     def _moves(self, led: LedShard, statuses: dict[NodeId, StatusReply]) -> list[Move]:
-        wish = self._map.wishes.get(led.shard)
+        wish = self._map.desired_placements.get(led.shard)
         homes = None if wish is None else wish.homes
         return moves_of(led, homes, lambda node: _fetched(led.shard, statuses.get(node)))
 
@@ -322,14 +322,14 @@ class NodeView:
 
         def wanted(held: bytes | None) -> bytes | None:
             nonlocal homes
-            wished = present if held is None else decode_wish(held).homes
+            wished = present if held is None else decode_placement(held).homes
             homes = moved(shard, wished, source, target, self._map.nodes)
             if homes == wished:
                 return None
             self._check_majority(led)
-            return encode(Wish(homes))
+            return encode(DesiredPlacement(homes))
 
-        await self._node.meta_records.replace(wish_key(shard), wanted, deadline)
+        await self._node.meta_records.replace(placement_key(shard), wanted, deadline)
         return MoveRow(shard, source, target, list(homes), {*homes} == {*present})
 
     def _check_majority(self, led: LedShard) -> None:

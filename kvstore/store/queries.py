@@ -266,7 +266,7 @@ def _counters(engine: Engine, _meta: Meta, named: list[Any], whose: list[Any] | 
 
 
 def _restore(engine: Engine, meta: Meta) -> list[Any]:
-    stand = restore.stand_of(engine)
+    stand = restore.state_of(engine)
     return [stand.restore_id, stand.state, meta.key_count]
 
 

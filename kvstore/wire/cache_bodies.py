@@ -22,7 +22,7 @@ _UNITS: Final = {"GiB": 1 << 30, "MiB": 1 << 20, "KiB": 1 << 10, "B": 1, None: 1
 _TTL_UNITS: Final = {"h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
 
 
-class Design(msgspec.Struct, frozen=True):
+class Definition(msgspec.Struct, frozen=True):
     """What a cache may keep on each node."""
 
     capacity: int
@@ -32,7 +32,7 @@ class Design(msgspec.Struct, frozen=True):
     """Of entries that come without one of their own."""
 
 
-def parse_design(document: Any, at: str = "") -> Design:
+def parse_definition(document: Any, at: str = "") -> Definition:
     """`at` stands before the names of fields in errors. Raises InvalidArgument."""
     if not isinstance(document, Mapping):
         refuse(at.rstrip(".") or "the cache", "fields like capacity", document)
@@ -44,18 +44,18 @@ def parse_design(document: Any, at: str = "") -> Design:
         refuse(f"{at}policy", f"one of {', '.join(POLICIES)}", policy)
     if ttl is not None and (isinstance(ttl, bool) or not isinstance(ttl, str | int | float)):
         refuse(f"{at}ttl", 'a duration like "10m"', ttl)
-    return Design(
+    return Definition(
         _bytes(document.get("capacity"), f"{at}capacity"),
         policy,
         None if ttl is None else duration_ms(str(ttl), f"{at}ttl", 1, TTL_MS_MAX),
     )
 
 
-def document_of(design: Design) -> dict[str, Any]:
-    """The design as it is stored and shown. `parse_design` reads it back."""
-    document = {"capacity": _written(design.capacity, _UNITS), "policy": design.policy}
-    if design.ttl_ms is not None:
-        document["ttl"] = _written(design.ttl_ms, _TTL_UNITS)
+def document_of(definition: Definition) -> dict[str, Any]:
+    """The design as it is stored and shown. `parse_definition` reads it back."""
+    document = {"capacity": _written(definition.capacity, _UNITS), "policy": definition.policy}
+    if definition.ttl_ms is not None:
+        document["ttl"] = _written(definition.ttl_ms, _TTL_UNITS)
     return document
 
 

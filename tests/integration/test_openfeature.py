@@ -30,8 +30,8 @@ def flags(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OpenFeatureClien
     with served_cluster(directory, nodes=1, shards=4) as cluster:
         [address] = cluster.client.values()
         with Client(address) as kv:
-            for name, design in (("button", BUTTON), ("page", PAGE), ("rules", RULES)):
-                kv.fetch("PUT", f"/v1/experiments/{name}", design, timeout=30)
+            for name, definition in (("button", BUTTON), ("page", PAGE), ("rules", RULES)):
+                kv.fetch("PUT", f"/v1/experiments/{name}", definition, timeout=30)
         api.set_provider(OFREPProvider(f"http://{address}", timeout=30))
         yield api.get_client()
         api.clear_providers()

@@ -115,11 +115,11 @@ def _index_of_change(replica: Replica) -> int:
 def unmet_wishes(cluster: SimCluster) -> list[str]:
     """Where the shards are not where the meta shard says they should be; at rest there must be none."""
     unmet = []
-    wishes = max(
+    desired_placements = max(
         (process.node.cluster_map for process in cluster.processes.values()),
         key=lambda each: each.revision,
-    ).wishes
-    for shard, wish in sorted(wishes.items()):
+    ).desired_placements
+    for shard, wish in sorted(desired_placements.items()):
         process = cluster.leader_of(shard)
         if process is None:
             unmet.append(f"shard {shard} has no leader")

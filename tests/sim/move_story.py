@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from kvstore.node.meta.cluster_map import Wish, encode, wish_key
+from kvstore.node.meta.cluster_map import DesiredPlacement, encode, placement_key
 from kvstore.node.node import Node
 from kvstore.runtime.promises import spawn
 from kvstore.types import NodeId, ShardId, node_of
@@ -36,15 +36,15 @@ class MoveStory(Story):
         self._write_wish()
 
     def _write_wish(self) -> None:
-        wanted, processes = Wish(self.wished), list(self.cluster.processes.values())
-        if any(process.node.cluster_map.wishes.get(SHARD) != wanted for process in processes):
+        wanted, processes = DesiredPlacement(self.wished), list(self.cluster.processes.values())
+        if any(process.node.cluster_map.desired_placements.get(SHARD) != wanted for process in processes):
             processes[0].runtime.call_soon(self._put_wish, processes[0].node, wanted)
             self.world.after(AGAIN_S, self._write_wish)
 
-    def _put_wish(self, node: Node, wanted: Wish) -> None:
+    def _put_wish(self, node: Node, wanted: DesiredPlacement) -> None:
         if wanted.homes == self.wished:
             deadline = node.runtime.now() + AGAIN_S
-            spawn(node.meta_records.replace(wish_key(SHARD), lambda held: encode(wanted), deadline))
+            spawn(node.meta_records.replace(placement_key(SHARD), lambda held: encode(wanted), deadline))
 
     # ---- looking inside
 

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from kvstore.node.boot.identity import DirectoryRefused, Removed
-from kvstore.node.meta.cluster_map import Wish, encode, wish_key
+from kvstore.node.meta.cluster_map import DesiredPlacement, encode, placement_key
 from kvstore.node.meta.joining import has_entered
 from kvstore.runtime.promises import spawn
 from kvstore.types import META_SHARD, NodeId, ShardId
@@ -36,7 +36,9 @@ def ask(script: Script, method: str, target: str, at: NodeId = N1) -> tuple[int,
 
 def wish(script: Script, shard: ShardId, *homes: NodeId, at: NodeId = N1) -> None:
     records, deadline = script.process(at).node.meta_records, script.world.now + 5
-    written = spawn(records.replace(wish_key(shard), lambda held: encode(Wish(homes)), deadline))
+    written = spawn(
+        records.replace(placement_key(shard), lambda held: encode(DesiredPlacement(homes)), deadline)
+    )
     script.run_until(lambda: written.is_done, 5.0, "the wish is written")
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from chaos.checkers.linearizability import check
 from chaos.history import History
-from kvstore.node.meta.cluster_map import Wish
+from kvstore.node.meta.cluster_map import DesiredPlacement
 from kvstore.types import META_SHARD, NodeId, node_of
 from tests.sim.clients import Client
 from tests.sim.move_story import MoveStory
@@ -194,7 +194,7 @@ def test_pitfall_28_a_map_that_is_older_than_the_move_ends_nobody(story: MoveSto
     cut = {(home, story.target) for home in others}
     story.cluster.network.cut |= cut | {(b, a) for a, b in cut}
     for name in (story.target, story.victim):
-        story.process(name).node.cluster_map.wishes[SHARD] = Wish(tuple(story.homes))
+        story.process(name).node.cluster_map.desired_placements[SHARD] = DesiredPlacement(tuple(story.homes))
     story.run(10.0)
     assert story.hosted(story.target) is not None
     story.cluster.network.cut.clear()

@@ -50,7 +50,7 @@ def _grant(script: Script, ttl_s: float, at: NodeId = N1) -> None:
     assert response.status == 201, response
 
 
-def _tie(script: Script, at: NodeId, key: str, value: str = "v") -> Response:
+def _attach(script: Script, at: NodeId, key: str, value: str = "v") -> Response:
     return script.ask(at, "PUT", f"/v1/kv/{key}?lease={LEASE}", value.encode())
 
 
@@ -97,7 +97,7 @@ def keepalives_reach_home_only() -> None:
     script, _home, other = _started()
     key = _key_on(script, other)
     _grant(script, 2.0)
-    assert _tie(script, N1, key).status == 201
+    assert _attach(script, N1, key).status == 201
     script.part(N2, N1)
     for _ in range(12):
         script.run(0.5)
@@ -133,7 +133,7 @@ def an_end_is_late_and_meets_a_new_grant() -> None:
     script, _home, other = _started()
     key = _key_on(script, other)
     _grant(script, 60.0)
-    assert _tie(script, N1, key).status == 201
+    assert _attach(script, N1, key).status == 201
     held = _hold_back(script, _is_end)
     headers = {"KV-Timeout": "1s"}
     assert script.ask(N1, "DELETE", f"/v1/leases/{LEASE}", b"", headers).status == 202
@@ -154,7 +154,7 @@ def the_teller_dies_and_nobody_else_was_told() -> None:
     script, home, other = _started()
     key = _key_on(script, other)
     _grant(script, 2.0)
-    assert _tie(script, N1, key).status == 201
+    assert _attach(script, N1, key).status == 201
     _hold_back(script, _is_end)
     script.run_until(lambda: script.replica(N1, home).machine.has_lease_ends, 5.0, "the lease has expired")
     script.run(1.0)
@@ -244,7 +244,7 @@ def test_a_put_that_was_long_on_its_way_is_refused_and_built_anew() -> None:
     script, _home, other = _started()
     key = _key_on(script, other)
     _grant(script, 60.0)
-    assert _tie(script, N3, key).status == 201
+    assert _attach(script, N3, key).status == 201
     held = _hold_back(script, _is_put)
     answer = script.send(N3, "PUT", f"/v1/kv/{key}?lease={LEASE}", b"2", {"KV-Timeout": "60s"})
     script.run_until(lambda: bool(held), 3.0, "the put is on its way")

@@ -159,7 +159,7 @@ def test_nothing_is_wished_before_the_feature_level_allows_it(supported: int) ->
     script.start()
     script.kill(N4)
     script.run(40.0)
-    assert bool(script.process(N1).node.cluster_map.wishes) == bool(supported)
+    assert bool(script.process(N1).node.cluster_map.desired_placements) == bool(supported)
     assert (N4 in replicas(script)) == (not supported)
 
 

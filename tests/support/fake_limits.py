@@ -9,7 +9,7 @@ from typing import Any
 import msgpack
 
 from kvstore.errors import InvalidArgument
-from kvstore.limiter.algorithms import Charge, give_back, judge_all, look
+from kvstore.limiter.algorithms import Charge, evaluate_all, give_back, look
 from kvstore.limiter.allowance import grant
 from kvstore.limiter.limit import RATE_MAX
 from kvstore.limiter.matching import Rule, matches
@@ -91,7 +91,7 @@ class FakeLimits:
             if cost > limit.capacity:
                 raise InvalidArgument(f"cost must be at most {limit.capacity}, which {name} admits")
         charges = [Charge(self.states.get((name, subject)), limit, cost) for name, subject, limit in found]
-        is_allowed, judged = judge_all(charges, now_ms)
+        is_allowed, judged = evaluate_all(charges, now_ms)
         if is_allowed and is_charged:
             self.charged += cost
             for (name, subject, _), (_, state) in zip(found, judged, strict=True):

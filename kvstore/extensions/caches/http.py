@@ -30,7 +30,7 @@ from kvstore.store import answer_size
 from kvstore.store.results import OK, PRECONDITION_FAILED, READS_TOO_LARGE
 from kvstore.types import ShardId
 from kvstore.wire import api, bodies
-from kvstore.wire.cache_bodies import DELETES, GETS, document_of, ops_body, parse_design
+from kvstore.wire.cache_bodies import DELETES, GETS, document_of, ops_body, parse_definition
 from kvstore.wire.cache_messages import (
     CacheCounts,
     CachedDelete,
@@ -48,7 +48,7 @@ DOCUMENTS: Final = DocumentRoutes(
     PREFIX,
     "cache",
     "caches",
-    lambda document: document_of(parse_design(document)),
+    lambda document: document_of(parse_definition(document)),
     lambda context: context.caches.documents,
 )
 
@@ -59,7 +59,7 @@ DOCUMENTS: Final = DocumentRoutes(
 def put(context: Context, request: Request, name: str, query: api.Query) -> None:
     """Write a cache's document, if there is room for what it wants."""
     DOCUMENTS.check_body(context, request)
-    wanted = parse_design(document_body(request.headers, request.body)).capacity
+    wanted = parse_definition(document_body(request.headers, request.body)).capacity
 
     def write() -> None:
         caches = context.caches
@@ -84,7 +84,7 @@ def get(context: Context, request: Request, name: str, query: api.Query) -> None
         told = await gather([_asked(context, request, shard, asked) for shard in context.router.shards()])
         by_node = {node: counts for node, *counts in (answer.value[2][0] for answer in told)}
         summed = map(sum, zip(*by_node.values(), strict=True))
-        content = {**document_of(pool.design), **dict(zip(Counts._fields, summed, strict=True))}
+        content = {**document_of(pool.definition), **dict(zip(Counts._fields, summed, strict=True))}
         tag = b'ETag: "%d"\r\nKV-Revision: %d\r\n' % (pool.revision, pool.revision)
         context.respond_content(request, 200, content, tag + context.head(request))
 
@@ -229,7 +229,7 @@ def _identity(context: Context, request: Request, ops: Iterable[Any]) -> CacheId
 
 def _check_weight(pool: Pool, op: CacheOp, where: str) -> None:
     if type(op) is CachedPut:
-        weight, capacity = weight_of(op.key, op.value), pool.design.capacity
+        weight, capacity = weight_of(op.key, op.value), pool.definition.capacity
         if weight > capacity:
             raise TooLarge(
                 f"{where} takes {weight} bytes, the whole cache has {capacity}",

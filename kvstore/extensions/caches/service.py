@@ -30,7 +30,7 @@ from kvstore.store.answer_size import SHARD_ANSWER_BYTES_MAX
 from kvstore.store.results import OK, PRECONDITION_FAILED, READS_TOO_LARGE, SESSION_UNKNOWN
 from kvstore.types import ShardId, node_of
 from kvstore.wire import peer
-from kvstore.wire.cache_bodies import Design, parse_design
+from kvstore.wire.cache_bodies import Definition, parse_definition
 from kvstore.wire.cache_messages import CacheCounts, CachedDelete, CachedGet, CachedPut, CacheRequest
 
 log = logging.getLogger(__name__)
@@ -68,7 +68,7 @@ class Counts(NamedTuple):
 class Pool(NamedTuple):
     """What a node keeps of one cache."""
 
-    design: Design
+    definition: Definition
     revision: int
     entries: Entries
 
@@ -101,17 +101,17 @@ class Caches:
         if document is None:
             return
         try:
-            design = parse_design(msgspec.json.decode(document.value))
+            definition = parse_definition(msgspec.json.decode(document.value))
         except (InvalidArgument, msgspec.DecodeError) as error:
             # Of a later release, or written before the prefix was reserved.
             log.error("the cache %s is not served here: %s", text, error)
             return
         room = self.room()
-        if design.capacity > room:
+        if definition.capacity > room:
             # The setting was lowered, or two caches were made at the same moment.
             log.error("the cache %s gets only %d bytes here: limits.cache_bytes_max is reached", text, room)
-        entries = Entries(max(1, min(design.capacity, room)), design.policy, self._runtime.now)
-        self.pools[text] = Pool(design, document.revision, entries)
+        entries = Entries(max(1, min(definition.capacity, room)), definition.policy, self._runtime.now)
+        self.pools[text] = Pool(definition, document.revision, entries)
 
     async def look_up(self, name: str, deadline: float) -> Pool | None:
         """A cache that was made a moment ago, by another node, is not known here yet."""
@@ -277,7 +277,7 @@ def _carry_out(
         return [OK, entries.peek(key) == (op.value, op.content_type)]
     if op.if_absent and entries.peek(key) is not None:
         return [PRECONDITION_FAILED]
-    ttl_ms = op.ttl_ms or pool.design.ttl_ms
+    ttl_ms = op.ttl_ms or pool.definition.ttl_ms
     weight = weight_of(op.key, op.value)
     entries.put(key, (op.value, op.content_type), weight, None if ttl_ms is None else ttl_ms / 1000)
     return [OK, weight <= entries.capacity]

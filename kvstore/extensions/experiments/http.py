@@ -10,9 +10,9 @@ from typing import Any, Final
 import msgspec
 
 from kvstore.errors import InvalidArgument
-from kvstore.experiments.document import document_of, parse_design
+from kvstore.experiments.document import document_of, parse_definition
 from kvstore.experiments.experiment import Variant
-from kvstore.experiments.faults import check_design
+from kvstore.experiments.faults import validate_definition
 from kvstore.extensions.experiments.service import PREFIX, Running
 from kvstore.http.messages import JSON, Request, Response
 from kvstore.ports.http.answers import respond_in_pieces
@@ -24,9 +24,9 @@ from kvstore.wire.limit_bodies import document_body
 
 
 def _stored(document: Any) -> dict[str, Any]:
-    design = parse_design(document)
-    check_design(design)
-    return document_of(design)
+    definition = parse_definition(document)
+    validate_definition(definition)
+    return document_of(definition)
 
 
 DOCUMENTS: Final = DocumentRoutes(

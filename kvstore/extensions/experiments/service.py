@@ -8,9 +8,9 @@ from typing import Final, NamedTuple
 import msgspec
 
 from kvstore.errors import InvalidArgument
-from kvstore.experiments.document import parse_design
+from kvstore.experiments.document import parse_definition
 from kvstore.experiments.experiment import Experiment
-from kvstore.experiments.faults import check_design
+from kvstore.experiments.faults import validate_definition
 from kvstore.node.replication.router import Router
 from kvstore.node.watch import Watches
 from kvstore.runtime.protocols import Runtime
@@ -43,17 +43,17 @@ class Experiments:
 def _parse(name: bytes, document: Document) -> Experiment | None:
     text = name.decode("utf-8", "replace")
     try:
-        design = parse_design(msgspec.json.decode(document.value))
+        definition = parse_definition(msgspec.json.decode(document.value))
         # Values stay JSON: all answers share them, and the garbage collector has nothing to walk through.
         variants = [
-            each._replace(value=msgspec.Raw(msgspec.json.encode(each.value))) for each in design.variants
+            each._replace(value=msgspec.Raw(msgspec.json.encode(each.value))) for each in definition.variants
         ]
     except (InvalidArgument, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         # Of a later release, or written before the prefix was reserved.
         log.error("the experiment %s stays as it was here: %s", text, error)
         return None
     try:
-        check_design(design)
+        validate_definition(definition)
     except InvalidArgument as error:
         log.warning("the experiment %s does not work as it is written: %s", text, error)
-    return Experiment(text, design._replace(variants=tuple(variants)))
+    return Experiment(text, definition._replace(variants=tuple(variants)))

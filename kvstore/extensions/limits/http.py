@@ -13,7 +13,7 @@ from kvstore.errors import CostTooHigh, InvalidArgument, KvError, NotFound, Rate
 from kvstore.extensions.limits.service import PREFIX, Check, Counted, Done, Limits, Outcome, packed_counters
 from kvstore.http.messages import Request
 from kvstore.limiter.allowance import outstanding_limit
-from kvstore.limiter.headers import Judged, headers_of, tightest_of
+from kvstore.limiter.headers import PolicyVerdict, headers_of, tightest_of
 from kvstore.limiter.limit import RATE_MAX, Algorithm
 from kvstore.limiter.matching import Match, Rule
 from kvstore.limiter.policy import LOG_COST_MAX, check_name, document_of, parse_new_policy, parse_own_limit
@@ -204,7 +204,7 @@ def _lines(fields: dict[str, str]) -> bytes:
     return "".join(f"{name}: {value}\r\n" for name, value in fields.items()).encode()
 
 
-def _verdict(outcome: Outcome, judged: list[Judged]) -> dict[str, Any]:
+def _verdict(outcome: Outcome, judged: list[PolicyVerdict]) -> dict[str, Any]:
     tightest = tightest_of(judged)
     clocks = outcome.at_ms
     limits = []

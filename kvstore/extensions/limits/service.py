@@ -30,7 +30,7 @@ import msgspec
 
 from kvstore.errors import InvalidArgument, OutcomeUnknown
 from kvstore.limiter.algorithms import Charge, Verdict, look
-from kvstore.limiter.headers import Judged
+from kvstore.limiter.headers import PolicyVerdict
 from kvstore.limiter.limit import Limit
 from kvstore.limiter.matching import Rule, matches
 from kvstore.limiter.policy import OwnLimit, parse_policy
@@ -38,7 +38,7 @@ from kvstore.limiter.subject import Caller
 from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.node.replication.router import Router
 from kvstore.node.watch import Watches
-from kvstore.patterns import flaws_of
+from kvstore.patterns import problems_of
 from kvstore.runtime.promises import Promise, sleep
 from kvstore.runtime.protocols import Runtime
 from kvstore.runtime.turns import detach
@@ -121,9 +121,9 @@ class Outcome:
         self.is_replayed = True
 
     @property
-    def judged(self) -> list[Judged]:
+    def judged(self) -> list[PolicyVerdict]:
         return [
-            Judged(counted.name, limit, verdict)
+            PolicyVerdict(counted.name, limit, verdict)
             for counted, limit, verdict in zip(self.check.counted, self.limits, self.verdicts, strict=True)
             if verdict is not None
         ]
@@ -216,7 +216,7 @@ def _rule_of(name: bytes, document: Document) -> Rule | None:
         # Of a later release, or written before the prefix was reserved.
         log.error("the policy %s is not in force here: %s", text, error)
         return None
-    for flaw in flaws_of(policy.endpoints):
+    for flaw in problems_of(policy.endpoints):
         log.warning("the policy %s: %s", text, flaw)
     return Rule(text, policy, document.revision)
 

@@ -32,14 +32,14 @@ LOOK_S: Final = 0.01
 AGAIN_S: Final = 2.0
 
 
-class Stand(NamedTuple):
+class CutPoint(NamedTuple):
     """Where a shard was cut."""
 
     revision: int
     clock_ms: int
 
 
-async def cut(router: Router, runtime: Runtime, deadline: float) -> dict[ShardId, Stand]:
+async def cut(router: Router, runtime: Runtime, deadline: float) -> dict[ShardId, CutPoint]:
     """Raises: Unavailable, if there were open transactions each time; what the router raises, if a shard can
     not be asked."""
     while True:
@@ -53,13 +53,13 @@ async def cut(router: Router, runtime: Runtime, deadline: float) -> dict[ShardId
         await sleep(runtime, AGAIN_S)
 
 
-async def _attempt(router: Router, runtime: Runtime, deadline: float) -> dict[ShardId, Stand] | None:
+async def _attempt(router: Router, runtime: Runtime, deadline: float) -> dict[ShardId, CutPoint] | None:
     pause_id = runtime.rng.randbytes(16)
     pause = commands.encode(None, (txn_commands.Pause(pause_id, PAUSE_MS),))
     end = commands.encode(None, (txn_commands.Pause(pause_id, 0),))
     shards = router.shards()
 
-    async def named(shard: ShardId) -> Stand | None:
+    async def named(shard: ShardId) -> CutPoint | None:
         until = runtime.now() + OPEN_S_MAX
         while True:
             answer = await router.write(shard, pause, True, deadline)
@@ -67,7 +67,7 @@ async def _attempt(router: Router, runtime: Runtime, deadline: float) -> dict[Sh
             if not is_in_force:
                 return None
             if open_count == 0:
-                return Stand(revision, answer.clock_ms)
+                return CutPoint(revision, answer.clock_ms)
             if runtime.now() >= until:
                 return None
             await sleep(runtime, LOOK_S)

@@ -21,7 +21,7 @@ from kvstore.runtime.promises import Promise, gather, sleep, spawn
 from kvstore.runtime.protocols import Runtime
 from kvstore.store import commands
 from kvstore.store.format import keys
-from kvstore.store.kv.ops import PutOptions, lease_of, tied
+from kvstore.store.kv.ops import PutOptions, attached, lease_of
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.leases.apply import Lease
 from kvstore.store.leases.ops import EndedGrant
@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 PLACE: Final = b"_leases/"
 """What stands before a lease's id when its home is looked up. No key has this name."""
 HORIZON_MS: Final = 10_000
-TIES_MAX: Final = 20
+ATTACHMENTS_MAX: Final = 20
 """Refusals of one put: each one taught this node the clock or the grant, so that it hardly needs three."""
 RENEWALS_PER_COMMAND: Final = 2_000
 SLICE: Final = 100
@@ -68,15 +68,19 @@ class Leases:
 
     # ---- ties ------------------------------------------------------------------------------------
 
-    async def tie_all(self, ops: Sequence[commands.Op], shard: ShardId, deadline: float) -> list[commands.Op]:
-        """The ops, with what their puts need to know of their leases. Raises: as `tie`."""
+    async def attach_all(
+        self, ops: Sequence[commands.Op], shard: ShardId, deadline: float
+    ) -> list[commands.Op]:
+        """The ops, with what their puts need to know of their leases. Raises: as `attach`."""
         named = [lease_of(op) for op in ops]
         lease_ids = sorted({each for each in named if each is not None})
-        found = await gather([spawn(self.tie(each, shard, deadline)) for each in lease_ids])
+        found = await gather([spawn(self.attach(each, shard, deadline)) for each in lease_ids])
         options = dict(zip(lease_ids, found, strict=True))
-        return [op if each is None else tied(op, options[each]) for op, each in zip(ops, named, strict=True)]
+        return [
+            op if each is None else attached(op, options[each]) for op, each in zip(ops, named, strict=True)
+        ]
 
-    async def tie(self, lease_id: bytes, shard: ShardId, deadline: float) -> PutOptions:
+    async def attach(self, lease_id: bytes, shard: ShardId, deadline: float) -> PutOptions:
         """Options of a put that tie its key, which lives on `shard`, to the lease.
 
         Home is asked every time. Since an earlier answer the lease may have been revoked and granted again,

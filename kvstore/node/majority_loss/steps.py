@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from kvstore.errors import InvalidArgument, NodeRefused, NotReady, Unsupported
-from kvstore.node.features import WISH_PREFIX
+from kvstore.node.features import PLACEMENT_PREFIX
 from kvstore.node.majority_loss.copies import Copies
 from kvstore.node.majority_loss.plan import Loss, homes_without, losses
 from kvstore.node.majority_loss.transactions import Known, Ledger, Torn, questions, settle
@@ -26,12 +26,12 @@ from kvstore.node.meta.cluster_map import (
     JOINING,
     REMOVED,
     ClusterMap,
-    Wish,
+    DesiredPlacement,
     decode_node,
-    decode_wish,
+    decode_placement,
     encode,
     node_key,
-    wish_key,
+    placement_key,
 )
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.host import Host
@@ -96,7 +96,7 @@ class Recovery:
         Raises: InvalidArgument, for a node that there is not; NodeRefused, if a dead node answers, or one
         that
             is not dead does not; NotReady, while some shard may still find a leader; Unsupported."""
-        if WISH_PREFIX in self._host.features.meta_keys:
+        if PLACEMENT_PREFIX in self._host.features.meta_keys:
             raise Unsupported("recovery needs feature level 1, and this cluster was never upgraded to it")
         self._check_named(dead)
         while True:
@@ -195,11 +195,11 @@ class Recovery:
         self, shard: ShardId, dead: Collection[NodeId], loss: Loss | None, deadline: float
     ) -> None:
         def wanted(held: bytes | None) -> bytes | None:
-            homes = self._router.homes.get(shard, ()) if held is None else decode_wish(held).homes
+            homes = self._router.homes.get(shard, ()) if held is None else decode_placement(held).homes
             left = homes_without(homes, dead, loss)
-            return None if left == homes or not left else encode(Wish(left))
+            return None if left == homes or not left else encode(DesiredPlacement(left))
 
-        await self._records.replace(wish_key(shard), wanted, deadline)
+        await self._records.replace(placement_key(shard), wanted, deadline)
 
     # ---- settle ----------------------------------------------------------------------------------
 

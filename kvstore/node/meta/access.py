@@ -13,13 +13,13 @@ from hmac import compare_digest
 from typing import Final
 
 from kvstore.access import directory as directories
-from kvstore.access.caller import ANYBODY, Caller, joiner_name
+from kvstore.access.caller import UNRESTRICTED, Caller, joiner_name
 from kvstore.access.directory import EMPTY, OBSERVE, OFF, Directory
 from kvstore.access.grants import EVERYTHING, NOTHING
 from kvstore.access.tokens import claimed_user, hash_of, token_in
 from kvstore.errors import AccessRefused, Denied, KvError, NotReady, Unauthenticated, Unsupported
 from kvstore.node.features import ACCESS_KEY, Features
-from kvstore.node.meta.audit import NO_NAME, Refusals
+from kvstore.node.meta.audit import NO_CREDENTIALS, Refusals
 from kvstore.node.meta.cluster_map import JOINING, ClusterMap
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.calls import ReadAnswer
@@ -108,7 +108,7 @@ class Access:
     def caller(self, credentials: Credentials, *, is_final: bool = False) -> Caller | None:
         """Who that is; None: the meta shard must be asked first. `is_final`: it has been."""
         if self.is_open:
-            return ANYBODY
+            return UNRESTRICTED
         known = self.callers.get(credentials)
         if known is not None:
             return known
@@ -183,7 +183,7 @@ class Access:
             if not caller.is_observed:
                 raise Denied(f"{caller.name} may not do this: it needs the grant {grant!r}", grant=grant)
             return
-        self.refusals.note(caller, NO_NAME)
+        self.refusals.note(caller, NO_CREDENTIALS)
         if caller.is_observed:
             return
         if token_in(caller.authorization) is not None:

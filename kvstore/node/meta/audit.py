@@ -19,7 +19,7 @@ log = logging.getLogger("kvstore.audit")
 QUIET_S: Final = 10.0
 KEPT_MAX: Final = 1_000
 """Kinds of refusals that are told apart; what comes beyond is counted together."""
-NO_NAME: Final = "a name"
+NO_CREDENTIALS: Final = "a name"
 """Stands in the place of a grant where a request named nobody."""
 
 
@@ -55,7 +55,11 @@ class Refusals:
         self._is_observed = is_observed
 
     def note(self, caller: Caller, grant: str) -> None:
-        key = (caller.name, caller.address, NO_NAME if grant == NO_NAME else grant.partition(" ")[0])
+        key = (
+            caller.name,
+            caller.address,
+            NO_CREDENTIALS if grant == NO_CREDENTIALS else grant.partition(" ")[0],
+        )
         refused = self._found.get(key)
         if refused is None:
             if len(self._found) >= KEPT_MAX:

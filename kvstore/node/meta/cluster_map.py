@@ -4,7 +4,7 @@
 |---|---|
 | `level` | the feature level in force, in decimal |
 | `node/ID` | a `NodeRecord` as JSON |
-| `wish/SHARD` | a `Wish` as JSON; the shard in decimal |
+| `wish/SHARD` | a `DesiredPlacement` as JSON; the shard in decimal |
 | `settings` | `Settings` as JSON |
 | `access` | users, roles and tokens: an `access.Directory` as JSON |
 
@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from kvstore.config import Config
 from kvstore.node.boot.identity import Identity
-from kvstore.node.features import ACCESS_KEY, LEVEL_KEY, NODE_PREFIX, SETTINGS_KEY, WISH_PREFIX
+from kvstore.node.features import ACCESS_KEY, LEVEL_KEY, NODE_PREFIX, PLACEMENT_PREFIX, SETTINGS_KEY
 from kvstore.types import NodeId, ShardId
 
 IN_BACKUPS: Final[tuple[bytes, ...]] = (ACCESS_KEY,)
@@ -69,7 +69,7 @@ def is_expected(record: NodeRecord) -> bool:
     return record.state == JOINING and not record.directory
 
 
-class Wish(msgspec.Struct, frozen=True):
+class DesiredPlacement(msgspec.Struct, frozen=True):
     """Where a shard should be."""
 
     homes: tuple[NodeId, ...]
@@ -83,9 +83,9 @@ class Settings(msgspec.Struct, frozen=True):
     virtual_nodes: int
 
 
-encode: Callable[[NodeRecord | Wish | Settings], bytes] = msgspec.json.Encoder().encode
+encode: Callable[[NodeRecord | DesiredPlacement | Settings], bytes] = msgspec.json.Encoder().encode
 decode_node = msgspec.json.Decoder(NodeRecord).decode
-decode_wish = msgspec.json.Decoder(Wish).decode
+decode_placement = msgspec.json.Decoder(DesiredPlacement).decode
 _decode_settings = msgspec.json.Decoder(Settings).decode
 
 
@@ -93,8 +93,8 @@ def node_key(node: NodeId) -> bytes:
     return NODE_PREFIX + node.encode()
 
 
-def wish_key(shard: ShardId) -> bytes:
-    return WISH_PREFIX + b"%d" % shard
+def placement_key(shard: ShardId) -> bytes:
+    return PLACEMENT_PREFIX + b"%d" % shard
 
 
 def announced_over(held: bytes | None, said: NodeRecord) -> bytes | None:
@@ -133,7 +133,7 @@ class ClusterMap:
     def __init__(self, founders: Mapping[NodeId, NodeRecord], settings: Settings) -> None:
         self.nodes: dict[NodeId, NodeRecord] = dict(founders)
         """All that ever were in the cluster, the removed ones too."""
-        self.wishes: dict[ShardId, Wish] = {}
+        self.desired_placements: dict[ShardId, DesiredPlacement] = {}
         self.settings = settings
         self.level = 0
         """The feature level in force."""
@@ -160,21 +160,21 @@ class ClusterMap:
 
     def take(self, rows: Iterable[tuple[bytes, bytes | None]], revision: int) -> None:
         """Take over records of the meta shard as they are at `revision`; None: deleted."""
-        before = dict(self.nodes), dict(self.wishes), self.settings, self.level, self.access
+        before = dict(self.nodes), dict(self.desired_placements), self.settings, self.level, self.access
         for key, value in rows:
             self._take(key, value)
         self.revision = revision
-        if before != (self.nodes, self.wishes, self.settings, self.level, self.access):
+        if before != (self.nodes, self.desired_placements, self.settings, self.level, self.access):
             for told in list(self.on_change):
                 told()
 
     def _take(self, key: bytes, value: bytes | None) -> None:
-        if key.startswith(WISH_PREFIX):
-            shard = ShardId(int(key.removeprefix(WISH_PREFIX)))
+        if key.startswith(PLACEMENT_PREFIX):
+            shard = ShardId(int(key.removeprefix(PLACEMENT_PREFIX)))
             if value is None:
-                self.wishes.pop(shard, None)
+                self.desired_placements.pop(shard, None)
             else:
-                self.wishes[shard] = decode_wish(value)
+                self.desired_placements[shard] = decode_placement(value)
         elif value is None:
             return
         elif key.startswith(NODE_PREFIX):
@@ -192,7 +192,10 @@ class ClusterMap:
         return [
             *access,
             *((node_key(node), encode(record)) for node, record in sorted(self.nodes.items())),
-            *((wish_key(shard), encode(wish)) for shard, wish in sorted(self.wishes.items())),
+            *(
+                (placement_key(shard), encode(wish))
+                for shard, wish in sorted(self.desired_placements.items())
+            ),
             (SETTINGS_KEY, encode(self.settings)),
             (LEVEL_KEY, b"%d" % self.level),
         ]

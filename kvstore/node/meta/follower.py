@@ -15,7 +15,7 @@ import msgspec
 from kvstore.errors import Compacted, KvError
 from kvstore.files import Files, join, read_atomic
 from kvstore.node.boot.sealed import seal, unseal
-from kvstore.node.meta.cluster_map import ClusterMap, wish_key
+from kvstore.node.meta.cluster_map import ClusterMap, placement_key
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.router import Router
 from kvstore.node.scans import scan_all
@@ -107,7 +107,7 @@ class MapFollower:
         rows, revision = scanned.result()
         self._is_complete = True
         # A wish that the scan does not have was deleted while this node heard nothing.
-        found: dict[bytes, bytes | None] = dict.fromkeys(map(wish_key, self._map.wishes))
+        found: dict[bytes, bytes | None] = dict.fromkeys(map(placement_key, self._map.desired_placements))
         found.update((row[0], row[1]) for row in rows)
         self._take(list(found.items()), revision)
 

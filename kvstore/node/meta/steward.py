@@ -20,10 +20,10 @@ from kvstore.node.meta.cluster_map import (
     DRAINING,
     MEMBER,
     ClusterMap,
-    Wish,
-    decode_wish,
+    DesiredPlacement,
+    decode_placement,
     encode,
-    wish_key,
+    placement_key,
 )
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.host import Host
@@ -126,7 +126,7 @@ class Steward:
 
         Raises: KvError; the next look goes on."""
         sight = self._see(await self._status.ask_all())
-        wishes = dict(self._map.wishes)
+        desired_placements = dict(self._map.desired_placements)
         plan = await self._plan(sight)
         if not self._leads(term):
             return False
@@ -136,8 +136,8 @@ class Steward:
         self._tell(steps)
         for shard, homes in steps.homes.items():
             deadline = self._host.runtime.now() + WRITE_S
-            wanted = partial(_wished, before=wishes.get(shard), homes=homes)
-            await self._records.replace(wish_key(shard), wanted, deadline)
+            wanted = partial(_wished, before=desired_placements.get(shard), homes=homes)
+            await self._records.replace(placement_key(shard), wanted, deadline)
             if not self._leads(term):
                 return False
         has_handed_over = self._spread_leaders(sight, plan)
@@ -263,6 +263,12 @@ def _lost(led: LedShard, statuses: Mapping[NodeId, StatusReply]) -> list[Replica
     ]
 
 
-def _wished(held: bytes | None, *, before: Wish | None, homes: tuple[NodeId, ...]) -> bytes | None:
+def _wished(
+    held: bytes | None, *, before: DesiredPlacement | None, homes: tuple[NodeId, ...]
+) -> bytes | None:
     """The new record, unless somebody has wished something else meanwhile."""
-    return encode(Wish(homes)) if (None if held is None else decode_wish(held)) == before else None
+    return (
+        encode(DesiredPlacement(homes))
+        if (None if held is None else decode_placement(held)) == before
+        else None
+    )

@@ -26,14 +26,14 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from kvstore.errors import KvError, NoLeader, NotApplied, OutcomeUnknown, TxnConflict, Unavailable
-from kvstore.node.leases.keepalive import TIES_MAX, Leases
+from kvstore.node.leases.keepalive import ATTACHMENTS_MAX, Leases
 from kvstore.node.replication.calls import Answer
 from kvstore.node.replication.router import Router
 from kvstore.runtime.promises import Promise, gather, sleep, spawn
 from kvstore.runtime.protocols import Runtime
 from kvstore.store import commands
 from kvstore.store.identity import TxnIdentity
-from kvstore.store.kv.ops import lease_of, tied
+from kvstore.store.kv.ops import attached, lease_of
 from kvstore.store.results import IDENTITY_MISMATCH, LOCKED, OK, REFUSED, error_of, is_of_txn
 from kvstore.store.txn import ops as txn_commands
 from kvstore.store.txn.apply import COMMITTED, EARLIER, NO, UNDER_WAY, YES, Outcome, outcome_of
@@ -183,7 +183,7 @@ class Transactions:
         while True:
             attempt += 1
             try:
-                await self._tie(plan, deadline)
+                await self._attach(plan, deadline)
             except NotApplied as error:
                 done: Done | Dead = Dead(False, error)
             else:
@@ -215,8 +215,8 @@ class Transactions:
         self, shard: ShardId, plan: Plan, identity: commands.Identity | None, deadline: float
     ) -> Done:
         is_repeatable = identity is not None or plan.is_pure
-        for _ in range(TIES_MAX):
-            await self._tie(plan, deadline)
+        for _ in range(ATTACHMENTS_MAX):
+            await self._attach(plan, deadline)
             command = commands.encode(identity, (txn_commands.Txn(*plan.parts[shard].parts),))
             answer = await self._router.write(shard, command, is_repeatable, deadline)
             result = answer.result.results[0]
@@ -231,13 +231,13 @@ class Transactions:
             raise error_of([IDENTITY_MISMATCH]) or AssertionError
         return self._done(plan, {shard: result}, [answer], replayed=answer.result.replayed)
 
-    async def _tie(self, plan: Plan, deadline: float) -> None:
+    async def _attach(self, plan: Plan, deadline: float) -> None:
         """Tell the puts what they need to know of their leases."""
         wanted = [(shard, lease_id) for shard, part in plan.parts.items() for lease_id in part.leases]
-        ties = [spawn(self._leases.tie(lease_id, shard, deadline)) for shard, lease_id in wanted]
-        for (shard, lease_id), options in zip(wanted, await gather(ties), strict=True):
+        attachments = [spawn(self._leases.attach(lease_id, shard, deadline)) for shard, lease_id in wanted]
+        for (shard, lease_id), options in zip(wanted, await gather(attachments), strict=True):
             for ops in plan.parts[shard].branches:
-                ops[:] = [tied(op, options) if lease_of(op) == lease_id else op for op in ops]
+                ops[:] = [attached(op, options) if lease_of(op) == lease_id else op for op in ops]
 
     # ---- one try over several shards -------------------------------------------------------------
 

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from kvstore.access.caller import ANYBODY, Caller
+from kvstore.access.caller import UNRESTRICTED, Caller
 from kvstore.errors import Denied, TooLarge, Unsupported
 from kvstore.http.messages import Request
 from kvstore.node.replication.calls import Answer, ReadAnswer
@@ -98,7 +98,7 @@ def plan_of(context: Context, ops: list[bodies.BatchOp], caller: Caller) -> Plan
                 api.check_key(key, context.key_bytes_max, f"{where}.key")
             if code != GET:
                 check_writable(key, context.view.feature_level(), f"{where}.key")
-            if caller is not ANYBODY:
+            if caller is not UNRESTRICTED:
                 judge(caller, key, code, op)
             packed = pack(context, op, key, where)
             if code == commands.PUT and lease_of(packed) is not None:
@@ -247,7 +247,7 @@ class _Run:
         self.has_written = True
         done = partial(self.write_done, part, count)
         if self.plan.has_leases and any(map(lease_of, ops)):
-            leases.write_tied_then(self.context, part.shard, ops, identity, self.deadline, done)
+            leases.write_attached_then(self.context, part.shard, ops, identity, self.deadline, done)
             return
         command = commands.encode(identity, ops)
         self.context.router.write_then(part.shard, command, identity is not None, self.deadline, done)

@@ -17,7 +17,7 @@ from kvstore.extensions.caches.service import Caches
 from kvstore.extensions.experiments.service import Experiments
 from kvstore.extensions.limits.service import Limits
 from kvstore.http.messages import JSON, MSGPACK, Headers, Request, Response
-from kvstore.node.backup.cut import Stand
+from kvstore.node.backup.cut import CutPoint
 from kvstore.node.leases.keepalive import Leases
 from kvstore.node.meta.access import Access, Credentials
 from kvstore.node.replication.router import Router
@@ -106,7 +106,7 @@ class Context:
         rate_limits: Limits,
         experiments: Experiments,
         caches: Caches,
-        cut: Callable[[float], Awaitable[dict[ShardId, Stand]]],
+        cut: Callable[[float], Awaitable[dict[ShardId, CutPoint]]],
         handle: Callable[[Request], None],
         access: Access,
     ) -> None:

@@ -7,7 +7,7 @@ from functools import partial
 from typing import NamedTuple
 
 from kvstore import __version__
-from kvstore.access.caller import ANYBODY, Caller
+from kvstore.access.caller import UNRESTRICTED, Caller
 from kvstore.access.grants import PLAIN
 from kvstore.config import Config
 from kvstore.errors import Denied, KvError, MethodNotAllowed, NotFound, Unsupported
@@ -18,7 +18,7 @@ from kvstore.http.messages import Headers, Request, Response
 from kvstore.node.backup.cut import cut
 from kvstore.node.leases.keepalive import Leases
 from kvstore.node.meta.access import Access
-from kvstore.node.meta.audit import NO_NAME
+from kvstore.node.meta.audit import NO_CREDENTIALS
 from kvstore.node.replication.router import Router
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.node.txn.coordinator import Transactions
@@ -154,7 +154,7 @@ class Api:
         request.route = "unmatched"
         access = self._access
         if access.is_open:
-            request.caller = ANYBODY
+            request.caller = UNRESTRICTED
         else:
             caller = access.callers.get(credentials_of(request))
             if caller is None:
@@ -181,8 +181,8 @@ class Api:
                 if hot is not None:
                     request.route = hot[1]
                     caller = request.caller
-                    if not caller.name and caller is not ANYBODY:
-                        caller.refuse(caller, NO_NAME)
+                    if not caller.name and caller is not UNRESTRICTED:
+                        caller.refuse(caller, NO_CREDENTIALS)
                     hot[0](context, request, target[len(_KEY_PREFIX) :], _NO_QUERY)
                     return
             self._route(request)
@@ -267,7 +267,7 @@ def _admit(caller: Caller, grant: str) -> None:
     if grant == NOTHING:
         return
     if not caller.name:
-        caller.refuse(caller, NO_NAME)
+        caller.refuse(caller, NO_CREDENTIALS)
     elif grant in PLAIN:
         caller.use(grant)
 

@@ -210,7 +210,7 @@ def _write(context: Context, request: Request, op: commands.Op, query: api.Query
     done = partial(_written, context, request, answered)
     deadline = context.deadline(request)
     if lease_of(op) is not None:
-        leases.write_tied_then(context, shard, [op], identity, deadline, done)
+        leases.write_attached_then(context, shard, [op], identity, deadline, done)
         return
     command = commands.encode(identity, (op,))
     context.router.write_then(shard, command, identity is not None, deadline, done)

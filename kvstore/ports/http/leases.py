@@ -9,7 +9,7 @@ from typing import Any, Final
 from kvstore.access.grants import ADMIN
 from kvstore.errors import Conflict, Denied, InvalidArgument, KvError, LeaseNotFound, TooLarge, Unavailable
 from kvstore.http.messages import Request
-from kvstore.node.leases.keepalive import TIES_MAX, Renewed
+from kvstore.node.leases.keepalive import ATTACHMENTS_MAX, Renewed
 from kvstore.node.leases.owners import of_others, owners_of
 from kvstore.node.replication.calls import Answer, Done, ReadAnswer
 from kvstore.ports.http.context import Context
@@ -320,7 +320,7 @@ async def _revoke(
 # ---- puts ----------------------------------------------------------------------------------------
 
 
-async def write_tied(
+async def write_attached(
     context: Context,
     shard: ShardId,
     ops: list[commands.Op],
@@ -336,9 +336,9 @@ async def write_tied(
     todo = list(range(len(ops)))
     answer: Answer | None = None
     failure: KvError = Unavailable("the lease's grant or the shard's clock changes too fast", retry_after=1)
-    for _ in range(TIES_MAX):
+    for _ in range(ATTACHMENTS_MAX):
         try:
-            built = await context.leases.tie_all([ops[index] for index in todo], shard, deadline)
+            built = await context.leases.attach_all([ops[index] for index in todo], shard, deadline)
             for index, op in zip(todo, built, strict=True):
                 ops[index] = op
             # An identified command is sent whole: what was done is not done again, and answered.
@@ -360,7 +360,7 @@ async def write_tied(
     return Answer(shard, CommandResult(answer.result.replayed, results), answer.clock_ms)
 
 
-def write_tied_then(
+def write_attached_then(
     context: Context,
     shard: ShardId,
     ops: list[commands.Op],
@@ -368,7 +368,7 @@ def write_tied_then(
     deadline: float,
     done: Done,
 ) -> None:
-    """`write_tied` for callers with a callback."""
+    """`write_attached` for callers with a callback."""
 
     def settled(outcome: Promise[Answer]) -> None:
         if outcome.error is None:
@@ -376,4 +376,4 @@ def write_tied_then(
         else:
             done(None, outcome.error)
 
-    spawn(write_tied(context, shard, ops, identity, deadline)).on_done(settled)
+    spawn(write_attached(context, shard, ops, identity, deadline)).on_done(settled)

@@ -11,8 +11,8 @@ from kvstore.access.grants import ADMIN
 from kvstore.errors import NotReady
 from kvstore.http.messages import Request, Response
 from kvstore.node.health import Check
-from kvstore.runtime.metrics import CONTENT_TYPE
 from kvstore.ports.http.context import Context
+from kvstore.runtime.metrics import CONTENT_TYPE
 from kvstore.store.locks import ops as lock_commands
 from kvstore.store.locks import queue as lock_queue
 from kvstore.wire import api

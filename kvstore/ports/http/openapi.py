@@ -180,7 +180,7 @@ def _experiment_schemas() -> dict[str, Schema]:
 
 
 def _cache_schemas() -> dict[str, Schema]:
-    design: dict[str, Schema] = {
+    definition: dict[str, Schema] = {
         "capacity": {"type": ["string", "integer"], "description": 'Bytes on each node, or like "64MiB".'},
         "policy": {"type": "string", "enum": list(POLICIES)},
         "ttl": _DURATION,
@@ -192,8 +192,8 @@ def _cache_schemas() -> dict[str, Schema]:
     result = dict.fromkeys(("value", "value_b64", "content_type", "code", "detail"), _TEXT)
     result |= {"status": _COUNT, "kept": _FLAG, "deleted": _COUNT, "retryable": _FLAG}
     return {
-        "Cache": _object("capacity", **design),
-        "CountedCache": _object(" ".join(("capacity", *counts)), **design, **counts),
+        "Cache": _object("capacity", **definition),
+        "CountedCache": _object(" ".join(("capacity", *counts)), **definition, **counts),
         "Caches": _object("caches", caches={"type": "object", "additionalProperties": _ref("Cache")}),
         "Cached": _object("kept", kept=_FLAG),
         "CachedDeleted": _object("deleted", deleted=_COUNT),

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from kvstore.access.caller import ANYBODY
+from kvstore.access.caller import UNRESTRICTED
 from kvstore.http.messages import Request
 from kvstore.node.replication.calls import Answer
 from kvstore.ports.http.context import Context
@@ -43,7 +43,7 @@ def plain_ops(context: Context, request: Request) -> list[commands.Packed] | Non
         return None
     key_bytes_max, value_bytes_max = context.key_bytes_max, limits.value_bytes_max
     ops = []
-    may_write = None if request.caller is ANYBODY else request.caller.rights.may_write
+    may_write = None if request.caller is UNRESTRICTED else request.caller.rights.may_write
     for put in puts:
         key, value = put.key, put.value
         try:

@@ -16,7 +16,7 @@ from kvstore.access.directory import ON, Directory
 from kvstore.errors import InvalidArgument, KvError, NotFound, Unavailable
 from kvstore.http.messages import Request
 from kvstore.node.features import ACCESS_KEY
-from kvstore.node.leases.keepalive import TIES_MAX
+from kvstore.node.leases.keepalive import ATTACHMENTS_MAX
 from kvstore.ports.http.context import Context
 from kvstore.ports.http.leases import lease_id_of
 from kvstore.runtime.promises import gather, spawn
@@ -154,8 +154,8 @@ def _rows(step: RestoreStep, shape: type[list[_Row]]) -> list[_Row]:
 
 async def _put(context: Context, restore_id: bytes, shard: ShardId, ops: list[Any], deadline: float) -> None:
     """A key whose lease was not in the backup is left out: the lease had ended, and its keys were to go."""
-    for _ in range(TIES_MAX):
-        ops = await context.leases.tie_all(ops, shard, deadline)
+    for _ in range(ATTACHMENTS_MAX):
+        ops = await context.leases.attach_all(ops, shard, deadline)
         results = await _fill(context, restore_id, shard, ops, deadline)
         ops = [
             op for op, result in zip(ops, results, strict=True) if result is not None and result[0] == REFUSED

@@ -20,7 +20,7 @@ from itertools import islice
 from typing import Any, Final
 
 from kvstore.limiter import algorithms, allowance
-from kvstore.limiter.algorithms import Verdict, end_ms, judge_all, spent_permille
+from kvstore.limiter.algorithms import Verdict, end_ms, evaluate_all, spent_permille
 from kvstore.limiter.counters import CANDIDATES, reserved_bytes
 from kvstore.limiter.limit import HEAD_BYTES, Limit
 from kvstore.store import deadlines
@@ -65,7 +65,7 @@ def _judge(states: list[bytes | None], op: Charge, now_ms: int) -> tuple[Result,
         algorithms.Charge(state, limit_of(packed), op.cost)
         for state, (_, _, packed) in zip(states, op.counters, strict=True)
     ]
-    is_allowed, judged = judge_all(charges, now_ms)
+    is_allowed, judged = evaluate_all(charges, now_ms)
     result: Result = [OK, now_ms, op.place]
     for (verdict, _), (state, limit, _) in zip(judged, charges, strict=True):
         result += _fields(verdict, newer_limit(state, limit))

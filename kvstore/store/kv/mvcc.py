@@ -153,7 +153,7 @@ def _apply_put(batch: WriteBatch, op: Put) -> Result:
     refusal = _refusal(old, options) if options else None
     if refusal is not None:
         return refusal
-    lease: bytes | None = options.get(leases.TIED)
+    lease: bytes | None = options.get(leases.ATTACHED)
     if "lease" in options:
         lease, refusal = leases.claim(batch, options)
         if refusal is not None:

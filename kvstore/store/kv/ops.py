@@ -68,7 +68,7 @@ def lease_of(op: Op) -> bytes | None:
     return op.options.get("lease") if isinstance(op, Put) and op.options else None
 
 
-def tied(op: Op, to: PutOptions) -> Put:
+def attached(op: Op, to: PutOptions) -> Put:
     """A put that names a lease, with what `to` says of it."""
     assert isinstance(op, Put), "only a put ties its key to a lease"
     return Put(op.key, op.value, (op.options or {}) | to)

@@ -45,7 +45,7 @@ EXPIRED: Final = 2
 AHEAD_MS_MAX: Final = 60_000
 """A not-after further ahead comes from a node whose idea of the clock is wrong."""
 RESERVED: Final = b"\x01"
-TIED: Final = "tied"
+ATTACHED: Final = "tied"
 """Option of a put in a prepared transaction: what `claim` has said. Never in an entry."""
 RENEWAL_SHARE: Final = 4
 """A renewal that moves the deadline by less than one part in so many of the TTL is not worth a write."""
@@ -216,10 +216,10 @@ def refusal_of(batch: WriteBatch, options: Mapping[str, Any]) -> Result | None:
 def claim(batch: WriteBatch, options: Mapping[str, Any]) -> tuple[bytes | None, Result | None]:
     """What ties a put to the lease that its options name, as kept in the key's head; or why it can't be."""
     refusal = refusal_of(batch, options)
-    return (None, refusal) if refusal is not None else (_tie(batch, options), None)
+    return (None, refusal) if refusal is not None else (_attach(batch, options), None)
 
 
-def _tie(batch: WriteBatch, options: Mapping[str, Any]) -> bytes:
+def _attach(batch: WriteBatch, options: Mapping[str, Any]) -> bytes:
     lease_id: bytes = options["lease"]
     generation = options.get("lease_generation")
     if generation is None:
@@ -235,12 +235,12 @@ def _tie(batch: WriteBatch, options: Mapping[str, Any]) -> bytes:
 def reserve(batch: WriteBatch, key: bytes, options: Mapping[str, Any]) -> dict[str, Any]:
     """Have the end of a put's lease wait for the transaction that will, or will not, put the key. The options
     with which the put is carried out, whatever has become of the lease by then."""
-    packed = _tie(batch, options)
+    packed = _attach(batch, options)
     record_key = keys.leased_key(packed[8:], packed[:8], key)
     if batch.get(record_key) is None:
         batch.writes[record_key] = RESERVED
     kept = {name: value for name, value in options.items() if not name.startswith("lease")}
-    return kept | {TIED: packed}
+    return kept | {ATTACHED: packed}
 
 
 def let_go(batch: WriteBatch, key: bytes, packed: bytes) -> None:

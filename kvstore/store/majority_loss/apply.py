@@ -18,7 +18,7 @@ from kvstore.store.format import keys
 from kvstore.store.kv import changes
 from kvstore.store.majority_loss.ops import BeginRecovery, EndRecovery, Settle
 from kvstore.store.ops import Kind, by_code
-from kvstore.store.restore.apply import EMPTYING, OPEN, SETTLING, stand_of
+from kvstore.store.restore.apply import EMPTYING, OPEN, SETTLING, state_of
 from kvstore.store.results import CLOSED, OK, Result
 from kvstore.store.txn.apply import APPLY as TRANSACTIONS
 from kvstore.store.txn.apply import COMMITTED, NO, YES
@@ -76,7 +76,7 @@ def transactions_of(engine: Engine, after: bytes, limit: int) -> list[Any]:
     """`[clock of the copy, None if the shard is not closed by a recovery, [[txid, state, participants,
     detail], ...], more]`. The detail is the vote of a prepared transaction, `[branch, revision]` of one that
     was carried out."""
-    stand = stand_of(engine)
+    stand = state_of(engine)
     rows: list[Any] = []
     has_more = False
     for key, packed in engine.scan(keys.TXN + after + b"\0", keys.TXN_END):

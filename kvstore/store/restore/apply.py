@@ -49,7 +49,7 @@ _READS_OF_KEYS: Final = frozenset(
 )
 
 
-class Stand(msgspec.Struct, frozen=True, array_like=True):
+class RestoreState(msgspec.Struct, frozen=True, array_like=True):
     """The record `mr`."""
 
     restore_id: bytes = b""
@@ -59,12 +59,12 @@ class Stand(msgspec.Struct, frozen=True, array_like=True):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(Stand).decode
+_decode = msgspec.msgpack.Decoder(RestoreState).decode
 
 
-def stand_of(engine: Engine) -> Stand:
+def state_of(engine: Engine) -> RestoreState:
     record = engine.get(keys.RESTORE)
-    return Stand() if record is None else _decode(record)
+    return RestoreState() if record is None else _decode(record)
 
 
 class Restoring:
@@ -75,14 +75,14 @@ class Restoring:
         self.reset()
 
     def reset(self) -> None:
-        self._set(stand_of(self._engine))
+        self._set(state_of(self._engine))
 
-    def _set(self, stand: Stand) -> None:
+    def _set(self, stand: RestoreState) -> None:
         self.stand = stand
         self.is_closed = stand.state in (FILLING, EMPTYING, SETTLING)
 
     def write(self, batch: WriteBatch, restore_id: bytes, state: int, clock_ms: int = 0) -> None:
-        self._set(Stand(restore_id, state, clock_ms))
+        self._set(RestoreState(restore_id, state, clock_ms))
         batch.writes[keys.RESTORE] = _encode(self.stand)
 
     def is_filled_by(self, restore_id: bytes) -> bool:

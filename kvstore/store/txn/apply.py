@@ -240,8 +240,8 @@ def _with_leases_reserved(batch: WriteBatch, ops: list[Packed]) -> list[Packed]:
 def _let_leases_go(batch: WriteBatch, record: Prepared) -> None:
     for op in map(branch_op, (*record.then, *record.otherwise)):
         options: Mapping[str, Any] = (op.options or {}) if isinstance(op, Put) else {}
-        if leases.TIED in options:
-            leases.let_go(batch, op.key, options[leases.TIED])
+        if leases.ATTACHED in options:
+            leases.let_go(batch, op.key, options[leases.ATTACHED])
 
 
 def _refuse(batch: WriteBatch, txid: bytes, not_after_ms: int) -> None:

@@ -14,7 +14,7 @@ from kvstore.apps import AsyncLimiter, LimitASGI, Limiter, LimitWSGI, Verdict, l
 from kvstore.apps.blocking_limiter import BlockingLimiter
 from kvstore.apps.middleware import Requests
 from kvstore.errors import InvalidArgument, Unavailable
-from kvstore.limiter.headers import Judged
+from kvstore.limiter.headers import PolicyVerdict
 from kvstore.limiter.policy import parse_limit
 
 LIMIT = parse_limit({"rate": "2/minute"})
@@ -34,7 +34,7 @@ class Judge(BlockingLimiter):
         if self.error is not None:
             raise self.error
         verdict = self.limiter.judge(str(who["user"] or who["ip"]))
-        judged = (Judged("api", LIMIT, verdict),)
+        judged = (PolicyVerdict("api", LIMIT, verdict),)
         return Verdict(verdict.allowed, verdict.retry_after_ms / 1000, self.delay, False, judged)
 
 

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from kvstore.experiments.buckets import BUCKETS, HASHES
-from kvstore.experiments.document import parse_design
+from kvstore.experiments.document import parse_definition
 from kvstore.experiments.experiment import Experiment
 from kvstore.experiments.fnv import fnv1a32
 
@@ -17,7 +17,7 @@ CHI2_99 = 148.2
 
 
 def experiment(name="button", **document):
-    return Experiment(name, parse_design({"variants": {"old": 50, "new": 50}, **document}))
+    return Experiment(name, parse_definition({"variants": {"old": 50, "new": 50}, **document}))
 
 
 def names(made, users=USERS):

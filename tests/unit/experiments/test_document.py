@@ -12,37 +12,37 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.errors import InvalidArgument
-from kvstore.experiments.document import document_of, parse_design
+from kvstore.experiments.document import document_of, parse_definition
 from kvstore.experiments.experiment import Experiment
 
 
 def test_a_document():
-    design = parse_design(
+    definition = parse_definition(
         yaml.safe_load("""
             variants: {old: 50, green: {weight: 50, value: "#0a0"}}
             traffic: 20%
             target: {country: {in: [de, at]}, age: {ge: 18, lt: 65}}
         """)
     )
-    assert design.variants == (("old", 50, "old"), ("green", 50, "#0a0"))
-    assert (design.traffic, design.hash) == (2000, "fnv1a")
-    assert design.target[1:] == (("age", "ge", 18), ("age", "lt", 65))
-    assert parse_design(document_of(design)) == design
-    assert document_of(design)["traffic"] == "20%"
+    assert definition.variants == (("old", 50, "old"), ("green", 50, "#0a0"))
+    assert (definition.traffic, definition.hash) == (2000, "fnv1a")
+    assert definition.target[1:] == (("age", "ge", 18), ("age", "lt", 65))
+    assert parse_definition(document_of(definition)) == definition
+    assert document_of(definition)["traffic"] == "20%"
 
 
 @pytest.mark.parametrize(
     ("given", "buckets"), [("100%", 10_000), (0.2, 2000), ("0.07%", 7), (0, 0), (1, 10_000), (" 5 % ", 500)]
 )
 def test_traffic(given, buckets):
-    design = parse_design({"variants": {"a": 1}, "traffic": given})
-    assert design.traffic == buckets
-    assert parse_design(document_of(design)) == design
+    definition = parse_definition({"variants": {"a": 1}, "traffic": given})
+    assert definition.traffic == buckets
+    assert parse_definition(document_of(definition)) == definition
 
 
 def test_a_whole_weight_may_be_written_with_a_point():
-    design = parse_design({"variants": {"a": 50.0, "b": {"weight": 50.0, "value": 1.0}}})
-    assert json.dumps(document_of(design)["variants"]) == '{"a": 50, "b": {"weight": 50, "value": 1.0}}'
+    definition = parse_definition({"variants": {"a": 50.0, "b": {"weight": 50.0, "value": 1.0}}})
+    assert json.dumps(document_of(definition)["variants"]) == '{"a": 50, "b": {"weight": 50, "value": 1.0}}'
 
 
 OK = {"a": 1, "b": 1}
@@ -102,12 +102,12 @@ OK = {"a": 1, "b": 1}
 )
 def test_what_is_no_experiment(document, told):
     with pytest.raises(InvalidArgument, match="^" + re.escape(told)):
-        parse_design(document)
+        parse_definition(document)
 
 
 def test_errors_name_where_a_document_stands():
     with pytest.raises(InvalidArgument, match=r"^button.traffic must be") as caught:
-        parse_design({"variants": OK, "traffic": "much"}, "button.")
+        parse_definition({"variants": OK, "traffic": "much"}, "button.")
     assert caught.value.fields["field"] == "button.traffic"
 
 
@@ -146,10 +146,10 @@ GOOD = documents(
 @settings(max_examples=60, derandomize=True, database=None)
 @given(GOOD, st.lists(ANYTHING, min_size=2, max_size=2))
 def test_a_document_that_was_stored_means_the_same(document, found):
-    design = parse_design(document)
-    stored = parse_design(json.loads(json.dumps(document_of(design))))
+    definition = parse_definition(document)
+    stored = parse_definition(json.loads(json.dumps(document_of(definition))))
     attributes = dict(zip(document.get("target", {}), found, strict=False))
-    variants = [Experiment("x", each).assign("ann", attributes) for each in (design, stored)]
+    variants = [Experiment("x", each).assign("ann", attributes) for each in (definition, stored)]
     assert variants[0]._replace(value=None) == variants[1]._replace(value=None)
 
 
@@ -157,4 +157,4 @@ def test_a_document_that_was_stored_means_the_same(document, found):
 @given(documents(ANYTHING, traffic=ANYTHING, target=ANYTHING, hash=ANYTHING) | ANYTHING)
 def test_whatever_else_is_given_is_refused_as_an_argument(document):
     with suppress(InvalidArgument):
-        parse_design(document)
+        parse_definition(document)

@@ -8,15 +8,15 @@ from collections import Counter
 import pytest
 
 from kvstore.errors import InvalidArgument
-from kvstore.experiments.document import parse_design
+from kvstore.experiments.document import parse_definition
 from kvstore.experiments.experiment import Experiment
-from kvstore.experiments.faults import check_design
+from kvstore.experiments.faults import validate_definition
 
 
 def checked(**fields):
-    design = parse_design({"variants": {"a": 1, "b": 1}} | fields)
-    check_design(design)
-    return design
+    definition = parse_definition({"variants": {"a": 1, "b": 1}} | fields)
+    validate_definition(definition)
+    return definition
 
 
 @pytest.mark.parametrize(

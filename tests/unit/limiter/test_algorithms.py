@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.errors import Corrupt
-from kvstore.limiter.algorithms import Charge, end_ms, give_back, judge, judge_all, spent_permille
+from kvstore.limiter.algorithms import Charge, end_ms, evaluate_all, give_back, judge, spent_permille
 from kvstore.limiter.limit import BUCKETS, Algorithm, Limit, unpack_limit
 
 START_MS = 1_700_000_000_000
@@ -274,12 +274,12 @@ def test_after_a_change_nothing_is_given_back():
 
 def test_all_counters_are_charged_or_none():
     wide, narrow = Limit(Algorithm.SLIDING_LOG, 10, 1000), Limit(Algorithm.FIXED_WINDOW, 2, 1000)
-    is_allowed, judged = judge_all([Charge(None, wide, 2), Charge(None, narrow, 2)], START_MS)
+    is_allowed, judged = evaluate_all([Charge(None, wide, 2), Charge(None, narrow, 2)], START_MS)
     assert is_allowed
     assert [verdict.remaining for verdict, _ in judged] == [8, 0]
     states = [state for _, state in judged]
     later_ms = START_MS + 100
-    is_allowed, judged = judge_all([Charge(states[0], wide, 1), Charge(states[1], narrow, 1)], later_ms)
+    is_allowed, judged = evaluate_all([Charge(states[0], wide, 1), Charge(states[1], narrow, 1)], later_ms)
     assert not is_allowed
     assert [(verdict.allowed, verdict.remaining, verdict.reset_ms) for verdict, _ in judged] == [
         (True, 8, 900),

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from kvstore.limiter.algorithms import Verdict
-from kvstore.limiter.headers import Judged, headers_of, tightest_of
+from kvstore.limiter.headers import PolicyVerdict, headers_of, tightest_of
 from kvstore.limiter.limit import Algorithm, Limit
 from kvstore.limiter.policy import parse_own_limit
 
 MINUTE = Limit(Algorithm.SLIDING_LOG, 100, 60_000)
-ADMITTED = Judged("api-minute", MINUTE, Verdict(True, 57, 0, 20_001, 0))
+ADMITTED = PolicyVerdict("api-minute", MINUTE, Verdict(True, 57, 0, 20_001, 0))
 
 
 def refused(name, retry_after_ms):
-    return Judged(name, MINUTE, Verdict(False, 0, retry_after_ms, 60_000, 0))
+    return PolicyVerdict(name, MINUTE, Verdict(False, 0, retry_after_ms, 60_000, 0))
 
 
 def test_an_admitted_request_is_told_what_is_left():
@@ -29,7 +29,7 @@ def test_a_refused_one_is_told_when_to_come_again_in_whole_seconds():
 
 
 def test_the_tightest_policy_is_told():
-    less = Judged("less", MINUTE, Verdict(True, 3, 0, 100, 0))
+    less = PolicyVerdict("less", MINUTE, Verdict(True, 3, 0, 100, 0))
     assert tightest_of([ADMITTED, less]) is less
     later = refused("later", 900)
     assert tightest_of([less, refused("soon", 10), later, ADMITTED]) is later
@@ -37,5 +37,5 @@ def test_the_tightest_policy_is_told():
 
 def test_who_is_only_counted_is_told_nothing():
     own = parse_own_limit({"name": "n", "subject": "s", "rate": None, "period": "day"})
-    assert headers_of([Judged("n", own.limit, Verdict(True, 5, 0, 0, 0))]) == {}
+    assert headers_of([PolicyVerdict("n", own.limit, Verdict(True, 5, 0, 0, 0))]) == {}
     assert headers_of([]) == {}

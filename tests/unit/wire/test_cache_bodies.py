@@ -3,10 +3,10 @@
 import pytest
 
 from kvstore.errors import InvalidArgument
-from kvstore.wire.cache_bodies import document_of, parse_design
+from kvstore.wire.cache_bodies import document_of, parse_definition
 
 
 def test_a_whole_capacity_may_be_written_with_a_point():
-    assert document_of(parse_design({"capacity": 1048576.0}))["capacity"] == "1MiB"
+    assert document_of(parse_definition({"capacity": 1048576.0}))["capacity"] == "1MiB"
     with pytest.raises(InvalidArgument, match="capacity must be bytes"):
-        parse_design({"capacity": 1048576.5})
+        parse_definition({"capacity": 1048576.5})

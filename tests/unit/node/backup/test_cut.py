@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from kvstore.errors import NoLeader, Unavailable
-from kvstore.node.backup.cut import AGAIN_S, Stand, cut
+from kvstore.node.backup.cut import AGAIN_S, CutPoint, cut
 from kvstore.runtime.promises import Promise, spawn
 from kvstore.store.results import OK
 from kvstore.store.txn.ops import PAUSE
@@ -30,7 +30,7 @@ class Desk:
         assert op[0] == PAUSE
         return [OK, shard not in self.lost and op[2] > 0, 10 + shard, self.open[shard]]
 
-    def cut(self, deadline_s: float = 10.0) -> Promise[dict[ShardId, Stand]]:
+    def cut(self, deadline_s: float = 10.0) -> Promise[dict[ShardId, CutPoint]]:
         return spawn(cut(self.shards, self.runtime, self.runtime.now() + deadline_s))  # type: ignore[arg-type]
 
     def ended(self) -> list[ShardId]:
@@ -40,7 +40,7 @@ class Desk:
 def test_every_shard_names_its_revision_and_goes_on() -> None:
     desk = Desk()
     found = desk.cut().result()
-    assert found == {shard: Stand(10 + shard, CLOCK_MS + shard) for shard in (X, Y, Z)}
+    assert found == {shard: CutPoint(10 + shard, CLOCK_MS + shard) for shard in (X, Y, Z)}
     assert desk.ended() == [X, Y, Z]
 
 

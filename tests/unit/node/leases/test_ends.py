@@ -35,9 +35,9 @@ def _grant(group: HostGroup, ttl_ms: int) -> int:
 
 def _put(group: HostGroup, shard: int, key: bytes) -> None:
     node = group[N1]
-    tie = spawn(Leases(node.router, node.runtime).tie(L, node.router.shards()[shard], node.now + 5.0))
-    group.run_until(lambda: tie.is_done)
-    answer = group.write(N1, [commands.PUT, key, b"v", dict(tie.result())], shard=shard).wait()
+    attach = spawn(Leases(node.router, node.runtime).attach(L, node.router.shards()[shard], node.now + 5.0))
+    group.run_until(lambda: attach.is_done)
+    answer = group.write(N1, [commands.PUT, key, b"v", dict(attach.result())], shard=shard).wait()
     assert answer.result.results[0][0] == 0, answer
 
 

@@ -6,12 +6,12 @@ from kvstore.node.features import SETTINGS_KEY
 from kvstore.node.meta.cluster_map import (
     REMOVED,
     ClusterMap,
+    DesiredPlacement,
     NodeRecord,
     Settings,
-    Wish,
     encode,
     node_key,
-    wish_key,
+    placement_key,
 )
 from kvstore.types import META_SHARD, NodeId, ShardId
 
@@ -43,11 +43,18 @@ def test_a_removed_node_is_no_longer_present_but_stays_known() -> None:
 def test_wishes_come_and_go_also_that_of_the_meta_shard() -> None:
     found = founded()
     found.take(
-        [(wish_key(META_SHARD), encode(Wish((N2, N1)))), (wish_key(ShardId(3)), b'{"homes":["n1"]}')], 5
+        [
+            (placement_key(META_SHARD), encode(DesiredPlacement((N2, N1)))),
+            (placement_key(ShardId(3)), b'{"homes":["n1"]}'),
+        ],
+        5,
     )
-    assert found.wishes == {META_SHARD: Wish((N2, N1)), ShardId(3): Wish((N1,))}
-    found.take([(wish_key(META_SHARD), None)], 6)
-    assert found.wishes == {ShardId(3): Wish((N1,))}
+    assert found.desired_placements == {
+        META_SHARD: DesiredPlacement((N2, N1)),
+        ShardId(3): DesiredPlacement((N1,)),
+    }
+    found.take([(placement_key(META_SHARD), None)], 6)
+    assert found.desired_placements == {ShardId(3): DesiredPlacement((N1,))}
 
 
 def test_who_wants_to_know_is_told_once_for_each_change_and_only_then() -> None:
@@ -62,8 +69,16 @@ def test_who_wants_to_know_is_told_once_for_each_change_and_only_then() -> None:
 def test_a_copy_is_built_again_from_its_rows() -> None:
     found = founded()
     found.take(
-        [(node_key(N3), encode(record("h3", REMOVED))), (wish_key(ShardId(1)), encode(Wish((N2,))))], 5
+        [
+            (node_key(N3), encode(record("h3", REMOVED))),
+            (placement_key(ShardId(1)), encode(DesiredPlacement((N2,)))),
+        ],
+        5,
     )
     again = ClusterMap({}, Settings(1, 1))
     again.take(found.rows(), 5)
-    assert (again.nodes, again.wishes, again.settings) == (found.nodes, found.wishes, found.settings)
+    assert (again.nodes, again.desired_placements, again.settings) == (
+        found.nodes,
+        found.desired_placements,
+        found.settings,
+    )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.errors import Compacted
-from kvstore.node.meta.cluster_map import ClusterMap, Wish, encode, wish_key
+from kvstore.node.meta.cluster_map import ClusterMap, DesiredPlacement, encode, placement_key
 from kvstore.node.meta.follower import FILE
 from kvstore.runtime.promises import spawn
 from kvstore.store import queries
@@ -37,10 +37,10 @@ def without_meta(script: Script) -> NodeId:
     return name
 
 
-def wish(script: Script, *homes: str) -> Wish:
-    wished = Wish(tuple(NodeId(home) for home in homes))
+def wish(script: Script, *homes: str) -> DesiredPlacement:
+    wished = DesiredPlacement(tuple(NodeId(home) for home in homes))
     records, deadline = script.process(N1).node.meta_records, script.world.now + 5
-    written = spawn(records.replace(wish_key(SHARD), lambda held: encode(wished), deadline))
+    written = spawn(records.replace(placement_key(SHARD), lambda held: encode(wished), deadline))
     script.run_until(lambda: written.is_done, 5.0, "the wish is written")
     return wished
 
@@ -48,7 +48,9 @@ def wish(script: Script, *homes: str) -> Wish:
 def test_every_node_learns_of_a_change_at_once(script: Script) -> None:
     wished = wish(script, "n1", "n2", "n4")
     script.run(0.5)
-    assert [map_of(script, name).wishes for name in script.cluster.processes] == [{SHARD: wished}] * 4
+    assert [map_of(script, name).desired_placements for name in script.cluster.processes] == [
+        {SHARD: wished}
+    ] * 4
 
 
 def test_a_node_that_was_cut_off_learns_what_it_has_missed(script: Script) -> None:
@@ -56,10 +58,10 @@ def test_a_node_that_was_cut_off_learns_what_it_has_missed(script: Script) -> No
     script.part(name)
     wished = wish(script, "n3", "n2", "n1")
     script.run(20.0)
-    assert map_of(script, name).wishes == {}
+    assert map_of(script, name).desired_placements == {}
     script.mend()
     script.run(8.0)
-    assert map_of(script, name).wishes == {SHARD: wished}
+    assert map_of(script, name).desired_placements == {SHARD: wished}
 
 
 def test_a_node_that_starts_alone_knows_what_it_knew(script: Script) -> None:
@@ -68,7 +70,7 @@ def test_a_node_that_starts_alone_knows_what_it_knew(script: Script) -> None:
     script.run(0.5)
     script.kill(*script.cluster.processes)
     script.restart(name)
-    assert map_of(script, name).wishes == {SHARD: wished}
+    assert map_of(script, name).desired_placements == {SHARD: wished}
 
 
 def test_a_damaged_copy_is_left_out_and_made_again(script: Script) -> None:
@@ -79,9 +81,9 @@ def test_a_damaged_copy_is_left_out_and_made_again(script: Script) -> None:
     files = script.cluster.machines[name].files
     files.write_atomic(f"/data/{FILE}", files.read(f"/data/{FILE}")[:-1])
     script.restart(name)
-    assert map_of(script, name).wishes == {}
+    assert map_of(script, name).desired_placements == {}
     script.run(3.0)
-    assert map_of(script, name).wishes == {SHARD: wished}
+    assert map_of(script, name).desired_placements == {SHARD: wished}
 
 
 def test_a_node_reads_all_pages_of_the_meta_shard(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -92,13 +94,13 @@ def test_a_node_reads_all_pages_of_the_meta_shard(script: Script, monkeypatch: p
     script.cluster.machines[name].files.write_atomic(f"/data/{FILE}", b"")
     script.restart(name)
     script.run(3.0)
-    assert map_of(script, name).wishes == {SHARD: wished}
+    assert map_of(script, name).desired_placements == {SHARD: wished}
 
 
 def test_a_wish_that_is_not_in_a_new_scan_is_forgotten(script: Script) -> None:
     """The node has missed the deletion, and the history that has it is gone."""
     node = script.process(without_meta(script)).node
-    node.cluster_map.wishes[SHARD] = Wish((N1,))
+    node.cluster_map.desired_placements[SHARD] = DesiredPlacement((N1,))
     node.map_follower._failed(Compacted("the history is gone"))
     script.run(8.0)
-    assert node.cluster_map.wishes == {}
+    assert node.cluster_map.desired_placements == {}

@@ -12,10 +12,10 @@ from kvstore.http.server import HttpServer
 from kvstore.node.certificates import NodeCertificates
 from kvstore.node.peers.links import LinkCounters
 from kvstore.node.telemetry import metrics as metrics_module
-from kvstore.runtime.metrics import Number
 from kvstore.node.telemetry.scrape import scraper
 from kvstore.runtime.gc_pauses import GcPauses
 from kvstore.runtime.measures import Histogram
+from kvstore.runtime.metrics import Number
 from kvstore.tls.dates import Dates, Period
 from kvstore.types import NodeId
 from tests.sim.script import N1, N2, N3, Script

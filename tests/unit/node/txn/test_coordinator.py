@@ -33,7 +33,7 @@ class Ties:
         self.error: KvError | None = None
         self.asked: list[tuple[bytes, ShardId]] = []
 
-    async def tie(self, lease_id: bytes, shard: ShardId, deadline: float) -> dict[str, Any]:
+    async def attach(self, lease_id: bytes, shard: ShardId, deadline: float) -> dict[str, Any]:
         self.asked.append((lease_id, shard))
         if self.error is not None:
             raise self.error
@@ -44,8 +44,8 @@ class Desk:
     def __init__(self) -> None:
         self.runtime = PaperRuntime()
         self.shards = Shards(self.runtime)
-        self.ties = Ties()
-        self.transactions = Transactions(self.shards, self.runtime, self.ties)  # type: ignore[arg-type]
+        self.attachments = Ties()
+        self.transactions = Transactions(self.shards, self.runtime, self.attachments)  # type: ignore[arg-type]
 
     def run(
         self,
@@ -193,13 +193,13 @@ def test_ties_are_asked_for_before_each_try_and_anew_after_a_refusal(desk: Desk)
 
     desk.shards.says = refuse_once
     assert desk.run(X, Y, lease=b"l").error is None
-    assert desk.ties.asked == [(b"l", X), (b"l", Y)] * 2
+    assert desk.attachments.asked == [(b"l", X), (b"l", Y)] * 2
     generations = [op[5][0][3]["lease_generation"] for _, op in desk.shards.ops(PREPARE)]
     assert generations == [1, 2, 3, 4]
 
 
 def test_lease_without_a_home_ends_it_before_anything_is_held(desk: Desk) -> None:
-    desk.ties.error = NoLeader("gone")
+    desk.attachments.error = NoLeader("gone")
     assert isinstance(desk.run(X, Y, lease=b"l").error, NoLeader)
     assert desk.shards.asked == []
 
@@ -208,7 +208,7 @@ def test_lease_without_a_home_behind_a_doubtful_try_is_no_plain_failure(desk: De
     def says(shard: ShardId, op: list[Any]) -> Any:
         if op[0] != PREPARE:
             return None
-        desk.ties.error = NoLeader("gone")
+        desk.attachments.error = NoLeader("gone")
         return [OK, EARLIER, results_of(shard)] if shard == X else [OK, UNDER_WAY]
 
     desk.shards.says = says

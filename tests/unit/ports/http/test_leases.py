@@ -58,13 +58,13 @@ def make_the_next_tie_late(node: ApiNode, then: Any = lambda: None) -> None:
     leases = node.api.context.leases
 
     async def late(*arguments: Any) -> Any:
-        del leases.tie
-        options = await leases.tie(*arguments)
+        del leases.attach
+        options = await leases.attach(*arguments)
         node.router.clock_ms += 1 + HORIZON_MS
         then()
         return options
 
-    leases.tie = late
+    leases.attach = late
 
 
 def expire_all(node: ApiNode) -> None:
@@ -383,13 +383,13 @@ def test_what_of_a_batch_is_refused_is_done_again_and_nothing_twice(
 
 def test_a_revoke_has_deleted_all_keys_when_it_answers(node: ApiNode) -> None:
     grant(node, id="mine")
-    tied = keys_here_and_elsewhere(node, "mine")
-    for key in tied:
+    attached = keys_here_and_elsewhere(node, "mine")
+    for key in attached:
         node.ask("PUT", f"/v1/kv/{key}?lease=mine", b"1")
     node.put("stays")
     reply = node.ask("DELETE", "/v1/leases/mine")
     assert (reply.status, reply.content) == (200, {"lease": "mine", "revoked": True})
-    assert [node.value(key) for key in (*tied, "stays")] == [None, None, b"v"]
+    assert [node.value(key) for key in (*attached, "stays")] == [None, None, b"v"]
     node.problem(node.ask("DELETE", "/v1/leases/mine"), 404, "lease-not-found")
     assert not any(machine.has_lease_ends for machine in node.router.machines.values())
 

@@ -12,7 +12,7 @@ from kvstore.raft.messages import NORMAL, Configuration, Entry
 from kvstore.store import Engines, commands
 from kvstore.store.leases import apply as leases
 from kvstore.store.leases import ops as lease_commands
-from kvstore.store.leases.apply import AHEAD_MS_MAX, EXPIRED, REVOKED, TIED
+from kvstore.store.leases.apply import AHEAD_MS_MAX, ATTACHED, EXPIRED, REVOKED
 from kvstore.store.leases.ends import MARK_MS
 from kvstore.store.machine import Machine
 from kvstore.store.results import LEASE_NOT_FOUND, PRECONDITION_FAILED, REFUSED, TXN_FAILED
@@ -401,7 +401,7 @@ def test_an_end_passes_a_prepared_put_by_without_the_reservation(
     other: Tablet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def reserve_nothing(batch: Any, key: bytes, options: Any) -> dict[str, Any]:
-        return {TIED: leases._tie(batch, options)}
+        return {ATTACHED: leases._attach(batch, options)}
 
     monkeypatch.setattr(leases, "reserve", reserve_nothing)
     prepare(other, T, [put(b"a", generation=7)])
@@ -447,4 +447,4 @@ def test_a_lease_at_home_that_ends_between_vote_and_decision_takes_the_key_with_
 
 def test_what_a_vote_has_settled_is_no_option_for_callers(other: Tablet) -> None:
     with pytest.raises(InvalidArgument):
-        other.one(T, [commands.PUT, b"a", b"v", {TIED: b"\x00" * 8 + L}])
+        other.one(T, [commands.PUT, b"a", b"v", {ATTACHED: b"\x00" * 8 + L}])
