@@ -29,7 +29,7 @@ from kvstore.node.peers.handshake import Addresses, Handshake
 from kvstore.node.peers.links import LinkSettings, LinkTls, PeerLinks
 from kvstore.node.telemetry.raft_trace import Observe, open_trace
 from kvstore.node.telemetry.scrape import scraper
-from kvstore.ports.http import Api
+from kvstore.ports.http.dispatch import Api
 from kvstore.runtime.aio import AioRuntime
 from kvstore.runtime.allocator import keep_large_blocks, release_free_memory
 from kvstore.runtime.gc_pauses import GcPauses

@@ -19,7 +19,7 @@ from kvstore.http.server import HttpServer
 from kvstore.node.replication.calls import Answer, Done, ReadAnswer
 from kvstore.node.watch import Watches
 from kvstore.placement import ShardMap
-from kvstore.ports.http import Api
+from kvstore.ports.http.dispatch import Api
 from kvstore.store.commands import decode
 from kvstore.store.results import CommandResult
 from kvstore.types import ShardId

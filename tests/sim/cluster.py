@@ -29,7 +29,7 @@ from kvstore.node.repair import verdicts
 from kvstore.node.replication.replica import Replica
 from kvstore.node.telemetry.raft_trace import Observe
 from kvstore.placement import ShardMap
-from kvstore.ports.http import Api
+from kvstore.ports.http.dispatch import Api
 from kvstore.runtime.protocols import Lane
 from kvstore.service.admin import NodeView
 from kvstore.store.engine.interface import Engines

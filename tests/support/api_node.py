@@ -24,7 +24,7 @@ from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer
 from kvstore.node.watch import Watches
 from kvstore.placement import ShardMap
-from kvstore.ports.http import Api
+from kvstore.ports.http.dispatch import Api
 from kvstore.raft.messages import NORMAL, Configuration, Entry
 from kvstore.runtime.promises import Promise
 from kvstore.service.cluster_state import (
