@@ -9,31 +9,14 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from kvstore.errors import InvalidArgument
+from kvstore.reserved import RESERVED, prefix_end
 
 ADMIN: Final = "admin"
 SCOPED: Final = ("read", "write", "lock", "cache")
 """Kinds with a prefix of keys or of names, or with the name of a cache."""
 PLAIN: Final = ("limit", "experiment", "gateway", "metrics", ADMIN)
 
-KEPT: Final = (
-    b"_cached/",
-    b"_caches/",
-    b"_elections/",
-    b"_experiments/",
-    b"_gateway/",
-    b"_limits/",
-    b"_locks/",
-)
-"""How the keys begin that the cluster keeps for its features, in order."""
-_KEPT_BY: Final = {
-    b"_cached/": "cache",
-    b"_caches/": "cache",
-    b"_elections/": "lock",
-    b"_experiments/": "experiment",
-    b"_gateway/": "gateway",
-    b"_limits/": "limit",
-    b"_locks/": "lock",
-}
+KEPT: Final = tuple(RESERVED)
 _ANSWERS: Final = b"_gateway/answers/"
 """What gateways write; the rest below `_gateway/` are tokens."""
 SHOWN_MAX: Final = 200
@@ -59,12 +42,6 @@ def parse_grant(text: object, at: str = "a grant") -> Grant:
         f"{at} must be one of 'read PREFIX', 'write PREFIX', 'lock PREFIX', 'cache NAME', "
         f"{', '.join(map(repr, PLAIN))}, got {text!r:.80}"
     )
-
-
-def end_of_prefix(prefix: bytes) -> bytes | None:
-    """The first key behind all those with the prefix; None if there is none."""
-    stem = prefix.rstrip(b"\xff")
-    return stem[:-1] + bytes((stem[-1] + 1,)) if stem else None
 
 
 class Rights:
@@ -130,7 +107,7 @@ class Rights:
         if self.is_admin or _kept_part(start, end):
             return ()
         return tuple(
-            kept for kept in KEPT if (end is None or kept < end) and start < (end_of_prefix(kept) or b"")
+            kept for kept in KEPT if (end is None or kept < end) and start < (prefix_end(kept) or b"")
         )
 
     def may_lock(self, name: bytes) -> bool:
@@ -152,7 +129,7 @@ def _kept_part(start: bytes, end: bytes | None) -> bool:
 def _holds(prefixes: tuple[bytes, ...], start: bytes, end: bytes | None) -> bool:
     for prefix in prefixes:
         if start.startswith(prefix):
-            behind = end_of_prefix(prefix)
+            behind = prefix_end(prefix)
             if behind is None or (end is not None and end <= behind):
                 return True
     return False
@@ -160,7 +137,7 @@ def _holds(prefixes: tuple[bytes, ...], start: bytes, end: bytes | None) -> bool
 
 def needed(kind: str, key: bytes) -> str:
     """The grant that `read` or `write` of a key needs, for people."""
-    for kept, feature in _KEPT_BY.items():
+    for kept, (feature, *_) in RESERVED.items():
         if key.startswith(kept):
             rest = key[len(kept) :]
             if kind == "write" and feature != "cache" and not key.startswith(_ANSWERS):

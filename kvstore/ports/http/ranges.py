@@ -16,7 +16,6 @@ from typing import Any
 
 import msgspec
 
-from kvstore.access.grants import end_of_prefix
 from kvstore.errors import Compacted, ConfirmRequired, InvalidArgument, KvError, OutcomeUnknown
 from kvstore.http.messages import Request, Response
 from kvstore.node.replication.calls import Answer, ReadAnswer
@@ -25,6 +24,7 @@ from kvstore.ports.http.answers import ResultsAnswer, drained
 from kvstore.ports.http.context import CONSISTENCIES, Context
 from kvstore.ports.http.items import item_fields, ttl_ms
 from kvstore.ports.http.kv import consistency_of
+from kvstore.reserved import prefix_end
 from kvstore.runtime.promises import Promise, gather, spawn
 from kvstore.service.reserved_keys import check_writable, writable_parts
 from kvstore.store import commands
@@ -60,7 +60,7 @@ class KeyRange(msgspec.Struct, frozen=True):
 def range_of(query: api.Query, order: str = "asc") -> KeyRange:
     """The keys named by `prefix`, `start` and `end`, which narrow each other."""
     prefix, start, end = query.get("prefix", b""), query.get("start", b""), query.get("end")
-    low, high = max(prefix, start), end_of_prefix(prefix) if prefix else None
+    low, high = max(prefix, start), prefix_end(prefix) if prefix else None
     if end is not None and end:
         high = end if high is None else min(high, end)
     if high is not None and high <= low:

@@ -6,7 +6,6 @@ from itertools import chain
 from typing import Final
 
 from kvstore.access.caller import Caller
-from kvstore.access.grants import end_of_prefix
 from kvstore.errors import Compacted, InvalidArgument, KvError, RevisionInFuture, TooLarge
 from kvstore.http.messages import Request, Response
 from kvstore.node.watch import Interest, positions
@@ -15,6 +14,7 @@ from kvstore.node.watch.positions import At
 from kvstore.node.watch.watcher import Watcher
 from kvstore.placement import hash_tag
 from kvstore.ports.http.context import Context, credentials_of
+from kvstore.reserved import prefix_end
 from kvstore.runtime.promises import gather
 from kvstore.types import ShardId
 from kvstore.wire import api
@@ -132,7 +132,7 @@ def _hidden_from(caller: Caller, interest: Interest) -> tuple[bytes, ...]:
         for key in chain.from_iterable(interest.keys.values()):
             caller.read(key)
         return ()
-    return caller.read_range(interest.prefix, end_of_prefix(interest.prefix))
+    return caller.read_range(interest.prefix, prefix_end(interest.prefix))
 
 
 def judge_watches(context: Context) -> None:

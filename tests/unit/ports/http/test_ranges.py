@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.access.grants import end_of_prefix
 from kvstore.config import Limits
 from kvstore.errors import NoLeader, OutcomeUnknown
 from kvstore.ports.http import ranges
 from kvstore.ports.http.ranges import Cursor, KeyRange
+from kvstore.reserved import prefix_end
 from kvstore.wire import api
 from tests.support.api_node import ApiNode
 
@@ -420,12 +420,12 @@ def test_range_delete_that_failed_in_part_is_outcome_unknown() -> None:
     [(b"a", b"b"), (b"a\xff", b"b"), (b"\xff", None), (b"\xff\xff", None), (b"a\xff\xfe", b"a\xff\xff")],
 )
 def test_end_of_a_prefix_is_the_next_key_behind_it(prefix: bytes, end: bytes | None) -> None:
-    assert end_of_prefix(prefix) == end
+    assert prefix_end(prefix) == end
 
 
 @given(st.binary(min_size=1, max_size=5), st.binary(max_size=6))
 def test_prefix_holds_exactly_the_keys_before_its_end(prefix: bytes, key: bytes) -> None:
-    end = end_of_prefix(prefix)
+    end = prefix_end(prefix)
     is_inside = key >= prefix and (end is None or key < end)
     assert is_inside == key.startswith(prefix)
 

@@ -1,0 +1,42 @@
+"""The key prefixes that belong to a feature of the store. Nodes, clients and kvctl all read this one list."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+CACHED: Final = b"_cached/"
+CACHES: Final = b"_caches/"
+ELECTIONS: Final = b"_elections/"
+EXPERIMENTS: Final = b"_experiments/"
+GATEWAY: Final = b"_gateway/"
+LIMITS: Final = b"_limits/"
+LOCKS: Final = b"_locks/"
+
+
+class Reservation(NamedTuple):
+    grant: str
+    """The kind of grant that covers these keys. Grants to `read` or `write` a prefix never do."""
+    level: int
+    """The feature level at which the prefix became reserved."""
+    routes: str = ""
+    """If given, the keys are written only through these routes, never by a put, a delete or a transaction."""
+    purpose: str = ""
+    """Completes "such keys ..." in the error message."""
+
+
+RESERVED: Final = {
+    CACHED: Reservation("cache", 1),
+    CACHES: Reservation("cache", 1, "/v1/caches", "describe caches"),
+    ELECTIONS: Reservation("lock", 0, "/v1/elections", "show the leader of an election"),
+    EXPERIMENTS: Reservation("experiment", 1, "/v1/experiments", "describe experiments"),
+    GATEWAY: Reservation("gateway", 1),
+    LIMITS: Reservation("limit", 1, "/v1/limits/policies", "describe rate limits"),
+    LOCKS: Reservation("lock", 0, "/v1/locks", "show who holds a lock"),
+}
+"""In byte order. Every prefix begins with an underscore, which the paths of put and get test first."""
+
+
+def prefix_end(prefix: bytes) -> bytes | None:
+    """Return the first key after all keys with this prefix, or None if there is no such key."""
+    stem = prefix.rstrip(b"\xff")
+    return stem[:-1] + bytes((stem[-1] + 1,)) if stem else None
