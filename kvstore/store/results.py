@@ -1,36 +1,9 @@
-"""What an op answers. A result is a msgpack-able list `[code, ...]`, the same on every replica.
+"""Result codes, and the base of the structs that name the fields of results.
 
-| code | result |
-|---|---|
-| OK put | `[0, revision, version, created, prev item or None]` |
-| OK delete | `[0, revision, deleted (0 or 1), prev item or None]` |
-| OK incr | `[0, revision, value]` |
-| OK delete_range | `[0, revision, deleted, more]`; `more`: its `limit` left keys in the range |
-| OK limits | `[0, revision]` |
-| PRECONDITION_FAILED | `[1, current revision, 0: absent]` |
-| NOT_A_NUMBER | `[2]` |
-| OUT_OF_RANGE | `[3, current value]` |
-| SESSION_UNKNOWN | `[4]` the outcome of an earlier try is no longer known |
-| IDENTITY_MISMATCH | `[5]` same identity, other body |
-| SESSION_CAP | `[6]` no room for a new session |
-| OK lock ops | `[0, holds, fence of the holder, ms left of the entry]`, see `lock_queue` |
-| LOCK_LOST | `[9]` this claim on a lock has no entry (any more) |
-| LEASE_NOT_FOUND | `[8]` there is no such lease (any more) |
-| REFUSED | `[10]`, of a lock `[10, floor]`: too late or too far ahead: build it anew. Not kept by sessions |
-| QUEUE_FULL | `[20, entries]` the lock's queue takes no more |
-| LOCKED | `[7]` a transaction holds a key of the command: nothing of it happened, and no session keeps this |
-| TXN_FAILED | `[11, index in the branch, the op's result, succeeded]` nothing of the transaction happened |
-| READS_TOO_LARGE | `[12, bytes allowed]` of an op in a transaction: it reads more than one answer holds |
-| CLOSED | `[13]` nothing happened: the shard is being restored; or, to a restore, it is not (any more). \
-`[13, true]`: it was recovered from one copy, and transactions are not settled yet |
-| OK txn | `[0, revision, [result of each op of the branch, ...], succeeded]` |
-| OK pause | `[0, it is in force, revision, prepared transactions]` |
-| OK get, in a transaction only | `[0, item or None]` |
-| OK prepare, decide, ask | `[0, state, what it says]`, see `transactions` |
-
-An item is `[value, revision, create_revision, version, content_type, lease, deadline_ms]`. `prev` is asked
-for with the option `prev`. In a replayed answer the value inside `prev` is None when it was too large
-to keep. When an op changes nothing its revision is the shard's present one.
+The result of an op is a list `[code, field, ...]`, the same on every replica. Sessions store these lists, the
+state hash covers them and nodes exchange them, so they are disk and wire format. Code that reads a result or
+the answer to a query names its fields with the struct declared beside the op or query: `PutResult(*result)`,
+`Item(*answer)`. A nested list is unpacked the same way.
 """
 
 from __future__ import annotations
@@ -56,22 +29,48 @@ from kvstore.errors import (
 
 OK: Final = 0
 PRECONDITION_FAILED: Final = 1
+"""Followed by the key's current revision, 0 if the key is absent."""
 NOT_A_NUMBER: Final = 2
 OUT_OF_RANGE: Final = 3
+"""Followed by the key's current value."""
 SESSION_UNKNOWN: Final = 4
 IDENTITY_MISMATCH: Final = 5
 SESSION_CAP: Final = 6
 LOCKED: Final = 7
+"""A transaction holds a key of the command. No op was applied, and sessions do not store this result."""
 LEASE_NOT_FOUND: Final = 8
 LOCK_LOST: Final = 9
 REFUSED: Final = 10
+"""The op's `not_after` has passed or is too far ahead: rebuild the op. Sessions do not store this result."""
 TXN_FAILED: Final = 11
+"""Followed by the failed op's index in its branch, the op's result, and whether the compares held."""
 READS_TOO_LARGE: Final = 12
+"""Followed by the number of bytes that a transaction may read in one shard."""
 CLOSED: Final = 13
+"""The shard is being restored or, if True follows, recovered from a lost majority. An op of a restore or
+recovery gets this code when the shard is not closed for that restore or recovery."""
 QUEUE_FULL: Final = 20
+"""Followed by the length of the lock's queue."""
 
 Result = list[Any]
-Item = list[Any]
+
+
+class Fields(msgspec.Struct, array_like=True, gc=False):
+    """Names the elements of a list: a result, the answer to a query, or a part of either."""
+
+    def as_list(self) -> list[Any]:
+        return list(msgspec.structs.astuple(self))
+
+
+class Ok(Fields):
+    """Base of the results of ops that succeeded."""
+
+    code: int
+
+
+class RevisionResult(Ok):
+    revision: int
+    """The shard's revision after the op."""
 
 
 class CommandResult(msgspec.Struct, frozen=True, array_like=True):
@@ -85,6 +84,14 @@ class CommandResult(msgspec.Struct, frozen=True, array_like=True):
 def is_of_txn(result: Result) -> bool:
     """Whether a transaction answered this, if it was carried out."""
     return result[0] != OK or (len(result) == 4 and isinstance(result[2], list))
+
+
+def require_ok(result: Result) -> Result:
+    """Returns `result` if its code is OK, else raises `error_of(result)`."""
+    error = error_of(result)
+    if error is not None:
+        raise error
+    return result
 
 
 def error_of(result: Result) -> KvError | None:

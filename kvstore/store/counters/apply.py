@@ -50,7 +50,7 @@ def apply_charge(batch: WriteBatch, op: Charge) -> Result:
         held, limit = counter.state, limit_of(packed)
         verdict, state = algorithms.judge(held, now_ms, limit, op.cost)
         counter.keep(state, op.room_bytes)
-        return [OK, now_ms, op.place, *_fields(verdict, newer_limit(held, limit))]
+        return [OK, now_ms, op.position, *_fields(verdict, newer_limit(held, limit))]
     counters = [_Counter(batch, group, subject) for group, subject, _ in op.counters]
     result, charged = _judge([counter.state for counter in counters], op, now_ms)
     if charged is not None:
@@ -66,7 +66,7 @@ def _judge(states: list[bytes | None], op: Charge, now_ms: int) -> tuple[Result,
         for state, (_, _, packed) in zip(states, op.counters, strict=True)
     ]
     is_allowed, judged = evaluate_all(charges, now_ms)
-    result: Result = [OK, now_ms, op.place]
+    result: Result = [OK, now_ms, op.position]
     for (verdict, _), (state, limit, _) in zip(judged, charges, strict=True):
         result += _fields(verdict, newer_limit(state, limit))
     return result, [state for _, state in judged] if is_allowed else None

@@ -16,6 +16,7 @@ from msgspec import Meta
 from kvstore.errors import Corrupt
 from kvstore.limiter.limit import HEAD_BYTES, RATE_MAX, Limit, unpack_limit
 from kvstore.store.ops import Count, Shape
+from kvstore.store.results import Fields, Ok, Result
 
 CHARGE: Final = 32
 GIVE_BACK: Final = 33
@@ -36,6 +37,35 @@ Counted = tuple[Group, Subject, PackedLimit]
 Counters = Annotated[tuple[Counted, ...], Meta(min_length=1, max_length=COUNTERS_MAX)]
 
 
+class ClockResult(Ok):
+    clock_ms: int
+
+
+class CounterVerdict(Fields):
+    """A `limiter.algorithms.Verdict`, and the packed limit that the counter was evaluated against."""
+
+    allowed: bool
+    remaining: int
+    retry_after_ms: int
+    reset_ms: int
+    delay_ms: int
+    limit: bytes
+
+
+class ChargeResult(ClockResult):
+    position: int
+    """Repeats `Charge.position`."""
+    verdicts: list[CounterVerdict]
+
+    @classmethod
+    def of(cls, result: Result) -> ChargeResult:
+        """Use this instead of `ChargeResult(*result)`: the list holds the fields of all verdicts in a row."""
+        code, clock_ms, position, *flat = result
+        size = len(CounterVerdict.__struct_fields__)
+        verdicts = [CounterVerdict(*flat[at : at + size]) for at in range(0, len(flat), size)]
+        return cls(code, clock_ms, position, verdicts)
+
+
 class Charge(Shape, frozen=True, tag=CHARGE):
     """Charge all of the counters or, if one refuses, none."""
 
@@ -43,7 +73,7 @@ class Charge(Shape, frozen=True, tag=CHARGE):
     room_bytes: Count
     """What the counters of each group may take in this tablet."""
     counters: Counters
-    place: Count = 0
+    position: Count = 0
     """Of the check in its request, for who repeats that under other policies."""
     is_kept: bool = False
     """A refusal is logged too, if the command has an identity, for whoever carries out another copy of it:
@@ -65,12 +95,22 @@ class GiveBack(Shape, frozen=True, tag=GIVE_BACK):
         return _fault(self.counters)
 
 
+class ResetResult(ClockResult):
+    existed: bool
+
+
 class Reset(Shape, frozen=True, tag=RESET):
     """Forget what a subject has spent."""
 
     SHRINKS = True
     group: Group
     subject: Subject
+
+
+class TakeResult(ClockResult):
+    granted: int
+    life_ms: int
+    """How long the process may spend what was granted."""
 
 
 class Take(Shape, frozen=True, tag=TAKE):

@@ -12,7 +12,7 @@ import msgspec
 
 from kvstore.errors import Corrupt, Fatal
 from kvstore.store.format.bounds import StoreLimits
-from kvstore.store.results import OK, Item
+from kvstore.store.results import OK
 
 FORMAT: Final = 1
 
@@ -73,7 +73,7 @@ def value_and_attributes(record: bytes) -> tuple[bytes, Attributes]:
     return record[end:], Attributes(*_decode(record[HEAD_BYTES + 2 : end]))
 
 
-def item(record: bytes) -> Item:
+def item(record: bytes) -> list[Any]:
     """A head or version record as the item that queries and results give out."""
     flags, revision, create_revision, version = HEAD.unpack_from(record)
     if not flags:

@@ -10,7 +10,8 @@ from typing import Annotated, Final, TypedDict
 from msgspec import Meta
 
 from kvstore.store.format.bounds import StoreLimits
-from kvstore.store.ops import Count, Int64, Key, Op, Positive, Shape
+from kvstore.store.ops import Count, Int64, Key, Op, Packed, Positive, Shape
+from kvstore.store.results import Fields, RevisionResult
 
 PUT: Final = 1
 DELETE: Final = 2
@@ -20,6 +21,20 @@ LIMITS: Final = 5
 EXPIRE: Final = 6
 
 LEASE_ID_BYTES_MAX: Final = 128
+
+
+class Item(Fields):
+    """One version of a key."""
+
+    value: bytes | None
+    """None in a `keys_only` scan, and in a replayed result whose values were too large to store."""
+    revision: int
+    create_revision: int
+    version: int
+    content_type: str | None
+    lease: bytes | None
+    deadline_ms: int | None
+    """The shard clock at which the key expires."""
 
 
 class DeleteOptions(TypedDict, total=False):
@@ -48,6 +63,13 @@ class RangeOptions(TypedDict, total=False):
     """Most keys to delete, in key order."""
 
 
+class PutResult(RevisionResult):
+    version: int
+    created: bool
+    prev: Packed | None
+    """The replaced `Item`, if the option `prev` is set."""
+
+
 class Put(Shape, frozen=True, tag=PUT):
     key: Key
     value: bytes
@@ -74,10 +96,21 @@ def attached(op: Op, to: PutOptions) -> Put:
     return Put(op.key, op.value, (op.options or {}) | to)
 
 
+class DeleteResult(RevisionResult):
+    deleted: int
+    """0 or 1."""
+    prev: Packed | None
+    """The deleted `Item`, if the option `prev` is set."""
+
+
 class Delete(Shape, frozen=True, tag=DELETE):
     SHRINKS = True
     key: Key
     options: DeleteOptions | None = None
+
+
+class IncrResult(RevisionResult):
+    value: int
 
 
 class Incr(Shape, frozen=True, tag=INCR):
@@ -85,6 +118,12 @@ class Incr(Shape, frozen=True, tag=INCR):
     by: Int64
     low: Int64 | None
     high: Int64 | None
+
+
+class DeleteRangeResult(RevisionResult):
+    deleted: int
+    has_more: bool
+    """The op reached a limit and left keys in the range."""
 
 
 class DeleteRange(Shape, frozen=True, tag=DELETE_RANGE):
@@ -98,6 +137,11 @@ class DeleteRange(Shape, frozen=True, tag=DELETE_RANGE):
 
 class SetLimits(Shape, frozen=True, tag=LIMITS):
     limits: StoreLimits
+
+
+class ExpireResult(RevisionResult):
+    expired: int
+    has_more: bool
 
 
 class Expire(Shape, frozen=True, tag=EXPIRE):

@@ -7,7 +7,8 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 from kvstore.store.kv.ops import LEASE_ID_BYTES_MAX
-from kvstore.store.ops import Count, Positive, Shape
+from kvstore.store.ops import Count, Packed, Positive, Shape
+from kvstore.store.results import Fields, Ok, RevisionResult
 
 GRANT: Final = 7
 RENEW: Final = 8
@@ -29,6 +30,10 @@ EndedGrant = tuple[LeaseId, Positive, EndKind]
 """A grant, by the lease's id and its generation, and how it ended."""
 
 
+class GenerationResult(Ok):
+    generation: int
+
+
 class Grant(Shape, frozen=True, tag=GRANT):
     """Begin a lease at its home."""
 
@@ -44,12 +49,27 @@ class GrantTo(Shape, frozen=True, tag=GRANT_TO):
     owner: Owner
 
 
+class OwnResult(Ok):
+    owners: list[bytes | None]
+    """The owner of each lease after the op; None if the lease does not exist."""
+
+
 class Own(Shape, frozen=True, tag=OWN):
     """Those of these leases that are nobody's become the owner's."""
 
     SHRINKS = True
     lease_ids: list[LeaseId]
     owner: Owner
+
+
+class Renewal(Fields):
+    ttl_ms: int
+    left_ms: int
+
+
+class RenewResult(Ok):
+    renewals: list[Packed | None]
+    """A `Renewal` for each lease; None if the lease does not exist."""
 
 
 class Renew(Shape, frozen=True, tag=RENEW):
@@ -71,6 +91,12 @@ class Attach(Shape, frozen=True, tag=ATTACH):
     lease_id: LeaseId
     generation: Positive
     shard: Shard
+
+
+class EndedResult(RevisionResult):
+    deleted: int
+    finished: list[bool]
+    """For each generation, whether the shard has no keys of it left."""
 
 
 class Ended(Shape, frozen=True, tag=ENDED):

@@ -9,8 +9,18 @@ from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta
 from kvstore.store.leases.apply import RESERVED, Lease, unpack_ended
+from kvstore.store.ops import Packed
+from kvstore.store.results import Fields
 
 LIST_MAX: Final = 10_000
+
+
+class LeaseAnswer(Fields):
+    generation: int
+    ttl_ms: int
+    deadline_ms: int
+    is_registered: bool = False
+    """The shard named in the query is registered for this generation. Absent in the answer to `leases`."""
 
 
 def _lease(engine: Engine, _meta: Meta, lease_id: bytes, shard: int | None) -> list[Any] | None:
@@ -33,6 +43,18 @@ def _owners(engine: Engine, _meta: Meta, lease_ids: list[bytes]) -> list[Any]:
     return [None if lease is None else owner or b"" for lease, owner in zip(living, owners, strict=True)]
 
 
+class LeaseRow(Fields):
+    lease_id: bytes
+    ttl_ms: int
+    deadline_ms: int
+
+
+class LeasePage(Fields):
+    rows: list[Packed]
+    """Each is a `LeaseRow`."""
+    has_more: bool
+
+
 def _list(engine: Engine, _meta: Meta, after: bytes, limit: int) -> list[Any]:
     limit = min(limit, LIST_MAX)
     rows: list[Any] = []
@@ -49,6 +71,11 @@ def _shards(engine: Engine, _meta: Meta, generation: int) -> list[int]:
     return [int.from_bytes(key[-4:], "big") for key, _ in engine.scan(start, end)]
 
 
+class LeaseKeysPage(Fields):
+    keys: list[bytes]
+    has_more: bool
+
+
 def _keys(
     engine: Engine, _meta: Meta, lease_id: bytes, generation: int, after: bytes, limit: int
 ) -> list[Any]:
@@ -63,6 +90,14 @@ def _keys(
             return [found, True]
         found.append(key[len(prefix) :])
     return [found, False]
+
+
+class EndedRow(Fields):
+    generation: int
+    lease_id: bytes
+    kind: int
+    shards: list[int]
+    """The shards that may still have keys of this generation."""
 
 
 def _ends(engine: Engine, meta: Meta, after: int, limit: int) -> list[Any]:

@@ -13,6 +13,7 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 from kvstore.store.ops import Count, Shape
+from kvstore.store.results import Fields, Ok
 
 ENTER: Final = 24
 LEAVE: Final = 25
@@ -30,6 +31,23 @@ Name = Annotated[bytes, Meta(min_length=1, max_length=(1 << 16) - 1)]
 Claim = Annotated[bytes, Meta(min_length=CLAIM_BYTES_MIN, max_length=CLAIM_BYTES_MAX)]
 
 
+class LockResult(Ok):
+    holds: bool
+    """The op's claim holds the lock."""
+    fence: int
+    """The fence of the current holder; 0 if the lock is free."""
+    left_ms: int
+    """Time until the claim's queue entry expires; 0 if the claim is not in the queue."""
+
+
+class EnterRefused(Fields):
+    """The result of an `Enter` with code REFUSED."""
+
+    code: int
+    floor_ms: int
+    """The next attempt needs a `not_after_ms` above this."""
+
+
 class Enter(Shape, frozen=True, tag=ENTER):
     """Take the name, or a place in its queue if `wait_ms` is not 0."""
 
@@ -41,6 +59,11 @@ class Enter(Shape, frozen=True, tag=ENTER):
     not_after_ms: Count
     """It is refused when the shard clock has passed this."""
     value: Annotated[bytes, Meta(max_length=VALUE_BYTES_MAX)]
+
+
+class LeaveResult(LockResult):
+    ended: bool
+    """This op, or an earlier release, removed the claim from the queue."""
 
 
 class Leave(Shape, frozen=True, tag=LEAVE):

@@ -8,6 +8,7 @@ from typing import Annotated, Any, Final
 from msgspec import Meta
 
 from kvstore.store.ops import Count, Shape, checked_among
+from kvstore.store.results import Ok
 from kvstore.store.txn.ops import ASK, DECIDE, Ask, Decide
 
 BEGIN_RECOVERY: Final = 40
@@ -24,6 +25,11 @@ class BeginRecovery(Shape, frozen=True, tag=BEGIN_RECOVERY):
 
     SHRINKS = True
     recovery_id: RecoveryId
+
+
+class SettleResult(Ok):
+    states: list[int]
+    """The `TxnStatus.state` of each transaction."""
 
 
 class Settle(Shape, frozen=True, tag=SETTLE):

@@ -9,6 +9,7 @@ from msgspec import Meta
 from kvstore.store.kv.ops import PUT, Put
 from kvstore.store.leases.ops import GRANT, RENEW, Grant, Renew
 from kvstore.store.ops import Count, Shape, checked_among
+from kvstore.store.results import Ok, Result
 
 BEGIN_RESTORE: Final = 28
 RESTORE: Final = 29
@@ -24,6 +25,13 @@ _RESTORING: Final[dict[int, type[Shape]]] = {
 }
 
 
+class PinResult(Ok):
+    """The range of readable revisions. A revision outside of it was not pinned."""
+
+    oldest: int
+    newest: int
+
+
 class PinHistory(Shape, frozen=True, tag=PIN_HISTORY):
     """Keep a revision readable for a time, whatever the limits of the history say."""
 
@@ -31,6 +39,17 @@ class PinHistory(Shape, frozen=True, tag=PIN_HISTORY):
     revision: Count | None
     """None: the present one."""
     length_ms: Annotated[int, Meta(ge=1, le=3_600_000)]
+
+
+class StateResult(Ok):
+    state: int
+    """The shard's restore state after the op."""
+
+
+class BeginRestoreResult(StateResult):
+    restore_id: bytes
+    """The restore that `state` refers to, which may be another one."""
+    key_count: int
 
 
 class BeginRestore(Shape, frozen=True, tag=BEGIN_RESTORE):
@@ -41,6 +60,11 @@ class BeginRestore(Shape, frozen=True, tag=BEGIN_RESTORE):
     """The shard goes on from there, if it is lower."""
     clock_ms: Annotated[int, Meta(ge=0, le=1 << 48)] = 0
     """No shard clock of the store that was backed up is beyond this; 0: not known."""
+
+
+class RestoreResult(Ok):
+    results: list[Result | None]
+    """One for each op; None for a put whose key exists."""
 
 
 class Restore(Shape, frozen=True, tag=RESTORE):

@@ -13,6 +13,7 @@ from msgspec.structs import astuple
 from kvstore.store.identity import TxnIdentity, check_identity
 from kvstore.store.kv.ops import DELETE, INCR, PUT, Delete, Incr, Put
 from kvstore.store.ops import INT64_MAX, Count, Key, Op, Packed, Shape, checked_among
+from kvstore.store.results import Fields, Ok, Result, RevisionResult
 
 TXN: Final = 16
 PREPARE: Final = 17
@@ -62,8 +63,20 @@ Parts = tuple[list[Compare], list[Op], list[Op]]
 """Compares, then-ops and else-ops of one shard."""
 
 
+class GetResult(Ok):
+    item: Packed | None
+    """The `Item`, or None if the key is absent."""
+
+
 class Get(Shape, frozen=True, tag=GET):
     key: Key
+
+
+class TxnResult(RevisionResult):
+    results: list[Result]
+    """One for each op of the branch that ran."""
+    succeeded: bool
+    """The compares held, so the then-branch ran."""
 
 
 class Txn(Shape, frozen=True, tag=TXN):
@@ -75,6 +88,34 @@ class Txn(Shape, frozen=True, tag=TXN):
 
     def fault(self) -> str | None:
         return _parts_fault(self)
+
+
+class BranchFailure(Fields):
+    """The first op of a branch that cannot be applied."""
+
+    position: int
+    result: Result
+
+
+class Vote(Fields):
+    """What a shard found when it prepared its part of a transaction."""
+
+    compares_hold: bool
+    then_failure: Packed | None
+    else_failure: Packed | None
+
+    def failure(self, branch: bool) -> BranchFailure | None:
+        """Why the then-branch (True) or the else-branch cannot run in this shard, or None if it can."""
+        packed = self.then_failure if branch else self.else_failure
+        return None if packed is None else BranchFailure(*packed)
+
+
+class TxnStatus(Ok):
+    """The state of a transaction in one shard."""
+
+    state: int
+    detail: Any = None
+    """The `Vote` in state YES, the `TxnResult` in states COMMITTED and EARLIER. Absent in other states."""
 
 
 class Prepare(Shape, frozen=True, tag=PREPARE):
@@ -123,6 +164,13 @@ class Finish(Shape, frozen=True, tag=FINISH):
 
     SHRINKS = True
     txids: list[Txid]
+
+
+class PauseResult(Ok):
+    is_in_force: bool
+    """The shard is paused by this `pause_id`."""
+    revision: int
+    prepared_count: int
 
 
 class Pause(Shape, frozen=True, tag=PAUSE):
