@@ -39,7 +39,7 @@ def cached_without_lease() -> Iterator[None]:
     at_leader = Router._at_leader
 
     def serve(self: Router, replica: Replica, call: Any) -> None:
-        if call.from_memory is not None:
+        if call.is_unlogged:
             replica.serve(call)
         else:
             at_leader(self, replica, call)

@@ -8,10 +8,11 @@ from unittest.mock import patch
 
 import msgspec
 
+from kvstore.extensions.limits import service
 from kvstore.extensions.limits.service import Limits, Run
 from kvstore.limiter import algorithms
 from kvstore.limiter.limit import Limit
-from kvstore.node.replication import router
+from kvstore.node.replication.calls import Shortcut
 from kvstore.store import apply
 from kvstore.store.counters import apply as counters
 from kvstore.store.counters import ops as counter_commands
@@ -56,7 +57,7 @@ def late_copy_admitted() -> Iterator[None]:
 
     with (
         patch.object(Run, "start", without_copies),
-        patch.object(router, "_keeping_refusals", lambda command: command),
+        patch.object(service, "REFUSE", Shortcut(service.REFUSE.answer)),
     ):
         yield
 

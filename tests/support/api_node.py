@@ -21,7 +21,7 @@ from kvstore.node.features import Features
 from kvstore.node.meta.access import Access
 from kvstore.node.meta.cluster_map import ClusterMap, Settings
 from kvstore.node.meta.records import MetaRecords
-from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer
+from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, Shortcut
 from kvstore.node.watch import Watches
 from kvstore.placement import ShardMap
 from kvstore.ports.http.dispatch import Api
@@ -87,7 +87,6 @@ class InstantRouter:
         """Reads that wait, in order; `end_waits` answers them."""
         self.terms = dict.fromkeys(self.shard_map.shards, Term(1))
         """In which this node leads the shards."""
-        self.on_cached: Any = None
         engines = MemoryEngines(SimFiles())
         for shard in (*self.shard_map.shards, META_SHARD):
             machine = self.machines[shard] = Machine(engines.open(f"shard-{shard}"))
@@ -107,17 +106,27 @@ class InstantRouter:
     def led_term(self, shard: ShardId) -> Term:
         return self.terms[shard]
 
+    def add_shortcut(self, op_code: int, shortcut: Shortcut) -> None:
+        """No other node forwards calls to this router."""
+
+    def on_unlogged(self, kind: type, handler: Any) -> None:
+        """No other node forwards calls to this router."""
+
     def dispatch(self, call: Call) -> None:
-        """Only for what a leader answers from its memory."""
-        assert call.from_memory is not None
+        """Only for calls with a shortcut."""
+        shortcut = call.shortcut
+        assert shortcut is not None
+        if not call.is_unlogged:
+            self._try_shortcut(call, shortcut)
+            return
         self.calls.append(("memory", call.shard, call.payload))
         self.deadlines.append(call.deadline)
         replica: Any = SimpleNamespace(shard=call.shard, led_term=self.terms[call.shard], me="n1/1")
-        from_memory = call.from_memory
 
         def answer() -> ReadAnswer:
+            value = shortcut.answer(replica, call.payload, self.clock_ms)
             # As over a peer link.
-            value = msgspec.msgpack.decode(msgspec.msgpack.encode(from_memory(replica)))
+            value = msgspec.msgpack.decode(msgspec.msgpack.encode(value))
             return ReadAnswer(call.shard, value, self.clock_ms)
 
         def done(answer: Any, error: BaseException | None) -> None:
@@ -142,14 +151,15 @@ class InstantRouter:
         self.deadlines.append(deadline)
         self._run(shard, lambda: self._apply(shard, command), done)
 
-    def charge_then(
-        self, shard: ShardId, command: bytes, identified: bool, deadline: float, done: Done
-    ) -> None:
-        refusal = self.machines[shard].refusal(command, self.clock_ms)
-        if refusal is None:
-            self.write_then(shard, command, identified, deadline, done)
+    def _try_shortcut(self, call: Call, shortcut: Shortcut) -> None:
+        shard, done = call.shard, call.done
+        assert done is not None
+        replica: Any = SimpleNamespace(machine=self.machines[shard])
+        result = shortcut.answer(replica, call.payload, self.clock_ms)
+        if result is None:
+            self.write_then(shard, call.payload, call.identified, call.deadline, done)
         else:
-            self._run(shard, lambda: Answer(shard, refusal, self.clock_ms), done)
+            self._run(shard, lambda: Answer(shard, result, self.clock_ms), done)
 
     def _apply(self, shard: ShardId, command: bytes) -> Answer:
         machine = self.machines[shard]

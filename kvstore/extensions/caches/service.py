@@ -1,7 +1,7 @@
 """Caches served by the nodes: entries in the memory of the shard's leader, without log.
 
 Entries belong to one term of their shard's leader, and are gone with it. The leader answers only while its
-lease runs, or once a quorum has confirmed it (`Call.from_memory`). So a get shows the last put that was
+lease runs, or once a quorum has confirmed it (`Shortcut`). So a get shows the last put that was
 acknowledged, or nothing. A late copy of an earlier put changes nothing (`kvstore.cache.repeats`).
 
 Each cache has one pool on a node, for all shards that the node leads.
@@ -10,7 +10,6 @@ Each cache has one pool on a node, for all shards that the node leads.
 from __future__ import annotations
 
 import logging
-from functools import partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -18,7 +17,7 @@ import msgspec
 from kvstore.cache.entries import Entries
 from kvstore.cache.repeats import Found, Repeats
 from kvstore.errors import InvalidArgument, KvError, NotFound
-from kvstore.node.replication.calls import Call, Done
+from kvstore.node.replication.calls import Call, Done, Shortcut
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.router import Router
 from kvstore.node.telemetry.metrics import NodeMetrics
@@ -90,7 +89,8 @@ class Caches:
         self._over: set[bytes] = set()
         """How the keys of entries begin whose term is over."""
         self._is_sweeping = False
-        router.on_cached = self._forwarded
+        self._shortcut = Shortcut(self._carry_out, peer.ForwardCached, results_of=lambda value: value[2])
+        router.on_unlogged(peer.ForwardCached, self._forwarded)
 
     # ---- documents -------------------------------------------------------------------------------
 
@@ -151,7 +151,7 @@ class Caches:
     def _call(
         self, shard: ShardId, request: CacheRequest, deadline: float, done: Done, *, is_forwarded: bool
     ) -> Call:
-        call = Call(
+        return Call(
             shard,
             request,
             deadline,
@@ -159,9 +159,8 @@ class Caches:
             consistency=None if request.changes else "linearizable",
             identified=request.is_repeatable,
             is_forwarded=is_forwarded,
+            shortcut=self._shortcut,
         )
-        call.from_memory = partial(self._carry_out, request)
-        return call
 
     def _forwarded(self, message: peer.ForwardCached, deadline: float, done: Done) -> None:
         request = message.request
@@ -195,7 +194,7 @@ class Caches:
 
     # ---- at the leader ---------------------------------------------------------------------------
 
-    def _carry_out(self, request: CacheRequest, replica: Replica) -> list[Any]:
+    def _carry_out(self, replica: Replica, request: CacheRequest, clock_ms: int) -> list[Any]:
         pool = self.pools.get(request.cache)
         if pool is None:
             raise NotFound(f"there is no cache {request.cache!r:.80}")

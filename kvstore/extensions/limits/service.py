@@ -35,7 +35,7 @@ from kvstore.limiter.limit import Limit
 from kvstore.limiter.matching import Rule, matches
 from kvstore.limiter.policy import OwnLimit, parse_policy
 from kvstore.limiter.subject import Caller
-from kvstore.node.replication.calls import Answer, ReadAnswer
+from kvstore.node.replication.calls import Answer, Call, ReadAnswer, Shortcut
 from kvstore.node.replication.router import Router
 from kvstore.node.watch import Watches
 from kvstore.patterns import problems_of
@@ -132,11 +132,26 @@ class Outcome:
 Done = Callable[[list[Outcome]], None]
 
 
+def _keeping_refusals(command: bytes) -> bytes:
+    """Make the shard log a refusal too, so that an earlier copy of the charges is not admitted after it."""
+    identity, ops = commands.decode(command)
+    charges = (msgspec.structs.replace(counter_commands.Charge(*op[1:]), is_kept=True) for op in ops)
+    return commands.encode(identity, charges)
+
+
+REFUSE: Final = Shortcut(
+    lambda replica, command, clock_ms: replica.machine.refusal(command, clock_ms),
+    for_resend=_keeping_refusals,
+)
+"""A leader refuses charges from its applied state, without a log entry."""
+
+
 class Limits:
     def __init__(self, router: Router, watches: Watches, runtime: Runtime, policy_bytes_max: int) -> None:
         self.policies = Documents(PREFIX, router, watches, runtime, self._changed, _rule_of)
         self.room_bytes = policy_bytes_max // len(router.shards())
         self.router = router
+        router.add_shortcut(CHARGE, REFUSE)
         self.now = runtime.now
         self._rng = runtime.rng
         self.rules: dict[str, Rule] = {}
@@ -397,7 +412,8 @@ class Run:
         if first and identity is not None:
             identity = msgspec.structs.replace(identity, first_index=first)
         command, done = commands.encode(identity, ops), partial(self._charged, shard, [op[4] for op in ops])
-        self._limits.router.charge_then(shard, command, identity is not None, self._deadline, done)
+        call = Call(shard, command, self._deadline, done, identified=identity is not None, shortcut=REFUSE)
+        self._limits.router.dispatch(call)
 
     def _charged(
         self, shard: ShardId, places: list[int], answer: Answer | None, error: BaseException | None

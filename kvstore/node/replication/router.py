@@ -23,14 +23,13 @@ from kvstore.errors import (
     Fatal,
     InvalidArgument,
     KvError,
-    NotReady,
     OutcomeUnknown,
     Overloaded,
     TooLarge,
     Unavailable,
     WrongRoute,
 )
-from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, Stage
+from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, Shortcut, Stage
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.read_indexes import ReadIndexes
 from kvstore.node.replication.replica import Replica
@@ -40,7 +39,6 @@ from kvstore.placement import ShardMap
 from kvstore.runtime.promises import Promise
 from kvstore.runtime.protocols import Lane, Transport
 from kvstore.store import commands, query_shapes
-from kvstore.store.counters.ops import CHARGE, Charge
 from kvstore.store.ops import Packed
 from kvstore.store.results import CommandResult
 from kvstore.store.waits import WAITS
@@ -120,14 +118,28 @@ class Router:
         self._next_id = host.runtime.rng.getrandbits(48)
         self.is_read_only = False
         """The disk is nearly full: writes that grow are refused here."""
-        self.on_cached: Callable[[peer.ForwardCached, float, Done], None] = _no_caches
-        """Takes what other nodes ask of caches here, with the deadline and who waits for the answer."""
+        self._shortcuts: dict[int, Shortcut] = {}
+        """For forwarded commands, by the code of their first op."""
         host.on_leader_change = self.wake
         host.on_message[peer.ForwardWrite] = self._on_forward_write
         host.on_message[peer.ForwardRead] = self._on_forward_read
         host.on_message[peer.ForwardWait] = self._on_forward_wait
-        host.on_message[peer.ForwardCached] = self._on_forward_cached
         host.on_message[peer.ForwardReply] = self._on_forward_reply
+
+    def add_shortcut(self, op_code: int, shortcut: Shortcut) -> None:
+        """Try `shortcut` on commands that other nodes forward and that begin with this op."""
+        assert op_code not in self._shortcuts, f"op {op_code} has a shortcut already"
+        self._shortcuts[op_code] = shortcut
+
+    def on_unlogged(self, kind: type, handler: Callable[[Any, float, Done], None]) -> None:
+        """Pass each forwarded unlogged call (`Shortcut.message`) to `handler(message, deadline, done)`."""
+
+        def on_message(node: NodeId, message: Any) -> None:
+            if self._is_first(node, message.id):
+                deadline = self._now() + message.timeout_ms / 1000
+                handler(message, deadline, self._replier(node, message.id, _read_content))
+
+        self._host.on_message[kind] = on_message
 
     # ---- the API's side --------------------------------------------------------------------------
 
@@ -140,14 +152,6 @@ class Router:
     ) -> None:
         """Commit a command; `done(Answer, None)` or `done(None, KvError)`, exactly once."""
         self._waves.admit(Call(shard, command, deadline, done, identified=identified))
-
-    def charge_then(
-        self, shard: ShardId, command: bytes, identified: bool, deadline: float, done: Done
-    ) -> None:
-        """`write_then` for charges of rate limits: what would be refused costs no log entry."""
-        call = Call(shard, command, deadline, done, identified=identified)
-        call.is_charge = True
-        self.dispatch(call)
 
     def read_then(
         self,
@@ -304,8 +308,8 @@ class Router:
 
     def dispatch(self, call: Call) -> None:
         """Send a call wherever it can make progress now."""
-        if call.is_charge and call.is_doubtful:
-            call.payload = _keeping_refusals(call.payload)
+        if call.is_doubtful and call.shortcut is not None:
+            call.payload = call.shortcut.for_resend(call.payload)
         replica = self._host.replicas.get(call.shard)
         if replica is not None and replica.led_term is not None:
             self._at_leader(replica, call)
@@ -313,7 +317,7 @@ class Router:
             call.fail(WrongRoute("this node does not lead the shard", leader=self.leader_node(call.shard)))
         elif (
             not call.is_write
-            and call.from_memory is None
+            and not call.is_unlogged
             and replica is not None
             and replica.core.is_voter
             and not self._is_deceived(replica)
@@ -326,7 +330,7 @@ class Router:
     def _at_leader(self, replica: Replica, call: Call) -> None:
         if replica.rests_since is not None:
             self._host.resting.wake(replica)
-        if call.from_memory is not None:
+        if call.is_unlogged:
             if replica.holds_lease(self._now()):
                 replica.serve(call)
             else:
@@ -340,7 +344,7 @@ class Router:
             if self.is_read_only and commands.grows(call.payload):
                 call.fail(DiskFull("this node's disk is nearly full: only deletes are accepted"))
                 return
-            if not (call.is_charge and self._refuse(replica, call)):
+            if call.shortcut is None or not self._try_shortcut(replica, call, call.shortcut):
                 self._host.propose(replica, call)
         elif call.consistency != "lease" or not self._serve_lease(replica, call):
             replica.reads.wants_lease |= call.consistency == "lease"
@@ -386,16 +390,16 @@ class Router:
         done(*outcome[0])
         return True
 
-    def _refuse(self, replica: Replica, call: Call) -> bool:
-        """Answer charges that the applied state refuses, under the leader lease as a read."""
+    def _try_shortcut(self, replica: Replica, call: Call, shortcut: Shortcut) -> bool:
+        """Answer a command from the applied state, like a lease read. False if it must be proposed."""
         now = self._now()
         if not replica.has_applied_all or not replica.holds_lease(now):
             return False
         clock_ms = max(replica.stamp_ms(now), replica.machine.clock_ms)
-        refusal = replica.machine.refusal(call.payload, clock_ms)
-        if refusal is None or not replica.holds_lease(self._now()):
+        result = shortcut.answer(replica, call.payload, clock_ms)
+        if result is None or not replica.holds_lease(self._now()):
             return False
-        call.finish(Answer(call.shard, refusal, clock_ms))
+        call.finish(Answer(call.shard, result, clock_ms))
         return True
 
     def _serve_stale(self, call: Call, max_staleness_s: float | None) -> bool:
@@ -423,7 +427,7 @@ class Router:
         if node is None or node == self._host.me:
             self._parked.setdefault(call.shard, []).append(call)
             return
-        if call.from_memory is None and self._host.is_too_early(call):
+        if not call.is_unlogged and self._host.is_too_early(call):
             return
         number = self._take_id()
         now = self._now()
@@ -437,9 +441,9 @@ class Router:
             due = doubt_at = min(due, now + wait_s + WAIT_SLACK_S)
             query = msgpack.packb(call.payload)
             message = peer.ForwardWait(number, call.shard, query, wait_ms, timeout_ms)
-        elif call.from_memory is not None:
+        elif call.shortcut is not None and call.shortcut.message is not None:
             call.stage = Stage.PROPOSED
-            message = peer.ForwardCached(number, call.shard, call.payload, timeout_ms)
+            message = call.shortcut.message(number, call.shard, call.payload, timeout_ms)
         elif call.is_write:
             call.stage = Stage.PROPOSED
             message = peer.ForwardWrite(number, call.shard, call.payload, call.identified, timeout_ms)
@@ -480,7 +484,7 @@ class Router:
         )
         ops = self._checked_ops(call)
         if ops is not None:
-            call.is_charge = bool(ops) and ops[0][0] == CHARGE
+            call.shortcut = self._shortcuts.get(ops[0][0]) if ops else None
             self.dispatch(call)
 
     def _is_first(self, node: NodeId, number: int) -> bool:
@@ -514,11 +518,6 @@ class Router:
             return
         wait_until, deadline = now + message.wait_ms / 1000, now + message.timeout_ms / 1000
         self._wait(message.shard, query, wait_until, deadline, done, is_forwarded=True)
-
-    def _on_forward_cached(self, node: NodeId, message: peer.ForwardCached) -> None:
-        if self._is_first(node, message.id):
-            deadline = self._now() + message.timeout_ms / 1000
-            self.on_cached(message, deadline, self._replier(node, message.id, _read_content))
 
     def _query_of(self, packed: bytes, done: Done) -> list[Any] | None:
         """What another node wants to read; None: it was answered that this one cannot."""
@@ -566,7 +565,7 @@ class Router:
 
         Raises: PeerProtocolError, once the call has ended, if that is no answer."""
         try:
-            is_write = call.is_write and call.from_memory is None
+            is_write = call.is_write and not call.is_unlogged
             reply = decode_write(payload) if is_write else _decode_read(payload)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             what = OutcomeUnknown if call.is_write else Unavailable
@@ -652,17 +651,6 @@ class Router:
             self._host.mark_dirty(replica)
         for call in self._parked.pop(shard, []):
             self._expire_or(call, self._now(), self.dispatch)
-
-
-def _keeping_refusals(command: bytes) -> bytes:
-    """Charges of which another copy is on its way: it must not be admitted after this one was refused."""
-    identity, ops = commands.decode(command)
-    charges = (msgspec.structs.replace(Charge(*op[1:]), is_kept=True) for op in ops)
-    return commands.encode(identity, charges)
-
-
-def _no_caches(message: peer.ForwardCached, deadline: float, done: Done) -> None:
-    done(None, NotReady("this node serves no caches yet", retry_after=1))
 
 
 def _read_content(answer: ReadAnswer) -> ReadReply:

@@ -250,7 +250,7 @@ def test_memory_stays_below_the_capacity(policy: str, size: int) -> None:
     def put(number: int) -> None:
         key = b"key-%020d" % number
         request = CacheRequest("pages", 0, (CachedPut(key, rng.randbytes(size)), CachedGet(key)))
-        caches._carry_out(request, replica)
+        caches._carry_out(replica, request, 0)
 
     put(0)
     gc.collect()

@@ -16,6 +16,7 @@ from kvstore.errors import (
     Unsupported,
     WrongRoute,
 )
+from kvstore.extensions.limits.service import REFUSE
 from kvstore.limiter.limit import Algorithm, Limit
 from kvstore.node.replication import router as router_module
 from kvstore.node.replication.calls import Answer, Call, Stage
@@ -594,6 +595,7 @@ class TestCharges:
     def _upgraded(self, group: HostGroup) -> None:
         for node in group.nodes.values():
             node.host.features.rise(1)
+            node.router.add_shortcut(counter_commands.CHARGE, REFUSE)
         group.run(0.5)
 
     def ask(self, group: HostGroup, name: NodeId, identity: Identity | None) -> Outcome:
@@ -601,7 +603,8 @@ class TestCharges:
         op = counter_commands.Charge(1, 1 << 20, ((b"p", b"ann", limit.packed),))
         outcome, node = Outcome(group.world), group[name]
         command = commands.encode(identity, [op])
-        node.router.charge_then(SHARD, command, identity is not None, node.now + 5.0, outcome)
+        call = Call(SHARD, command, node.now + 5.0, outcome, identified=identity is not None, shortcut=REFUSE)
+        node.router.dispatch(call)
         return outcome
 
     def charge(self, group: HostGroup, name: NodeId, identity: Identity | None = None) -> bool:
