@@ -14,7 +14,7 @@ from kvstore.apps.functions import FunctionCall, not_cached, qualified_name, unw
 from kvstore.apps.loads import ABSENT, Absent, Loads
 from kvstore.cache.entries import Entries
 from kvstore.errors import InvalidArgument
-from kvstore.wire.api import duration_ms
+from kvstore.units import duration_ms
 
 K = TypeVar("K", bound=Hashable)
 V = TypeVar("V")

@@ -228,7 +228,7 @@ def _is_number(text: str) -> bool:
 
 
 def _end(expires: str) -> str:
-    from kvstore.wire.api import duration_ms
+    from kvstore.units import duration_ms
 
     # The API knows no days.
     days = expires.removesuffix("d")

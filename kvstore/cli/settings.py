@@ -13,6 +13,7 @@ import click
 from kvstore.cli import exit_codes
 from kvstore.cli.failures import Failure
 from kvstore.errors import InvalidArgument
+from kvstore.units import seconds_of
 
 if TYPE_CHECKING:
     import ssl
@@ -22,7 +23,6 @@ if TYPE_CHECKING:
 
 DEFAULT_ENDPOINTS = "127.0.0.1:7401"
 DEFAULT_TIMEOUT_S = 5.0
-_UNITS_S = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0}
 DURATION_S_MAX = 1e9
 """Over 30 years, and within what the system's timers take."""
 
@@ -38,11 +38,8 @@ class Duration(click.ParamType):  # type: ignore[type-arg]  # generic from click
         self._may_be_zero = may_be_zero
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        text = str(value).strip()
-        unit = next((unit for unit in ("ms", "s", "m", "h") if text.endswith(unit)), "")
-        try:
-            seconds = float(text.removesuffix(unit)) * _UNITS_S.get(unit, 1.0)
-        except ValueError:
+        seconds = seconds_of(str(value).strip())
+        if seconds is None:
             self.fail(f'{value!r}: expected a duration like "750ms", "5s" or "1m"', param, ctx)
         if self._may_be_zero and seconds == 0:
             return 0.0

@@ -16,6 +16,7 @@ from kvstore.client import arguments
 from kvstore.client.exchange import Reply
 from kvstore.client.item import Item
 from kvstore.errors import BY_CODE, InvalidArgument, KvError, NotApplied, OutcomeUnknown, Unavailable
+from kvstore.units import seconds_of
 
 MSGPACK = "application/msgpack"
 OCTETS = "application/octet-stream"
@@ -144,9 +145,9 @@ def item_from_headers(key: bytes, reply: Reply) -> Item:
         create_revision=_header_integer(headers, "kv-create-revision"),
         version=_header_integer(headers, "kv-version"),
         lease=headers.get("kv-lease"),
-        ttl_s=_seconds(headers.get("kv-ttl")),
+        ttl_s=seconds_of(headers.get("kv-ttl")),
         content_type=headers.get("content-type"),
-        staleness_s=_seconds(headers.get("kv-staleness")),
+        staleness_s=seconds_of(headers.get("kv-staleness")),
     )
 
 
@@ -155,17 +156,6 @@ def _header_integer(headers: Mapping[str, str], name: str) -> int:
     if not found.isascii() or not found.isdigit():
         raise Garbled(f"expected an integer in header {name}, got {found!r}")
     return int(found)
-
-
-def _seconds(text: str | None) -> float | None:
-    """Parse a duration header: "1500ms", "1.5s" or plain seconds. What cannot be read is left out."""
-    if not text:
-        return None
-    number, scale = (text[:-2], 0.001) if text.endswith("ms") else (text.removesuffix("s"), 1.0)
-    try:
-        return float(number) * scale
-    except ValueError:
-        return None
 
 
 def problem(reply: Reply, *, is_write: bool) -> KvError:
@@ -179,7 +169,7 @@ def problem(reply: Reply, *, is_write: bool) -> KvError:
         fields = {}
     error = from_fields(fields, reply.status, is_write=is_write)
     error.request_id = reply.headers.get("kv-request-id") or fields.get("request_id")
-    retry_after_s = _seconds(reply.headers.get("retry-after"))
+    retry_after_s = seconds_of(reply.headers.get("retry-after"))
     if retry_after_s is not None:
         error.fields.setdefault("retry_after", retry_after_s)
     return error

@@ -24,7 +24,7 @@ from kvstore.gateway.route_checks import flaws_in
 from kvstore.gateway.settings import Seconds, Settings
 from kvstore.limiter.policy import parse_rate
 from kvstore.patterns import Pattern
-from kvstore.wire.api import duration_ms
+from kvstore.units import duration_ms
 
 PREFIX: Final = "KVGATEWAY_"
 _TEXTS: Final = (

@@ -17,6 +17,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.limiter.limit import BUCKETS, PERIOD_MS_MAX, RATE_MAX, Algorithm, Limit
 from kvstore.limiter.subject import IDENTITIES, Identity, hashed_key
 from kvstore.patterns import Pattern, problems_of
+from kvstore.units import period_ms_of
 
 OnOutage = Literal["open", "closed", "local"]
 Network = IPv4Network | IPv6Network
@@ -33,14 +34,6 @@ ALGORITHMS: Final = {each.name.lower().replace("_", "-"): each for each in Algor
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", re.ASCII)
 _WHOLE: Final = re.compile(r"[0-9]{1,19}|[0-9]{1,3}(?:_[0-9]{3}){1,5}", re.ASCII)
 _RATE: Final = re.compile(r"\s*([0-9_]+)\s*(?:/|\bper\b)\s*(\S.*)", re.ASCII)
-_PERIOD: Final = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,6})?)?\s*([a-z]*)", re.ASCII)
-_UNIT_MS: Final = {
-    **dict.fromkeys(("ms", "millisecond", "milliseconds"), 1),
-    **dict.fromkeys(("", "s", "sec", "second", "seconds"), 1000),
-    **dict.fromkeys(("m", "min", "minute", "minutes"), 60_000),
-    **dict.fromkeys(("h", "hour", "hours"), 3_600_000),
-    **dict.fromkeys(("d", "day", "days"), 86_400_000),
-}
 _PERIODS: Final = {1000: "second", 60_000: "minute", 3_600_000: "hour", 86_400_000: "day"}
 
 
@@ -252,10 +245,9 @@ def _rate(fields: _Fields, name: str, value: Any, algorithm: Algorithm) -> int:
 def _period_ms(fields: _Fields, name: str = "period", value: Any = ...) -> int:
     value = fields.required(name) if value is ... else value
     is_plain = isinstance(value, str | int | float) and not isinstance(value, bool)
-    match = _PERIOD.fullmatch(str(value).strip().lower()) if is_plain else None
-    if match is None or not any(match.groups()) or match[2] not in _UNIT_MS:
+    period_ms = period_ms_of(str(value)) if is_plain else None
+    if period_ms is None:
         fields.refuse(name, 'second, minute, hour, day or a time like "10s"', value)
-    period_ms = round(float(match[1] or 1) * _UNIT_MS[match[2]])
     return period_ms if 1 <= period_ms <= PERIOD_MS_MAX else fields.refuse(name, "from 1ms to 31 days", value)
 
 

@@ -1,4 +1,4 @@
-"""The client API's encodings: targets, queries, durations, conditions, identities, cursors, problems.
+"""The client API's encodings: targets, queries, conditions, identities, cursors, problems.
 
 Everything that arrives here was written by a stranger. Each function returns a value of the promised
 shape or raises a `KvError` that names the part and what was expected; nothing else ever escapes. Pure:
@@ -18,6 +18,7 @@ import msgspec
 from multidict import istr
 
 from kvstore.errors import InvalidArgument, KvError, TooLarge
+from kvstore.units import duration_ms
 
 Query = NewType("Query", dict[str, bytes])
 """Decoded parameters of a query string. Values are bytes, because keys and prefixes may be any bytes."""
@@ -34,8 +35,6 @@ _HEX_PAIRS = {
 }
 _ABSOLUTE = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://[^/?#]*", re.ASCII)
 _NEEDLESS_ESCAPE = re.compile("%(2[de]|3[0-9]|[46][1-9a-f]|[57][0-9a]|5f|7e)", re.IGNORECASE)
-DURATION = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,9})?)(ms|s|m|h)?", re.ASCII)
-_UNIT_MS = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, None: 1000}
 SESSION = re.compile(r"[A-Za-z0-9._~-]{1,64}", re.ASCII)
 _HEX_SESSION = re.compile(r"[0-9a-f]{32}", re.ASCII)
 KEY_HEADER = re.compile(r'"?([\x21\x23-\x7e]{1,255})"?', re.ASCII)
@@ -214,17 +213,6 @@ def integer(text: str, where: str, low: int, high: int) -> int:
         if low <= number <= high:
             return number
     raise InvalidArgument(f"{where} must be an integer from {low} to {high}, got {text[:40]!r}")
-
-
-def duration_ms(text: str, where: str, low_ms: int, high_ms: int) -> int:
-    """Milliseconds of "750ms", "30s", "1.5m", "2h"; a plain number is seconds."""
-    match = DURATION.fullmatch(text)
-    if match is not None:
-        number = math.ceil(float(match[1]) * _UNIT_MS[match[2]])
-        if low_ms <= number <= high_ms:
-            return number
-        raise InvalidArgument(f"{where} must be from {low_ms}ms to {high_ms}ms, got {text[:40]!r}")
-    raise InvalidArgument(f'{where} must be a duration like "750ms", "30s" or "1m", got {text[:40]!r}')
 
 
 # --- headers -------------------------------------------------------------------------------------

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -10,16 +9,13 @@ import msgspec
 
 from kvstore.cache.entries import POLICIES
 from kvstore.documents import field_error, refuse
-from kvstore.wire.api import HeaderLookup, duration_ms
+from kvstore.units import UNIT_BYTES, UNIT_MS, bytes_of, duration_ms, with_unit
+from kvstore.wire.api import HeaderLookup
 from kvstore.wire.bodies import decoded, is_msgpack
 
 TTL_MS_MAX: Final = 3650 * 86_400_000
 CAPACITY_MIN: Final = 1024
 CAPACITY_MAX: Final = 1 << 50
-
-_SIZE: Final = re.compile(r"([0-9]{1,15}) ?(B|KiB|MiB|GiB)?", re.ASCII)
-_UNITS: Final = {"GiB": 1 << 30, "MiB": 1 << 20, "KiB": 1 << 10, "B": 1, None: 1}
-_TTL_UNITS: Final = {"h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
 
 
 class Definition(msgspec.Struct, frozen=True):
@@ -53,26 +49,19 @@ def parse_definition(document: Any, at: str = "") -> Definition:
 
 def document_of(definition: Definition) -> dict[str, Any]:
     """The design as it is stored and shown. `parse_definition` reads it back."""
-    document = {"capacity": _written(definition.capacity, _UNITS), "policy": definition.policy}
+    document = {"capacity": with_unit(definition.capacity, UNIT_BYTES), "policy": definition.policy}
     if definition.ttl_ms is not None:
-        document["ttl"] = _written(definition.ttl_ms, _TTL_UNITS)
+        document["ttl"] = with_unit(definition.ttl_ms, UNIT_MS)
     return document
 
 
 def _bytes(given: Any, field: str) -> int:
     if isinstance(given, float) and given.is_integer():
         given = int(given)
-    match = _SIZE.fullmatch(str(given)) if type(given) in (int, str) else None
-    count = 0 if match is None else int(match[1]) * _UNITS[match[2]]
-    if not CAPACITY_MIN <= count <= CAPACITY_MAX:
+    count = bytes_of(str(given)) if type(given) in (int, str) else None
+    if count is None or not CAPACITY_MIN <= count <= CAPACITY_MAX:
         refuse(field, 'bytes, or a size like "64MiB", of at least 1KiB', given)
     return count
-
-
-def _written(count: int, units: Mapping[Any, int]) -> str:
-    """With the largest unit that makes a whole number."""
-    name, size = next((name, size) for name, size in units.items() if count % size == 0)
-    return f"{count // size}{name}"
 
 
 # --- batches ---------------------------------------------------------------------------------------

@@ -7,6 +7,7 @@ from typing import Any
 
 from multidict import istr
 
+from kvstore import units
 from kvstore.errors import Conflict, InvalidArgument, KeyNotFound, KvError
 from kvstore.http.messages import JSON, Request, Response
 from kvstore.node.replication.calls import Answer, ReadAnswer
@@ -124,7 +125,7 @@ def _long_poll(context: Context, request: Request, key: bytes, query: api.Query)
         if name in query:
             raise InvalidArgument(f"wait and {name} exclude each other", parameter=name)
     known = api.revision_to_wait_on(request.headers)
-    wait_s = api.duration_ms(query["wait"].decode(), "query parameter 'wait'", 0, WAIT_MS_MAX) / 1000
+    wait_s = units.duration_ms(query["wait"].decode(), "query parameter 'wait'", 0, WAIT_MS_MAX) / 1000
     timeout_s = api.timeout_s(request.headers, wait_s + WAIT_ANSWER_S)
     shard = request.shard
     assert shard is not None
@@ -175,12 +176,12 @@ def consistency_of(query: api.Query) -> tuple[str, float | None]:
         return consistency, None
     if consistency != "stale":
         raise InvalidArgument("max_staleness is for consistency=stale", parameter="max_staleness")
-    return consistency, api.duration_ms(bound, "query parameter 'max_staleness'", 0, 86_400_000) / 1000
+    return consistency, units.duration_ms(bound, "query parameter 'max_staleness'", 0, 86_400_000) / 1000
 
 
 def ttl_ms_of(context: Context, text: str, where: str) -> int:
     limits = context.limits
-    return api.duration_ms(text, where, limits.ttl_ms_min, limits.ttl_ms_max)
+    return units.duration_ms(text, where, limits.ttl_ms_min, limits.ttl_ms_max)
 
 
 def _add_conditions(headers: Any, options: PutOptions, *, is_put: bool) -> None:

@@ -6,6 +6,7 @@ import re
 from functools import partial
 from typing import Any, Final
 
+from kvstore import units
 from kvstore.access.grants import ADMIN
 from kvstore.errors import Conflict, Denied, InvalidArgument, KvError, LeaseNotFound, TooLarge, Unavailable
 from kvstore.http.messages import Request
@@ -52,7 +53,7 @@ def grant(context: Context, request: Request, query: api.Query) -> None:
             'the body needs "ttl", how long the lease lasts without a keepalive, like "10s"'
         )
     limits = context.limits
-    ttl_ms = api.duration_ms(str(body.ttl), "$.ttl", limits.ttl_ms_min, limits.ttl_ms_max)
+    ttl_ms = units.duration_ms(str(body.ttl), "$.ttl", limits.ttl_ms_min, limits.ttl_ms_max)
     identity = context.identity(request)
     if body.id is not None:
         lease_id = lease_id_of(body.id, "$.id")

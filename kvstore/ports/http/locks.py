@@ -10,6 +10,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from kvstore import units
 from kvstore.errors import InvalidArgument, KeyNotFound, KvError, Locked, LockLost, NotApplied, Unavailable
 from kvstore.http.messages import Request
 from kvstore.node.replication.calls import Answer, ReadAnswer
@@ -115,11 +116,11 @@ def _claim_of(token: str) -> bytes:
 def _ttl_ms(ttl: Any) -> int:
     if ttl is None:
         raise InvalidArgument('the body needs "ttl", how long to hold without a keepalive, like "10s"')
-    return api.duration_ms(str(ttl), "$.ttl", lock_commands.TTL_MS_MIN, lock_commands.TTL_MS_MAX)
+    return units.duration_ms(str(ttl), "$.ttl", lock_commands.TTL_MS_MIN, lock_commands.TTL_MS_MAX)
 
 
 def _wait_ms(wait: Any) -> int:
-    return api.duration_ms(str(wait), "$.wait", 0, lock_commands.WAIT_MS_MAX)
+    return units.duration_ms(str(wait), "$.wait", 0, lock_commands.WAIT_MS_MAX)
 
 
 def _value(body: bodies.ClaimBody, default: bytes | None) -> bytes:

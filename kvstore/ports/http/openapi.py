@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from kvstore import units
 from kvstore.access.directory import MODES
 from kvstore.cache.entries import POLICIES
 from kvstore.experiments.buckets import HASHES
@@ -27,7 +28,7 @@ _BOUND: Schema = {"type": ["integer", "null"]}
 _FLAG: Schema = {"type": "boolean"}
 _DURATION: Schema = {
     "type": ["string", "number"],
-    "pattern": f"^{api.DURATION.pattern}$",
+    "pattern": f"^{units.DURATION.pattern}$",
     "description": "Like 750ms, 30s or 1m; a number is seconds.",
 }
 _STEP: Schema = {"type": "string", "enum": ["plan", "take", "settle", "open"]}
@@ -37,7 +38,7 @@ _ANY_OBJECT: Schema = {"type": "object"}
 
 _KINDS: dict[str, Schema] = {
     "bytes": {"type": "string", "description": "Percent-encoded bytes."},
-    "duration": {"type": "string", "pattern": f"^{api.DURATION.pattern}$"},
+    "duration": {"type": "string", "pattern": f"^{units.DURATION.pattern}$"},
     "integer": _COUNT,
 }
 _HEADERS: dict[str, Schema] = {

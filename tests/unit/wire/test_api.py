@@ -117,32 +117,6 @@ def test_every_integer_of_64_bits_is_read(number: int) -> None:
     assert api.integer(str(number), "it", api.INT64_MIN, api.INT64_MAX) == number
 
 
-@pytest.mark.parametrize(
-    ("text", "ms"),
-    [
-        ("750ms", 750),
-        ("30s", 30_000),
-        ("1m", 60_000),
-        ("2h", 7_200_000),
-        ("5", 5000),
-        ("0.5", 500),
-        ("1.5m", 90_000),
-    ],
-)
-def test_durations_are_read(text: str, ms: int) -> None:
-    assert api.duration_ms(text, "it", 0, 10**9) == ms
-
-
-def test_duration_is_never_rounded_to_nothing() -> None:
-    assert api.duration_ms("0.0001s", "it", 0, 1000) == 1
-
-
-@given(ANY_TEXT)
-def test_duration_raises_nothing_but_invalid_argument(text: str) -> None:
-    with contextlib.suppress(InvalidArgument):
-        assert 1 <= api.duration_ms(text, "it", 1, 1000) <= 1000
-
-
 # --- headers -------------------------------------------------------------------------------------
 
 
