@@ -9,6 +9,7 @@ from __future__ import annotations
 from base64 import b64decode
 from collections import Counter
 from collections.abc import Callable, Iterator
+from functools import cache
 from random import Random
 
 import msgspec
@@ -471,6 +472,7 @@ class GatheredStream:
         self._done(Response(self._response.status, self._response.head, b"".join(self._pieces)))
 
 
+@cache
 def _config(nodes: int, shards: int, replication: int, inline_sync_ms: int, history_revisions: int) -> Config:
     lines = [
         "cluster: sim",

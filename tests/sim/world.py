@@ -7,6 +7,7 @@ killed, everything it scheduled dies with it.
 from __future__ import annotations
 
 import heapq
+import math
 from binascii import crc32
 from collections.abc import Callable
 from random import Random
@@ -63,6 +64,11 @@ class World:
         """Let `said`, and that it is said now, count in the digest."""
         if self.trace is not None:
             self.digest = crc32(said, crc32(b"%a" % self.now, self.digest))
+
+    @property
+    def next_at(self) -> float:
+        """The time of the next event, which may have been cancelled."""
+        return self._heap[0][0] if self._heap else math.inf
 
     def run_until(self, end: float) -> None:
         while self._heap and self._heap[0][0] <= end:
