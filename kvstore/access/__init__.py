@@ -1,7 +1,7 @@
-"""Who may do what: users with their tokens, roles with their grants, and what follows from them. Pure.
+"""Authentication and authorization: users with their tokens, and roles with their grants. No I/O.
 
-tokens     a token's text, and who a request says that it is from
-grants     one grant, and `Rights`: what several allow together
-directory  all users and roles: `Directory`, and its changes
-caller     who asks: `Caller`, at which handlers judge what they do
+- `tokens`: the format of a token, and how a request presents it
+- `grants`: a single grant, and `Rights`, the combined effect of several
+- `directory`: `Directory`, the record of all users and roles
+- `caller`: `Caller`, on which the service layer checks the grants of a request
 """

@@ -1,16 +1,16 @@
-"""Who asks, and the judgement of what it does: handlers name each key, range and feature that they touch."""
+"""The sender of a request. The service layer authorizes each key, range and feature through it."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Final
 
-from kvstore.access.grants import EVERYTHING, Rights, needed, shown
+from kvstore.access.grants import EVERYTHING, Rights, printable, required_grant
 
 
 class Caller:
-    """`refuse` is called with the caller and the grant that is missing, and raises unless the cluster only
-    observes."""
+    """A user and its rights. Each check calls `refuse` with the caller and the missing grant if the rights do
+    not suffice. `refuse` raises, except in the mode `observe`."""
 
     __slots__ = ("address", "authorization", "certificate_name", "is_observed", "name", "refuse", "rights")
 
@@ -26,71 +26,71 @@ class Caller:
         is_observed: bool = False,
     ) -> None:
         self.name = name
-        """Of the user; empty for a request that names nobody."""
+        """The user's name; empty if the request is not authenticated."""
         self.rights = rights
         self.refuse = refuse
         self.address = address
         self.authorization = authorization
         self.certificate_name = certificate_name
         self.is_observed = is_observed
-        """Refusals are noted, and nothing is refused."""
+        """The cluster is in the mode `observe`: missing grants are logged, but no request is refused."""
 
     def read(self, key: bytes) -> None:
         if not self.rights.may_read(key):
-            self.refuse(self, needed("read", key))
+            self.refuse(self, required_grant("read", key))
 
     def write(self, key: bytes, *, reads: bool = False) -> None:
-        """`reads`: the answer, or whether it is done, tells of what was there."""
+        """With `reads`, also require the right to read, because the response reveals the key's old state."""
         if not self.rights.may_write(key):
-            self.refuse(self, needed("write", key))
+            self.refuse(self, required_grant("write", key))
         if reads and not self.rights.may_read(key):
-            self.refuse(self, needed("read", key))
+            self.refuse(self, required_grant("read", key))
 
     def read_range(self, start: bytes, end: bytes | None) -> tuple[bytes, ...]:
-        """How keys of the range begin that must be left out."""
+        """Authorize reading a range. Return the reserved prefixes in it that the result must leave out."""
         if not self.rights.may_read_range(start, end):
-            self.refuse(self, _needed_for_range("read", start, end))
+            self.refuse(self, _required_for_range("read", start, end))
         return () if self.is_observed else self.rights.hidden(start, end)
 
     def write_range(self, start: bytes, end: bytes | None) -> tuple[bytes, ...]:
-        """As `read_range`."""
+        """Authorize writing a range. Return the reserved prefixes in it that must stay untouched."""
         if not self.rights.may_write_range(start, end):
-            self.refuse(self, _needed_for_range("write", start, end))
+            self.refuse(self, _required_for_range("write", start, end))
         return () if self.is_observed else self.rights.hidden(start, end)
 
     def lock(self, name: bytes) -> None:
         if not self.rights.may_lock(name):
-            self.refuse(self, f"lock {shown(name)}")
+            self.refuse(self, f"lock {printable(name)}")
 
     def cache(self, name: str) -> None:
         if not self.rights.may_cache(name):
-            self.refuse(self, f"cache {shown(name.encode())}")
+            self.refuse(self, f"cache {printable(name.encode())}")
 
     def use(self, feature: str) -> None:
-        """`feature` is a grant without a scope."""
+        """Require a grant that has no scope, such as `admin` or `metrics`."""
         if not self.rights.may(feature):
             self.refuse(self, feature)
 
 
 def joiner_name(node: str) -> str:
-    """Of the caller who shows the node's join token. No user's name has a blank."""
+    """The caller's name for a request with the node's join token. User names never contain a space."""
     return f"node {node}"
 
 
-def _needed_for_range(kind: str, start: bytes, end: bytes | None) -> str:
-    """The narrowest grant that holds the range."""
+def _required_for_range(kind: str, start: bytes, end: bytes | None) -> str:
+    """The narrowest grant that covers the range."""
     if end is None:
         return kind
     last = end[:-1] + bytes((end[-1] - 1,)) if end[-1:] > b"\x00" else end[:-1]
     common = 0
     while common < min(len(start), len(last)) and start[common] == last[common]:
         common += 1
-    return needed(kind, start[:common])
+    return required_grant(kind, start[:common])
 
 
-def _let(caller: Caller, grant: str) -> None:
-    """Nobody is refused anything."""
+def _allow(caller: Caller, grant: str) -> None:
+    """Refuse nothing."""
 
 
-UNRESTRICTED: Final = Caller("", EVERYTHING, _let)
-"""Whoever asks while requests need no name."""
+UNRESTRICTED: Final = Caller("", EVERYTHING, _allow)
+"""The caller of every request while authentication is off."""

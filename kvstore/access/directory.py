@@ -1,5 +1,5 @@
-"""All users, roles and tokens of a cluster, as one document: a rule over all of them, like the one that an
-administrator stays, is then kept by comparing one revision."""
+"""All users, roles and tokens of a cluster, as one record. A rule that spans several of them, such as "at
+least one administrator remains", can then be enforced by comparing a single revision."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ON: Final = "on"
 MODES: Final = (OFF, OBSERVE, ON)
 
 BYTES_MAX: Final = 512 * 1024
-"""Of the document: about 3,000 users with a token each. Each change writes all of it."""
+"""Size limit of the record, which every change rewrites. Enough for about 3,000 users with a token each."""
 GRANTS_MAX: Final = 1000
 _NAME: Final = re.compile(USER, re.ASCII)
 _HASH: Final = re.compile(r"[0-9a-f]{64}", re.ASCII)
@@ -30,39 +30,39 @@ _HASH: Final = re.compile(r"[0-9a-f]{64}", re.ASCII)
 class User(msgspec.Struct, frozen=True):
     roles: tuple[str, ...] = ()
     tokens: dict[str, str] = {}
-    """Their SHA-256, by id. A user without one can come by certificate."""
+    """The SHA-256 of each token, by token id. A user without tokens can authenticate by certificate."""
 
 
 class Directory(msgspec.Struct, frozen=True):
     mode: str = OFF
     users: dict[str, User] = {}
     roles: dict[str, tuple[str, ...]] = {}
-    """Grants as text."""
+    """The grants of each role, as text."""
 
     def __post_init__(self) -> None:
         if self.mode not in MODES:
             raise ValueError(f"mode must be one of {', '.join(MODES)}")
 
-    # ---- asking ----------------------------------------------------------------------------------
+    # ---- queries ---------------------------------------------------------------------------------
 
     def user_of(self, token: str) -> str | None:
-        """Whose token it is; None: nobody's."""
-        token_id = id_of(token)
-        user = None if token_id is None else self.users.get(owner_of(token_id))
-        held = None if user is None or token_id is None else user.tokens.get(token_id)
-        # The id is no secret. What is compared in constant time is a hash, of which the caller knows no more.
-        return owner_of(token_id or "") if held is not None and compare_digest(held, hash_of(token)) else None
+        """The user that this token authenticates, or None if the token is unknown."""
+        token_id = id_of(token) or ""
+        user = self.users.get(owner_of(token_id))
+        stored = None if user is None else user.tokens.get(token_id)
+        # Only the comparison of the hashes needs constant time: the token's id is not a secret.
+        return owner_of(token_id) if stored is not None and compare_digest(stored, hash_of(token)) else None
 
     def rights_of(self, user: str) -> Rights:
         grants = (text for role in self.users[user].roles for text in self.roles.get(role, ()))
         return Rights(parse_grant(text) for text in grants)
 
     def admins(self) -> list[str]:
-        """Who holds `admin` and has a token."""
+        """The users that have the grant `admin` and at least one token."""
         roles = {name for name, grants in self.roles.items() if ADMIN in grants}
         return sorted(name for name, user in self.users.items() if user.tokens and roles & set(user.roles))
 
-    # ---- changing --------------------------------------------------------------------------------
+    # ---- changes ---------------------------------------------------------------------------------
 
     def with_mode(self, mode: str) -> Directory:
         if mode not in MODES:
@@ -70,16 +70,14 @@ class Directory(msgspec.Struct, frozen=True):
         return self._checked(replace(self, mode=mode))
 
     def with_user(self, name: str, roles: Iterable[str], tokens: Mapping[str, str]) -> Directory:
-        """Make a user or give it other roles, and add tokens."""
+        """Create a user or replace its roles, and add the tokens."""
         check_name(name, "a user")
         roles = tuple(dict.fromkeys(roles))
         for role in roles:
             if role not in self.roles:
-                raise NotFound(
-                    f"there is no role {role!r:.80}: {', '.join(sorted(self.roles)) or 'none'} are"
-                )
-        held = self.users.get(name, User())
-        return self._with(name, User(roles, held.tokens | _checked_tokens(name, tokens)))
+                raise NotFound(f"there is no role {role!r:.80}; roles: {_listed(self.roles)}")
+        user = self.users.get(name, User())
+        return self._with(name, User(roles, user.tokens | _checked_tokens(name, tokens)))
 
     def with_token(self, name: str, tokens: Mapping[str, str]) -> Directory:
         user = self._user(name)
@@ -88,10 +86,8 @@ class Directory(msgspec.Struct, frozen=True):
     def without_token(self, name: str, token_id: str) -> Directory:
         user = self._user(name)
         if token_id not in user.tokens:
-            raise NotFound(
-                f"{name} has no token {token_id!r:.80}: {', '.join(sorted(user.tokens)) or 'none'} are"
-            )
-        left = {each: held for each, held in user.tokens.items() if each != token_id}
+            raise NotFound(f"{name} has no token {token_id!r:.80}; tokens: {_listed(user.tokens)}")
+        left = {each: hashed for each, hashed in user.tokens.items() if each != token_id}
         return self._with(name, User(user.roles, left))
 
     def without_user(self, name: str) -> Directory:
@@ -120,16 +116,16 @@ class Directory(msgspec.Struct, frozen=True):
         return replace(self, roles={each: self.roles[each] for each in self.roles if each != name})
 
     def with_admin(self, name: str, tokens: Mapping[str, str]) -> Directory:
-        """Make a user an administrator, with a token."""
-        held = () if name not in self.users else self.users[name].roles
+        """Give a user the role `admin` and the tokens. The user and the role are created if necessary."""
+        roles = self.users.get(name, User()).roles
         grants = self.roles.get(ADMIN, ())
-        return self.with_role(ADMIN, dict.fromkeys((*grants, ADMIN))).with_user(name, (*held, ADMIN), tokens)
+        return self.with_role(ADMIN, dict.fromkeys((*grants, ADMIN))).with_user(name, (*roles, ADMIN), tokens)
 
     def merged(self, backup: Directory) -> Directory:
         """Add the users, roles and tokens of a backup, and take the stricter of the two modes.
 
-        Raises: AccessRefused, if a name has different rights on the two sides: either choice would give
-            somebody rights that nobody has granted."""
+        Raises: AccessRefused, if a user or role exists on both sides with different rights. Choosing either
+        side could give a user rights that no administrator intended."""
         differing = [
             f"role {name}"
             for name, grants in backup.roles.items()
@@ -164,13 +160,13 @@ class Directory(msgspec.Struct, frozen=True):
         """Raises: AccessRefused, TooLarge."""
         if changed.mode == ON and not changed.admins():
             raise AccessRefused(
-                "nobody with a token would hold 'admin', and so nobody could change users or members: "
-                "make another administrator first"
+                "no user with a token would have the grant 'admin', so users and nodes could no longer be "
+                "changed: create another administrator first"
             )
         size = len(encode(changed))
         if size > BYTES_MAX and size > len(encode(self)):
             raise TooLarge(
-                f"users, roles and tokens together would take {size} bytes, at most {BYTES_MAX} are kept",
+                f"users, roles and tokens together would take {size} bytes, the limit is {BYTES_MAX}",
                 limit="access_bytes_max",
                 max=BYTES_MAX,
                 size=size,
@@ -182,18 +178,21 @@ def check_name(name: str, what: str) -> None:
     if not _NAME.fullmatch(name):
         raise InvalidArgument(
             f"the name of {what} must be 1 to 64 letters, digits, '.', '_', '@' or '-' and begin with "
-            "a letter "
-            f"or digit, got {name!r:.80}"
+            f"a letter or digit, got {name!r:.80}"
         )
 
 
+def _listed(names: Iterable[str]) -> str:
+    return ", ".join(sorted(names)) or "none"
+
+
 def _checked_tokens(user: str, tokens: Mapping[str, str]) -> dict[str, str]:
-    for token_id, held in tokens.items():
+    for token_id, hashed in tokens.items():
         if id_of(f"kv_{token_id}_{'0' * 32}") != token_id or owner_of(token_id) != user:
             raise InvalidArgument(
                 f"the id of a token of {user} must be {user}. and 1 to 16 letters or digits"
             )
-        if not _HASH.fullmatch(held):
+        if not _HASH.fullmatch(hashed):
             raise InvalidArgument(f"token {token_id} must be given by its SHA-256, as 64 hexadecimal digits")
     return dict(tokens)
 

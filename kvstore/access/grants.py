@@ -1,6 +1,7 @@
-"""One grant, and what several allow together.
+"""A single grant, and the combined effect of several.
 
-Keys that the cluster itself keeps belong to its features: no prefix of `read` or `write` covers them.
+Reserved keys (`kvstore.reserved`) are covered only by the grant of their feature, never by a `read` or
+`write` grant.
 """
 
 from __future__ import annotations
@@ -13,13 +14,13 @@ from kvstore.reserved import RESERVED, prefix_end
 
 ADMIN: Final = "admin"
 SCOPED: Final = ("read", "write", "lock", "cache")
-"""Kinds with a prefix of keys or of names, or with the name of a cache."""
+"""Kinds of grant that take a scope: a prefix of keys or of lock names, or the name of a cache."""
 PLAIN: Final = ("limit", "experiment", "gateway", "metrics", ADMIN)
 
-KEPT: Final = tuple(RESERVED)
+RESERVED_PREFIXES: Final = tuple(RESERVED)
 _ANSWERS: Final = b"_gateway/answers/"
-"""What gateways write; the rest below `_gateway/` are tokens."""
-SHOWN_MAX: Final = 200
+"""The only keys that a gateway may write. The other keys below `_gateway/` are its clients' tokens."""
+PRINTABLE_CHARS_MAX: Final = 200
 
 
 class Grant(NamedTuple):
@@ -31,7 +32,7 @@ class Grant(NamedTuple):
 
 
 def parse_grant(text: object, at: str = "a grant") -> Grant:
-    """`read PREFIX`, `lock`, `limit` and so on. Raises: InvalidArgument."""
+    """Parse a grant such as `read PREFIX`, `lock` or `limit`. Raises: InvalidArgument."""
     if isinstance(text, str):
         kind, _, scope = text.strip("\r\n").partition(" ")
         if kind in SCOPED and (kind != "cache" or scope) and scope.isprintable():
@@ -51,8 +52,8 @@ class Rights:
         "_caches",
         "_documents",
         "_features",
-        "_kept_reads",
-        "_kept_writes",
+        "_reserved_reads",
+        "_reserved_writes",
         "_locks",
         "_reads",
         "_writes",
@@ -66,48 +67,51 @@ class Rights:
         self.is_admin = bool(scopes[ADMIN])
         everything: tuple[bytes, ...] = (b"",)
         self._reads, self._writes, self._locks = everything, everything, everything
-        self._kept_reads, self._kept_writes = everything, everything
+        self._reserved_reads, self._reserved_writes = everything, everything
         if not self.is_admin:
             self._reads, self._writes = tuple(scopes["read"]), tuple(scopes["write"])
             self._locks = tuple(scopes["lock"])
             caches = [b"_cached/%b/" % name for name in scopes["cache"]]
-            self._kept_reads = (
+            self._reserved_reads = (
                 *caches,
-                *(kept + prefix for prefix in self._locks for kept in (b"_locks/", b"_elections/")),
+                *(reserved + prefix for prefix in self._locks for reserved in (b"_locks/", b"_elections/")),
                 *(b"_limits/" for _ in scopes["limit"]),
                 *(b"_experiments/" for _ in scopes["experiment"]),
                 *(b"_gateway/" for _ in scopes["gateway"]),
             )
-            self._kept_writes = (*caches, *(_ANSWERS for _ in scopes["gateway"]))
+            self._reserved_writes = (*caches, *(_ANSWERS for _ in scopes["gateway"]))
         self._documents = frozenset(b"_caches/%b" % name for name in scopes["cache"])
-        """Single keys that may be read."""
+        """The keys that define the granted caches. They may be read; unlike prefixes, they must match
+        exactly."""
         self._features = frozenset(kind for kind in PLAIN if scopes[kind])
         self._caches = frozenset(scopes["cache"])
 
     def may_read(self, key: bytes) -> bool:
-        if key[:1] == b"_" and key.startswith(KEPT):
-            return key.startswith(self._kept_reads) or key in self._documents
+        if key[:1] == b"_" and key.startswith(RESERVED_PREFIXES):
+            return key.startswith(self._reserved_reads) or key in self._documents
         return key.startswith(self._reads)
 
     def may_write(self, key: bytes) -> bool:
-        if key[:1] == b"_" and key.startswith(KEPT):
-            return key.startswith(self._kept_writes)
+        if key[:1] == b"_" and key.startswith(RESERVED_PREFIXES):
+            return key.startswith(self._reserved_writes)
         return key.startswith(self._writes)
 
     def may_read_range(self, start: bytes, end: bytes | None) -> bool:
-        """Whether the range lies within one grant; `end` None: to the last key. What of it is `hidden` must
-        be left out."""
-        return _holds(self._kept_reads if _kept_part(start, end) else self._reads, start, end)
+        """Whether a single grant covers the range. An `end` of None means up to the last key. The prefixes
+        that `hidden` returns must still be left out."""
+        return _covers(self._reserved_reads if _is_reserved(start, end) else self._reads, start, end)
 
     def may_write_range(self, start: bytes, end: bytes | None) -> bool:
-        return _holds(self._kept_writes if _kept_part(start, end) else self._writes, start, end)
+        return _covers(self._reserved_writes if _is_reserved(start, end) else self._writes, start, end)
 
     def hidden(self, start: bytes, end: bytes | None) -> tuple[bytes, ...]:
-        """How keys of an allowed range begin that are not part of what was granted, in order."""
-        if self.is_admin or _kept_part(start, end):
+        """The reserved prefixes, in order, that overlap an allowed range but are not covered by its grant."""
+        if self.is_admin or _is_reserved(start, end):
             return ()
         return tuple(
-            kept for kept in KEPT if (end is None or kept < end) and start < (prefix_end(kept) or b"")
+            reserved
+            for reserved in RESERVED_PREFIXES
+            if (end is None or reserved < end) and start < (prefix_end(reserved) or b"")
         )
 
     def may_lock(self, name: bytes) -> bool:
@@ -121,37 +125,37 @@ class Rights:
         return self.is_admin or feature in self._features
 
 
-def _kept_part(start: bytes, end: bytes | None) -> bool:
-    """Whether all of the range belongs to one feature."""
-    return any(_holds((kept,), start, end) for kept in KEPT)
+def _is_reserved(start: bytes, end: bytes | None) -> bool:
+    """Whether the range lies within a single reserved prefix."""
+    return any(_covers((reserved,), start, end) for reserved in RESERVED_PREFIXES)
 
 
-def _holds(prefixes: tuple[bytes, ...], start: bytes, end: bytes | None) -> bool:
+def _covers(prefixes: tuple[bytes, ...], start: bytes, end: bytes | None) -> bool:
     for prefix in prefixes:
         if start.startswith(prefix):
-            behind = prefix_end(prefix)
-            if behind is None or (end is not None and end <= behind):
+            limit = prefix_end(prefix)
+            if limit is None or (end is not None and end <= limit):
                 return True
     return False
 
 
-def needed(kind: str, key: bytes) -> str:
-    """The grant that `read` or `write` of a key needs, for people."""
-    for kept, (feature, *_) in RESERVED.items():
-        if key.startswith(kept):
-            rest = key[len(kept) :]
+def required_grant(kind: str, key: bytes) -> str:
+    """The grant that is required to `read` or `write` the key, for error messages and the audit log."""
+    for reserved, (feature, *_) in RESERVED.items():
+        if key.startswith(reserved):
+            rest = key[len(reserved) :]
             if kind == "write" and feature != "cache" and not key.startswith(_ANSWERS):
                 return ADMIN
             if feature == "cache":
-                return f"cache {shown(rest.partition(b'/')[0])}".rstrip()
-            return f"lock {shown(rest)}".rstrip() if feature == "lock" else feature
-    return f"{kind} {shown(key)}".rstrip()
+                return f"cache {printable(rest.partition(b'/')[0])}".rstrip()
+            return f"lock {printable(rest)}".rstrip() if feature == "lock" else feature
+    return f"{kind} {printable(key)}".rstrip()
 
 
-def shown(key: bytes) -> str:
+def printable(key: bytes) -> str:
     text = key.decode("utf-8", "backslashreplace")
     text = "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
-    return text if len(text) <= SHOWN_MAX else f"{text[:SHOWN_MAX]}..."
+    return text if len(text) <= PRINTABLE_CHARS_MAX else f"{text[:PRINTABLE_CHARS_MAX]}..."
 
 
 EVERYTHING: Final = Rights([Grant(ADMIN)])

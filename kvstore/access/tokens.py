@@ -1,8 +1,8 @@
-"""A token's text, and who a request says that it is from.
+"""The format of a token, and how a request presents it.
 
-A token is `kv_USER.TAG_SECRET`. The cluster keeps its SHA-256 only, under `USER.TAG`. That the text names the
-user costs nothing, and tells whose a request is before anybody has judged it: sessions are a user's also
-while nobody needs a name.
+A token is `kv_USER.TAG_SECRET`. The cluster stores only its SHA-256, under the id `USER.TAG`. Because the
+token contains the user's name, a request can be attributed to a user without verifying the token. That keeps
+sessions separate for each user even while authentication is off.
 """
 
 from __future__ import annotations
@@ -14,28 +14,28 @@ from hashlib import sha256
 from typing import Final
 
 PREFIX: Final = "kv_"
-"""By which programs that look for secrets in files can tell them."""
+"""Lets secret scanners recognize a token in a file."""
 USER: Final = r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}"
 JOIN: Final = "join"
-"""Stands for the user in the token with which one expected node joins."""
+"""Takes the place of the user's name in a join token, with which one expected node joins the cluster."""
 TAG_BYTES: Final = 4
 SECRET_BYTES: Final = 20
 _TOKEN: Final = re.compile(rf"{PREFIX}(({USER})\.[0-9a-z]{{1,16}})_[0-9A-Za-z]{{32,64}}", re.ASCII)
 
 
 def make(user: str, tag: bytes, secret: bytes) -> str:
-    """`tag` and `secret` are random."""
+    """Build a token. The caller must pass random bytes as `tag` and `secret`."""
     return f"{PREFIX}{user}.{tag.hex()}_{secret.hex()}"
 
 
 def id_of(token: str) -> str | None:
-    """`USER.TAG`; None: this is no token."""
+    """The token's id, `USER.TAG`, or None if the text is not a token."""
     match = _TOKEN.fullmatch(token)
     return None if match is None else match[1]
 
 
 def owner_of(token_id: str) -> str:
-    """The user whose token it is."""
+    """The user that a token id belongs to."""
     return token_id.rpartition(".")[0]
 
 
@@ -44,8 +44,8 @@ def hash_of(token: str) -> str:
 
 
 def token_in(authorization: str | None) -> str | None:
-    """The token in such a header: `Bearer TOKEN`, or Basic with the token as password. None: there is none,
-    as where the header is meant for somebody else."""
+    """The token in an Authorization header: `Bearer TOKEN`, or Basic with the token as the password. None if
+    the header holds no token, for example because it is meant for a proxy."""
     if authorization is None:
         return None
     scheme, _, rest = authorization.partition(" ")
@@ -61,6 +61,6 @@ def token_in(authorization: str | None) -> str | None:
 
 
 def claimed_user(authorization: str | None, certificate_name: str) -> str:
-    """Who the request says that it is from; empty: it does not say."""
+    """The user that the credentials claim, without verifying them; empty if there are no credentials."""
     token = token_in(authorization)
     return certificate_name if token is None else owner_of(id_of(token) or "")

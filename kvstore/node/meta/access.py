@@ -1,13 +1,13 @@
-"""Who may do what, as this node knows it: a copy of the cluster's users and roles, and who was judged by it.
+"""Authenticates requests against this node's copy of the cluster's users and roles.
 
-The record in the meta shard is followed with all others (`follower.py`) and is on every node's disk. A token
-that is not in the copy may be a moment old: before it is refused the meta shard is asked, at most ten times a
-second for all who wait. Whoever the copy names needs no such question, also while this node is cut off.
+The copy follows a record of the meta shard (`follower.py`) and is stored on every node's disk. A token that
+the copy lacks may have been created a moment ago, so the node refreshes the copy before it refuses the token:
+at most ten times a second, for all waiting requests together. Users that are in the copy need no refresh, so
+they are authenticated even while this node is cut off.
 """
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from hmac import compare_digest
 from typing import Final
@@ -19,26 +19,25 @@ from kvstore.access.grants import EVERYTHING, NOTHING
 from kvstore.access.tokens import claimed_user, hash_of, token_in
 from kvstore.errors import AccessRefused, Denied, KvError, NotReady, Unauthenticated, Unsupported
 from kvstore.node.features import ACCESS_KEY, Features
-from kvstore.node.meta.audit import NO_CREDENTIALS, Refusals
+from kvstore.node.meta.audit import NO_CREDENTIALS, RefusalLog
 from kvstore.node.meta.cluster_map import JOINING, ClusterMap
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.node.replication.router import Router
 from kvstore.runtime.promises import Promise, sleep
 from kvstore.runtime.protocols import Runtime
+from kvstore.store.kv.ops import Item
 from kvstore.types import META_SHARD, NodeId
 
-log = logging.getLogger(__name__)
-
-ASK_EVERY_S: Final = 0.1
-ASK_S: Final = 2.0
+REFRESH_INTERVAL_S: Final = 0.1
+REFRESH_TIMEOUT_S: Final = 2.0
 IN_FORCE_S: Final = 1.0
-"""Every connected node knows a change within this time."""
+"""Time within which a change of users or roles reaches every connected node."""
 CALLERS_MAX: Final = 20_000
-"""Callers that are remembered; more than connections that a node takes."""
+"""Size of the cache of authenticated callers. It exceeds the number of connections that a node accepts."""
 
 Credentials = tuple[str | None, str, str]
-"""The Authorization header, the common name of the client's certificate, and the address."""
+"""The Authorization header, the common name of the client's certificate, and the client's address."""
 
 
 class Access:
@@ -51,11 +50,11 @@ class Access:
         cluster_map: ClusterMap,
     ) -> None:
         self.is_open = True
-        """Requests need no name, and none is looked at."""
+        """Authentication is off: credentials are neither required nor verified."""
         self.callers: dict[Credentials, Caller] = {}
-        """Who was judged by the present copy."""
+        """Cache of the callers that were authenticated against the current copy."""
         self.directory = EMPTY
-        self.refusals = Refusals(runtime)
+        self.refusals = RefusalLog(runtime)
         self.on_change: list[Callable[[], None]] = []
         self._router = router
         self._runtime = runtime
@@ -63,10 +62,10 @@ class Access:
         self._features = features
         self._map = cluster_map
         self._as_of = -1
-        """Revision of the meta shard that the copy shows; -1: there is no copy yet."""
-        self._asked_at = -ASK_EVERY_S
-        self._question: Promise[None] | None = None
-        """For all who ask until it is sent."""
+        """The revision of the meta shard that the copy reflects; -1 while there is no copy."""
+        self._refreshed_at = -REFRESH_INTERVAL_S
+        self._pending_refresh: Promise[None] | None = None
+        """The refresh that is scheduled but not yet sent. All requests that arrive meanwhile share it."""
         cluster_map.on_change.append(self.follow)
         self.follow()
 
@@ -74,39 +73,42 @@ class Access:
 
     @property
     def is_known(self) -> bool:
-        """Whether names are needed is known without asking. Not so early in a node's first life."""
+        """Whether this node knows if authentication is on. A new node does not, until it has its first
+        copy."""
         return self.is_open or self._as_of >= 0
 
     def follow(self) -> None:
-        """The cluster map or the feature level has changed."""
+        """Update the copy after the cluster map or the feature level has changed."""
         cluster_map = self._map
         if cluster_map.revision and cluster_map.revision >= self._as_of:
-            self._take(cluster_map.access, cluster_map.revision)
+            self._install(cluster_map.access, cluster_map.revision)
         else:
-            self._reopen()
+            self._update_is_open()
 
-    def _take(self, record: bytes, revision: int) -> None:
+    def _install(self, record: bytes, revision: int) -> None:
         was_known, before = self._as_of >= 0, self.directory
         self._as_of = revision
         self.directory = directories.decode(record) if record else EMPTY
-        self._reopen()
+        self._update_is_open()
         if was_known and self.directory == before:
             return
         if self.directory.mode != before.mode:
             self.refusals.clear(is_observed=self.directory.mode == OBSERVE)
         self.callers.clear()
-        for told in self.on_change:
-            told()
+        for callback in self.on_change:
+            callback()
 
-    def _reopen(self) -> None:
-        """Before its feature level there are no users. Above it a node without a copy may not guess."""
+    def _update_is_open(self) -> None:
+        """Below the feature level that introduces users, authentication is always off. From that level on, a
+        node without a copy must assume that authentication is on."""
         is_off = self._as_of >= 0 and self.directory.mode == OFF
         self.is_open = is_off or ACCESS_KEY in self._features.meta_keys
 
-    # ---- who asks --------------------------------------------------------------------------------
+    # ---- authentication --------------------------------------------------------------------------
 
     def caller(self, credentials: Credentials, *, is_final: bool = False) -> Caller | None:
-        """Who that is; None: the meta shard must be asked first. `is_final`: it has been."""
+        """The caller with these credentials, or None if the copy must be refreshed first. With `is_final`,
+        credentials that the copy lacks give an anonymous caller."""
         if self.is_open:
             return UNRESTRICTED
         known = self.callers.get(credentials)
@@ -121,14 +123,14 @@ class Access:
         else:
             user = certificate_name if certificate_name in self.directory.users else None
         if user is None and token is not None and (node := self._joiner(token)) is not None:
-            # Not remembered: it ends with a change of the node's record, not of the users.
+            # Not cached: a join token expires when the node's record changes, which does not clear the cache.
             return Caller(joiner_name(node), NOTHING, self._refuse, address=address)
-        names_somebody = token is not None or bool(certificate_name)
-        if user is None and names_somebody and not is_final:
+        has_credentials = token is not None or bool(certificate_name)
+        if user is None and has_credentials and not is_final:
             return None
         is_observed = self.directory.mode == OBSERVE
-        stranger = EVERYTHING if is_observed else NOTHING
-        rights = stranger if user is None else self.directory.rights_of(user)
+        anonymous = EVERYTHING if is_observed else NOTHING
+        rights = anonymous if user is None else self.directory.rights_of(user)
         found = Caller(
             user or "",
             rights,
@@ -138,7 +140,7 @@ class Access:
             certificate_name=certificate_name,
             is_observed=is_observed,
         )
-        if user is not None or not names_somebody:
+        if user is not None or not has_credentials:
             if len(self.callers) >= CALLERS_MAX:
                 self.callers.clear()
             self.callers[credentials] = found
@@ -146,16 +148,16 @@ class Access:
 
     def _joiner(self, token: str) -> NodeId | None:
         """The node that may join with this token."""
-        shown = hash_of(token)
+        hashed = hash_of(token)
         for node, record in self._map.nodes.items():
-            if record.state == JOINING and compare_digest(record.token_sha256, shown):
+            if record.state == JOINING and compare_digest(record.token_sha256, hashed):
                 return node
         return None
 
     async def introduce(self, credentials: Credentials) -> Caller:
-        """`caller`, after a question to the meta shard if need be.
+        """The caller with these credentials, after a refresh of the copy if necessary.
 
-        Raises: NotReady, if that does not answer."""
+        Raises: NotReady, if the meta shard does not answer."""
         found = self.caller(credentials)
         if found is None:
             try:
@@ -163,21 +165,22 @@ class Access:
             except KvError as error:
                 if self._as_of < 0 or self.directory.mode != OBSERVE:
                     raise NotReady(
-                        "this node does not know who that is, and can't ask the cluster now: "
-                        f"ask another node, or again ({error})",
+                        "this node cannot verify the credentials, because the meta shard does not answer: "
+                        f"retry, or ask another node ({error})",
                         retry_after=1,
                     ) from error
             found = self.caller(credentials, is_final=True)
-            assert found is not None, "the copy is here"
+            assert found is not None, "a refresh leaves a copy"
         return found
 
     def present(self, credentials: Credentials) -> Caller:
-        """Who that is by what is known here, for those who can't wait or were judged before."""
+        """The caller according to the current copy. For requests that must not wait for a refresh, and for
+        checking a long-running request again."""
         found = self.caller(credentials, is_final=True)
         return Caller("", NOTHING, self._refuse) if found is None else found
 
     def _refuse(self, caller: Caller, grant: str) -> None:
-        """Raises: Unauthenticated, Denied; nothing while refusals are only observed."""
+        """Raises: Unauthenticated, Denied. In the mode `observe` the refusal is only logged."""
         if caller.name:
             self.refusals.note(caller, grant)
             if not caller.is_observed:
@@ -187,92 +190,84 @@ class Access:
         if caller.is_observed:
             return
         if token_in(caller.authorization) is not None:
-            raise Unauthenticated(
-                f"the token of {claimed_user(caller.authorization, '')} is not known: it was removed "
-                "or mistyped"
-            )
+            user = claimed_user(caller.authorization, "")
+            raise Unauthenticated(f"the token of {user} is not known: it was removed or mistyped")
         if caller.authorization is not None:
             raise Unauthenticated(
                 "the Authorization header holds no token of this cluster, like 'Bearer kv_...'"
             )
         if caller.certificate_name:
             raise Unauthenticated(
-                f"there is no user {caller.certificate_name!r:.80}, whom the certificate names"
+                f"the certificate is for {caller.certificate_name!r:.80}, but there is no such user"
             )
-        raise Unauthenticated(
-            "this cluster wants to know who asks: send a token as 'Authorization: Bearer kv_...'"
-        )
+        raise Unauthenticated("authentication is required: send a token as 'Authorization: Bearer kv_...'")
 
-    # ---- asking the meta shard -------------------------------------------------------------------
+    # ---- refreshing the copy ---------------------------------------------------------------------
 
     def ask(self) -> Promise[None]:
-        """Take over what the meta shard holds now. Fails with KvError if it does not answer."""
-        if self._question is None:
-            self._question = Promise()
-            wait_s = self._asked_at + ASK_EVERY_S - self._runtime.now()
+        """Read the current record from the meta shard. Fails with KvError if the shard does not answer."""
+        pending = self._pending_refresh
+        if pending is None:
+            pending = self._pending_refresh = Promise()
+            wait_s = self._refreshed_at + REFRESH_INTERVAL_S - self._runtime.now()
             if wait_s > 0:
-                self._runtime.call_later(wait_s, self._send_question)
+                self._runtime.call_later(wait_s, self._send_refresh)
             else:
-                question = self._question
-                self._send_question()
-                return question
-        return self._question
+                self._send_refresh()
+        return pending
 
-    def _send_question(self) -> None:
-        question, self._question = self._question, None
-        assert question is not None, "somebody asks"
-        self._asked_at = self._runtime.now()
+    def _send_refresh(self) -> None:
+        pending, self._pending_refresh = self._pending_refresh, None
+        assert pending is not None, "a refresh is scheduled"
+        self._refreshed_at = self._runtime.now()
 
         def answered(answer: ReadAnswer | None, error: BaseException | None) -> None:
             if answer is None:
                 assert error is not None, "neither answer nor error"
-                question.fail(error)
+                pending.fail(error)
                 return
-            self._hear(answer)
-            question.resolve(None)
+            item = None if answer.value is None else Item(*answer.value)
+            record, revision = (b"", 0) if item is None else (item.value or b"", item.revision)
+            if revision > self._as_of:
+                self._install(record, revision)
+            pending.resolve(None)
 
-        query, deadline = ("get", ACCESS_KEY, None), self._asked_at + ASK_S
+        query, deadline = ("get", ACCESS_KEY, None), self._refreshed_at + REFRESH_TIMEOUT_S
         self._router.read_then(META_SHARD, query, "linearizable", deadline, answered)
-
-    def _hear(self, answer: ReadAnswer) -> None:
-        value, revision = (b"", 0) if answer.value is None else answer.value[:2]
-        if revision > self._as_of:
-            self._take(value, revision)
 
     # ---- changes ---------------------------------------------------------------------------------
 
-    async def change(self, how: Callable[[Directory], Directory], deadline: float) -> Directory:
-        """Replace what the cluster has by what `how` makes of it, which may be called more than once.
+    async def change(self, update: Callable[[Directory], Directory], deadline: float) -> Directory:
+        """Replace the cluster's directory by `update(directory)`. After a conflict `update` is called again.
 
-        Raises: what `how` raises; Unsupported, at an earlier feature level; KvError, if the shard does not
-            answer."""
+        Raises: the errors of `update`; Unsupported, at too low a feature level; KvError, if the meta shard
+        does not answer."""
         self.check_level()
-        made = EMPTY
+        updated = EMPTY
 
-        def wanted(held: bytes | None) -> bytes | None:
-            nonlocal made
-            before = EMPTY if held is None else directories.decode(held)
-            made = how(before)
-            return None if made == before else directories.encode(made)
+        def wanted(stored: bytes | None) -> bytes | None:
+            nonlocal updated
+            before = EMPTY if stored is None else directories.decode(stored)
+            updated = update(before)
+            return None if updated == before else directories.encode(updated)
 
         revision = await self._records.replace(ACCESS_KEY, wanted, deadline)
         if revision > self._as_of:
-            self._take(directories.encode(made), revision)
-        return made
+            self._install(directories.encode(updated), revision)
+        return updated
 
     async def until_in_force(self) -> None:
-        """Wait until the other nodes judge by the last change too."""
+        """Wait until the other nodes enforce the latest change too."""
         await sleep(self._runtime, IN_FORCE_S)
 
     def check_peers(self) -> None:
-        """Whoever passes for a node is trusted wholly. Raises: AccessRefused, if anybody could."""
+        """Peers bypass authorization. Raises: AccessRefused, if some node accepts unauthenticated peers."""
         cluster_map = self._map
         unguarded = [node for node in cluster_map.running() if not cluster_map.nodes[node].guards_peers]
         if unguarded:
             raise AccessRefused(
-                f"{', '.join(unguarded)} would still take anybody from other machines for a node: "
-                "give the cluster "
-                "`tls: peer` without allow_plain first",
+                f"{', '.join(unguarded)} would still accept unauthenticated peers from other machines: "
+                "give the cluster `tls: peer` without allow_plain first",
                 nodes=unguarded,
             )
 
@@ -280,7 +275,6 @@ class Access:
         """Raises: Unsupported."""
         if ACCESS_KEY in self._features.meta_keys:
             raise Unsupported(
-                "users and roles need a later feature level than the cluster's, "
-                f"{self._features.level}: once all "
-                "nodes are renewed, run `kvctl cluster upgrade`"
+                f"users and roles need a later feature level than the cluster's, {self._features.level}: "
+                "once all nodes are upgraded, run `kvctl cluster upgrade`"
             )

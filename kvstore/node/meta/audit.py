@@ -1,7 +1,8 @@
-"""Who was refused what, or would have been: for the log, and for operators who ask.
+"""The audit log, and the counts of refused requests that `GET /v1/auth` shows.
 
-Refusals are equal if user, address and kind of grant are: a program that tries a million keys is one matter.
-The first of them is a line at once, the others are counted and told every `QUIET_S`.
+Refusals with the same user, address and kind of grant form one group, so that a program that tries a million
+keys does not flood the log. A group's first refusal is logged at once, and later ones as a count every
+`QUIET_S`.
 """
 
 from __future__ import annotations
@@ -17,79 +18,72 @@ from kvstore.runtime.protocols import Runtime
 log = logging.getLogger("kvstore.audit")
 
 QUIET_S: Final = 10.0
-KEPT_MAX: Final = 1_000
-"""Kinds of refusals that are told apart; what comes beyond is counted together."""
+GROUPS_MAX: Final = 1_000
+"""Most groups that are counted separately. All further refusals share one group."""
 NO_CREDENTIALS: Final = "a name"
-"""Stands in the place of a grant where a request named nobody."""
+"""Reported in place of the missing grant for an unauthenticated request. Scripts read this value."""
 
 
-def audit(what: str, who: str, where: str, **facts: Any) -> None:
-    """One line of JSON in the log."""
-    line = {"audit": what, "user": who or None, "from": where, **facts}
+def audit(event: str, user: str, address: str, **facts: Any) -> None:
+    """Write one line of JSON to the audit log."""
+    line = {"audit": event, "user": user or None, "from": address, **facts}
     log.info("%s", msgspec.json.encode(line).decode())
 
 
-class Refused(msgspec.Struct):
-    """Equal refusals."""
+class RefusalGroup(msgspec.Struct):
+    """Refusals with the same user, address and kind of grant."""
 
     user: str
-    address: str = msgspec.field(name="from")
+    address: str
     grant: str
-    """Missing at the last of them."""
+    """The grant that the latest of these requests lacked."""
     count: int = 0
-    told: int = 0
-    """So many of them are in the log."""
+    logged: int = 0
+    """How many of the refusals have been logged."""
     is_quiet: bool = False
-    """The log has heard of them a moment ago."""
+    """A line was logged less than `QUIET_S` ago, so further refusals are only counted."""
 
 
-class Refusals:
+class RefusalLog:
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self._found: dict[tuple[str, str, str], Refused] = {}
+        self._groups: dict[tuple[str, str, str], RefusalGroup] = {}
         self._is_observed = False
 
     def clear(self, *, is_observed: bool) -> None:
-        """From here on requests are refused, or only observed."""
-        self._found.clear()
+        """Reset the counts, because the authentication mode has changed."""
+        self._groups.clear()
         self._is_observed = is_observed
 
     def note(self, caller: Caller, grant: str) -> None:
-        key = (
-            caller.name,
-            caller.address,
-            NO_CREDENTIALS if grant == NO_CREDENTIALS else grant.partition(" ")[0],
-        )
-        refused = self._found.get(key)
-        if refused is None:
-            if len(self._found) >= KEPT_MAX:
-                key = ("", "", "")
-            refused = self._found.get(key) or Refused(key[0], key[1], grant)
-        self._found[key] = refused
-        refused.grant = grant
-        refused.count += 1
-        if not refused.is_quiet:
-            self._tell(refused)
+        key = (caller.name, caller.address, grant.partition(" ")[0])
+        if key not in self._groups and len(self._groups) >= GROUPS_MAX:
+            key = ("", "", "")
+        group = self._groups.setdefault(key, RefusalGroup(key[0], key[1], grant))
+        group.grant = grant
+        group.count += 1
+        if not group.is_quiet:
+            self._log(group)
 
-    def _tell(self, refused: Refused) -> None:
+    def _log(self, group: RefusalGroup) -> None:
         audit(
             "would refuse" if self._is_observed else "refused",
-            refused.user,
-            refused.address,
-            missing=refused.grant,
-            count=refused.count - refused.told,
+            group.user,
+            group.address,
+            missing=group.grant,
+            count=group.count - group.logged,
         )
-        refused.told, refused.is_quiet = refused.count, True
-        self._runtime.call_later(QUIET_S, self._listen, refused)
+        group.logged, group.is_quiet = group.count, True
+        self._runtime.call_later(QUIET_S, self._end_quiet, group)
 
-    def _listen(self, refused: Refused) -> None:
-        refused.is_quiet = False
-        if refused.count > refused.told:
-            self._tell(refused)
+    def _end_quiet(self, group: RefusalGroup) -> None:
+        group.is_quiet = False
+        if group.count > group.logged:
+            self._log(group)
 
     def rows(self) -> list[dict[str, Any]]:
-        """The most frequent first."""
-        rows = sorted(self._found.values(), key=lambda each: (-each.count, each.user, each.address))
+        """The groups, the largest first."""
+        rows = sorted(self._groups.values(), key=lambda each: (-each.count, each.user, each.address))
         return [
             {"user": each.user or None, "from": each.address, "missing": each.grant, "count": each.count}
             for each in rows

@@ -48,7 +48,7 @@ def test_a_second_token_takes_the_place_of_the_first_without_a_gap() -> None:
 def test_the_last_administrator_stays(change: object) -> None:
     assert callable(change)
     change(WITH_ADMIN)
-    with pytest.raises(AccessRefused, match="nobody with a token"):
+    with pytest.raises(AccessRefused, match="no user with a token"):
         change(WITH_ADMIN.with_mode(ON))
     change(
         WITH_ADMIN.with_admin("eve", hashes(token_of("eve"))).with_mode(ON) if change is None else WITH_ADMIN

@@ -1,6 +1,6 @@
 import pytest
 
-from kvstore.access.grants import EVERYTHING, KEPT, Grant, Rights, needed, parse_grant
+from kvstore.access.grants import EVERYTHING, RESERVED_PREFIXES, Grant, Rights, parse_grant, required_grant
 from kvstore.errors import InvalidArgument
 
 
@@ -48,12 +48,12 @@ def test_an_empty_prefix_is_all_keys_but_those_that_the_cluster_keeps() -> None:
     some = rights("read", "write")
     assert some.may_read(b"")
     assert some.may_read(b"_mine")
-    for kept in KEPT:
-        assert not some.may_read(kept + b"x")
-        assert not some.may_write(kept + b"x")
-        assert EVERYTHING.may_read(kept + b"x")
+    for reserved in RESERVED_PREFIXES:
+        assert not some.may_read(reserved + b"x")
+        assert not some.may_write(reserved + b"x")
+        assert EVERYTHING.may_read(reserved + b"x")
     assert some.may_read_range(b"", None)
-    assert some.hidden(b"", None) == KEPT
+    assert some.hidden(b"", None) == RESERVED_PREFIXES
     assert some.hidden(b"a", None) == ()
     assert some.hidden(b"_limits/a", b"_m") == (b"_limits/", b"_locks/")
     assert EVERYTHING.hidden(b"", None) == ()
@@ -114,4 +114,4 @@ def test_a_range_of_kept_keys_needs_their_feature() -> None:
     ],
 )
 def test_a_refusal_names_the_grant_that_would_do(kind: str, key: bytes, grant: str) -> None:
-    assert needed(kind, key) == grant
+    assert required_grant(kind, key) == grant

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.access import directory as directories
 from kvstore.access.directory import EMPTY, Directory
-from kvstore.access.grants import KEPT
+from kvstore.access.grants import RESERVED_PREFIXES
 from kvstore.access.tokens import hash_of, id_of
 from kvstore.errors import NoLeader
 from kvstore.node.features import ACCESS_KEY
@@ -219,7 +219,7 @@ def test_changes_are_told_with_who_and_from_where_and_without_secrets(
 def mixed_store(*grants: str) -> ApiNode:
     """Keys of users between those that the cluster keeps, of which there are more than a page."""
     node = secured(ann=list(grants))
-    for kept in KEPT[:1] + KEPT[4:5]:
+    for kept in RESERVED_PREFIXES[:1] + RESERVED_PREFIXES[4:5]:
         for number in range(60):
             key = kept + b"%d" % number
             node.router._apply(
