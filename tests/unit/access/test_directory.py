@@ -92,6 +92,6 @@ def test_a_user_needs_roles_that_exist_and_tokens_of_its_own() -> None:
 def test_the_document_has_a_bound_and_can_shrink_again() -> None:
     held: Directory = EMPTY
     full = Directory(roles={f"r{number}": ("read " + "x" * 1000,) for number in range(BYTES_MAX // 1000)})
-    with pytest.raises(TooLarge, match="are kept"):
+    with pytest.raises(TooLarge, match="the limit is"):
         full.with_role("more", ["read " + "x" * 100_000])
     assert full.without_role("r1").with_role("r2", []) != held
