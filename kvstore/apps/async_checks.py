@@ -7,13 +7,13 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
 from kvstore import forks
-from kvstore.apps.limit_requests import CHECKS_MAX, Check, Outcome, Told, fitting
+from kvstore.apps.limit_requests import CHECKS_MAX, Check, OnOutcome, Outcome, fitting
 from kvstore.errors import Unavailable
 
 HOLD_S: Final = 0.01
 """For so long checks wait for the answer to those before them, to leave together."""
 
-Send = Callable[[list[Check], Told], Awaitable[None]]
+Send = Callable[[list[Check], OnOutcome], Awaitable[None]]
 """Sends checks in one request, and tells the outcome of each as soon as it is known."""
 
 
@@ -62,18 +62,18 @@ class AsyncChecks(forks.PerProcess):
             task.add_done_callback(self._tasks.discard)
 
     async def _carry(self, leaving: list[tuple[Check, asyncio.Future[Outcome | Exception]]]) -> None:
-        def told(number: int, outcome: Outcome | Exception) -> None:
+        def on_outcome(number: int, outcome: Outcome | Exception) -> None:
             waiter = leaving[number][1]
             if not waiter.done():
                 waiter.set_result(outcome)
 
         error: Exception = Unavailable("no verdict in time")
         try:
-            await self._send([check for check, _ in leaving], told)
+            await self._send([check for check, _ in leaving], on_outcome)
         except Exception as failure:  # noqa: BLE001 - the callers raise it, and take only a KvError for an outage
             error = failure
         finally:
             for number in range(len(leaving)):
-                told(number, error)
+                on_outcome(number, error)
             self._busy_count -= 1
             self._leave()

@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.apps.async_checks import AsyncChecks
 from kvstore.apps.contact import ELECTION_S, SILENCE_S, ask
-from kvstore.apps.following import AsyncFollowing, Copy
-from kvstore.apps.limit_requests import Check, Told, packed
+from kvstore.apps.following import AsyncBackgroundWatch, WatchCallbacks
+from kvstore.apps.limit_requests import Check, OnOutcome, packed
 from kvstore.apps.policy_copy import PREFIX
-from kvstore.apps.shared_limits import Asked, Holding, Own, SharedLimits, check_cost
+from kvstore.apps.shared_limits import Own, Prefetch, RequestKind, SharedLimits, check_cost
 from kvstore.apps.verdict import Verdict
 from kvstore.client.aio.client import AsyncClient
 from kvstore.client.aio.driver import event
 from kvstore.client.clock import claim_s
-from kvstore.client.plan import Call
+from kvstore.client.plan import ApiCall
 from kvstore.errors import KvError, NotApplied
 
 if TYPE_CHECKING:
@@ -43,8 +43,8 @@ class AsyncLimiter:
         self._driver = kv._driver
         self._checks = AsyncChecks(self._send)
         self._forked()
-        copy = Copy(self._take_change, self._forked, self._cut)
-        self._following = AsyncFollowing(kv, copy, prefix=PREFIX, snapshot=True)
+        copy = WatchCallbacks(self._take_change, self._forked, self._cut)
+        self._following = AsyncBackgroundWatch(kv, copy, prefix=PREFIX, snapshot=True)
 
     def _forked(self) -> None:
         """A child holds nothing in advance: what its parent took is the parent's."""
@@ -69,7 +69,7 @@ class AsyncLimiter:
     @property
     def is_in_contact(self) -> bool:
         """False if the cluster gave no verdict on the last check that was sent to it."""
-        return self._limits.contact.is_well
+        return self._limits.contact.is_healthy
 
     async def close(self) -> None:
         """End what goes on in the background. The client stays open."""
@@ -110,15 +110,15 @@ class AsyncLimiter:
         self._following.start()
         if not self._has_policies.is_set():
             await self._wait_for_policies()
-        asked = self._limits.asked((user, key, ip, endpoint, tier), own)
+        kind = self._limits.kind_of((user, key, ip, endpoint, tier), own)
         if cost != 1 or type(cost) is not int:
             check_cost(cost)
-        verdict = self._limits.judge_here(asked, cost)
+        verdict = self._limits.decide_locally(kind, cost)
         if verdict is None:
-            return await self._ask(asked, cost, self._driver.limit(timeout))
+            return await self._ask(kind, cost, self._driver.limit(timeout))
         if self._limits.is_low:
-            self._take_soon(asked)
-            if any(each.is_asking for each in asked.holdings):
+            self._prefetch_soon(kind)
+            if any(each.is_asking for each in kind.prefetches):
                 # A program that waits for nothing else would never let the answer in.
                 await asyncio.sleep(0)
         return verdict
@@ -137,32 +137,32 @@ class AsyncLimiter:
         self._following.check()
         if not self._has_policies.is_set():
             return None
-        asked = self._limits.asked((user, key, ip, endpoint, tier), own)
-        verdict = self._limits.judge_here(asked, 1)
+        kind = self._limits.kind_of((user, key, ip, endpoint, tier), own)
+        verdict = self._limits.decide_locally(kind, 1)
         if self._limits.is_low:
-            self._take_soon(asked)
+            self._prefetch_soon(kind)
         return verdict
 
-    async def _ask(self, asked: Asked, cost: int, limit_s: float) -> Verdict:
+    async def _ask(self, kind: RequestKind, cost: int, limit_s: float) -> Verdict:
         if not self._limits.contact.may_ask(asyncio.get_running_loop().time()):
-            return self._limits.judge_alone(asked, cost)
-        takes = self._limits.takes(asked)
-        for holding, call in takes:
-            await self._take(holding, call)
-        if takes and (verdict := self._limits.judge_here(asked, cost)):
+            return self._limits.decide_in_outage(kind, cost)
+        prefetch_calls = self._limits.prefetch_calls(kind)
+        for held, call in prefetch_calls:
+            await self._prefetch(held, call)
+        if prefetch_calls and (verdict := self._limits.decide_locally(kind, cost)):
             return verdict
         try:
             async with asyncio.timeout(limit_s):
-                answer = await self._checks.ask(packed({**asked.fields, "cost": cost}))
+                answer = await self._checks.ask(packed({**kind.fields, "cost": cost}))
         except (KvError, TimeoutError) as error:
             if isinstance(error, NotApplied) and not error.retryable:
                 raise
-            return self._limits.judge_alone(asked, cost)
-        return self._limits.settle(asked, cost, answer)
+            return self._limits.decide_in_outage(kind, cost)
+        return self._limits.settle(kind, cost, answer)
 
-    async def _send(self, checks: list[Check], told: Told) -> None:
+    async def _send(self, checks: list[Check], on_outcome: OnOutcome) -> None:
         # Each caller minds its own deadline.
-        plan = ask(self._driver.core, self._limits.contact, checks, told, ELECTION_S, event())
+        plan = ask(self._driver.core, self._limits.contact, checks, on_outcome, ELECTION_S, event())
         await self._driver.drive(plan)
 
     async def _wait_for_policies(self) -> None:
@@ -182,17 +182,19 @@ class AsyncLimiter:
         self._limits.stop_following()
         self._has_policies.set()  # nobody need wait for them
 
-    def _take_soon(self, asked: Asked) -> None:
-        for holding, call in self._limits.takes(asked):
-            task = asyncio.get_running_loop().create_task(self._take(holding, call), name="kvstore-allowance")
+    def _prefetch_soon(self, kind: RequestKind) -> None:
+        for held, call in self._limits.prefetch_calls(kind):
+            task = asyncio.get_running_loop().create_task(
+                self._prefetch(held, call), name="kvstore-allowance"
+            )
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _take(self, holding: Holding, call: Call[Mapping[str, Any]]) -> None:
+    async def _prefetch(self, held: Prefetch, call: ApiCall[Mapping[str, Any]]) -> None:
         answer: Mapping[str, Any] = {}
         asked_ms = self._limits.clock_ms()
         try:
             with suppress(KvError):
                 answer = await self._driver.call_within(call, SILENCE_S)
         finally:
-            self._limits.granted(holding, answer, asked_ms)
+            self._limits.granted(held, answer, asked_ms)

@@ -8,13 +8,13 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from kvstore import forks
-from kvstore.apps.limit_requests import Check, Outcome, Told, fitting
+from kvstore.apps.limit_requests import Check, OnOutcome, Outcome, fitting
 from kvstore.errors import KvError, Unavailable
 
 HOLD_S: Final = 0.01
 """For so long a check waits for the answer to those before it, to leave with others."""
 
-Send = Callable[[list[Check], Told, float], None]
+Send = Callable[[list[Check], OnOutcome, float], None]
 """Sends checks in one request, and tells the outcome of each as soon as it is known. It takes no more than so
 many seconds."""
 
@@ -74,19 +74,19 @@ class BlockingChecks(forks.PerProcess):
         return leaving
 
     def _carry(self, leaving: list[_Waiter]) -> None:
-        def told(number: int, outcome: Outcome) -> None:
+        def on_outcome(number: int, outcome: Outcome) -> None:
             if leaving[number].outcome is None:
                 leaving[number].outcome = outcome
 
         changed = self._changed
         error: KvError = Unavailable("no verdict in time")
         try:
-            self._send([each.check for each in leaving], told, leaving[0].limit_s)
+            self._send([each.check for each in leaving], on_outcome, leaving[0].limit_s)
         except KvError as failure:
             error = failure
         finally:
             with changed:
                 for number in range(len(leaving)):
-                    told(number, error)
+                    on_outcome(number, error)
                 self._busy_count -= 1
                 changed.notify_all()

@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.apps.blocking_checks import BlockingChecks
 from kvstore.apps.contact import SILENCE_S, ask
-from kvstore.apps.following import Copy, Following
-from kvstore.apps.limit_requests import Check, Told, packed
+from kvstore.apps.following import BackgroundWatch, WatchCallbacks
+from kvstore.apps.limit_requests import Check, OnOutcome, packed
 from kvstore.apps.policy_copy import PREFIX
-from kvstore.apps.shared_limits import Asked, Holding, SharedLimits, check_cost
+from kvstore.apps.shared_limits import Prefetch, RequestKind, SharedLimits, check_cost
 from kvstore.apps.verdict import Verdict
 from kvstore.client import Client
 from kvstore.client.blocking.driver import event
 from kvstore.client.clock import claim_s
-from kvstore.client.plan import Call
+from kvstore.client.plan import ApiCall
 from kvstore.errors import KvError, NotApplied
 
 if TYPE_CHECKING:
@@ -41,8 +41,8 @@ class BlockingLimiter:
         self._driver = kv._driver
         self._checks = BlockingChecks(self._send)
         self._forked()
-        copy = Copy(self._take_change, self._forked, self._cut)
-        self._following = Following(kv, copy, prefix=PREFIX, snapshot=True)
+        copy = WatchCallbacks(self._take_change, self._forked, self._cut)
+        self._following = BackgroundWatch(kv, copy, prefix=PREFIX, snapshot=True)
 
     def _forked(self) -> None:
         """A child holds nothing in advance: what its parent took is the parent's."""
@@ -70,37 +70,39 @@ class BlockingLimiter:
             self._wait_for_policies()
         check_cost(cost)
         with self._lock:
-            asked = self._limits.asked((user, key, ip, endpoint, tier))
-            verdict = self._limits.judge_here(asked, cost)
-            takes = self._limits.takes(asked) if verdict is not None and self._limits.is_low else ()
-        for holding, call in takes:  # the others go on meanwhile
-            self._take(holding, call)
-        return verdict or self._ask(asked, cost, self._driver.limit(timeout))
+            kind = self._limits.kind_of((user, key, ip, endpoint, tier))
+            verdict = self._limits.decide_locally(kind, cost)
+            prefetch_calls = (
+                self._limits.prefetch_calls(kind) if verdict is not None and self._limits.is_low else ()
+            )
+        for held, call in prefetch_calls:  # the others go on meanwhile
+            self._prefetch(held, call)
+        return verdict or self._ask(kind, cost, self._driver.limit(timeout))
 
-    def _ask(self, asked: Asked, cost: int, limit_s: float) -> Verdict:
+    def _ask(self, kind: RequestKind, cost: int, limit_s: float) -> Verdict:
         with self._lock:
             if not self._limits.contact.may_ask(time.monotonic()):
-                return self._limits.judge_alone(asked, cost)
-            takes = self._limits.takes(asked)
-        for holding, call in takes:
-            self._take(holding, call)
-        if takes:
+                return self._limits.decide_in_outage(kind, cost)
+            prefetch_calls = self._limits.prefetch_calls(kind)
+        for held, call in prefetch_calls:
+            self._prefetch(held, call)
+        if prefetch_calls:
             with self._lock:
-                verdict = self._limits.judge_here(asked, cost)
+                verdict = self._limits.decide_locally(kind, cost)
             if verdict is not None:
                 return verdict
         try:
-            answer = self._checks.ask(packed({**asked.fields, "cost": cost}), limit_s)
+            answer = self._checks.ask(packed({**kind.fields, "cost": cost}), limit_s)
         except KvError as error:
             if isinstance(error, NotApplied) and not error.retryable:
                 raise
             with self._lock:
-                return self._limits.judge_alone(asked, cost)
+                return self._limits.decide_in_outage(kind, cost)
         with self._lock:
-            return self._limits.settle(asked, cost, answer)
+            return self._limits.settle(kind, cost, answer)
 
-    def _send(self, checks: list[Check], told: Told, limit_s: float) -> None:
-        plan = ask(self._driver.core, self._limits.contact, checks, told, limit_s, event())
+    def _send(self, checks: list[Check], on_outcome: OnOutcome, limit_s: float) -> None:
+        plan = ask(self._driver.core, self._limits.contact, checks, on_outcome, limit_s, event())
         self._driver.drive(plan, is_shared=True)
 
     def _wait_for_policies(self) -> None:
@@ -108,7 +110,7 @@ class BlockingLimiter:
         self._wait_until = self._wait_until or time.monotonic() + SILENCE_S
         self._has_policies.wait(max(0.0, self._wait_until - time.monotonic()))
 
-    def _take(self, holding: Holding, call: Call[Mapping[str, Any]]) -> None:
+    def _prefetch(self, held: Prefetch, call: ApiCall[Mapping[str, Any]]) -> None:
         answer: Mapping[str, Any] = {}
         asked_ms = self._limits.clock_ms()
         try:
@@ -116,7 +118,7 @@ class BlockingLimiter:
                 answer = self._driver.call_within(call, SILENCE_S)
         finally:
             with self._lock:
-                self._limits.granted(holding, answer, asked_ms)
+                self._limits.granted(held, answer, asked_ms)
 
     # The copy of the policies.
 

@@ -9,15 +9,15 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvstore.apps import limit_requests
-from kvstore.apps.limit_requests import Check, Outcome, Told
+from kvstore.apps.limit_requests import Check, OnOutcome, Outcome
 from kvstore.client.exchange import Event, Send
-from kvstore.client.plan import Core, Plan, execute
+from kvstore.client.plan import ClientCore, Plan, execute
 from kvstore.errors import KvError, NotApplied, Unavailable
 
 SILENCE_S: Final = 0.5
 """Who has heard nothing from any node for so long waits no more."""
 ELECTION_S: Final = 2.5
-FAILURES: Final = 5
+OUTAGE_FAILURES: Final = 5
 ASK_GAP_S: Final = 1.0
 
 
@@ -28,20 +28,20 @@ class Contact:
         self._ask_at = 0.0
 
     @property
-    def is_well(self) -> bool:
+    def is_healthy(self) -> bool:
         """The last request had its verdict."""
         return not self._failure_count
 
     def may_ask(self, now: float) -> bool:
         """Whoever is told so must ask, and report."""
-        if self._failure_count < FAILURES:
+        if self._failure_count < OUTAGE_FAILURES:
             return True
         if now < self._ask_at:
             return False
         self._ask_at = now + ASK_GAP_S
         return True
 
-    def patience_s(self, now: float) -> float:
+    def timeout_s(self, now: float) -> float:
         """How long a request that begins now may wait for its verdict."""
         if not self._failure_count:
             return ELECTION_S
@@ -54,15 +54,15 @@ class Contact:
         if not self._failure_count:
             self._failing_since = asked_at
         self._failure_count += 1
-        if self._failure_count >= FAILURES:
+        if self._failure_count >= OUTAGE_FAILURES:
             self._ask_at = max(self._ask_at, now + ASK_GAP_S)
 
 
 def ask(
-    core: Core,
+    core: ClientCore,
     contact: Contact,
     checks: Sequence[Check],
-    told: Told,
+    on_outcome: OnOutcome,
     limit_s: float,
     start: Event,
 ) -> Plan[None]:
@@ -70,13 +70,13 @@ def ask(
     whether there was a verdict. Raises the error of them all if there was none."""
     is_answered = False
 
-    def tell(number: int, outcome: Outcome) -> None:
+    def note_outcome(number: int, outcome: Outcome) -> None:
         nonlocal is_answered
         is_answered = True
-        told(number, outcome)
+        on_outcome(number, outcome)
 
-    call = limit_requests.check(checks, tell, attempt_s_max=SILENCE_S)
-    plan = execute(core, call, min(limit_s, contact.patience_s(start.now)), start)
+    call = limit_requests.check(checks, note_outcome, attempt_s_max=SILENCE_S)
+    plan = execute(core, call, min(limit_s, contact.timeout_s(start.now)), start)
     now = heard_at = start.now
     try:
         effect = next(plan)

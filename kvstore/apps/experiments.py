@@ -14,7 +14,7 @@ from copy import copy
 from types import CoroutineType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
-from kvstore.apps.following import AsyncFollowing, Copy, Following, is_refusal
+from kvstore.apps.following import AsyncBackgroundWatch, BackgroundWatch, WatchCallbacks, is_refusal
 from kvstore.client import Delete, Expire, Put, Resynced, arguments
 from kvstore.errors import InvalidArgument, KvError, Unavailable
 from kvstore.experiments.document import parse_definition
@@ -62,7 +62,7 @@ class _Copy(Generic[E]):
         self._error: KvError | None = None
         self._on_exposure = on_exposure
         self._experiments: dict[str, Experiment | None] = {}
-        self.callbacks = Copy(self.take, self.forked, self.cut)
+        self.callbacks = WatchCallbacks(self.take, self.forked, self.cut)
 
     def cut(self, error: KvError) -> None:
         self._error = error
@@ -115,21 +115,21 @@ class _Copy(Generic[E]):
             return UNKNOWN
         variant = experiment.assign(user, attributes)
         if self._on_exposure is not None and variant.is_exposed:
-            self._on_exposure(Exposure(name, user, _own(variant)))
-        return _own(variant)
+            self._on_exposure(Exposure(name, user, _private_copy(variant)))
+        return _private_copy(variant)
 
 
-def _own(variant: Variant) -> Variant:
+def _private_copy(variant: Variant) -> Variant:
     """The variant with a value that its receiver may change."""
     if isinstance(variant.value, dict | list):
-        return Variant(variant.name, _copied(variant.value), variant.reason)
+        return Variant(variant.name, _deep_copy(variant.value), variant.reason)
     return variant
 
 
-def _copied(value: Any) -> Any:
+def _deep_copy(value: Any) -> Any:
     if type(value) is dict:
-        return {name: _copied(each) for name, each in value.items()}
-    return [_copied(each) for each in value] if type(value) is list else value
+        return {name: _deep_copy(each) for name, each in value.items()}
+    return [_deep_copy(each) for each in value] if type(value) is list else value
 
 
 def _name(key: bytes) -> str:
@@ -156,7 +156,7 @@ class Experiments:
             arguments.synchronous(on_exposure(exposure), "on_exposure", advice)
 
         self._copy = _Copy(None if on_exposure is None else expose, lambda: threading.Event())
-        self._following = Following(kv, self._copy.callbacks, prefix=PREFIX, snapshot=True)
+        self._following = BackgroundWatch(kv, self._copy.callbacks, prefix=PREFIX, snapshot=True)
 
     def __enter__(self) -> Experiments:
         return self
@@ -216,7 +216,7 @@ class AsyncExperiments:
     def __init__(self, kv: AsyncClient, *, on_exposure: OnExposure | None = None) -> None:
         self._on_exposure = on_exposure
         self._copy = _Copy(None if on_exposure is None else self._expose, asyncio.Event)
-        self._following = AsyncFollowing(kv, self._copy.callbacks, prefix=PREFIX, snapshot=True)
+        self._following = AsyncBackgroundWatch(kv, self._copy.callbacks, prefix=PREFIX, snapshot=True)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._exposing = set[Future[Any]]()
 

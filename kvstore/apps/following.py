@@ -21,7 +21,7 @@ PAUSE_S: Final = 1.0
 log = logging.getLogger(__name__)
 
 
-class Copy(NamedTuple):
+class WatchCallbacks(NamedTuple):
     """How a watch keeps something in memory current."""
 
     take: Callable[[Change], None]
@@ -33,8 +33,8 @@ class Copy(NamedTuple):
     """A watch has begun: no change after that is missed, but any before it may have been."""
 
 
-class _Following(forks.PerProcess):
-    def __init__(self, copy: Copy, watch: dict[str, Any]) -> None:
+class _BaseWatch(forks.PerProcess):
+    def __init__(self, copy: WatchCallbacks, watch: dict[str, Any]) -> None:
         super().__init__()
         self._copy = copy
         self._options = watch
@@ -51,11 +51,11 @@ class _Following(forks.PerProcess):
         self._copy.cut(error)
 
 
-class Following(_Following):
+class BackgroundWatch(_BaseWatch):
     """Hands the changes of `kv.watch(**watch)` to a copy, until it or the client is closed. Call `start`
     before each use of the copy: that is where a forked child notices that it needs a watch of its own."""
 
-    def __init__(self, kv: Client, copy: Copy, **watch: Any) -> None:
+    def __init__(self, kv: Client, copy: WatchCallbacks, **watch: Any) -> None:
         check_client(kv, is_blocking=True)
         super().__init__(copy, watch)
         self._kv = kv
@@ -111,10 +111,10 @@ class Following(_Following):
                     self._end.wait(PAUSE_S)
 
 
-class AsyncFollowing(_Following):
+class AsyncBackgroundWatch(_BaseWatch):
     """The same for an AsyncClient."""
 
-    def __init__(self, kv: AsyncClient, copy: Copy, **watch: Any) -> None:
+    def __init__(self, kv: AsyncClient, copy: WatchCallbacks, **watch: Any) -> None:
         check_client(kv, is_blocking=False)
         super().__init__(copy, watch)
         self._kv = kv

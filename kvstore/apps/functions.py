@@ -75,7 +75,7 @@ def key_of(name: str, args: tuple[Any, ...], keywords: dict[str, Any]) -> str:
     return key if len(key) <= KEY_CHARS_MAX else hashlib.sha256(key.encode()).hexdigest()
 
 
-class Names:
+class FunctionNames:
     """The names of the functions of one shared cache.
 
     A function at the top of a module has its qualified name. Closures, lambdas and bound methods share that
@@ -114,10 +114,10 @@ class Names:
             if len(self._objects) >= CLOSURES_MAX:
                 raise TypeError(f"this cache has {CLOSURES_MAX} closures without a name: {_ADVICE}")
             if warns:
-                told = (
+                message = (
                     "%s uses a %s, which cannot be compared with that of another process: if they differ, %s"
                 )
-                log.warning(told, name.partition("#")[0], type(objects[0]).__name__, _ADVICE)
+                log.warning(message, name.partition("#")[0], type(objects[0]).__name__, _ADVICE)
             self._objects.setdefault(name, objects)
         return list(map(id, self._objects.get(name, ()))) == list(map(id, objects))
 

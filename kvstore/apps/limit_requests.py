@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NewType
 
 from kvstore.client import codec
+from kvstore.client.api_calls import ACCEPT_MSGPACK
 from kvstore.client.codec import Garbled
 from kvstore.client.exchange import Reply
-from kvstore.client.operations import ACCEPT_MSGPACK
-from kvstore.client.plan import Call, Kind, is_session_unknown
+from kvstore.client.plan import ApiCall, Kind, is_session_unknown
 from kvstore.errors import KvError, OutcomeUnknown
 
 CHECKS_MAX: Final = 1000
@@ -21,7 +21,7 @@ Check = NewType("Check", bytes)
 
 Outcome = Mapping[str, Any] | KvError
 """The verdict of one check, or why there is none."""
-Told = Callable[[int, Outcome], None]
+OnOutcome = Callable[[int, Outcome], None]
 """Takes the number of a check and its outcome, once or several times; the first counts."""
 
 _CHECKS: Final = codec.pack("checks").join((b"\x81", b"\xdd"))
@@ -44,7 +44,9 @@ def fitting(checks: Iterable[Check]) -> int:
     return count
 
 
-def check(checks: Sequence[Check], told: Told, attempt_s_max: float | None = None) -> Call[list[Outcome]]:
+def check(
+    checks: Sequence[Check], on_outcome: OnOutcome, attempt_s_max: float | None = None
+) -> ApiCall[list[Outcome]]:
     """Charge each check apart. All attempts have one identity, so what was judged keeps its verdict."""
 
     def decode(reply: Reply) -> list[Outcome]:
@@ -53,39 +55,41 @@ def check(checks: Sequence[Check], told: Told, attempt_s_max: float | None = Non
             raise Garbled(f"expected {len(checks)} results")
         return [_outcome(each) for each in results]
 
-    return Call(
+    return ApiCall(
         Kind.WRITE,
         "POST",
         "/v1/limits/check",
         decode,
         body=_CHECKS + len(checks).to_bytes(4, "big") + b"".join(checks),
         headers=_MSGPACK,
-        parts=_Checks(told),
+        parts=_Checks(on_outcome),
         attempt_s_max=attempt_s_max,
     )
 
 
-def peek(check: Mapping[str, Any]) -> Call[Mapping[str, Any]]:
+def peek(check: Mapping[str, Any]) -> ApiCall[Mapping[str, Any]]:
     """Judge a check without a charge."""
     return _request(Kind.READ, "peek", check)
 
 
-def reset(name: str, subject: str) -> Call[Mapping[str, Any]]:
+def reset(name: str, subject: str) -> ApiCall[Mapping[str, Any]]:
     """Forget what a subject has spent of a limit that checks bring themselves."""
     return _request(Kind.REPEATABLE, "reset", {"name": name, "subject": subject})
 
 
 def take(
     policy: str, caller: Mapping[str, Any], wanted: int, unused: int, at_ms: int
-) -> Call[Mapping[str, Any]]:
+) -> ApiCall[Mapping[str, Any]]:
     """Charge one policy for up to `wanted` requests of this caller, to spend them unasked, and give back
     what is `unused` of those that were taken at `at_ms`."""
     body = {**caller, "policy": policy, "wanted": wanted, "unused": unused, "at_ms": at_ms}
     return _request(Kind.WRITE, "allowances", body)
 
 
-def _request(kind: Kind, route: str, body: Mapping[str, Any]) -> Call[Mapping[str, Any]]:
-    return Call(kind, "POST", f"/v1/limits/{route}", codec.document, body=codec.pack(body), headers=_MSGPACK)
+def _request(kind: Kind, route: str, body: Mapping[str, Any]) -> ApiCall[Mapping[str, Any]]:
+    return ApiCall(
+        kind, "POST", f"/v1/limits/{route}", codec.document, body=codec.pack(body), headers=_MSGPACK
+    )
 
 
 def _outcome(found: Any) -> Outcome:
@@ -100,15 +104,15 @@ def _outcome(found: Any) -> Outcome:
 class _Checks:
     """Which checks of one request are settled over its attempts (plan.Parts)."""
 
-    def __init__(self, told: Told) -> None:
-        self._told = told
+    def __init__(self, on_outcome: OnOutcome) -> None:
+        self._on_outcome = on_outcome
 
     def merge(self, earlier: list[Outcome] | None, later: list[Outcome]) -> list[Outcome]:
         if earlier is not None:
             later = [new if _is_open(old) else old for old, new in zip(earlier, later, strict=True)]
         for number, outcome in enumerate(later):
             if not _is_open(outcome):
-                self._told(number, outcome)
+                self._on_outcome(number, outcome)
         return later
 
     def unsettled(self, result: list[Outcome]) -> KvError | None:

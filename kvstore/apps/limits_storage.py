@@ -22,7 +22,7 @@ from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Sto
 from kvstore.apps import limit_requests
 from kvstore.apps.async_checks import AsyncChecks
 from kvstore.apps.blocking_checks import BlockingChecks
-from kvstore.apps.limit_requests import Check, Told, packed
+from kvstore.apps.limit_requests import Check, OnOutcome, packed
 from kvstore.client import AsyncClient, Client
 from kvstore.errors import InvalidArgument, KvError
 from kvstore.limiter.limit import RATE_MAX
@@ -158,8 +158,8 @@ class KvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         self._driver = self._kv._driver
         self._checks = BlockingChecks(self._send)
 
-    def _send(self, checks: list[Check], told: Told, limit_s: float) -> None:
-        self._driver.call_within(limit_requests.check(checks, told), limit_s)
+    def _send(self, checks: list[Check], on_outcome: OnOutcome, limit_s: float) -> None:
+        self._driver.call_within(limit_requests.check(checks, on_outcome), limit_s)
 
     def _charge(self, limit: Fields, cost: int) -> Fields:
         return self._checks.ask(packed(_check(limit, cost)), self._driver.timeout_s)
@@ -229,8 +229,8 @@ class _OfLoop:
         self.checks = AsyncChecks(self._send)
         self.lifetime = _open_with_loop(kv)
 
-    async def _send(self, checks: list[Check], told: Told) -> None:
-        await self.driver.call(limit_requests.check(checks, told), None)
+    async def _send(self, checks: list[Check], on_outcome: OnOutcome) -> None:
+        await self.driver.call(limit_requests.check(checks, on_outcome), None)
 
 
 async def _open_with_loop(kv: AsyncClient) -> AsyncGenerator[None, None]:

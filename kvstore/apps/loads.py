@@ -53,18 +53,18 @@ class Loads(forks.PerProcess, Generic[K, V]):
 
     def _reset(self) -> None:
         # Values may have finalizers that come back to their cache.
-        self._alone = threading.RLock()
+        self._lock = threading.RLock()
         self._loads: dict[K, _Load[V]] = {}
 
     def _on_fork(self) -> None:
         """The threads that were loading have stayed with the parent."""
         self._reset()
-        self._forked(self._alone)
+        self._forked(self._lock)
 
     @property
     def lock(self) -> threading.RLock:
         self._notice_fork()
-        return self._alone
+        return self._lock
 
     def forget(self, key: K) -> None:
         """What is being loaded is out of date: it will not be kept, and who comes from now on loads anew."""
@@ -79,7 +79,7 @@ class Loads(forks.PerProcess, Generic[K, V]):
             if not isinstance(found, _Load):
                 return found
             if is_mine:
-                with self._telling(key, found):
+                with self._reporting_failure(key, found):
                     value = load(key)
                     self._end(key, found, value)
                 return value
@@ -93,7 +93,7 @@ class Loads(forks.PerProcess, Generic[K, V]):
             if not isinstance(found, _Load):
                 return found
             if is_mine:
-                with self._telling(key, found):
+                with self._reporting_failure(key, found):
                     value = await load(key)
                     self._end(key, found, value)
                 return value
@@ -123,7 +123,7 @@ class Loads(forks.PerProcess, Generic[K, V]):
         load.set_result((value,))
 
     @contextmanager
-    def _telling(self, key: K, load: _Load[V]) -> Iterator[None]:
+    def _reporting_failure(self, key: K, load: _Load[V]) -> Iterator[None]:
         """Whatever ends a load without a value, those who wait are told."""
         try:
             yield

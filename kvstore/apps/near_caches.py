@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Final, TypeVar, overload
 
 from kvstore.apps.caches import Cache
-from kvstore.apps.following import AsyncFollowing, Copy, Following
+from kvstore.apps.following import AsyncBackgroundWatch, BackgroundWatch, WatchCallbacks
 from kvstore.apps.loads import ABSENT, Absent
 from kvstore.apps.store_loads import loads_of
 from kvstore.client import Client, Delete, Expire, Put, arguments
@@ -45,7 +45,7 @@ class _Copies:
         self._capacity = capacity
         self._outage_s = arguments.seconds(outage, "outage", may_be_zero=True, may_be_endless=True)
         self.forked()
-        self.callbacks = Copy(self.take, self.forked, begun=self.begun)
+        self.callbacks = WatchCallbacks(self.take, self.forked, begun=self.begun)
 
     def forked(self) -> None:
         """The watch is the parent's, and its threads may have held locks."""
@@ -121,7 +121,7 @@ class NearCache:
     ) -> None:
         self._kv = kv
         self._copies = _Copies(prefix, capacity, outage)
-        self._following = Following(
+        self._following = BackgroundWatch(
             kv, self._copies.callbacks, prefix=self._copies.prefix, progress=True, resync=False
         )
         self._loads = loads_of(kv)
@@ -216,7 +216,7 @@ class AsyncNearCache:
     ) -> None:
         self._kv = kv
         self._copies = _Copies(prefix, capacity, outage)
-        self._following = AsyncFollowing(
+        self._following = AsyncBackgroundWatch(
             kv, self._copies.callbacks, prefix=self._copies.prefix, progress=True, resync=False
         )
         self._loads = loads_of(kv)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, overload
 
 from kvstore.apps.following import check_client
-from kvstore.apps.functions import FunctionCall, Names, key_of
+from kvstore.apps.functions import FunctionCall, FunctionNames, key_of
 from kvstore.apps.store_loads import loads_of
 from kvstore.client import arguments, cached, op
 from kvstore.client.op import Operation
@@ -121,7 +121,9 @@ class _Shared:
         self._cache = (name, replicated)
         # Of the client, since a program may well make several objects for one cache.
         self._loads = loads_of(kv)
-        self._names: Names = kv._driver.attached.setdefault((Names, self._cache), Names())
+        self._names: FunctionNames = kv._driver.attached.setdefault(
+            (FunctionNames, self._cache), FunctionNames()
+        )
 
     def _load_key(self, key: str | bytes) -> Hashable:
         return self._cache, arguments.octets(key, "key")

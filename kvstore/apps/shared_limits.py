@@ -15,7 +15,7 @@ from kvstore.apps.policy_copy import PolicyCopy
 from kvstore.apps.verdict import Verdict
 from kvstore.client import arguments
 from kvstore.client.changes import Change
-from kvstore.client.plan import Call
+from kvstore.client.plan import ApiCall
 from kvstore.errors import InvalidArgument, Unavailable
 from kvstore.limiter import algorithms
 from kvstore.limiter.allowance import Allowance, life_ms, outstanding_limit
@@ -28,15 +28,15 @@ from kvstore.limiter.subject import caller
 
 KINDS_MAX: Final = 20_000
 """Kinds of requests remembered, and subjects whose allowances are held."""
-ALONE_BYTES_MAX: Final = 16 << 20
+OUTAGE_BYTES_MAX: Final = 16 << 20
 """For the counters of one policy while the cluster cannot be asked."""
 
 _OWN: Final = ""
 """Where the counters are of limits that checks bring themselves. No policy has this name."""
-TAKE_MIN: Final = 20
+PREFETCH_MIN: Final = 20
 """Less is not taken in advance: it costs a request of its own, while checks share theirs."""
 
-Who = tuple[str | None, str | None, str | None, str | None, str | None]
+Identities = tuple[str | None, str | None, str | None, str | None, str | None]
 """user, key, ip, endpoint, tier"""
 Own = tuple[OwnLimit, ...]
 _IDENTITIES: Final = ("user", "key", "ip", "endpoint", "tier")
@@ -73,7 +73,7 @@ class Recent(Generic[K, V]):
         self._now, self._before = {}, {}
 
 
-class Holding:
+class Prefetch:
     """What this process holds in advance for one subject of a policy."""
 
     __slots__ = ("allowance", "at_ms", "is_asking", "match", "next_ms", "unused", "unused_ms")
@@ -109,18 +109,18 @@ class Holding:
 
     def wanted(self, now_ms: int) -> int:
         count = self.allowance.wanted(now_ms) if self.allowance.is_low else 0
-        return count if count >= TAKE_MIN else 0
+        return count if count >= PREFETCH_MIN else 0
 
 
-class Asked:
+class RequestKind:
     """Requests that are alike: the same caller, endpoint and tier."""
 
-    __slots__ = ("fields", "holdings", "last", "matches")
+    __slots__ = ("fields", "last", "matches", "prefetches")
 
-    def __init__(self, fields: dict[str, Any], matches: list[Match], holdings: list[Holding]) -> None:
+    def __init__(self, fields: dict[str, Any], matches: list[Match], prefetches: list[Prefetch]) -> None:
         self.fields = fields
         self.matches = matches
-        self.holdings = holdings
+        self.prefetches = prefetches
         """One for each match, or none if one of them has to be exact."""
         self.last = Verdict(True)
         """What the cluster said last when it allowed one."""
@@ -132,12 +132,12 @@ class SharedLimits:
         self.contact = Contact()
         self._policies = PolicyCopy()
         self._clock_s = clock_s
-        self._asked: Recent[tuple[Who, Own], Asked] = Recent(KINDS_MAX)
-        self._holdings: Recent[tuple[str, str], Holding] = Recent(KINDS_MAX)
-        self._alone: dict[str, Counters] = {}
+        self._kinds: Recent[tuple[Identities, Own], RequestKind] = Recent(KINDS_MAX)
+        self._prefetches: Recent[tuple[str, str], Prefetch] = Recent(KINDS_MAX)
+        self._outage_counters: dict[str, Counters] = {}
         self.is_low = False
-        """Something held in advance is nearly used up: `takes` had better be asked while it lasts."""
-        self._alone_ms: int | None = None
+        """An allowance is nearly used up: call `prefetch_calls` before it runs out."""
+        self._outage_ms: int | None = None
         """When a request was last judged here because the cluster did not answer."""
 
     def clock_ms(self) -> int:
@@ -146,108 +146,112 @@ class SharedLimits:
     def learn(self, change: Change) -> None:
         """Take over a change of the policies."""
         self._policies.learn(change)
-        self._asked.clear()
-        self._holdings.clear()
-        for name in self._alone.keys() - self._policies.rules.keys() - {_OWN}:
-            del self._alone[name]
+        self._kinds.clear()
+        self._prefetches.clear()
+        for name in self._outage_counters.keys() - self._policies.rules.keys() - {_OWN}:
+            del self._outage_counters[name]
 
     def stop_following(self) -> None:
         """Changes of the policies arrive no more, so the cluster has to judge each request."""
         self._policies.is_followed = False
-        self._asked.clear()
+        self._kinds.clear()
 
     # Before the cluster is asked.
 
-    def asked(self, who: Who, own: Own = ()) -> Asked:
+    def kind_of(self, identities: Identities, own: Own = ()) -> RequestKind:
         """Raises InvalidArgument and TypeError for what names nobody."""
-        found = self._asked.get((who, own))
+        found = self._kinds.get((identities, own))
         if found is None:
-            found = self._new(who, own)
-            self._asked.put((who, own), found)
+            found = self._new(identities, own)
+            self._kinds.put((identities, own), found)
         return found
 
-    def _new(self, who: Who, own: Own) -> Asked:
-        for name, value in zip(_IDENTITIES, who, strict=True):
+    def _new(self, identities: Identities, own: Own) -> RequestKind:
+        for name, value in zip(_IDENTITIES, identities, strict=True):
             if value is not None:
                 arguments.octets(arguments.text(value, name), name)
-        whom = caller(*who)
-        fields: dict[str, Any] = {name: value for name, value in zip(_IDENTITIES, who, strict=True) if value}
-        if whom.key is not None:
-            fields["key"] = whom.key
-        found = matches(self._policies.rules.values(), whom)
+        sender = caller(*identities)
+        fields: dict[str, Any] = {
+            name: value for name, value in zip(_IDENTITIES, identities, strict=True) if value
+        }
+        if sender.key is not None:
+            fields["key"] = sender.key
+        found = matches(self._policies.rules.values(), sender)
         if own:
             fields["limits"] = [_document_of(each) for each in own]
             found += [Match(each.name, each.subject, each.limit, is_own=True) for each in own]
-            return Asked(fields, found, [])
-        holdings = [self._holding(each) for each in found] if self._policies.is_understood else []
-        return Asked(fields, found, [each for each in holdings if each] if all(holdings) else [])
+            return RequestKind(fields, found, [])
+        prefetches = [self._prefetch_for(each) for each in found] if self._policies.is_understood else []
+        return RequestKind(fields, found, [each for each in prefetches if each] if all(prefetches) else [])
 
-    def _holding(self, match: Match) -> Holding | None:
+    def _prefetch_for(self, match: Match) -> Prefetch | None:
         """None: this policy is exact."""
         prefetch = self._policies.rules[match.policy].policy.prefetch
         if outstanding_limit(match.limit, prefetch) is None:
             return None
-        holding = self._holdings.get((match.policy, match.subject))
-        if holding is None:
-            holding = Holding(match, prefetch)
-            self._holdings.put((match.policy, match.subject), holding)
-        return holding
+        held = self._prefetches.get((match.policy, match.subject))
+        if held is None:
+            held = Prefetch(match, prefetch)
+            self._prefetches.put((match.policy, match.subject), held)
+        return held
 
-    def judge_here(self, asked: Asked, cost: int) -> Verdict | None:
+    def decide_locally(self, kind: RequestKind, cost: int) -> Verdict | None:
         """The verdict if it takes no question: nothing counts the request, it was paid for in advance, or
         what passed in an outage leaves no room for it."""
-        if self._alone_ms is not None:
+        if self._outage_ms is not None:
             # Before anything is charged for it. A cost that can never pass is for the cluster to report.
-            possible = [each for each in self._since_outage(asked) if cost <= each.limit.capacity]
-            verdict = self._look_locally(possible, cost)
+            possible = [each for each in self._since_outage(kind) if cost <= each.limit.capacity]
+            verdict = self._peek_counters(possible, cost)
             if not verdict.allowed:
                 return verdict
-        if not asked.holdings:
-            is_free = not asked.matches and self._policies.is_understood
-            return asked.last if is_free else None
+        if not kind.prefetches:
+            is_free = not kind.matches and self._policies.is_understood
+            return kind.last if is_free else None
         short = []
-        for each in asked.holdings:
+        for each in kind.prefetches:
             if not each.spend(cost, self.clock_ms):
                 short.append(each)
             elif each.allowance.is_low:
                 self.is_low = True
         if not short:
-            return asked.last if self._alone_ms is None else self._as_before(asked, cost) or asked.last
-        for each in asked.holdings:
+            return (
+                kind.last if self._outage_ms is None else self._charge_after_outage(kind, cost) or kind.last
+            )
+        for each in kind.prefetches:
             if each not in short:
                 each.allowance.left += cost
         return None
 
-    def takes(self, asked: Asked) -> list[tuple[Holding, Call[Mapping[str, Any]]]]:
+    def prefetch_calls(self, kind: RequestKind) -> list[tuple[Prefetch, ApiCall[Mapping[str, Any]]]]:
         """What is to be taken in advance or given back now. `granted` is to be called for each."""
         self.is_low = False
-        if not self.contact.is_well:  # a check has to show first that the cluster is back
+        if not self.contact.is_healthy:  # a check has to show first that the cluster is back
             return []
         now_ms = self.clock_ms()
         found = []
-        for each in asked.holdings:
+        for each in kind.prefetches:
             count = each.wanted(now_ms)
             if (count or each.unused) and not each.is_asking and now_ms >= each.next_ms:
                 each.is_asking = True
                 unused, each.unused = each.unused, 0
-                found.append((each, take(each.match.policy, asked.fields, count, unused, each.unused_ms)))
+                found.append((each, take(each.match.policy, kind.fields, count, unused, each.unused_ms)))
         return found
 
-    def granted(self, holding: Holding, answer: Mapping[str, Any], asked_ms: int) -> None:
+    def granted(self, held: Prefetch, answer: Mapping[str, Any], asked_ms: int) -> None:
         """Hold what the cluster granted; an empty answer is nothing. `asked_ms` is when it was asked, by
         `clock_ms`."""
         count, ttl_ms = int(answer.get("granted", 0)), int(answer.get("ttl_ms", 0))
-        holding.is_asking = False
+        held.is_asking = False
         if count:
-            holding.hold(count, int(answer["at_ms"]), ttl_ms, asked_ms, self.clock_ms())
-        if count < TAKE_MIN:  # nothing is left to be taken: for a while the cluster judges each request
-            holding.next_ms = self.clock_ms() + int(ASK_GAP_S * 1000)
+            held.hold(count, int(answer["at_ms"]), ttl_ms, asked_ms, self.clock_ms())
+        if count < PREFETCH_MIN:  # nothing is left to be taken: for a while the cluster judges each request
+            held.next_ms = self.clock_ms() + int(ASK_GAP_S * 1000)
 
     # After it has answered, or not.
 
-    def settle(self, asked: Asked, cost: int, answer: Mapping[str, Any]) -> Verdict:
+    def settle(self, kind: RequestKind, cost: int, answer: Mapping[str, Any]) -> Verdict:
         """The verdict that the cluster gave."""
-        judged = tuple(self._judged(asked, cost, answer))
+        judged = tuple(self._policy_verdicts(kind, cost, answer))
         is_allowed = bool(answer["allowed"])
         verdict = Verdict(
             is_allowed,
@@ -258,10 +262,12 @@ class SharedLimits:
         )
         if not is_allowed:
             return verdict
-        asked.last = Verdict(True, judged=judged)
-        return self._as_before(asked, cost) or verdict
+        kind.last = Verdict(True, judged=judged)
+        return self._charge_after_outage(kind, cost) or verdict
 
-    def _judged(self, asked: Asked, cost: int, answer: Mapping[str, Any]) -> list[PolicyVerdict]:
+    def _policy_verdicts(
+        self, kind: RequestKind, cost: int, answer: Mapping[str, Any]
+    ) -> list[PolicyVerdict]:
         found = []
         for each in answer.get("limits", ()):
             name, rate, remaining = each["policy"], each["limit"], each["remaining"]
@@ -275,50 +281,57 @@ class SharedLimits:
             found.append(PolicyVerdict(name, _shown(rate, period_ms), verdict))
         return found
 
-    def _as_before(self, asked: Asked, cost: int) -> Verdict | None:
+    def _charge_after_outage(self, kind: RequestKind, cost: int) -> Verdict | None:
         """What was admitted here in an outage is unknown to the cluster: for one period after it counts here
         too. None: nothing here is against the request."""
-        if self._alone_ms is None:
+        if self._outage_ms is None:
             return None
-        verdict = self._judge_locally(self._since_outage(asked), cost)
+        verdict = self._charge_counters(self._since_outage(kind), cost)
         return None if verdict.allowed else verdict
 
-    def _since_outage(self, asked: Asked) -> list[Match]:
+    def _since_outage(self, kind: RequestKind) -> list[Match]:
         """The limits whose period has not passed since the last outage."""
-        assert self._alone_ms is not None
-        age_ms = self.clock_ms() - self._alone_ms
-        return [each for each in asked.matches if age_ms < each.limit.period_ms]
+        assert self._outage_ms is not None
+        age_ms = self.clock_ms() - self._outage_ms
+        return [each for each in kind.matches if age_ms < each.limit.period_ms]
 
-    def judge_alone(self, asked: Asked, cost: int) -> Verdict:
+    def decide_in_outage(self, kind: RequestKind, cost: int) -> Verdict:
         """The verdict while the cluster does not answer, as each policy wants it. Raises Unavailable if the
         policies were never read."""
         if not self._policies.is_whole:
             raise Unavailable("no node has answered yet, and the policies are not known")
-        if any(self._on_outage(each) == "closed" for each in asked.matches):
+        if any(self._on_outage(each) == "closed" for each in kind.matches):
             return Verdict(False, ASK_GAP_S, is_outage=True)
-        self._alone_ms = self.clock_ms()
-        return self._judge_locally(asked.matches, cost)
+        self._outage_ms = self.clock_ms()
+        return self._charge_counters(kind.matches, cost)
 
-    def _judge_locally(self, found: list[Match], cost: int) -> Verdict:
+    def _charge_counters(self, found: list[Match], cost: int) -> Verdict:
         """Charge all local counters or, if one of them refuses, none."""
-        verdict = self._look_locally(found, cost)
-        return self._ask_counters(Counters.charge, found, cost) if verdict.allowed else verdict
+        verdict = self._peek_counters(found, cost)
+        return self._evaluate_counters(Counters.charge, found, cost) if verdict.allowed else verdict
 
-    def _look_locally(self, found: list[Match], cost: int) -> Verdict:
-        return self._ask_counters(Counters.look, found, cost)
+    def _peek_counters(self, found: list[Match], cost: int) -> Verdict:
+        return self._evaluate_counters(Counters.look, found, cost)
 
-    def _ask_counters(
-        self, judge: Callable[[Counters, str, Limit, int], algorithms.Verdict], found: list[Match], cost: int
+    def _evaluate_counters(
+        self,
+        evaluate: Callable[[Counters, str, Limit, int], algorithms.Verdict],
+        found: list[Match],
+        cost: int,
     ) -> Verdict:
         judged = []
         for each in found:
             if self._on_outage(each) != "local":
                 continue
             name, subject = (_OWN, f"{each.policy}\0{each.subject}") if each.is_own else each[:2]
-            counters = self._alone.get(name)
+            counters = self._outage_counters.get(name)
             if counters is None:
-                counters = self._alone[name] = Counters(ALONE_BYTES_MAX, self._clock_ns, Lock(), time.sleep)
-            judged.append(PolicyVerdict(each.policy, each.limit, judge(counters, subject, each.limit, cost)))
+                counters = self._outage_counters[name] = Counters(
+                    OUTAGE_BYTES_MAX, self._clock_ns, Lock(), time.sleep
+                )
+            judged.append(
+                PolicyVerdict(each.policy, each.limit, evaluate(counters, subject, each.limit, cost))
+            )
         after_ms = max((each.verdict.retry_after_ms for each in judged), default=0)
         delay_ms = max((each.verdict.delay_ms for each in judged), default=0)
         is_allowed = all(each.verdict.allowed for each in judged)

@@ -35,10 +35,10 @@ from kvstore.cli.places import LocalDirectory
 from kvstore.cli.progress import Progress
 from kvstore.cli.restoring import Restorer
 from kvstore.cli.settings import Settings
-from kvstore.client import codec, operations
+from kvstore.client import api_calls, codec
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.item import Item
-from kvstore.client.plan import Call, Kind
+from kvstore.client.plan import ApiCall, Kind
 from kvstore.errors import Compacted, Corrupt, OutcomeUnknown, Unsupported
 
 REQUEST_S = 30.0
@@ -92,7 +92,7 @@ def create(settings: Settings, directory: Path, rate: float | None) -> None:
     with _driver(settings) as driver, Progress("backed up", is_quiet=settings.is_quiet) as progress:
         pace = Pace(None if rate is None else rate * 1e6)
         copier = _Copier(driver, directory, pace, progress)
-        cluster = driver.call(operations.fetch("GET", "/v1/cluster"), None)
+        cluster = driver.call(api_calls.fetch("GET", "/v1/cluster"), None)
         if begun is not None and begun.cluster_id != cluster["id"]:
             raise Failure(
                 f"{directory} has the beginning of a backup of another cluster, {begun.cluster}",
@@ -140,7 +140,7 @@ class _Copier:
 
     def begin(self, cluster: dict[str, Any]) -> Manifest:
         """Have the revisions named that all is read at."""
-        cut = self._driver.call(operations.fetch("POST", "/v1/backup"), None)
+        cut = self._driver.call(api_calls.fetch("POST", "/v1/backup"), None)
         shards = [
             ShardPart(
                 f"shard-{row['id']}", shard=row["id"], revision=row["revision"], clock_ms=row["clock_ms"]
@@ -185,7 +185,7 @@ class _Copier:
             target = codec.query(f"/v1/backup/{part.shard}/keepalive", revision=part.revision)
             # An earlier run may have finished this shard. If not, reading it fails.
             with suppress(Compacted):
-                self._driver.call(Call(Kind.REPEATABLE, "PUT", target, codec.content), None)
+                self._driver.call(ApiCall(Kind.REPEATABLE, "PUT", target, codec.content), None)
 
         # One after the other, hundreds of busy shards would leave no time to read any.
         with ThreadPoolExecutor(SENT_MAX, "kvctl-keepalive") as threads:
@@ -206,7 +206,7 @@ class _Copier:
         """A lease that has ended since the beginning takes its keys with it."""
         cursor: str | None = None
         while True:
-            found = self._driver.call(operations.fetch("GET", codec.query("/v1/leases", cursor=cursor)), None)
+            found = self._driver.call(api_calls.fetch("GET", codec.query("/v1/leases", cursor=cursor)), None)
             yield [_lease_row(each) for each in found["leases"]]
             cursor = found.get("next")
             if cursor is None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from kvstore.client import codec, operations
+from kvstore.client import api_calls, codec
 from kvstore.client.blocking.driver import Driver
-from kvstore.client.plan import Call, Kind
+from kvstore.client.plan import ApiCall, Kind
 
 SENT_MAX = 8
 """Requests under way at a time."""
@@ -25,22 +25,22 @@ def records(driver: Driver) -> Iterator[list[Any]]:
 
 def page(
     shard: int | str, after: bytes | None, revision: int | None = None
-) -> Call[tuple[list[Any], bytes | None]]:
+) -> ApiCall[tuple[list[Any], bytes | None]]:
     def decode(reply: Any) -> tuple[list[Any], bytes | None]:
         fields = codec.document(reply)
         return fields["items"], fields["next"]
 
     target = codec.query(f"/v1/backup/{shard}", revision=revision, after=after)
-    return Call(Kind.READ, "GET", target, decode, headers=(operations.ACCEPT_MSGPACK,), is_anywhere=True)
+    return ApiCall(Kind.READ, "GET", target, decode, headers=(api_calls.ACCEPT_MSGPACK,), is_anywhere=True)
 
 
-def restore_step(step: str, **fields: Any) -> Call[Any]:
-    return Call(
+def restore_step(step: str, **fields: Any) -> ApiCall[Any]:
+    return ApiCall(
         Kind.REPEATABLE,
         "POST",
         "/v1/restore",
         codec.content,
         body=codec.pack({"step": step, **fields}),
-        headers=(("Content-Type", codec.MSGPACK), operations.ACCEPT_MSGPACK),
+        headers=(("Content-Type", codec.MSGPACK), api_calls.ACCEPT_MSGPACK),
         is_long=True,
     )

@@ -17,7 +17,7 @@ from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.kv import key_of, value_of
 from kvstore.cli.settings import DURATION, DURATION_OR_ZERO, Settings
 from kvstore.cli.waiting import LOOK_S, told
-from kvstore.client.coordination import Queue
+from kvstore.client.coordination import ClaimQueue
 from kvstore.errors import KvError, NotFound
 
 if TYPE_CHECKING:
@@ -80,7 +80,7 @@ def lock(
     """
     patience = math.inf if wait is None else wait
     with ended_in_order(), settings.client(is_long=True) as client, ExitStack() as holding:
-        with told(lambda: _waits_for(client, Queue.lock(_text(name)), name), is_quiet=settings.is_quiet):
+        with told(lambda: _waits_for(client, ClaimQueue.lock(_text(name)), name), is_quiet=settings.is_quiet):
             held = holding.enter_context(client.lock(_text(name), ttl=ttl, wait=patience))
         output.hint(f"lock {name} is held, fence {held.fence}", is_quiet=settings.is_quiet)
         code = _hold(settings, held, command, grace, f"lock {name}", {"KVCTL_LOCK": name})
@@ -134,7 +134,9 @@ def elect(
     patience = math.inf if wait is None else wait
     candidate = value_of(value)
     with ended_in_order(), settings.client(is_long=True) as client, ExitStack() as holding:
-        with told(lambda: _waits_for(client, Queue.election(_text(name)), name), is_quiet=settings.is_quiet):
+        with told(
+            lambda: _waits_for(client, ClaimQueue.election(_text(name)), name), is_quiet=settings.is_quiet
+        ):
             held = holding.enter_context(client.elect(_text(name), candidate, ttl=ttl, wait=patience))
         output.hint(f"elected {name}, fence {held.fence}", is_quiet=settings.is_quiet)
         variables = {"KVCTL_ELECTION": name, "KVCTL_VALUE": value}
@@ -142,7 +144,7 @@ def elect(
     raise Quiet(code)
 
 
-def _waits_for(client: Client, queue: Queue, name: str) -> str:
+def _waits_for(client: Client, queue: ClaimQueue, name: str) -> str:
     try:
         found = client.fetch("GET", queue.path, timeout=LOOK_S)
         why = f"held with fence {found['fence']}, {found['waiting']} in the queue"

@@ -13,7 +13,7 @@ from kvstore.cli.answers import as_object, rows_of, shard_name
 from kvstore.cli.command import Command, pass_settings
 from kvstore.cli.failures import Failure, of_error
 from kvstore.cli.settings import Settings
-from kvstore.client import operations
+from kvstore.client import api_calls
 from kvstore.client.blocking.driver import Driver
 from kvstore.errors import OutcomeUnknown
 
@@ -82,7 +82,7 @@ def _step(driver: Driver, step: str, **fields: Any) -> dict[str, Any]:
     # No store writes so often that it has come so far by its revisions.
     body = {"step": step, "revision": int(datetime.now(UTC).timestamp()) << 20, **fields}
     try:
-        return as_object(driver.call(operations.fetch("POST", PATH, body), None), PATH)
+        return as_object(driver.call(api_calls.fetch("POST", PATH, body), None), PATH)
     except OutcomeUnknown as error:
         failure = of_error(error)
         raise Failure(error.detail, failure.exit_code, "run the same command again: it goes on") from error

@@ -1,7 +1,7 @@
 """Operations on entries of caches that the nodes keep in memory (`/v1/caches/{name}/{key}`).
 
 They are routed, retried and sent together as those on keys are. What differs is the date of a write: a cache
-has dates of its own, one for each term of the shard's leader, see `Call.is_cached`.
+has dates of its own, one for each term of the shard's leader, see `ApiCall.uses_leader_epoch`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from urllib.parse import quote
 from kvstore.client import arguments, codec
 from kvstore.client.exchange import Reply
 from kvstore.client.op import Operation
-from kvstore.client.plan import Call, Kind
+from kvstore.client.plan import ApiCall, Kind
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
@@ -25,18 +25,18 @@ class CachedOperation(Operation[T]):
 
     __slots__ = ("path",)
 
-    is_cached = True
+    uses_leader_epoch = True
 
     def __init__(self, cache: str, name: str, key: str | bytes, fields: dict[str, Any]) -> None:
         super().__init__(name, key, fields)
         self.path = f"/v1/caches/{cache}"
         self.key = f"_cached/{cache}/".encode() + self.key
 
-    def as_call(self) -> Call[T]:
+    def as_call(self) -> ApiCall[T]:
         key: bytes = self.fields["key"]
         # As `codec.key_path`: proxies would fold a path that ends in dots.
         path = f"{self.path}/{quote(key, safe='') if key.strip(b'.') else '%2E' * len(key)}"
-        return Call(
+        return ApiCall(
             Kind.WRITE if self.is_write else Kind.READ,
             self.name.upper(),
             codec.query(path, ttl=self.fields.get("ttl")),
@@ -45,7 +45,7 @@ class CachedOperation(Operation[T]):
             self._headers(),
             key=self.key,
             absent=() if self.is_write else codec.KEY_ABSENT,
-            is_cached=True,
+            uses_leader_epoch=True,
         )
 
     def _decode(self, reply: Reply) -> Any:

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import quote
 
 from kvstore.client import arguments, codec
+from kvstore.client.api_calls import JSON_BODY
 from kvstore.client.codec import Garbled
 from kvstore.client.exchange import Event, Reply, Sleep
-from kvstore.client.operations import JSON_BODY
-from kvstore.client.plan import Call, Core, Kind, Plan, execute
+from kvstore.client.plan import ApiCall, ClientCore, Kind, Plan, execute
 from kvstore.client.results import Leader, LeaseInfo
 from kvstore.client.session import Ticket
 from kvstore.errors import InvalidArgument, KvError, LeaseNotFound, Locked, LockLost, NotApplied, NotFound
@@ -59,7 +59,7 @@ def _ttl_of(reply: Reply) -> float:
 
 # Leases.
 
-Release = Call[bool]
+Release = ApiCall[bool]
 
 
 class Granted(NamedTuple):
@@ -67,11 +67,11 @@ class Granted(NamedTuple):
     ttl_s: float
 
 
-def grant(ttl: Duration, lease: str | None) -> Call[Granted]:
+def grant(ttl: Duration, lease: str | None) -> ApiCall[Granted]:
     body: dict[str, Any] = {"ttl": codec.milliseconds(arguments.seconds(ttl, "ttl"))}
     if lease is not None:
         body["id"] = arguments.text(lease, "the id of a lease")
-    return Call(Kind.WRITE, "POST", "/v1/leases", _granted, json.dumps(body).encode(), (JSON_BODY,))
+    return ApiCall(Kind.WRITE, "POST", "/v1/leases", _granted, json.dumps(body).encode(), (JSON_BODY,))
 
 
 def _granted(reply: Reply) -> Granted:
@@ -82,15 +82,15 @@ def _granted(reply: Reply) -> Granted:
     return Granted(lease, codec.integer(fields, "ttl_ms") / 1000)
 
 
-def keep_lease(lease: str) -> Call[float]:
+def keep_lease(lease: str) -> ApiCall[float]:
     """Renew; the result is how long it now lasts. Raises LeaseNotFound."""
     target = f"/v1/leases/{_segment(lease, 'a lease')}/keepalive"
-    return Call(Kind.REPEATABLE, "PUT", target, _ttl_of)
+    return ApiCall(Kind.REPEATABLE, "PUT", target, _ttl_of)
 
 
-def lease_info(lease: str) -> Call[LeaseInfo]:
+def lease_info(lease: str) -> ApiCall[LeaseInfo]:
     target = f"/v1/leases/{_segment(lease, 'a lease')}"
-    return Call(Kind.READ, "GET", target, lambda reply: _lease_info(codec.document(reply)))
+    return ApiCall(Kind.READ, "GET", target, lambda reply: _lease_info(codec.document(reply)))
 
 
 def _lease_info(fields: Any) -> LeaseInfo:
@@ -116,8 +116,8 @@ class LeasePage(NamedTuple):
     next: str | None
 
 
-def list_leases(cursor: str | None) -> Call[LeasePage]:
-    return Call(Kind.READ, "GET", codec.query("/v1/leases", cursor=cursor), _leases)
+def list_leases(cursor: str | None) -> ApiCall[LeasePage]:
+    return ApiCall(Kind.READ, "GET", codec.query("/v1/leases", cursor=cursor), _leases)
 
 
 def _leases(reply: Reply) -> LeasePage:
@@ -128,11 +128,11 @@ def _leases(reply: Reply) -> LeasePage:
     return LeasePage([_lease_info(each) for each in found], cursor if isinstance(cursor, str) else None)
 
 
-def revoke(lease: str) -> Call[bool]:
+def revoke(lease: str) -> ApiCall[bool]:
     """End a lease and delete its keys. The result is False if there was none.
 
     It has an identity, or an attempt that is late could end the next lease of the same id."""
-    return Call(
+    return ApiCall(
         Kind.WRITE,
         "DELETE",
         f"/v1/leases/{_segment(lease, 'a lease')}",
@@ -149,7 +149,7 @@ class Claimed(NamedTuple):
     fence: int
 
 
-class Queue(NamedTuple):
+class ClaimQueue(NamedTuple):
     """A lock or an office, by name."""
 
     path: str
@@ -160,18 +160,18 @@ class Queue(NamedTuple):
     what: str
 
     @classmethod
-    def lock(cls, name: str | bytes) -> Queue:
+    def lock(cls, name: str | bytes) -> ClaimQueue:
         path = f"/v1/locks/{_segment(name, 'the name of a lock')}"
         return cls(path, LOCKS + codec.value_bytes(name), None, "lock")
 
     @classmethod
-    def election(cls, name: str | bytes, value: str | bytes = b"") -> Queue:
+    def election(cls, name: str | bytes, value: str | bytes = b"") -> ClaimQueue:
         path = f"/v1/elections/{_segment(name, 'the name of an election')}"
         return cls(path, ELECTIONS + codec.value_bytes(name), codec.value_bytes(value), "office")
 
     def claim(
-        self, ttl: float, wait_s: float, told_identity: Callable[[Ticket], None] | None = None
-    ) -> Call[Claimed]:
+        self, ttl: float, wait_s: float, on_identity: Callable[[Ticket], None] | None = None
+    ) -> ApiCall[Claimed]:
         """Queue up for at most `wait_s`. Raises Locked."""
         fields: dict[str, Any] = {"ttl": codec.milliseconds(ttl)}
         if self.value is not None:
@@ -181,7 +181,7 @@ class Queue(NamedTuple):
             wait = codec.milliseconds(left_s) if left_s > 0 else "0ms"
             return self.path, json.dumps(fields | {"wait": wait}).encode()
 
-        return Call(
+        return ApiCall(
             Kind.WRITE,
             "POST",
             self.path,
@@ -191,15 +191,15 @@ class Queue(NamedTuple):
             key=self.key,
             wait_s=wait_s,
             waiting=waiting,
-            told_identity=told_identity,
+            on_identity=on_identity,
         )
 
-    def ask_again(self, ttl: float, ticket: Ticket) -> Call[Claimed]:
+    def ask_again(self, ttl: float, ticket: Ticket) -> ApiCall[Claimed]:
         """What became of a claim that went under this ticket, without waiting any longer. Raises Locked or
         LockLost if it holds nothing."""
         call = self.claim(ttl, 0.0)
         identity = (("KV-Session", ticket.session), ("KV-Sequence", str(ticket.sequence)))
-        return Call(
+        return ApiCall(
             Kind.REPEATABLE,
             call.method,
             call.target,
@@ -209,14 +209,14 @@ class Queue(NamedTuple):
             key=self.key,
         )
 
-    def keep(self, token: str) -> Call[float]:
+    def keep(self, token: str) -> ApiCall[float]:
         """Renew; the result is how long it now lasts. Raises LockLost."""
         target = f"{self.path}/{_segment(token, 'a token')}/keepalive"
-        return Call(Kind.REPEATABLE, "PUT", target, _ttl_of, key=self.key)
+        return ApiCall(Kind.REPEATABLE, "PUT", target, _ttl_of, key=self.key)
 
-    def release(self, token: str) -> Call[bool]:
+    def release(self, token: str) -> ApiCall[bool]:
         """Give it back. The result is False if it was not held any more."""
-        return Call(
+        return ApiCall(
             Kind.REPEATABLE,
             "DELETE",
             f"{self.path}/{_segment(token, 'a token')}",
@@ -225,8 +225,8 @@ class Queue(NamedTuple):
             absent=("lock-lost",),
         )
 
-    def leader(self) -> Call[Leader | None]:
-        return Call(Kind.READ, "GET", self.path, _leader, key=self.key, absent=("key-not-found",))
+    def leader(self) -> ApiCall[Leader | None]:
+        return ApiCall(Kind.READ, "GET", self.path, _leader, key=self.key, absent=("key-not-found",))
 
 
 def _json_bytes(name: str, value: bytes) -> dict[str, str]:
@@ -257,7 +257,7 @@ def _leader(reply: Reply) -> Leader | None:
 # Keeping.
 
 
-class ClaimTerms(NamedTuple):
+class ClaimOptions(NamedTuple):
     ttl_s: float
     wait_s: float
     """How long to queue; infinite: until it is granted."""
@@ -265,22 +265,26 @@ class ClaimTerms(NamedTuple):
     """How long the cluster may take beyond that."""
 
     @classmethod
-    def of(cls, ttl: Duration, wait: Duration | None, timeout_s: float, *, patience_s: float) -> ClaimTerms:
-        """From what a caller gives; `patience_s` is how long to queue where nothing is said."""
-        wait_s = patience_s
+    def of(
+        cls, ttl: Duration, wait: Duration | None, timeout_s: float, *, default_wait_s: float
+    ) -> ClaimOptions:
+        """From what a caller gives; `default_wait_s` is how long to queue where nothing is said."""
+        wait_s = default_wait_s
         if wait is not None:
             wait_s = arguments.seconds(wait, "wait", may_be_zero=True, may_be_endless=True)
         return cls(arguments.seconds(ttl, "ttl"), wait_s, timeout_s)
 
 
-class Taking:
+class Acquisition:
     """The way to a claim, and back if nobody comes to hold it: whatever ends `acquire` without a result (a
     failure, or that its caller was cancelled), `give_up` gives back what may have been granted meanwhile."""
 
-    def __init__(self, core: Core, queue: Queue, terms: ClaimTerms, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, core: ClientCore, queue: ClaimQueue, options: ClaimOptions, clock: Callable[[], float]
+    ) -> None:
         self._core = core
         self._queue = queue
-        self._terms = terms
+        self._options = options
         self._clock = clock
         self._ticket: Ticket | None = None
         """Of a claim that was sent and whose answer is not known."""
@@ -298,44 +302,44 @@ class Taking:
 
     def acquire(self, start: Event) -> Plan[tuple[Claimed, Claim]]:
         """Queue up until the claim is granted. Raises Locked when `wait_s` has passed."""
-        terms, clock = self._terms, self._clock
+        options, clock = self._options, self._clock
         event, began_at = start, clock()
         while True:
             sent_at = clock()
-            left_s = max(0.0, terms.wait_s - (sent_at - began_at))
+            left_s = max(0.0, options.wait_s - (sent_at - began_at))
             wait_s = min(left_s, WAIT_S_MAX)
             try:
                 claimed = yield from self._ask(wait_s, event)
-                claim = Claim(self._queue.keep(claimed.token), terms.ttl_s, sent_at, clock)
-                if clock() - sent_at > terms.ttl_s / (2 * RENEWALS_PER_TTL):
+                claim = Claim(self._queue.keep(claimed.token), options.ttl_s, sent_at, clock)
+                if clock() - sent_at > options.ttl_s / (2 * RENEWALS_PER_TTL):
                     # Granted some time after it was sent. From when it holds is known by a renewal only.
                     event = yield Sleep(0.0)
-                    yield from claim.renew(self._core, min(terms.timeout_s, terms.ttl_s), event)
+                    yield from claim.renew(self._core, min(options.timeout_s, options.ttl_s), event)
                 return claimed, claim
             except (Locked, LockLost):
                 self._token = None
-                if clock() - began_at >= terms.wait_s - WAIT_SLACK_S:
+                if clock() - began_at >= options.wait_s - WAIT_SLACK_S:
                     raise
             event = yield Sleep(AGAIN_S * (0.5 + event.rng))
 
     def _ask(self, wait_s: float, event: Event) -> Plan[Claimed]:
-        call = self._queue.claim(self._terms.ttl_s, wait_s, self._told_identity)
+        call = self._queue.claim(self._options.ttl_s, wait_s, self._on_identity)
         try:
-            claimed = yield from execute(self._core, call, wait_s + self._terms.timeout_s, event)
+            claimed = yield from execute(self._core, call, wait_s + self._options.timeout_s, event)
         except NotApplied:
             self._ticket = None
             raise
         self._ticket, self._token = None, claimed.token
         return claimed
 
-    def _told_identity(self, ticket: Ticket) -> None:
+    def _on_identity(self, ticket: Ticket) -> None:
         self._ticket = ticket
 
     def give_up(self, start: Event) -> Plan[None]:
         """Raises what comes in its way; what cannot be given back runs out by itself."""
         event, token, ticket = start, self._token, self._ticket
         if token is None and ticket is not None:
-            call = self._queue.ask_again(self._terms.ttl_s, ticket)
+            call = self._queue.ask_again(self._options.ttl_s, ticket)
             token = (yield from execute(self._core, call, RELEASE_S_MAX, event)).token
             event = yield Sleep(0.0)
         if token is not None:
@@ -350,7 +354,7 @@ class Claim:
 
     def __init__(
         self,
-        renewal: Call[float],
+        renewal: ApiCall[float],
         ttl_s: float,
         sent_at: float,
         clock: Callable[[], float],
@@ -382,11 +386,11 @@ class Claim:
         """It has ended, or cannot be known to last, and nobody gave it back."""
         return self.why_lost is not None or (not self._is_over and self.remaining_s <= 0)
 
-    def give_back(self, core: Core, release: Release, timeout_s: float, start: Event) -> Plan[None]:
+    def release(self, core: ClientCore, call: Release, timeout_s: float, start: Event) -> Plan[None]:
         """What cannot be given back runs out by itself. A lease whose time is over is left alone: by now
         its id may be that of somebody else's."""
         if self._has_token or self._clock() < self._until:
-            yield from execute(core, release, min(RELEASE_S_MAX, timeout_s), start)
+            yield from execute(core, call, min(RELEASE_S_MAX, timeout_s), start)
 
     def gone(self, why: KvError | None = None) -> None:
         """The store has none any more."""
@@ -402,7 +406,7 @@ class Claim:
         self._sent_at = sent_at
         self._until = max(self._until, sent_at + ttl_s)
 
-    def renew(self, core: Core, timeout_s: float, start: Event) -> Plan[float]:
+    def renew(self, core: ClientCore, timeout_s: float, start: Event) -> Plan[float]:
         """Renew once; the result is how long it surely lasts. Raises when it is lost, or cannot tell."""
         sent_at = self._clock()
         try:
@@ -418,7 +422,7 @@ class Claim:
         """A process that was forked has only a copy of what its parent holds."""
         self.end(LockLost("the process that this one was forked from holds it"))
 
-    def keep(self, core: Core) -> Plan[None]:
+    def keep(self, core: ClientCore) -> Plan[None]:
         """Renew again and again. Ends when the claim has ended: `why_lost` says why, None if it was given
         back."""
         while not self._is_over:

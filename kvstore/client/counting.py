@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from kvstore.client import operations
+from kvstore.client import api_calls
+from kvstore.client.api_calls import Range
 from kvstore.client.exchange import Event, Sleep
-from kvstore.client.operations import Range
-from kvstore.client.plan import Core, Plan, execute
+from kvstore.client.plan import ClientCore, Plan, execute
 from kvstore.errors import InvalidArgument
 
 
-def count(core: Core, keys: Range, slice_s: float, limit_s: float | None, start: Event) -> Plan[int]:
+def count(core: ClientCore, keys: Range, slice_s: float, limit_s: float | None, start: Event) -> Plan[int]:
     """Count before `start.now + limit_s`; None: for as long as each slice comes within `slice_s`."""
     event, total, cursor = start, 0, ""
     while True:
         left_s = slice_s if limit_s is None else start.now + limit_s - event.now
         try:
-            found, following = yield from execute(core, operations.count_slice(keys, cursor), left_s, event)
+            found, following = yield from execute(core, api_calls.count_slice(keys, cursor), left_s, event)
         except InvalidArgument:
             # Nodes of release 0.1 know no such cursor. If anything else is wrong, this tells it too.
-            return (yield from execute(core, operations.count(keys), left_s, event))
+            return (yield from execute(core, api_calls.count(keys), left_s, event))
         total += found
         if following is None:
             return total

@@ -67,7 +67,7 @@ class Sleep(NamedTuple):
     seconds: float
 
 
-class Beside(NamedTuple):
+class Spawn(NamedTuple):
     """Effect: carry out another plan, from this effect of its own on, beside the one that says so."""
 
     plan: Generator[Send | Sleep, Event, Any]

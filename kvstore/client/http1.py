@@ -27,24 +27,24 @@ def encode(request: Request, address: str, token: str | None = None) -> bytes:
     return b"%b\r\n\r\n%b" % (head.encode("latin-1"), request.body)
 
 
-class Answer:
+class Response:
     """One answer, as far as it has come."""
 
-    __slots__ = ("_chunks", "_left", "_rest", "headers", "is_last", "is_whole", "status")
+    __slots__ = ("_chunks", "_left", "_rest", "headers", "is_last", "is_complete", "status")
 
     def __init__(self) -> None:
         self.status = 0
         """0 until the whole head is there."""
         self.headers: dict[str, str] = {}
         """Names in lower case."""
-        self.is_whole = False
+        self.is_complete = False
         self.is_last = False
         """The connection can not be used again."""
         self._rest = b""
         """The beginning of the head."""
         self._left: int | None = None
         """Bytes of the body that have not come yet; None: it ends with the connection, or is in chunks."""
-        self._chunks: Chunks | None = None
+        self._chunks: ChunkDecoder | None = None
 
     def feed(self, data: bytes) -> bytes:
         """Take more; returns what of it belongs to the body. Raises ValueError for what is no HTTP."""
@@ -59,13 +59,13 @@ class Answer:
             self._begin(head)
         if self._chunks is not None:
             data = self._chunks.feed(data)
-            self.is_whole = self._chunks.is_over
-            self.is_last |= self.is_whole and not self._chunks.has_ended
+            self.is_complete = self._chunks.is_over
+            self.is_last |= self.is_complete and not self._chunks.has_ended
         elif self._left is not None:
             self.is_last |= len(data) > self._left
             data = data[: self._left]
             self._left -= len(data)
-            self.is_whole = not self._left
+            self.is_complete = not self._left
         return data
 
     def _begin(self, head: bytes) -> None:
@@ -85,7 +85,7 @@ class Answer:
         if self.status in _WITHOUT_BODY:
             self._left = 0
         elif "chunked" in headers.get("transfer-encoding", "").lower():
-            self._chunks = Chunks()
+            self._chunks = ChunkDecoder()
         elif "content-length" in headers:
             self._left = int(headers["content-length"])
         else:
@@ -94,10 +94,10 @@ class Answer:
     def end(self) -> None:
         """The connection has ended, which may be the end of the answer."""
         if self.status and self._left is None and self._chunks is None:
-            self.is_whole = True
+            self.is_complete = True
 
 
-class Chunks:
+class ChunkDecoder:
     """Takes the framing off a body in chunks (RFC 9112, 7.1), from pieces of any length."""
 
     def __init__(self) -> None:
@@ -137,7 +137,7 @@ class Chunks:
         return b"".join(found)
 
 
-def told(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """What failed, in a few words for people."""
     if isinstance(error, ConnectionRefusedError):
         return "refused"

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from kvstore.client import arguments, codec
 from kvstore.client.arguments import INT64_MAX, INT64_MIN
 from kvstore.client.codec import Garbled
-from kvstore.client.plan import Call, Kind
+from kvstore.client.plan import ApiCall, Kind
 from kvstore.errors import InvalidArgument, KvError, RevisionInFuture
 
 if TYPE_CHECKING:
@@ -69,8 +69,8 @@ class Operation(Generic[T]):
 
     path = "/v1/batch"
     """Of the requests that take it with others."""
-    is_cached = False
-    """See `Call.is_cached`."""
+    uses_leader_epoch = False
+    """See `ApiCall.uses_leader_epoch`."""
 
     def __init__(self, name: str, key: str | bytes, fields: dict[str, Any]) -> None:
         self.name = name
@@ -80,19 +80,19 @@ class Operation(Generic[T]):
         self.bytes_count = len(key) + len(fields.get("value", b"")) + _OP_OVERHEAD_BYTES
         self.pending: Pending[Any] = Pending()
 
-    def as_call(self) -> Call[T]:
+    def as_call(self) -> ApiCall[T]:
         """The request that carries this operation alone. Most calls of a busy client never need it."""
         fields, path = self.fields, codec.key_path(self.key)
         if not self.is_write:
             target = codec.query(path, revision=fields["revision"]) if "revision" in fields else path
-            return Call(Kind.READ, "GET", target, self._decode, key=self.key, absent=codec.KEY_ABSENT)
+            return ApiCall(Kind.READ, "GET", target, self._decode, key=self.key, absent=codec.KEY_ABSENT)
         if self.name == "incr":
             method, target = "POST", codec.query(path, op="incr")
             body = json.dumps({name: fields.get(name) for name in ("by", "min", "max")}).encode()
         else:
             method, body, prev = self.name.upper(), fields.get("value", b""), 1 if "prev" in fields else None
             target = codec.query(path, ttl=fields.get("ttl"), lease=fields.get("lease"), prev=prev)
-        return Call(Kind.WRITE, method, target, self._decode, body, self._headers(), key=self.key)
+        return ApiCall(Kind.WRITE, method, target, self._decode, body, self._headers(), key=self.key)
 
     def _headers(self) -> tuple[tuple[str, str], ...]:
         fields, headers = self.fields, []

@@ -108,7 +108,7 @@ class Parts(Protocol[T]):
         ...
 
 
-class Call(NamedTuple, Generic[T]):
+class ApiCall(NamedTuple, Generic[T]):
     """One operation, before anything is known about nodes and attempts."""
 
     kind: Kind
@@ -135,21 +135,21 @@ class Call(NamedTuple, Generic[T]):
     """The server may hold the answer back for so long, in all attempts together."""
     waiting: Callable[[float], tuple[str, bytes]] | None = None
     """Makes target and body anew for what is left of the wait, in seconds."""
-    told_identity: Callable[[Ticket], None] | None = None
+    on_identity: Callable[[Ticket], None] | None = None
     """Is told each identity that it goes under."""
-    is_cached: bool = False
+    uses_leader_epoch: bool = False
     """Of a cache in the memory of the shard's leader: `KV-Clock` and `KV-Since` are its dates then."""
 
     @property
     def is_write(self) -> bool:
         return self.kind is Kind.WRITE
 
-    def as_call(self) -> Call[T]:
+    def as_call(self) -> ApiCall[T]:
         """Lets code that sends one request take a call or an `Operation` alike."""
         return self
 
 
-class Core:
+class ClientCore:
     """What the calls of one client share. A driver of many threads must not advance two plans at once."""
 
     __slots__ = (
@@ -185,12 +185,12 @@ def time_limit_s(timeout: Duration) -> float:
     return max(LAST_ATTEMPT_S_MIN, found)
 
 
-def execute(core: Core, call: Call[T], timeout_s: float, start: Event) -> Plan[T]:
+def execute(core: ClientCore, call: ApiCall[T], timeout_s: float, start: Event) -> Plan[T]:
     """Carry out `call` before `start.now + timeout_s`. The plan must be closed if it is abandoned."""
     return _Execution(core, call, timeout_s, start).run()
 
 
-def prepare(core: Core, timeout_s: float, start: Event) -> Plan[None]:
+def prepare(core: ClientCore, timeout_s: float, start: Event) -> Plan[None]:
     """Fetch the routes if they are due, for a caller that wants to divide its work by shard."""
     if core.is_routing and core.routes.is_fetch_due(start.now):
         yield from _fetch_routes(core.routes, start.now + timeout_s, start)
@@ -214,7 +214,7 @@ def _fetch_routes(routes: Routes, deadline: float, start: Event) -> Plan[_Fetche
         if event.reply is None:
             routes.note_failure(address, event.now)
             if event.failure is not None:
-                tried[address] = told(event.failure)
+                tried[address] = describe_failure(event.failure)
             continue
         try:
             if event.reply.status == 200:
@@ -229,7 +229,7 @@ def _fetch_routes(routes: Routes, deadline: float, start: Event) -> Plan[_Fetche
 class _Execution(Generic[T]):
     """The state of one call over its attempts."""
 
-    def __init__(self, core: Core, call: Call[T], timeout_s: float, start: Event) -> None:
+    def __init__(self, core: ClientCore, call: ApiCall[T], timeout_s: float, start: Event) -> None:
         self.core = core
         self.routes = core.routes
         self.call = call
@@ -260,7 +260,7 @@ class _Execution(Generic[T]):
         """Shard clock known when the identity was begun, the same in all its attempts."""
         self.has_new_clock = False
         """The last answer told the shard's clock."""
-        self.date = 0
+        self.leader_epoch = 0
         """Of the cache, as the last answer told it."""
 
     def run(self) -> Plan[T]:
@@ -289,7 +289,7 @@ class _Execution(Generic[T]):
                 if self.partial is not None and self.is_over():
                     assert call.parts is not None
                     return call.parts.abandon(
-                        self.partial, is_unknown=self.is_maybe_applied, tried=self.told()
+                        self.partial, is_unknown=self.is_maybe_applied, tried=self.tried_nodes()
                     )
                 self.give_up_if_over()
         finally:
@@ -299,17 +299,17 @@ class _Execution(Generic[T]):
     # Before an attempt.
 
     def fetch_routes(self) -> Plan[None]:
-        told = yield from _fetch_routes(self.routes, self.deadline, Event(self.now, self.rng))
-        self.now, self.rng = told.event.now, told.event.rng
-        for address, what in told.tried.items():
+        fetched = yield from _fetch_routes(self.routes, self.deadline, Event(self.now, self.rng))
+        self.now, self.rng = fetched.event.now, fetched.event.rng
+        for address, what in fetched.tried.items():
             self.tried.setdefault(address, what)
 
     def begin_identity(self) -> None:
         self.ticket, self.attempt = self.core.sessions.begin(), 0
-        if self.call.told_identity is not None:
-            self.call.told_identity(self.ticket)
-        if self.call.is_cached:
-            self.since = self.date if self.shard is None else self.routes.date_of(self.shard)
+        if self.call.on_identity is not None:
+            self.call.on_identity(self.ticket)
+        if self.call.uses_leader_epoch:
+            self.since = self.leader_epoch if self.shard is None else self.routes.leader_epoch_of(self.shard)
         elif self.shard is not None:
             self.since = self.routes.clock_of(self.shard, self.now)
         if self.since is not None and self.call.other_keys:
@@ -326,7 +326,7 @@ class _Execution(Generic[T]):
         shard = None if self.call.is_anywhere else self.shard
         if shard is not None and not self.avoid:
             leader = self.routes.leader_of(shard)
-            if leader is not None and not self.routes.is_shunned(leader, self.now):
+            if leader is not None and not self.routes.is_suspect(leader, self.now):
                 return leader
         ranked = self.routes.order(shard, self.now)
         return next((address for address in ranked if address not in self.avoid), ranked[0])
@@ -423,7 +423,7 @@ class _Execution(Generic[T]):
             if self.is_maybe_applied and not isinstance(error, _IS_RESULT):
                 raise OutcomeUnknown(
                     f"an earlier attempt may have been applied; a later one was refused: {error}",
-                    tried=self.told(),
+                    tried=self.tried_nodes(),
                 ) from error
             raise error
         self.last_error = error
@@ -471,19 +471,19 @@ class _Execution(Generic[T]):
         try:
             self.routes.learn_leader(int(shard), str(leader), str(address))
         except (TypeError, ValueError, InvalidArgument):
-            self.routes.doubt()
+            self.routes.invalidate()
 
     def learn_from(self, headers: Mapping[str, str]) -> None:
         shard, clock = headers.get("kv-shard", ""), headers.get("kv-clock", "")
         self.has_new_clock = shard.isascii() and shard.isdigit() and clock.isascii() and clock.isdigit()
-        if self.has_new_clock and self.call.is_cached:
-            self.date = int(clock)
-            self.routes.learn_date(int(shard), self.date)
+        if self.has_new_clock and self.call.uses_leader_epoch:
+            self.leader_epoch = int(clock)
+            self.routes.learn_leader_epoch(int(shard), self.leader_epoch)
         elif self.has_new_clock:
             self.routes.learn_clock(int(shard), int(clock), self.now)
 
     def note_failure(self, address: str, failure: Failure) -> None:
-        self.tried[address] = told(failure)
+        self.tried[address] = describe_failure(failure)
         self.avoid.add(address)
         if failure.fault is Fault.NOT_SENT:
             self.refusal_count += 1
@@ -556,11 +556,11 @@ class _Execution(Generic[T]):
         raise self.final(Unavailable(f"no answer {after} ({tried})"))
 
     def final(self, error: KvError, request_id: str | None = None) -> KvError:
-        error.fields["tried"] = self.told()
+        error.fields["tried"] = self.tried_nodes()
         error.request_id = request_id
         return error
 
-    def told(self) -> list[tuple[str, str]]:
+    def tried_nodes(self) -> list[tuple[str, str]]:
         return list(self.tried.items())
 
 
@@ -576,5 +576,5 @@ class _Again(Exception):
         self.wait_s = wait_s
 
 
-def told(failure: Failure) -> str:
+def describe_failure(failure: Failure) -> str:
     return f"{failure.fault.value}: {failure.detail}" if failure.detail else failure.fault.value

@@ -20,8 +20,8 @@ ROUTES_AGE_S_MAX = 60.0
 """Routes are fetched anew after this time even if nothing has gone wrong."""
 FETCH_GAP_S_MIN = 0.2
 """While routes keep failing they are not fetched more often than this."""
-SHUN_S_MIN = 0.5
-SHUN_S_MAX = 30.0
+SUSPECT_S_MIN = 0.5
+SUSPECT_S_MAX = 30.0
 CLOCK_AGE_S_MAX = 60.0
 """A shard clock learnt longer ago is not sent as `KV-Since`: it could be too old to prove anything."""
 
@@ -40,7 +40,7 @@ class Shard(NamedTuple):
     """Node id, if one was known."""
 
 
-class _Shunned(NamedTuple):
+class _Suspect(NamedTuple):
     until: float
     failure_count: int
 
@@ -96,12 +96,12 @@ class Routes:
         self._starts: list[int] = []
         self._leaders: dict[int, str] = {}
         self._clocks: dict[int, tuple[int, float]] = {}
-        self._dates: dict[int, int] = {}
-        self._shunned: dict[str, _Shunned] = {}
+        self._leader_epochs: dict[int, int] = {}
+        self._suspects: dict[str, _Suspect] = {}
         self.epoch: str | None = None
         self._fetched_at: float | None = None
         self._asked_at: float | None = None
-        self._is_doubted = False
+        self._is_stale = False
         self._turn = -1
         """Whoever asks once asks the first endpoint."""
 
@@ -117,7 +117,7 @@ class Routes:
         if self._asked_at is not None and now - self._asked_at < FETCH_GAP_S_MIN:
             return False
         is_fresh = self._fetched_at is not None and now - self._fetched_at < ROUTES_AGE_S_MAX
-        if is_fresh and not self._is_doubted:
+        if is_fresh and not self._is_stale:
             return False
         self._asked_at = now
         return True
@@ -144,9 +144,9 @@ class Routes:
         known = self._clocks.get(shard)
         return None if known is None or now - known[1] > CLOCK_AGE_S_MAX else known[0]
 
-    def date_of(self, shard: int) -> int:
+    def leader_epoch_of(self, shard: int) -> int:
         """Return the newest date of what the shard's leader caches, 0 if none was heard."""
-        return self._dates.get(shard, 0)
+        return self._leader_epochs.get(shard, 0)
 
     def order(self, shard: int | None, now: float) -> list[str]:
         """Return all addresses, best first: the shard's leader, the others in turn, those that failed
@@ -157,41 +157,41 @@ class Routes:
         ranked = [*self._addresses[at:], *self._addresses[:at]]
         if leader is not None:
             ranked.sort(key=lambda address: address != leader)
-        if self._shunned:
-            ranked.sort(key=lambda address: self._shunned_until(address, now))
+        if self._suspects:
+            ranked.sort(key=lambda address: self._suspect_until(address, now))
         return ranked
 
-    def is_shunned(self, address: str, now: float) -> bool:
-        return bool(self._shunned) and self._shunned_until(address, now) > 0
+    def is_suspect(self, address: str, now: float) -> bool:
+        return bool(self._suspects) and self._suspect_until(address, now) > 0
 
-    def _shunned_until(self, address: str, now: float) -> float:
-        shunned = self._shunned.get(address)
-        return 0.0 if shunned is None or shunned.until <= now else shunned.until
+    def _suspect_until(self, address: str, now: float) -> float:
+        suspect = self._suspects.get(address)
+        return 0.0 if suspect is None or suspect.until <= now else suspect.until
 
     # What the plans tell.
 
-    def doubt(self) -> None:
+    def invalidate(self) -> None:
         """Something did not go where the routes said: fetch them anew before the next attempt."""
-        self._is_doubted = True
+        self._is_stale = True
 
     def note_failure(self, address: str, now: float) -> None:
         """The node did not answer: ask it last for a while, longer each time. It leads nothing."""
-        before = self._shunned.get(address)
+        before = self._suspects.get(address)
         failure_count = 1 if before is None else before.failure_count + 1
-        shun_s = min(SHUN_S_MAX, SHUN_S_MIN * (1 << min(failure_count - 1, 10)))
-        self._shunned[address] = _Shunned(now + shun_s, failure_count)
-        self._is_doubted = True
+        suspect_s = min(SUSPECT_S_MAX, SUSPECT_S_MIN * (1 << min(failure_count - 1, 10)))
+        self._suspects[address] = _Suspect(now + suspect_s, failure_count)
+        self._is_stale = True
 
     def note_answer(self, address: str) -> None:
-        self._shunned.pop(address, None)
+        self._suspects.pop(address, None)
 
     def learn_clock(self, shard: int, clock_ms: int, now: float) -> None:
         known = self._clocks.get(shard)
         if known is None or clock_ms >= known[0]:
             self._clocks[shard] = (clock_ms, now)
 
-    def learn_date(self, shard: int, date: int) -> None:
-        self._dates[shard] = date
+    def learn_leader_epoch(self, shard: int, leader_epoch: int) -> None:
+        self._leader_epochs[shard] = leader_epoch
 
     def forget_clock(self, shard: int) -> None:
         """The store called what we knew too old to prove anything."""
@@ -205,7 +205,7 @@ class Routes:
 
     def forget_leader(self, shard: int) -> None:
         self._leaders.pop(shard, None)
-        self._is_doubted = True
+        self._is_stale = True
 
     def learn(self, routes: Mapping[str, Any], now: float) -> None:
         """Take over the answer of `/v1/routes`. Raises Garbled, and then changes nothing."""
@@ -226,7 +226,7 @@ class Routes:
         self._leaders = {shard.id: shard.leader for shard in shards if shard.leader is not None}
         self._addresses = tuple(dict.fromkeys([*nodes.values(), *self._seeds]))
         self.epoch = str(epoch)
-        self._fetched_at, self._is_doubted = now, False
+        self._fetched_at, self._is_stale = now, False
         for each in routes["shards"]:
             if isinstance(clock_ms := each.get("clock_ms"), int):
                 self.learn_clock(int(each["id"]), clock_ms, now)

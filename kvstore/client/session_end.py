@@ -11,7 +11,7 @@ import json
 
 from kvstore.client import codec
 from kvstore.client.exchange import Event, Request, Send
-from kvstore.client.plan import Core, Plan
+from kvstore.client.plan import ClientCore, Plan
 
 SESSION_END_S = 0.5
 """The most that closing a client waits for it."""
@@ -19,7 +19,7 @@ BACKGROUND_S_MAX = 2.0
 """How long closing a client waits for what is given back in the background."""
 
 
-def end_session(core: Core) -> Plan[None]:
+def end_session(core: ClientCore) -> Plan[None]:
     """Acknowledge what the present session has finished. Asks the node that answered it last."""
     session = core.sessions.current
     if session is None or session.answered_by is None or not session.shards:

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 
 from kvstore.client import codec
 from kvstore.client.codec import Garbled
-from kvstore.client.exchange import Beside, Event, Failure, Fault, Open, Receive, Reply, Request, Send
-from kvstore.client.plan import Core, Plan
+from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Reply, Request, Send, Spawn
+from kvstore.client.plan import ClientCore, Plan
 
 SINGLE_S = 60.0
 """For so long a node that does not know shared requests is sent none."""
@@ -28,24 +28,24 @@ BUFFER_BYTES = 16_384
 TARGETS = ("/v1/kv/", "/v1/batch", "/v1/txn", "/v1/caches/")
 """How targets begin that a shared request may name."""
 
-SharedPlan = Generator[Send | Open | Receive | Beside, Event, None]
+SharedPlan = Generator[Send | Open | Receive | Spawn, Event, None]
 
 
 class _Waiting(NamedTuple):
     plan: Plan[None]
     send: Send
     due: float
-    told: Callable[[], None]
+    on_answer: Callable[[], None]
 
 
 def share(
-    core: Core, address: str | None, plans: list[tuple[Plan[None], Callable[[], None]]], start: Event
+    core: ClientCore, address: str | None, plans: list[tuple[Plan[None], Callable[[], None]]], start: Event
 ) -> SharedPlan:
     """Begin all plans, and send what they ask of the node at `address` (None: of the first one's) in one
     request. With each comes who is told when it was answered, or will not be by this request."""
     waiting: dict[int, _Waiting] = {}
     try:
-        for number, (plan, told) in enumerate(plans):
+        for number, (plan, on_answer) in enumerate(plans):
             effect = next(plan, None)
             if (
                 isinstance(effect, Send)
@@ -53,11 +53,11 @@ def share(
                 and effect.request.target.startswith(TARGETS)
             ):
                 address = effect.address
-                waiting[number] = _Waiting(plan, effect, start.now + effect.timeout_s, told)
+                waiting[number] = _Waiting(plan, effect, start.now + effect.timeout_s, on_answer)
                 continue
-            told()
+            on_answer()
             if effect is not None:
-                yield Beside(plan, effect)
+                yield Spawn(plan, effect)
         if len(waiting) == 1:
             [each] = waiting.values()
             yield from _settle(waiting, list(waiting), (yield each.send))
@@ -69,7 +69,7 @@ def share(
             each.plan.close()
 
 
-def _exchange(core: Core, address: str, waiting: dict[int, _Waiting]) -> SharedPlan:
+def _exchange(core: ClientCore, address: str, waiting: dict[int, _Waiting]) -> SharedPlan:
     numbers = list(waiting)
     """Of the plans, in the order of the request."""
     event = yield Open(
@@ -87,8 +87,8 @@ def _exchange(core: Core, address: str, waiting: dict[int, _Waiting]) -> SharedP
             core.single_until[address] = event.now + SINGLE_S
         for number in numbers:
             each = waiting.pop(number)
-            each.told()
-            yield Beside(each.plan, each.send)
+            each.on_answer()
+            yield Spawn(each.plan, each.send)
         return
     answers = Answers()
     while waiting:
@@ -96,8 +96,8 @@ def _exchange(core: Core, address: str, waiting: dict[int, _Waiting]) -> SharedP
         event = yield Receive(max(0.0, due - event.now))
         if event.chunk:
             try:
-                for place, answer in answers.feed(event.chunk):
-                    yield from _settle(waiting, [numbers[place]], Event(event.now, event.rng, answer))
+                for index, answer in answers.feed(event.chunk):
+                    yield from _settle(waiting, [numbers[index]], Event(event.now, event.rng, answer))
             except (Garbled, LookupError) as error:
                 failure = Failure(Fault.GARBLED, str(error))
                 yield from _settle(waiting, numbers, event._replace(chunk=None, failure=failure))
@@ -121,10 +121,10 @@ def _settle(waiting: dict[int, _Waiting], numbers: list[int], happened: Event) -
         try:
             effect = each.plan.send(happened)
         except StopIteration:
-            each.told()
+            each.on_answer()
             continue
-        each.told()
-        yield Beside(each.plan, effect)
+        each.on_answer()
+        yield Spawn(each.plan, effect)
 
 
 def request_of(requests: list[Request]) -> Request:

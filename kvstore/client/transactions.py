@@ -10,12 +10,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from kvstore.client import arguments, codec, op, operations
+from kvstore.client import api_calls, arguments, codec, op
 from kvstore.client.codec import Garbled
 from kvstore.client.exchange import Reply
 from kvstore.client.item import Item
 from kvstore.client.op import Operation
-from kvstore.client.plan import LAST_ATTEMPT_S_MIN, Call, Kind
+from kvstore.client.plan import LAST_ATTEMPT_S_MIN, ApiCall, Kind
 from kvstore.errors import Conflict, InvalidArgument, KvError, NotApplied
 
 if TYPE_CHECKING:
@@ -124,7 +124,7 @@ class Committed:
 
 def commit(
     compares: Sequence[Compare], then: Sequence[Operation[Any]], otherwise: Sequence[Operation[Any]]
-) -> Call[Committed]:
+) -> ApiCall[Committed]:
     if not compares and not then:
         raise InvalidArgument("a transaction needs a compare or an operation")
     for compare in compares:
@@ -139,13 +139,13 @@ def commit(
         "then": [operation.fields for operation in then],
         "else": [operation.fields for operation in otherwise],
     }
-    return Call(
+    return ApiCall(
         Kind.WRITE if any(each.is_write for each in (*then, *otherwise)) else Kind.READ,
         "POST",
         "/v1/txn",
         lambda reply: _committed(reply, then, otherwise),
         body=codec.pack(body),
-        headers=(("Content-Type", codec.MSGPACK), operations.ACCEPT_MSGPACK),
+        headers=(("Content-Type", codec.MSGPACK), api_calls.ACCEPT_MSGPACK),
         key=keys[0],
         other_keys=keys[1:],
     )
@@ -184,10 +184,10 @@ def _revisions(fields: dict[str, Any], reply: Reply) -> dict[int, int]:
     return {}
 
 
-def read_all(keys: Sequence[bytes]) -> Call[list[Item | None]]:
+def read_all(keys: Sequence[bytes]) -> ApiCall[list[Item | None]]:
     """Read several keys at one moment."""
     call = commit([], [op.get(key) for key in keys], [])
-    return Call(
+    return ApiCall(
         Kind.READ,
         call.method,
         call.target,
@@ -243,7 +243,7 @@ class OptimisticTxn:
     def _remember(self, key: bytes, item: Item | None) -> None:
         self._reads[key] = item
 
-    def _call(self) -> Call[Committed] | None:
+    def _call(self) -> ApiCall[Committed] | None:
         """The commit; None if there is nothing that could be wrong or done."""
         compares = [
             when(key).revision.eq(0 if item is None else item.revision) for key, item in self._reads.items()

@@ -17,8 +17,8 @@ from collections.abc import Generator, Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from urllib.parse import quote
 
-from kvstore.client import arguments, codec, op, operations
-from kvstore.client.batch import Part, Shortened
+from kvstore.client import api_calls, arguments, codec, op
+from kvstore.client.batch import ItemWithoutTtl, ShardBatch
 from kvstore.client.changes import Change, Delete, Expire, Progress, Put, Resynced
 from kvstore.client.codec import Garbled
 from kvstore.client.exchange import Event, Open, Receive, Request, Send, Sleep
@@ -27,12 +27,12 @@ from kvstore.client.plan import (
     ANSWER_SHARE,
     BACKOFF_S_MAX,
     BACKOFF_S_MIN,
-    Call,
-    Core,
+    ApiCall,
+    ClientCore,
     Plan,
+    describe_failure,
     execute,
     prepare,
-    told,
 )
 from kvstore.errors import Compacted, InvalidArgument, KvError, OutcomeUnknown, Unavailable
 
@@ -71,11 +71,11 @@ class Watched(NamedTuple):
     """Watched beside `key`, which is the lowest."""
 
     @property
-    def range(self) -> operations.Range:
+    def range(self) -> api_calls.Range:
         """The keys of it for a listing, without `more_keys`."""
         if self.key is not None:
-            return operations.Range(start=self.key, end=self.key + b"\0")
-        return operations.Range(prefix=self.prefix)
+            return api_calls.Range(start=self.key, end=self.key + b"\0")
+        return api_calls.Range(prefix=self.prefix)
 
 
 def watched(
@@ -105,7 +105,7 @@ def watched(
     return Watched(encoded, None if prefix is None else arguments.octets(prefix, "prefix") or None, prev)
 
 
-class Terms(NamedTuple):
+class WatchOptions(NamedTuple):
     """The wishes of the consumer."""
 
     timeout_s: float
@@ -120,28 +120,28 @@ class Terms(NamedTuple):
     """Raise Unavailable when nobody could be reached for so long; None: never."""
 
 
-def patience_s(given: Duration | None, what: str = "timeout") -> float | None:
+def optional_seconds(given: Duration | None, what: str = "timeout") -> float | None:
     """How long a caller waits; None: for ever."""
     return None if given is None else arguments.seconds(given, what, may_be_zero=True, may_be_endless=True)
 
 
-def follow(core: Core, what: Watched, terms: Terms, start: Event) -> WatchPlan:
+def follow(core: ClientCore, what: Watched, options: WatchOptions, start: Event) -> WatchPlan:
     """Emit the changes of `what`. The first thing it emits is a Progress, or a Resynced: from then on
     nothing is missed. Raises a KvError when it cannot go on."""
-    return (yield from _Follower(core, what, terms, start).run())
+    return (yield from _Follower(core, what, options, start).run())
 
 
 class _Follower:
-    def __init__(self, core: Core, what: Watched, terms: Terms, start: Event) -> None:
+    def __init__(self, core: ClientCore, what: Watched, options: WatchOptions, start: Event) -> None:
         self.core = core
         self.routes = core.routes
         self.what = what
-        self.terms = terms
+        self.options = options
         self.now, self.rng = start.now, start.rng
-        self.pos = terms.from_pos
+        self.pos = options.from_pos
         self.is_begun = False
         """Something was emitted: the consumer relies on us."""
-        self.must_list = terms.has_snapshot
+        self.must_list = options.has_snapshot
         self.must_learn = True
         self.contact_at = start.now
         """When a node last said something useful."""
@@ -159,7 +159,7 @@ class _Follower:
                 else:
                     yield from self.stream()
             except Compacted:
-                if not self.terms.may_resync:
+                if not self.options.may_resync:
                     raise
                 self.must_list = True
                 # A listing that is overtaken by compaction is begun anew, but not in a tight loop.
@@ -169,8 +169,8 @@ class _Follower:
         self.now, self.rng = event.now, event.rng
         return event
 
-    def execute(self, call: Call[T]) -> Plan[T]:
-        limit_s = self.terms.timeout_s
+    def execute(self, call: ApiCall[T]) -> Plan[T]:
+        limit_s = self.options.timeout_s
         return self.forward(execute(self.core, call, limit_s, Event(self.now, self.rng)))
 
     def forward(self, plan: Plan[T]) -> Plan[T]:
@@ -192,7 +192,7 @@ class _Follower:
         items: list[Item] = []
         cursor = pos = None
         while True:
-            call = operations.scan_page(self.what.range, cursor, operations.PAGE_ITEMS)
+            call = api_calls.scan_page(self.what.range, cursor, api_calls.PAGE_ITEMS)
             try:
                 page = yield from self.execute(call)
                 items += page.items
@@ -223,12 +223,12 @@ class _Follower:
         gets = [op.get(key, revision=revisions[shard_of(key)]) for key in self.what.more_keys]
         items = []
         for first in range(0, len(gets), READ_KEYS_MAX):
-            call = Part(gets[first : first + READ_KEYS_MAX], is_routed=False).call()
+            call = ShardBatch(gets[first : first + READ_KEYS_MAX], is_routed=False).call()
             for outcome in (yield from self.execute(call)):
                 if isinstance(outcome, KvError):
                     raise outcome
                 if outcome is not None:
-                    items.append(outcome.item if isinstance(outcome, Shortened) else outcome)
+                    items.append(outcome.item if isinstance(outcome, ItemWithoutTtl) else outcome)
         return items
 
     # Streaming.
@@ -243,7 +243,7 @@ class _Follower:
         limit_s = max(0.01, min(OPEN_S_MAX, self.left_s()))
         event = self.step((yield Open(address, self.request(limit_s), limit_s)))
         if event.failure is not None:
-            self.on_silence(address, told(event.failure))
+            self.on_silence(address, describe_failure(event.failure))
             yield from self.next_round()
             return
         assert event.reply is not None
@@ -279,7 +279,7 @@ class _Follower:
         while True:
             event = self.step((yield Receive(limit_s)))
             if event.failure is not None:
-                self.on_silence(address, told(event.failure))
+                self.on_silence(address, describe_failure(event.failure))
                 yield from self.next_round()
                 return
             if not event.chunk:
@@ -384,7 +384,7 @@ class _Follower:
 
     def left_s(self) -> float:
         """Seconds until we give up."""
-        limit_s = self.terms.outage_s if self.is_begun else self.terms.timeout_s
+        limit_s = self.options.outage_s if self.is_begun else self.options.timeout_s
         return float("inf") if limit_s is None else self.contact_at + limit_s - self.now
 
     def give_up_if_over(self) -> None:

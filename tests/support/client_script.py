@@ -7,10 +7,10 @@ from typing import Any
 
 from kvstore.client.changes import Change
 from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Reply, Send, Sleep
-from kvstore.client.plan import Call, Core, Plan, execute
+from kvstore.client.plan import ApiCall, ClientCore, Plan, execute
 from kvstore.client.routes import Routes
 from kvstore.client.session import Sessions
-from kvstore.client.watching import Emit, Terms, Watched, follow
+from kvstore.client.watching import Emit, Watched, WatchOptions, follow
 from kvstore.placement import ShardMap
 
 ENDPOINTS = ("127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3")
@@ -37,7 +37,7 @@ def routes_document(leaders: list[str | None] | None = None, clock_ms: int | Non
     }
 
 
-def known_core(**keywords: Any) -> Core:
+def known_core(**keywords: Any) -> ClientCore:
     """A core whose routes are known and fresh at time 0."""
     core = plain_core(**keywords)
     core.routes.is_fetch_due(0.0)
@@ -45,19 +45,19 @@ def known_core(**keywords: Any) -> Core:
     return core
 
 
-def plain_core(**keywords: Any) -> Core:
+def plain_core(**keywords: Any) -> ClientCore:
     names = iter(f"session{number}" for number in range(100))
-    return Core(Routes(ENDPOINTS), Sessions(lambda: next(names)), **keywords)
+    return ClientCore(Routes(ENDPOINTS), Sessions(lambda: next(names)), **keywords)
 
 
 class Script:
-    def __init__(self, core: Core, call: Call[Any] | Plan[Any], timeout_s: float = 5.0) -> None:
+    def __init__(self, core: ClientCore, call: ApiCall[Any] | Plan[Any], timeout_s: float = 5.0) -> None:
         self.now = 0.0
         self.rng = 0.5
         self.result: Any = None
         self.is_over = False
         self.slept: list[float] = []
-        self._plan = execute(core, call, timeout_s, Event(0.0, 0.5)) if isinstance(call, Call) else call
+        self._plan = execute(core, call, timeout_s, Event(0.0, 0.5)) if isinstance(call, ApiCall) else call
         self._effect: Send | Sleep | None = None
         self._step(None)
 
@@ -118,7 +118,7 @@ class Script:
 class WatchScript:
     """Drives the plan of a watch by hand. What it emits is collected; the other effects are answered."""
 
-    def __init__(self, core: Core, what: Watched, terms: Terms, *, rng: float = 0.5) -> None:
+    def __init__(self, core: ClientCore, what: Watched, terms: WatchOptions, *, rng: float = 0.5) -> None:
         self.now = 0.0
         self.rng = rng
         self.emitted: list[Change] = []

@@ -12,7 +12,7 @@ from itertools import chain
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from kvstore.client import arguments, codec, op, operations, transactions
+from kvstore.client import api_calls, arguments, codec, op, transactions
 from kvstore.client import coordination as claim_plans
 from kvstore.client.aio import coordination, txn
 from kvstore.client.aio.coalesce import Coalescer
@@ -21,14 +21,14 @@ from kvstore.client.aio.driver import Driver, event
 from kvstore.client.aio.txn import Transaction
 from kvstore.client.aio.watch import Observed, Watch
 from kvstore.client.batch import Batch, send
-from kvstore.client.coordination import ClaimTerms, Queue
+from kvstore.client.coordination import ClaimOptions, ClaimQueue
 from kvstore.client.counting import count
 from kvstore.client.item import Item
 from kvstore.client.op import Operation
 from kvstore.client.plan import prepare
 from kvstore.client.results import DeleteResult, IncrResult, Leader, LeaseInfo, PutResult
 from kvstore.client.transactions import Committed, Compare
-from kvstore.client.watching import Terms, patience_s, watched
+from kvstore.client.watching import WatchOptions, optional_seconds, watched
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
@@ -40,9 +40,9 @@ T = TypeVar("T")
 class Scan(AsyncIterator[Item]):
     """Items in key order, fetched page by page."""
 
-    def __init__(self, driver: Driver, keys: operations.Range, limit: int | None, timeout_s: float) -> None:
+    def __init__(self, driver: Driver, keys: api_calls.Range, limit: int | None, timeout_s: float) -> None:
         self._driver, self._keys, self._timeout_s = driver, keys, timeout_s
-        self._pages = operations.Pages(limit)
+        self._pages = api_calls.Pages(limit)
 
     @property
     def pos(self) -> str | None:
@@ -58,7 +58,7 @@ class Scan(AsyncIterator[Item]):
             wanted = self._pages.next_count
             if wanted == 0:
                 raise StopAsyncIteration
-            call = operations.scan_page(self._keys, self._pages.cursor, wanted)
+            call = api_calls.scan_page(self._keys, self._pages.cursor, wanted)
             self._pages.take(await self._driver.call_within(call, self._timeout_s))
         return self._pages.ready.popleft()
 
@@ -168,7 +168,7 @@ class AsyncClient:
             consistency: "linearizable", "lease" (leader's lease) or "stale" (any replica).
             max_staleness: seconds a stale answer may lag behind.
         """
-        call = operations.get(key, revision=revision, consistency=consistency, max_staleness=max_staleness)
+        call = api_calls.get(key, revision=revision, consistency=consistency, max_staleness=max_staleness)
         return await self._call(call, timeout)
 
     async def delete(
@@ -223,7 +223,7 @@ class AsyncClient:
             keys_only: leave the values empty.
             with_ttl: tell as `ttl_s` for how long each key has yet to live.
         """
-        keys = operations.key_range(
+        keys = api_calls.key_range(
             prefix,
             start,
             end,
@@ -246,14 +246,14 @@ class AsyncClient:
     ) -> int:
         """Count the keys that `scan` would yield. Without a `timeout` it takes as long as the nodes go on
         counting."""
-        keys = operations.key_range(prefix, start, end, consistency=consistency)
+        keys = api_calls.key_range(prefix, start, end, consistency=consistency)
         driver = self._driver
         limit_s = None if timeout is None else driver.limit(timeout)
         return await driver.drive(count(driver.core, keys, driver.timeout_s, limit_s, event()))
 
     async def delete_range(self, prefix: str | bytes, *, timeout: Duration | None = None) -> int:
         """Delete all keys with the prefix ("" for every key) and return how many there were."""
-        return await self._driver.call(operations.delete_range(prefix), timeout)
+        return await self._driver.call(api_calls.delete_range(prefix), timeout)
 
     @asynccontextmanager
     async def batch(self, *, check: bool = True, timeout: Duration | None = None) -> AsyncIterator[Batch]:
@@ -296,11 +296,11 @@ class AsyncClient:
         """Ask for a document of the API (`/v1/cluster`, `/v1/shards`, …) and return it decoded.
 
         `once`: the request changes something, and its route takes identities."""
-        return await self._driver.call(operations.fetch(method, target, body, once=once), timeout)
+        return await self._driver.call(api_calls.fetch(method, target, body, once=once), timeout)
 
     async def explain(self, key: str | bytes, *, timeout: Duration | None = None) -> Any:
         """Where a key lives: token, shard, leader, replicas."""
-        return await self._driver.call(operations.explain(key), timeout)
+        return await self._driver.call(api_calls.explain(key), timeout)
 
     # Changes.
 
@@ -332,14 +332,14 @@ class AsyncClient:
                 the watch has begun.
         """
         what = watched(key, prefix, prev=prev, from_=from_, snapshot=snapshot, keys=keys)
-        terms = Terms(
+        options = WatchOptions(
             self._driver.timeout_s,
             from_,
             snapshot,
             resync,
-            patience_s(outage, "outage"),
+            optional_seconds(outage, "outage"),
         )
-        return Watch(self._driver, what, terms, timeout=timeout, has_progress=progress)
+        return Watch(self._driver, what, options, timeout=timeout, has_progress=progress)
 
     async def wait_for(
         self, key: str | bytes, *, revision: int = 0, wait: Duration = 30.0, timeout: Duration | None = None
@@ -348,7 +348,7 @@ class AsyncClient:
         gone. Raises ReadTimeout if nothing has changed within `wait` seconds."""
         wait_s = arguments.seconds(wait, "wait", may_be_zero=True)
         limit_s = wait_s + self._driver.limit(timeout)
-        return await self._driver.call_within(operations.wait_for(key, revision, wait_s), limit_s)
+        return await self._driver.call_within(api_calls.wait_for(key, revision, wait_s), limit_s)
 
     # Transactions.
 
@@ -453,8 +453,8 @@ class AsyncClient:
             LockLost: at the end of the block, if it was not held all the time.
         """
         limit_s = self._driver.limit(timeout)
-        terms = ClaimTerms.of(ttl, wait, limit_s, patience_s=limit_s)
-        async with await coordination.acquire(self._driver, Queue.lock(name), terms, name) as held:
+        options = ClaimOptions.of(ttl, wait, limit_s, default_wait_s=limit_s)
+        async with await coordination.acquire(self._driver, ClaimQueue.lock(name), options, name) as held:
             yield held
 
     @asynccontextmanager
@@ -471,14 +471,16 @@ class AsyncClient:
 
         Args: as for `lock`, but that it waits for ever unless `wait` is given.
         """
-        terms = ClaimTerms.of(ttl, wait, self._driver.limit(timeout), patience_s=math.inf)
-        async with await coordination.acquire(self._driver, Queue.election(name, value), terms, name) as held:
+        options = ClaimOptions.of(ttl, wait, self._driver.limit(timeout), default_wait_s=math.inf)
+        async with await coordination.acquire(
+            self._driver, ClaimQueue.election(name, value), options, name
+        ) as held:
             yield held
 
     async def leader(self, name: str | bytes, *, timeout: Duration | None = None) -> Leader | None:
         """Who is elected; None if nobody is."""
-        return await self._driver.call(Queue.election(name).leader(), timeout)
+        return await self._driver.call(ClaimQueue.election(name).leader(), timeout)
 
     def observe(self, name: str | bytes, *, timeout: Duration | None = None) -> Observed:
         """Yield who is elected, now and after every change; None while nobody is."""
-        return Observed(self.watch(key=Queue.election(name).key, snapshot=True, timeout=timeout))
+        return Observed(self.watch(key=ClaimQueue.election(name).key, snapshot=True, timeout=timeout))

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, TypeVar
 from kvstore import forks
 from kvstore.client import coalesce
 from kvstore.client.aio.driver import Driver, event
-from kvstore.client.coalesce import Group, Lane, Lanes, Members, Place, Shared
+from kvstore.client.coalesce import Group, InFlight, Lane, LaneKey, Lanes, ShardCalls
 from kvstore.client.op import Operation
-from kvstore.client.plan import Call
+from kvstore.client.plan import ApiCall
 from kvstore.errors import KvError
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ class Coalescer(forks.PerProcess):
         """A child has nothing under way, whatever its parent had."""
         self._lanes = Lanes(self._driver.core)
 
-    def call(self, call: Operation[T] | Call[T], within: Duration | None) -> Awaitable[T]:
+    def call(self, call: Operation[T] | ApiCall[T], within: Duration | None) -> Awaitable[T]:
         """The result must be awaited at once. This is no coroutine, so that most calls cost one future."""
         limit_s = self._driver.limit(within)
         loop = self._driver.check_loop()
@@ -51,18 +51,18 @@ class Coalescer(forks.PerProcess):
             group = lane.group = _TimedGroup(now)
             if not lane.awaited_count:
                 return self._go_first(lane, group, call, shard, limit_s)
-            group.timer = loop.call_later(self._lanes.hold_s, self._leave, lane.place, group)
+            group.timer = loop.call_later(self._lanes.hold_s, self._leave, lane.key, group)
         waiter: asyncio.Future[T] = loop.create_future()
         group.add(call, shard, limit_s, waiter)
         if group.is_full:
-            self._leave(lane.place, group)
+            self._leave(lane.key, group)
         return waiter
 
     async def _go_first(
         self,
         lane: Lane[_TimedGroup],
         group: _TimedGroup,
-        call: Operation[T] | Call[T],
+        call: Operation[T] | ApiCall[T],
         shard: int,
         limit_s: float,
     ) -> T:
@@ -71,44 +71,44 @@ class Coalescer(forks.PerProcess):
             # Let those come along who call in the same turn of the loop, as all do that one answer woke.
             await asyncio.sleep(0)
         except BaseException:
-            self._leave(lane.place, group)
+            self._leave(lane.key, group)
             raise
         if group.count and not group.has_left:
             waiter: asyncio.Future[T] = asyncio.get_running_loop().create_future()
             group.add(call, shard, limit_s, waiter)
-            self._leave(lane.place, group)
+            self._leave(lane.key, group)
             return await waiter
         if lane.group is group:
             lane.group = None
-        shared = self._lanes.send(lane.place, {shard}, group.began_at)
+        shared = self._lanes.send(lane.key, {shard}, group.began_at)
         try:
             return await self._driver.call_within(call.as_call(), limit_s)
         finally:
             self._answered(shared, shard)
 
-    def _answered(self, shared: Shared[_TimedGroup], shard: int) -> None:
+    def _answered(self, shared: InFlight[_TimedGroup], shard: int) -> None:
         loop = asyncio.get_running_loop()
         group = self._lanes.answered(shared, shard, loop.time())
         if group is not None:
             # Those whom this answer wakes run in the next turn of the loop, and may have more to ask.
-            loop.call_soon(loop.call_soon, self._leave, shared.place, group)
+            loop.call_soon(loop.call_soon, self._leave, shared.lane.key, group)
 
-    def _leave(self, place: Place, group: _TimedGroup) -> None:
+    def _leave(self, lane_key: LaneKey, group: _TimedGroup) -> None:
         if group.timer is not None:
             group.timer.cancel()
         loop = asyncio.get_running_loop()
-        left = self._lanes.leave(place, group, loop.time())
+        left = self._lanes.leave(lane_key, group, loop.time())
         if left is not None:
             task = loop.create_task(self._carry(*left, group.began_at), name="kvstore-calls")
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _carry(self, shared: Shared[_TimedGroup], parts: list[Members], began_at: float) -> None:
-        told = partial(self._answered, shared)
-        plan = coalesce.carry_all(self._driver.core, shared.place, parts, began_at, told, event())
+    async def _carry(self, shared: InFlight[_TimedGroup], parts: list[ShardCalls], began_at: float) -> None:
+        on_answer = partial(self._answered, shared)
+        plan = coalesce.carry_all(self._driver.core, shared.lane.key, parts, began_at, on_answer, event())
         try:
             await self._driver.share(plan)
         except KvError as error:
             for part in parts:
                 part.fail(error)
-                told(part.shard)
+                on_answer(part.shard)

@@ -13,8 +13,8 @@ from weakref import WeakSet
 from kvstore import forks
 from kvstore.client import arguments
 from kvstore.client.aio.http import Connections, Stream
-from kvstore.client.exchange import Beside, Event, Failure, Open, Receive, Reply, Send, Sleep
-from kvstore.client.plan import Call, Core, Plan, execute, time_limit_s
+from kvstore.client.exchange import Event, Failure, Open, Receive, Reply, Send, Sleep, Spawn
+from kvstore.client.plan import ApiCall, ClientCore, Plan, execute, time_limit_s
 from kvstore.client.routes import Routes
 from kvstore.client.session import Sessions
 from kvstore.client.session_end import BACKGROUND_S_MAX, end_session
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Kept(Protocol):
+class OpenClaim(Protocol):
     def client_closes(self) -> None: ...
 
 
@@ -58,11 +58,11 @@ class Driver(forks.PerProcess):
         self._begin()
 
     def _begin(self) -> None:
-        self._core = Core(
+        self._core = ClientCore(
             Routes(self._endpoints), Sessions(_mint), is_routing=self._is_routing, is_patient=self._is_patient
         )
         self.connections = Connections(self._tls, self._token)
-        self.kept: WeakSet[Kept] = WeakSet()
+        self.open_claims: WeakSet[OpenClaim] = WeakSet()
         """Claims that are given back when the client is closed."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._background = set[asyncio.Task[None]]()
@@ -77,7 +77,7 @@ class Driver(forks.PerProcess):
         self.connections.is_closed = parents.is_closed
 
     @property
-    def core(self) -> Core:
+    def core(self) -> ClientCore:
         self._notice_fork()
         return self._core
 
@@ -109,7 +109,7 @@ class Driver(forks.PerProcess):
 
     async def _close(self) -> None:
         """Say goodbye and close all connections, when what is done in the background has had its time."""
-        for each in list(self.kept):
+        for each in list(self.open_claims):
             each.client_closes()
         try:
             if self._background:
@@ -122,10 +122,10 @@ class Driver(forks.PerProcess):
         """The deadline that a caller gives to a call, or else the client's."""
         return self.timeout_s if timeout is None else time_limit_s(timeout)
 
-    async def call(self, call: Call[T], within: Duration | None) -> T:
+    async def call(self, call: ApiCall[T], within: Duration | None) -> T:
         return await self.call_within(call, self.limit(within))
 
-    async def call_within(self, call: Call[T], limit_s: float) -> T:
+    async def call_within(self, call: ApiCall[T], limit_s: float) -> T:
         return await self.drive(execute(self.core, call, limit_s, event()))
 
     def in_background(self, plan: Plan[Any]) -> asyncio.Task[None]:
@@ -165,7 +165,7 @@ class Driver(forks.PerProcess):
                     case Receive():
                         assert stream is not None, "nothing was opened"
                         happened = event(await stream.receive(effect.timeout_s))
-                    case Beside():
+                    case Spawn():
                         begun.append(self._in_task(self.drive(effect.plan, effect.effect)))
                         happened = event()
                 forks.check_call(began_in)

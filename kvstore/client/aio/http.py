@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 from kvstore import forks
 from kvstore.client.exchange import Failure, Fault, Open, Reply, Send
-from kvstore.client.http1 import Answer, encode, told
-from kvstore.client.names import Names
+from kvstore.client.http1 import Response, describe_error, encode
+from kvstore.client.resolver import Resolver
 
 if TYPE_CHECKING:
     from kvstore.tls.client import ClientTls
@@ -35,7 +35,7 @@ class Connections:
         self._token = token
         self._idle: dict[str, list[_Connection]] = {}
         self._open: set[_Connection] = set()
-        self._names = Names()
+        self._resolver = Resolver()
         self.is_closed = False
 
     async def close(self) -> None:
@@ -46,10 +46,10 @@ class Connections:
 
     async def exchange(self, send: Send) -> Reply | Failure:
         until = asyncio.get_running_loop().time() + send.timeout_s
-        begun = await self._ask(send, until, _Until.WHOLE)
+        begun = await self._ask(send, until, _Until.COMPLETE)
         if isinstance(begun, Failure):
             return begun
-        self.give_back(send.address, begun)
+        self.recycle(send.address, begun)
         return Reply(begun.answer.status, begun.answer.headers, begun.take())
 
     async def open(self, opening: Open) -> tuple[Reply | Failure, Stream | None]:
@@ -61,10 +61,10 @@ class Connections:
         answer = begun.answer
         if answer.status == 200:
             return Reply(200, answer.headers, b""), Stream(self, opening.address, begun)
-        failure = await begun.wait(_Until.WHOLE, until)
+        failure = await begun.wait(_Until.COMPLETE, until)
         if failure is not None:
             return failure, None
-        self.give_back(opening.address, begun)
+        self.recycle(opening.address, begun)
         return Reply(answer.status, answer.headers, begun.take()), None
 
     async def _ask(self, effect: Send | Open, until: float, what: _Until) -> _Connection | Failure:
@@ -77,7 +77,7 @@ class Connections:
             try:
                 connection = await self._connect(effect.address, effect.timeout_s * CONNECT_SHARE)
             except OSError as error:
-                return Failure(Fault.NOT_SENT, told(error))
+                return Failure(Fault.NOT_SENT, describe_error(error))
         connection.ask(encoded)
         return await connection.wait(what, until) or connection
 
@@ -87,15 +87,15 @@ class Connections:
         until = loop.time() + min(CONNECT_S_MAX, timeout_s)
         host, _, port = address.rpartition(":")
         async with _limit(until, "the look-up of its name takes too long"):
-            places = await self._places(host.strip("[]"), int(port))
+            addresses = await self._resolve(host.strip("[]"), int(port))
         failure = OSError("its name stands for no address")
-        for number, (family, kind, protocol, _, place) in enumerate(places):
-            share_s = (until - loop.time()) / (len(places) - number)
+        for number, (family, kind, protocol, _, address_info) in enumerate(addresses):
+            share_s = (until - loop.time()) / (len(addresses) - number)
             made = socket.socket(family, kind, protocol)
             made.setblocking(False)
             try:
                 async with _limit(loop.time() + share_s, "no connection in time"):
-                    await loop.sock_connect(made, place)
+                    await loop.sock_connect(made, address_info)
                     transport, connection = await loop.create_connection(
                         lambda: _Connection(self._open, self._tls), sock=made
                     )
@@ -110,11 +110,11 @@ class Connections:
                 raise
         raise failure
 
-    async def _places(self, host: str, port: int) -> list[Any]:
+    async def _resolve(self, host: str, port: int) -> list[Any]:
         with suppress(OSError):  # it is a name
             return list(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST))
         # Not by the loop's own threads: `asyncio.run` waits for them at its end.
-        return await asyncio.wrap_future(self._names.look_up(host, port))
+        return await asyncio.wrap_future(self._resolver.look_up(host, port))
 
     def _take(self, address: str) -> _Connection | None:
         idle = self._idle.get(address)
@@ -125,7 +125,7 @@ class Connections:
             connection.close()
         return None
 
-    def give_back(self, address: str, connection: _Connection) -> None:
+    def recycle(self, address: str, connection: _Connection) -> None:
         """A connection that has been answered: it is kept if it can be used again."""
         if connection.answer.is_last or self.is_closed:
             connection.close()
@@ -152,9 +152,9 @@ class Stream:
         if failure is not None:
             return failure
         piece = connection.take()
-        if connection.answer.is_whole:
+        if connection.answer.is_complete:
             self._connection = None
-            self._connections.give_back(self._address, connection)
+            self._connections.recycle(self._address, connection)
         return piece
 
     def close(self) -> None:
@@ -169,7 +169,7 @@ class _Until(Enum):
 
     HEAD = 0
     SOME = 1
-    WHOLE = 2
+    COMPLETE = 2
 
 
 class _Connection(asyncio.Protocol):
@@ -177,7 +177,7 @@ class _Connection(asyncio.Protocol):
 
     def __init__(self, open_ones: set[_Connection], tls: ClientTls | None = None) -> None:
         self._tls = tls
-        self.answer = Answer()
+        self.answer = Response()
         self.idle_since = 0.0
         self._open_ones = open_ones
         self._process = forks.process()
@@ -186,7 +186,7 @@ class _Connection(asyncio.Protocol):
         self._pieces: list[bytes] = []
         """Of the body, not taken yet."""
         self._failure: Failure | None = None
-        self._awaited = _Until.WHOLE
+        self._awaited = _Until.COMPLETE
         self._waiter: asyncio.Future[None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -209,18 +209,18 @@ class _Connection(asyncio.Protocol):
         self._transport = None
         self._open_ones.discard(self)
         self.answer.end()
-        if not self.answer.is_whole and self._failure is None:
+        if not self.answer.is_complete and self._failure is None:
             if error is None:
                 self._failure = Failure(Fault.LOST, "closed")
             elif self._tls is not None and self._tls.is_refusal(error):
-                self._failure = Failure(Fault.NOT_SENT, told(self._tls.readable(error)))
+                self._failure = Failure(Fault.NOT_SENT, describe_error(self._tls.readable(error)))
             else:
-                self._failure = Failure(Fault.LOST, told(error))
+                self._failure = Failure(Fault.LOST, describe_error(error))
         self.answer.is_last = True
         self._wake()
 
     def data_received(self, data: bytes) -> None:
-        if self.answer.is_whole:  # nothing was asked for
+        if self.answer.is_complete:  # nothing was asked for
             self.close()
             return
         try:
@@ -246,8 +246,8 @@ class _Connection(asyncio.Protocol):
         return self._transport is not None and self._loop.time() - self.idle_since < IDLE_S_MAX
 
     def ask(self, encoded: bytes) -> None:
-        if self.answer.is_whole:
-            self.answer, self._pieces, self._failure = Answer(), [], None
+        if self.answer.is_complete:
+            self.answer, self._pieces, self._failure = Response(), [], None
         if self._transport is None:
             self._failure = Failure(Fault.LOST, "closed")
         else:
@@ -294,7 +294,7 @@ class _Connection(asyncio.Protocol):
         answer = self.answer
         if what is _Until.HEAD:
             return answer.status > 0
-        return answer.is_whole or (what is _Until.SOME and bool(self._pieces))
+        return answer.is_complete or (what is _Until.SOME and bool(self._pieces))
 
     def _wake(self) -> None:
         if self._waiter is not None and not self._waiter.done():
@@ -302,10 +302,10 @@ class _Connection(asyncio.Protocol):
 
 
 @asynccontextmanager
-async def _limit(until: float, told: str) -> AsyncIterator[None]:
+async def _limit(until: float, message: str) -> AsyncIterator[None]:
     """Raises TimeoutError, which is an OSError, with these words."""
     try:
         async with asyncio.timeout_at(until):
             yield
     except TimeoutError as error:
-        raise TimeoutError(told) from error
+        raise TimeoutError(message) from error

@@ -15,7 +15,7 @@ from kvstore.client.aio.http import Stream
 from kvstore.client.changes import Change, Progress, elected
 from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Send, Sleep
 from kvstore.client.results import Leader
-from kvstore.client.watching import Emit, Terms, Watched, WatchPlan, follow, patience_s
+from kvstore.client.watching import Emit, Watched, WatchOptions, WatchPlan, follow, optional_seconds
 from kvstore.errors import Unavailable
 
 if TYPE_CHECKING:
@@ -31,12 +31,18 @@ class Watch(AsyncIterator[Change]):
     """
 
     def __init__(
-        self, driver: Driver, what: Watched, terms: Terms, *, timeout: Duration | None, has_progress: bool
+        self,
+        driver: Driver,
+        what: Watched,
+        options: WatchOptions,
+        *,
+        timeout: Duration | None,
+        has_progress: bool,
     ) -> None:
         self._stream: Stream | None = None  # first: `__del__` runs too when an argument is refused
         self._driver = driver
-        self._what, self._terms = what, terms
-        self._timeout_s = patience_s(timeout)
+        self._what, self._options = what, options
+        self._timeout_s = optional_seconds(timeout)
         self._has_progress = has_progress
         self._plan: WatchPlan | None = None
         self._is_over = False
@@ -44,7 +50,7 @@ class Watch(AsyncIterator[Change]):
         self._until = 0.0
         self._ready: deque[Change] = deque()
         self._is_begun = False
-        self.pos: str | None = terms.from_pos
+        self.pos: str | None = options.from_pos
         """Position of what was handed out last: `from_` of a watch that goes on from here. None before the
         watch has begun."""
 
@@ -101,7 +107,7 @@ class Watch(AsyncIterator[Change]):
             Unavailable: nobody could be reached in time.
         """
         try:
-            async with asyncio.timeout(patience_s(timeout)):
+            async with asyncio.timeout(optional_seconds(timeout)):
                 while True:
                     self._drop_progress()
                     if self._ready:
@@ -130,7 +136,7 @@ class Watch(AsyncIterator[Change]):
             self.close()
             raise Unavailable("the client is closed")
         if self._plan is None:
-            self._plan = follow(self._driver.core, self._what, self._terms, event())
+            self._plan = follow(self._driver.core, self._what, self._options, event())
             self._step(None)
         assert self._effect is not None
         self._step(await self._carry_out(self._effect))

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 from kvstore import forks
 from kvstore.client import coordination as claim_plans
-from kvstore.client.blocking.driver import Bell, Driver, event
+from kvstore.client.blocking.driver import Driver, Latch, event
 from kvstore.client.clock import claim_s
-from kvstore.client.coordination import Claim, Claimed, ClaimTerms, Granted, Queue, Taking
+from kvstore.client.coordination import Acquisition, Claim, Claimed, ClaimOptions, ClaimQueue, Granted
 from kvstore.errors import KvError, LockLost
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ LEAVE_S_MAX = 2.5
 """How long the end of a block waits for the claim to be given back. That goes on without it."""
 
 
-class Maintenance(forks.PerProcess):
+class Renewer(forks.PerProcess):
     """Renews one claim and gives it back, in a thread of its own: nothing that strikes the block's thread, as
     a second Ctrl-C does while the block ends, leaves the claim to nobody."""
 
@@ -30,7 +30,7 @@ class Maintenance(forks.PerProcess):
         self._claim = claim
         self._lost = threading.Event()
         self._driver, self._release = driver, release
-        self._end = Bell()
+        self._end = Latch()
         self._thread: threading.Thread | None = None
         self._is_inherited = False
 
@@ -67,11 +67,11 @@ class Maintenance(forks.PerProcess):
             self._lost.set()
         with suppress(KvError):
             driver = self._driver
-            driver.drive(claim.give_back(driver.core, self._release, driver.timeout_s, event()))
+            driver.drive(claim.release(driver.core, self._release, driver.timeout_s, event()))
 
     def stop(self) -> None:
         """Let the thread give it back, without waiting for that."""
-        self._end.ring()
+        self._end.release()
 
     def leave(self) -> bool:
         """The block has ended: give it back. True if it was held until now."""
@@ -79,7 +79,7 @@ class Maintenance(forks.PerProcess):
         if is_lost:
             self._lost.set()
         self._claim.end(self._claim.why_lost)
-        self._end.ring()
+        self._end.release()
         if self._thread is not None:
             self._thread.join(LEAVE_S_MAX)
         return not is_lost
@@ -107,37 +107,37 @@ class Lease:
         self.ttl = granted.ttl_s
         """Seconds that a renewal lasts."""
         self._driver = driver
-        self._maintenance = Maintenance(driver, claim, claim_plans.revoke(self.id))
+        self._renewer = Renewer(driver, claim, claim_plans.revoke(self.id))
 
     def __del__(self) -> None:
-        self._maintenance.stop()
+        self._renewer.stop()
 
     @property
     def lost(self) -> threading.Event:
         """Set, while the block runs, when the lease has ended or cannot be known to last."""
-        return self._maintenance.lost
+        return self._renewer.lost
 
     @property
     def remaining(self) -> float:
         """Seconds for which it surely lasts, by this machine's clock."""
-        return self._maintenance.claim.remaining_s
+        return self._renewer.claim.remaining_s
 
     def keep_alive(self, *, timeout: Duration | None = None) -> float:
         """Renew, and return for how long it surely lasts. Raises LeaseNotFound."""
-        if self._maintenance.claim.why_lost is not None:
-            raise claim_plans.lost(self._maintenance.claim, self.id, "lease")
+        if self._renewer.claim.why_lost is not None:
+            raise claim_plans.lost(self._renewer.claim, self.id, "lease")
         limit_s = self._driver.limit(timeout)
-        return self._driver.drive(self._maintenance.claim.renew(self._driver.core, limit_s, event()))
+        return self._driver.drive(self._renewer.claim.renew(self._driver.core, limit_s, event()))
 
     def revoke(self, *, timeout: Duration | None = None) -> bool:
         """End it and delete its keys. False if it had ended before."""
-        self._maintenance.claim.end()
+        self._renewer.claim.end()
         was_there = self._driver.call(claim_plans.revoke(self.id), timeout)
-        self._maintenance.claim.gone()
+        self._renewer.claim.gone()
         return was_there
 
     def __enter__(self) -> Lease:
-        self._maintenance.start()
+        self._renewer.start()
         return self
 
     def __exit__(
@@ -146,46 +146,46 @@ class Lease:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if not self._maintenance.leave() and error is None:
-            raise claim_plans.lost(self._maintenance.claim, self.id, "lease")
+        if not self._renewer.leave() and error is None:
+            raise claim_plans.lost(self._renewer.claim, self.id, "lease")
 
 
 class Held:
     """A lock or an office that is held: what `with kv.lock(...)` and `kv.elect(...)` give."""
 
     def __init__(
-        self, driver: Driver, queue: Queue, claimed: Claimed, claim: Claim, name: str | bytes
+        self, driver: Driver, queue: ClaimQueue, claimed: Claimed, claim: Claim, name: str | bytes
     ) -> None:
         self.fence = claimed.fence
         """Greater than that of every earlier holder. What the lock protects should refuse lower ones."""
         self.token = claimed.token
         self._queue, self._name = queue, name
-        self._maintenance = Maintenance(driver, claim, queue.release(self.token))
-        self._maintenance.start()
+        self._renewer = Renewer(driver, claim, queue.release(self.token))
+        self._renewer.start()
 
     def __del__(self) -> None:
-        self._maintenance.stop()
+        self._renewer.stop()
 
     @property
     def lost(self) -> threading.Event:
         """Set when it is held no more, or cannot be known to be: renewals failed for the whole TTL."""
-        return self._maintenance.lost
+        return self._renewer.lost
 
     @property
     def remaining(self) -> float:
         """Seconds for which it is surely held, by this machine's clock."""
-        return self._maintenance.claim.remaining_s
+        return self._renewer.claim.remaining_s
 
     @property
     def is_held(self) -> bool:
         """Whether it is surely held now. Up to date even where a stopped process has just gone on and
         `lost` could not be set yet."""
-        return self._maintenance.claim.remaining_s > 0
+        return self._renewer.claim.remaining_s > 0
 
     def check(self) -> None:
         """Raise LockLost unless it is surely held now."""
         if not self.is_held:
-            raise claim_plans.lost(self._maintenance.claim, self._name, self._queue.what)
+            raise claim_plans.lost(self._renewer.claim, self._name, self._queue.what)
 
     def __enter__(self) -> Held:
         return self
@@ -196,19 +196,19 @@ class Held:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if not self._maintenance.leave() and error is None:
-            raise claim_plans.lost(self._maintenance.claim, self._name, self._queue.what)
+        if not self._renewer.leave() and error is None:
+            raise claim_plans.lost(self._renewer.claim, self._name, self._queue.what)
 
 
-def acquire(driver: Driver, queue: Queue, terms: ClaimTerms, name: str | bytes) -> Held:
-    taking = Taking(driver.core, queue, terms, claim_s)
+def acquire(driver: Driver, queue: ClaimQueue, options: ClaimOptions, name: str | bytes) -> Held:
+    acquisition = Acquisition(driver.core, queue, options, claim_s)
     try:
-        claimed, claim = driver.drive(taking.acquire(event()))
+        claimed, claim = driver.drive(acquisition.acquire(event()))
         held = Held(driver, queue, claimed, claim, name)
-        taking.hand_over()
+        acquisition.hand_over()
     except BaseException:
-        if taking.is_open:
-            driver.in_background(taking.give_up(event()))
+        if acquisition.is_open:
+            driver.in_background(acquisition.give_up(event()))
         raise
     return held
 

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 from kvstore import forks
 from kvstore.client import arguments
 from kvstore.client.blocking.http import Pool, Stream
-from kvstore.client.exchange import Beside, Event, Failure, Fault, Open, Receive, Reply, Send, Sleep
-from kvstore.client.plan import Call, Core, Plan, execute, time_limit_s
+from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Reply, Send, Sleep, Spawn
+from kvstore.client.plan import ApiCall, ClientCore, Plan, execute, time_limit_s
 from kvstore.client.routes import Routes
 from kvstore.client.session import Sessions
 from kvstore.client.session_end import BACKGROUND_S_MAX, end_session
@@ -32,23 +32,23 @@ GRACE_S = 0.002
 """How long a thread whose own call is done reads on for others before it leaves that to a new one."""
 
 
-class Bell:
+class Latch:
     """Ends the pauses of a thread, once and for all. Unlike an Event it may be rung from anywhere: from a
     finalizer too, which may run in the middle of an Event's own code."""
 
     def __init__(self) -> None:
-        self._silence = threading.Lock()
-        self._silence.acquire()
+        self._lock = threading.Lock()
+        self._lock.acquire()
 
-    def ring(self) -> None:
+    def release(self) -> None:
         with suppress(RuntimeError):  # it has been rung before
-            self._silence.release()
+            self._lock.release()
 
     def wait(self, timeout_s: float = -1) -> bool:
         """Wait until it has been rung; False if that has not happened in time."""
-        if not self._silence.acquire(timeout=timeout_s):
+        if not self._lock.acquire(timeout=timeout_s):
             return False
-        self.ring()
+        self.release()
         return True
 
 
@@ -82,12 +82,12 @@ class Driver(forks.PerProcess):
         self._begin()
 
     def _begin(self) -> None:
-        self._core = Core(
+        self._core = ClientCore(
             Routes(self._endpoints), Sessions(_mint), is_routing=self._is_routing, is_patient=self._is_patient
         )
         self._pool = Pool(self._tls, self._token)
         self._lock = threading.RLock()
-        self._threads: list[tuple[threading.Thread, Bell]] = []
+        self._threads: list[tuple[threading.Thread, Latch]] = []
 
     def _on_fork(self) -> None:
         """Begin anew: two processes with one session would take each other's writes for retries."""
@@ -97,7 +97,7 @@ class Driver(forks.PerProcess):
         self._pool.is_closed = parents.is_closed
 
     @property
-    def core(self) -> Core:
+    def core(self) -> ClientCore:
         self._notice_fork()
         return self._core
 
@@ -122,7 +122,7 @@ class Driver(forks.PerProcess):
         until = time.monotonic() + BACKGROUND_S_MAX
         try:
             for _, bell in self._threads:
-                bell.ring()
+                bell.release()
             for thread, _ in self._threads:
                 thread.join(max(0.0, until - time.monotonic()))
             if not self.pool.is_closed:
@@ -134,13 +134,13 @@ class Driver(forks.PerProcess):
         """The deadline that a caller gives to a call, or else the client's."""
         return self.timeout_s if timeout is None else time_limit_s(timeout)
 
-    def call(self, call: Call[T], timeout: Duration | None) -> T:
+    def call(self, call: ApiCall[T], timeout: Duration | None) -> T:
         return self.call_within(call, self.limit(timeout))
 
-    def call_within(self, call: Call[T], limit_s: float) -> T:
+    def call_within(self, call: ApiCall[T], limit_s: float) -> T:
         return self.drive(execute(self.core, call, limit_s, event()))
 
-    def in_thread(self, work: Callable[[], None], bell: Bell) -> threading.Thread:
+    def in_thread(self, work: Callable[[], None], bell: Latch) -> threading.Thread:
         """Do something beside the caller. Closing the client rings the bell, and waits for it a while."""
         thread = threading.Thread(target=work, name="kvstore-background", daemon=True)
         thread.start()
@@ -158,7 +158,7 @@ class Driver(forks.PerProcess):
             with suppress(KvError):
                 self.drive(plan, happened=happened, effect=effect)
 
-        return self.in_thread(carry_out, Bell())
+        return self.in_thread(carry_out, Latch())
 
     def share(self, plan: SharedPlan, is_served: Callable[[], bool]) -> list[threading.Thread]:
         """Carry out requests that travel together. Goes on in a thread of its own once the caller is served,
@@ -184,7 +184,7 @@ class Driver(forks.PerProcess):
             def share() -> None:
                 self._share(plan, None, stream, happened)
 
-            begun.append(self.in_thread(share, Bell()))
+            begun.append(self.in_thread(share, Latch()))
 
         try:
             while True:
@@ -207,7 +207,7 @@ class Driver(forks.PerProcess):
                                     return begun
                             else:
                                 happened = event(stream.receive(effect.timeout_s))
-                        case Beside():
+                        case Spawn():
                             begun.append(self.in_background(effect.plan, effect=effect.effect))
                             happened = event()
                 except BaseException:
@@ -221,7 +221,7 @@ class Driver(forks.PerProcess):
     def drive(
         self,
         plan: Plan[T],
-        interrupt: Bell | None = None,
+        interrupt: Latch | None = None,
         *,
         happened: Event | None = None,
         effect: Send | Sleep | None = None,
@@ -263,7 +263,7 @@ class Driver(forks.PerProcess):
                 with self._lock:
                     plan.close()
 
-    def carry_out(self, effect: Send | Sleep, interrupt: Bell | None = None) -> Event:
+    def carry_out(self, effect: Send | Sleep, interrupt: Latch | None = None) -> Event:
         pause_s = effect.seconds if isinstance(effect, Sleep) else 0.0
         if interrupt is not None:
             if interrupt.wait(pause_s):

@@ -14,10 +14,10 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from kvstore import forks
 from kvstore.client.exchange import Failure, Fault, Open, Reply, Send
-from kvstore.client.http1 import Answer, encode, told
+from kvstore.client.http1 import Response, describe_error, encode
 
 if TYPE_CHECKING:
-    from kvstore.client.names import Names
+    from kvstore.client.resolver import Resolver
     from kvstore.tls.client import ClientTls
 
 CONNECT_S_MAX = 1.0
@@ -40,7 +40,7 @@ class Pool:
         self._streams: WeakSet[Stream] = WeakSet()
         self._sockets: WeakKeyDictionary[socket.socket, Any] = WeakKeyDictionary()
         """Each with its local address."""
-        self._names: Names | None = None
+        self._resolver: Resolver | None = None
         self._lock = threading.RLock()
         """Reentrant: a signal's handler may send something while the thread that it interrupts is here."""
         self.is_closed = False
@@ -81,7 +81,7 @@ class Pool:
             return connection, None
         if connection.answer.status != 200:
             return self._read(opening, connection, deadline), None
-        stream = Stream(connection, lambda: self._give_back(opening.address, connection))
+        stream = Stream(connection, lambda: self._recycle(opening.address, connection))
         with self._lock:
             self._streams.add(stream)
         if self.is_closed:
@@ -98,7 +98,7 @@ class Pool:
             try:
                 connection = self._connect(effect.address, min(CONNECT_S_MAX, effect.timeout_s))
             except OSError as error:
-                return Failure(Fault.NOT_SENT, told(error))
+                return Failure(Fault.NOT_SENT, describe_error(error))
         try:
             connection.ask(encoded, deadline)
             while not connection.answer.status:
@@ -107,7 +107,7 @@ class Pool:
         except (OSError, ValueError) as error:
             connection.close()
             if self._tls is not None and self._tls.is_refusal(error):
-                return Failure(Fault.NOT_SENT, told(self._tls.readable(error)))
+                return Failure(Fault.NOT_SENT, describe_error(self._tls.readable(error)))
             return _failure(error, effect.timeout_s)
         except BaseException:
             connection.close()
@@ -117,7 +117,7 @@ class Pool:
         """The whole answer."""
         answer, pieces = connection.answer, [connection.take()]
         try:
-            while not answer.is_whole:
+            while not answer.is_complete:
                 connection.receive(deadline)
                 pieces.append(connection.take())
         except (OSError, ValueError) as error:
@@ -126,20 +126,20 @@ class Pool:
         except BaseException:
             connection.close()
             raise
-        self._give_back(effect.address, connection)
+        self._recycle(effect.address, connection)
         return Reply(answer.status, answer.headers, b"".join(pieces))
 
     def _connect(self, address: str, timeout_s: float) -> _Connection:
         """Look the name up and try all that it stands for, within the time limit. Raises OSError."""
         deadline = time.monotonic() + timeout_s
         host, _, port = address.rpartition(":")
-        places = self._places(host.strip("[]"), int(port), timeout_s)
+        addresses = self._resolve(host.strip("[]"), int(port), timeout_s)
         failure = OSError("its name stands for no address")
-        for number, (family, kind, protocol, _, place) in enumerate(places):
+        for number, (family, kind, protocol, _, address_info) in enumerate(addresses):
             made = socket.socket(family, kind, protocol)
             try:
-                made.settimeout(max(0.001, (deadline - time.monotonic()) / (len(places) - number)))
-                made.connect(place)
+                made.settimeout(max(0.001, (deadline - time.monotonic()) / (len(addresses) - number)))
+                made.connect(address_info)
                 made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 if self._tls is not None:
                     made = self._tls.wrap(made, host.strip("[]"))
@@ -151,16 +151,16 @@ class Pool:
             return _Connection(made)
         raise failure
 
-    def _places(self, host: str, port: int, timeout_s: float) -> list[Any]:
+    def _resolve(self, host: str, port: int, timeout_s: float) -> list[Any]:
         with suppress(OSError):  # it is a name
             return list(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST))
         with self._lock:
-            if self._names is None:
-                from kvstore.client.names import Names  # one-shot commands start faster
+            if self._resolver is None:
+                from kvstore.client.resolver import Resolver  # one-shot commands start faster
 
-                self._names = Names()
+                self._resolver = Resolver()
         try:
-            return self._names.look_up(host, port).result(timeout_s)
+            return self._resolver.look_up(host, port).result(timeout_s)
         except TimeoutError:
             raise TimeoutError("the look-up of its name takes too long") from None
 
@@ -176,7 +176,7 @@ class Pool:
                 return connection
             connection.close()
 
-    def _give_back(self, address: str, connection: _Connection) -> None:
+    def _recycle(self, address: str, connection: _Connection) -> None:
         """A connection that has been answered: it is kept if it can be used again."""
         if not connection.answer.is_last:
             connection.idle_since = time.monotonic()
@@ -204,7 +204,7 @@ class _Connection:
     """One request at a time."""
 
     def __init__(self, made: socket.socket) -> None:
-        self.answer = Answer()
+        self.answer = Response()
         self.idle_since = 0.0
         self._socket = made
         self._process = forks.process()
@@ -221,7 +221,7 @@ class _Connection:
         return bool(poll.poll(0))
 
     def ask(self, encoded: bytes, deadline: float) -> None:
-        self.answer = Answer()
+        self.answer = Response()
         self._allow(deadline)
         self._socket.sendall(encoded)
 
@@ -233,7 +233,7 @@ class _Connection:
             self._piece += self.answer.feed(data)
             return
         self.answer.end()
-        if not self.answer.is_whole:
+        if not self.answer.is_complete:
             raise ConnectionResetError("closed")
 
     def take(self) -> bytes:
@@ -257,9 +257,9 @@ class _Connection:
 class Stream:
     """The body of an answer that is still being sent. One thread reads; any thread may close it."""
 
-    def __init__(self, connection: _Connection, give_back: Callable[[], None]) -> None:
+    def __init__(self, connection: _Connection, recycle: Callable[[], None]) -> None:
         self._connection: _Connection | None = connection
-        self._give_back = give_back
+        self._recycle = recycle
 
     def receive(self, timeout_s: float) -> bytes | Failure:
         """Return some bytes, b"" at the end. Running out of time loses nothing."""
@@ -269,16 +269,16 @@ class Stream:
         try:
             while True:
                 piece = connection.take()
-                if connection.answer.is_whole:
+                if connection.answer.is_complete:
                     self._connection = None
-                    self._give_back()
-                if piece or connection.answer.is_whole:
+                    self._recycle()
+                if piece or connection.answer.is_complete:
                     return piece
                 connection.receive(deadline)
         except TimeoutError:
             return Failure(Fault.TIMED_OUT, f"nothing for {timeout_s:.3g} s")
         except (OSError, ValueError) as error:
-            return Failure(Fault.LOST, told(error))
+            return Failure(Fault.LOST, describe_error(error))
 
     def close(self) -> None:
         """Drop the connection, unless all has been read. A reader wakes up."""
@@ -292,4 +292,4 @@ def _failure(error: BaseException, timeout_s: float) -> Failure:
         return Failure(Fault.TIMED_OUT, f"after {timeout_s:.3g} s")
     if isinstance(error, ValueError):
         return Failure(Fault.GARBLED, str(error))
-    return Failure(Fault.LOST, told(error))
+    return Failure(Fault.LOST, describe_error(error))

@@ -15,7 +15,7 @@ from kvstore.client.blocking.http import Stream
 from kvstore.client.changes import Change, Progress, elected
 from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Send, Sleep
 from kvstore.client.results import Leader
-from kvstore.client.watching import Emit, Terms, Watched, WatchPlan, follow, patience_s
+from kvstore.client.watching import Emit, Watched, WatchOptions, WatchPlan, follow, optional_seconds
 from kvstore.errors import Unavailable
 
 if TYPE_CHECKING:
@@ -35,12 +35,18 @@ class Watch(Iterator[Change]):
     """
 
     def __init__(
-        self, driver: Driver, what: Watched, terms: Terms, *, timeout: Duration | None, has_progress: bool
+        self,
+        driver: Driver,
+        what: Watched,
+        options: WatchOptions,
+        *,
+        timeout: Duration | None,
+        has_progress: bool,
     ) -> None:
         self._stream: Stream | None = None  # first: `__del__` runs too when an argument is refused
         self._driver = driver
-        self._what, self._terms = what, terms
-        self._timeout_s = patience_s(timeout)
+        self._what, self._options = what, options
+        self._timeout_s = optional_seconds(timeout)
         self._has_progress = has_progress
         self._plan: WatchPlan | None = None
         self._closed = threading.Event()
@@ -48,7 +54,7 @@ class Watch(Iterator[Change]):
         self._until = 0.0
         self._ready: deque[Change] = deque()
         self._is_begun = False
-        self.pos: str | None = terms.from_pos
+        self.pos: str | None = options.from_pos
         """Position of what was handed out last: `from_` of a watch that goes on from here. None before the
         watch has begun."""
 
@@ -100,7 +106,7 @@ class Watch(Iterator[Change]):
             Compacted: the history behind the position is gone, and `resync=False`.
             Unavailable: nobody could be reached in time.
         """
-        left_s = patience_s(timeout)
+        left_s = optional_seconds(timeout)
         deadline = math.inf if left_s is None else time.monotonic() + left_s
         while True:
             self._drop_progress()
@@ -130,7 +136,7 @@ class Watch(Iterator[Change]):
             self.close()
             raise Unavailable("the client is closed")
         if self._plan is None:
-            self._plan = follow(self._driver.core, self._what, self._terms, event())
+            self._plan = follow(self._driver.core, self._what, self._options, event())
         if self._effect is None:
             self._step(None)
         assert self._effect is not None

@@ -6,10 +6,10 @@ import json
 
 import pytest
 
-from kvstore.apps.contact import ELECTION_S, FAILURES, SILENCE_S, Contact, ask
+from kvstore.apps.contact import ELECTION_S, OUTAGE_FAILURES, SILENCE_S, Contact, ask
 from kvstore.apps.limit_requests import CHECKS_BYTES_MAX, CHECKS_MAX, Check, fitting, packed
 from kvstore.client.exchange import Event, Failure, Fault, Reply, Send, Sleep
-from kvstore.client.plan import Core
+from kvstore.client.plan import ClientCore
 from kvstore.client.routes import Routes
 from kvstore.client.session import Sessions
 from kvstore.errors import InvalidArgument, NoLeader, Unavailable
@@ -17,7 +17,7 @@ from kvstore.errors import InvalidArgument, NoLeader, Unavailable
 
 def test_after_five_failures_one_request_a_second_is_tried():
     contact = Contact()
-    for number in range(FAILURES):
+    for number in range(OUTAGE_FAILURES):
         assert contact.may_ask(10.0 + number)
         contact.failed(10.0 + number, 10.5 + number)
     assert not contact.may_ask(14.6)
@@ -29,7 +29,7 @@ def test_after_five_failures_one_request_a_second_is_tried():
 
 def test_an_answer_between_failures_makes_them_no_outage():
     contact = Contact()
-    for _ in range(3 * FAILURES):
+    for _ in range(3 * OUTAGE_FAILURES):
         contact.failed(1.0, 1.5)
         if not contact.may_ask(1.5):
             pytest.fail("an answer had come")
@@ -38,10 +38,10 @@ def test_an_answer_between_failures_makes_them_no_outage():
 
 def test_an_election_is_waited_for_once():
     contact = Contact()
-    assert contact.patience_s(10.0) == ELECTION_S
+    assert contact.timeout_s(10.0) == ELECTION_S
     contact.failed(10.0, 10.5)
-    assert contact.patience_s(10.5) == ELECTION_S - 0.5
-    assert contact.patience_s(20.0) == SILENCE_S
+    assert contact.timeout_s(10.5) == ELECTION_S - 0.5
+    assert contact.timeout_s(20.0) == SILENCE_S
 
 
 class Cluster:
@@ -54,7 +54,7 @@ class Cluster:
 
     def ask(self, *checks, limit_s=5.0):
         outcomes = {}
-        core = Core(Routes(("127.0.0.1:1", "127.0.0.1:2")), Sessions(lambda: "s" * 32))
+        core = ClientCore(Routes(("127.0.0.1:1", "127.0.0.1:2")), Sessions(lambda: "s" * 32))
         plan = ask(
             core,
             self.contact,
@@ -95,7 +95,7 @@ def test_frozen_nodes_cost_half_a_second():
     with pytest.raises(Unavailable, match=r"no node has answered for 0\.5 s"):
         cluster.ask({"user": "ann"})
     assert cluster.now == 100.0 + SILENCE_S
-    assert cluster.contact.patience_s(cluster.now) < ELECTION_S
+    assert cluster.contact.timeout_s(cluster.now) < ELECTION_S
 
 
 def test_nodes_that_refuse_connections_cost_no_more():
@@ -128,7 +128,7 @@ def test_a_check_that_is_settled_does_not_wait_for_the_others():
 
 def test_a_refusal_of_the_request_is_an_answer():
     cluster = Cluster(lambda cluster: (0.1, reply(400, {"code": "invalid-argument", "detail": "cost"})))
-    for _ in range(FAILURES + 1):
+    for _ in range(OUTAGE_FAILURES + 1):
         with pytest.raises(InvalidArgument):
             cluster.ask({"user": "ann"})
     assert cluster.contact.may_ask(cluster.now)

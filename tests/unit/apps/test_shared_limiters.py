@@ -213,7 +213,7 @@ async def test_the_next_allowance_is_there_before_the_last_one_ends(cluster):
         exact = [seen for seen in cluster.limits.requests if seen.target.endswith("check")]
         for _ in range(1000):
             assert (await limiter.check(user="ann")).allowed
-            [holding] = limiter._limits.asked(("ann", None, None, None, None)).holdings
+            [holding] = limiter._limits.kind_of(("ann", None, None, None, None)).prefetches
             while holding.is_asking:  # the clock stands still
                 await asyncio.sleep(0)
             clock[0] += 0.005

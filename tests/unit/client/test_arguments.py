@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from kvstore.client import Client, arguments, op, operations, when
+from kvstore.client import Client, api_calls, arguments, op, when
 from kvstore.client.batch import Batch
-from kvstore.client.coordination import ClaimTerms, Queue, grant, lease_info
+from kvstore.client.coordination import ClaimOptions, ClaimQueue, grant, lease_info
 from kvstore.client.plan import LAST_ATTEMPT_S_MIN, time_limit_s
 from kvstore.client.transactions import OptimisticTxn, commit
-from kvstore.client.watching import patience_s, watched
+from kvstore.client.watching import optional_seconds, watched
 from kvstore.errors import InvalidArgument
 
 NO_TEXT = (5, 0, True, 3.5, None, [104, 105], {}, ("a", "b"), Fraction(1, 2))
@@ -27,7 +27,7 @@ def test_what_is_neither_text_nor_bytes_is_refused_wherever_a_value_is_taken(giv
         lambda: Batch().put("k", given),
         lambda: OptimisticTxn().put("k", given),
         lambda: when("k").value.eq(given),
-        lambda: Queue.election("office", given),
+        lambda: ClaimQueue.election("office", given),
     ):
         with pytest.raises(TypeError, match=f"text or bytes, not {type(given).__name__}"):
             wrong()
@@ -37,15 +37,15 @@ def test_what_is_neither_text_nor_bytes_is_refused_wherever_a_value_is_taken(giv
 def test_what_is_neither_text_nor_bytes_is_refused_wherever_a_key_or_name_is_taken(given: Any) -> None:
     for wrong in (
         lambda: op.put(given, "v").as_call(),
-        lambda: operations.get(given).as_call(),
+        lambda: api_calls.get(given).as_call(),
         lambda: op.incr(given).as_call(),
         lambda: op.delete(given).as_call(),
-        lambda: operations.explain(given),
-        lambda: operations.wait_for(given, 0, 1.0),
-        lambda: operations.delete_range(given),
+        lambda: api_calls.explain(given),
+        lambda: api_calls.wait_for(given, 0, 1.0),
+        lambda: api_calls.delete_range(given),
         lambda: op.get(given),
         lambda: when(given),
-        lambda: Queue.lock(given),
+        lambda: ClaimQueue.lock(given),
         lambda: lease_info(given),
     ):
         with pytest.raises(TypeError, match=f"text or bytes, not {type(given).__name__}"):
@@ -54,8 +54,8 @@ def test_what_is_neither_text_nor_bytes_is_refused_wherever_a_key_or_name_is_tak
 
 def test_a_number_is_no_prefix_of_every_key() -> None:
     for wrong in (
-        lambda: operations.key_range(0, None, None),  # type: ignore[arg-type]
-        lambda: operations.delete_range(0),  # type: ignore[arg-type]
+        lambda: api_calls.key_range(0, None, None),  # type: ignore[arg-type]
+        lambda: api_calls.delete_range(0),  # type: ignore[arg-type]
         lambda: watched(None, 0, prev=False, from_=None, snapshot=False),  # type: ignore[arg-type]
     ):
         with pytest.raises(TypeError, match="prefix must be text or bytes, not int"):
@@ -90,7 +90,7 @@ def test_a_duration_that_cannot_be_meant_says_what_does(given: Any) -> None:
     for wrong in (
         lambda: op.put("k", "v", ttl=given),
         lambda: grant(given, None),
-        lambda: ClaimTerms.of(given, None, 5.0, patience_s=5.0),
+        lambda: ClaimOptions.of(given, None, 5.0, default_wait_s=5.0),
     ):
         with pytest.raises(InvalidArgument, match='ttl must be a duration.*"30s".*timedelta'):
             wrong()
@@ -103,10 +103,10 @@ def test_what_is_no_duration_is_named(given: Any) -> None:
 
 
 def test_patience_may_be_nothing_or_endless() -> None:
-    assert ClaimTerms.of(10, 0, 5.0, patience_s=5.0).wait_s == 0
-    assert ClaimTerms.of("10s", math.inf, 5.0, patience_s=5.0) == (10, math.inf, 5.0)
+    assert ClaimOptions.of(10, 0, 5.0, default_wait_s=5.0).wait_s == 0
+    assert ClaimOptions.of("10s", math.inf, 5.0, default_wait_s=5.0) == (10, math.inf, 5.0)
     with pytest.raises(InvalidArgument, match="wait"):
-        ClaimTerms.of(10, math.nan, 5.0, patience_s=5.0)
+        ClaimOptions.of(10, math.nan, 5.0, default_wait_s=5.0)
 
 
 @pytest.mark.parametrize(
@@ -117,11 +117,11 @@ def test_patience_may_be_nothing_or_endless() -> None:
         lambda: op.incr("n", min=2, max=1),
         lambda: op.put("k", "v", if_revision=-1),
         lambda: op.get("k", revision=-1),
-        lambda: operations.Pages(-1),
+        lambda: api_calls.Pages(-1),
         lambda: when("k").version.ge(-1),
         lambda: op.put("k", "v", content_type="text/plain\r\nX-Other: 1"),
-        lambda: operations.fetch("GET", "v1/cluster"),
-        lambda: operations.fetch("GET", "/v1/a b"),
+        lambda: api_calls.fetch("GET", "v1/cluster"),
+        lambda: api_calls.fetch("GET", "/v1/a b"),
     ],
 )
 def test_values_out_of_range_are_refused(wrong: Any) -> None:
@@ -137,9 +137,9 @@ def test_values_out_of_range_are_refused(wrong: Any) -> None:
         lambda: op.incr("n", True),
         lambda: op.put("k", "v", if_revision="7"),  # type: ignore[arg-type]
         lambda: op.put("k", "v", lease=7),  # type: ignore[arg-type]
-        lambda: operations.Pages("5"),  # type: ignore[arg-type]
+        lambda: api_calls.Pages("5"),  # type: ignore[arg-type]
         lambda: commit(when("k").absent(), [], []),
-        lambda: commit([], [operations.get("k").as_call()], []),  # type: ignore[list-item]
+        lambda: commit([], [api_calls.get("k").as_call()], []),  # type: ignore[list-item]
         lambda: Batch().add("put"),  # type: ignore[arg-type]
         lambda: watched("k", None, prev=False, from_=7, snapshot=False),  # type: ignore[arg-type]
         lambda: Client(["127.0.0.1:7401"]),  # type: ignore[arg-type]
@@ -161,5 +161,5 @@ def test_a_deadline_is_checked_before_anything_is_sent() -> None:
 @pytest.mark.parametrize("left", [0, -1, -0.001, timedelta(-1)])
 def test_a_deadline_of_the_callers_that_has_passed_leaves_one_quick_attempt(left: Any) -> None:
     assert time_limit_s(left) == LAST_ATTEMPT_S_MIN
-    assert ClaimTerms.of(10, left, 5.0, patience_s=5.0).wait_s == 0
-    assert patience_s(left) == 0
+    assert ClaimOptions.of(10, left, 5.0, default_wait_s=5.0).wait_s == 0
+    assert optional_seconds(left) == 0

@@ -20,9 +20,9 @@ from kvstore.client.coalesce import (
     HOLD_S_MAX,
     OPS_MAX,
     Group,
+    InFlight,
+    LaneKey,
     Lanes,
-    Place,
-    Shared,
     carry,
 )
 from kvstore.client.exchange import Event, Failure, Reply, Send
@@ -74,7 +74,7 @@ def hold_first(cluster: FakeCluster, method: str, seconds: float = 0.2) -> None:
     cluster.before = before
 
 
-PLACE = Place("127.0.0.1:1", None, False, True, 1.0)
+PLACE = LaneKey("127.0.0.1:1", None, False, True, 1.0)
 
 BOTH = pytest.mark.parametrize("kind", ["blocking", "asyncio"])
 
@@ -369,7 +369,7 @@ def test_group_is_full_of_many_calls_or_of_large_ones() -> None:
 # Lanes by themselves.
 
 
-def sent(lanes: Lanes[Group], *shards: int, now: float) -> Shared[Group]:
+def sent(lanes: Lanes[Group], *shards: int, now: float) -> InFlight[Group]:
     return lanes.send(PLACE, set(shards), now)
 
 
@@ -388,7 +388,7 @@ def test_a_shard_that_is_overtaken_gathers_apart_until_it_answers_in_time() -> N
     def shard_apart(shard: int) -> int | None:
         route = lanes.route(op.get(key_of[shard]), 5.0, 0.0)
         assert route is not None
-        return route[0].place.shard
+        return route[0].key.shard
 
     lanes: Lanes[Group] = Lanes(core)
     first = sent(lanes, 0, 1, now=0.0)

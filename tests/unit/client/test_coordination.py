@@ -11,11 +11,11 @@ import pytest
 from kvstore.client import LeaseNotFound, Locked, LockLost, Unavailable
 from kvstore.client.coordination import (
     RELEASE_S_MAX,
+    Acquisition,
     Claim,
     Claimed,
-    ClaimTerms,
-    Queue,
-    Taking,
+    ClaimOptions,
+    ClaimQueue,
     keep_lease,
     revoke,
 )
@@ -96,7 +96,7 @@ def giving_back(late_s: float, *, has_token: bool) -> Stage:
 
     def make(stage: Stage) -> Generator[Any, Event, None]:
         claim = Claim(keep_lease("L"), 9.0, 0.0, lambda: late_s, has_token=has_token)
-        return claim.give_back(plain_core(is_routing=False), revoke("L"), 5.0, Event(late_s, 0.5))
+        return claim.release(plain_core(is_routing=False), revoke("L"), 5.0, Event(late_s, 0.5))
 
     return Stage(make)
 
@@ -105,12 +105,12 @@ def acquiring(ttl_s: float = 9.0, wait_s: float = 5.0, timeout_s: float = 5.0) -
     return taking(ttl_s, wait_s, timeout_s)[0]
 
 
-def taking(ttl_s: float = 9.0, wait_s: float = 5.0, timeout_s: float = 5.0) -> tuple[Stage, Taking]:
-    made: list[Taking] = []
+def taking(ttl_s: float = 9.0, wait_s: float = 5.0, timeout_s: float = 5.0) -> tuple[Stage, Acquisition]:
+    made: list[Acquisition] = []
 
     def make(stage: Stage) -> Generator[Any, Event, tuple[Claimed, Claim]]:
-        terms = ClaimTerms(ttl_s, wait_s, timeout_s)
-        made.append(Taking(plain_core(is_routing=False), Queue.lock("jobs"), terms, stage.clock))
+        terms = ClaimOptions(ttl_s, wait_s, timeout_s)
+        made.append(Acquisition(plain_core(is_routing=False), ClaimQueue.lock("jobs"), terms, stage.clock))
         return made[0].acquire(Event(0.0, 0.5))
 
     return Stage(make), made[0]
@@ -266,7 +266,7 @@ def test_locked_is_a_verdict_even_after_an_attempt_of_unknown_fate() -> None:
         stage.problem(409, "locked")
 
 
-def giving_up(way: Taking) -> Stage:
+def giving_up(way: Acquisition) -> Stage:
     return Stage(lambda _: way.give_up(Event(0.0, 0.5)))
 
 
@@ -318,7 +318,7 @@ def test_a_claim_of_unknown_fate_is_given_back_too_and_one_that_was_not_granted_
 
 
 def test_giving_back_twice_is_no_error() -> None:
-    script = Script(known_core(), Queue.lock("a/b").release("t"))
+    script = Script(known_core(), ClaimQueue.lock("a/b").release("t"))
     assert script.send.request.target == "/v1/locks/a%2Fb/t"
     script.problem(404, "lock-lost")
     assert script.result is False
@@ -328,14 +328,14 @@ def test_giving_back_twice_is_no_error() -> None:
 
 
 def test_names_and_ttls_are_checked_before_anything_is_sent() -> None:
-    for wrong in (lambda: Queue.lock(""), lambda: ClaimTerms.of(0.0, 1.0, 5.0, patience_s=5.0)):
+    for wrong in (lambda: ClaimQueue.lock(""), lambda: ClaimOptions.of(0.0, 1.0, 5.0, default_wait_s=5.0)):
         with pytest.raises(InvalidArgument):
             wrong()
-    assert Queue.lock("..").path == "/v1/locks/%2E%2E"
+    assert ClaimQueue.lock("..").path == "/v1/locks/%2E%2E"
 
 
 def test_an_office_says_who_holds_it() -> None:
-    queue = Queue.election("svc", b"\xff")
+    queue = ClaimQueue.election("svc", b"\xff")
     script = Script(known_core(), queue.leader())
     script.reply(200, {"value_b64": "/w==", "fence": 3})
     assert (script.result.value, script.result.fence) == (b"\xff", 3)

@@ -7,14 +7,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.client.exchange import Request
-from kvstore.client.http1 import HEAD_BYTES_MAX, Answer, Chunks, encode
+from kvstore.client.http1 import HEAD_BYTES_MAX, ChunkDecoder, Response, encode
 
 
 @settings(max_examples=100, deadline=None)
 @given(st.lists(st.binary(min_size=1, max_size=40), max_size=6), st.integers(1, 50))
 def test_chunks_come_out_as_they_were_put_in_however_they_are_cut(pieces: list[bytes], step: int) -> None:
     framed = b"".join(b"%x\r\n%b\r\n" % (len(piece), piece) for piece in pieces) + b"0\r\n\r\n"
-    chunks, found = Chunks(), b""
+    chunks, found = ChunkDecoder(), b""
     for at in range(0, len(framed), step):
         assert not chunks.is_over or at >= len(framed) - 4
         found += chunks.feed(framed[at : at + step])
@@ -23,7 +23,7 @@ def test_chunks_come_out_as_they_were_put_in_however_they_are_cut(pieces: list[b
 
 
 def test_a_chunk_is_given_out_before_the_next_one_begins() -> None:
-    chunks = Chunks()
+    chunks = ChunkDecoder()
     assert chunks.feed(b"3;name=value\r\nabc") == b"abc"
     assert chunks.feed(b"\r\n") == b""
     assert chunks.feed(b"1\r\nd") == b"d"
@@ -33,10 +33,10 @@ def test_a_chunk_is_given_out_before_the_next_one_begins() -> None:
 @pytest.mark.parametrize("nonsense", [b"hello\r\n", b"x" * 100, b"\r\n"])
 def test_what_is_no_chunk_is_refused(nonsense: bytes) -> None:
     with pytest.raises(ValueError, match="chunk|literal"):
-        Chunks().feed(nonsense)
+        ChunkDecoder().feed(nonsense)
 
 
-def in_pieces(answer: Answer, sent: bytes, step: int) -> bytes:
+def in_pieces(answer: Response, sent: bytes, step: int) -> bytes:
     return b"".join(answer.feed(sent[at : at + step]) for at in range(0, len(sent), step))
 
 
@@ -47,14 +47,14 @@ def test_an_answer_is_the_same_however_it_is_cut(step: int) -> None:
         b"Content-Length: 5\r\n\r\nhello",
         b"Transfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n",
     ):
-        answer = Answer()
+        answer = Response()
         assert in_pieces(answer, b"HTTP/1.1 100 Continue\r\n\r\n" + head + framed, step) == b"hello"
-        assert (answer.status, answer.is_whole) == (200, True)
+        assert (answer.status, answer.is_complete) == (200, True)
         assert (answer.headers["kv-shard"], answer.headers["etag"]) == ("3", '"7"')
 
 
 @pytest.mark.parametrize(
-    ("sent", "is_whole", "is_last"),
+    ("sent", "is_complete", "is_last"),
     [
         (b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok", True, False),
         (b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nok", False, False),
@@ -66,20 +66,20 @@ def test_an_answer_is_the_same_however_it_is_cut(step: int) -> None:
         (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n", True, False),
     ],
 )
-def test_the_end_of_an_answer_is_known(sent: bytes, is_whole: bool, is_last: bool) -> None:
-    answer = Answer()
+def test_the_end_of_an_answer_is_known(sent: bytes, is_complete: bool, is_last: bool) -> None:
+    answer = Response()
     answer.feed(sent)
-    assert (answer.is_whole, answer.is_last) == (is_whole, is_last)
+    assert (answer.is_complete, answer.is_last) == (is_complete, is_last)
     answer.end()
-    assert answer.is_whole == is_whole, "a body that is cut is not whole"
+    assert answer.is_complete == is_complete, "a body that is cut is not whole"
 
 
 def test_an_answer_without_a_length_ends_with_its_connection() -> None:
-    answer = Answer()
+    answer = Response()
     assert answer.feed(b"HTTP/1.1 200 OK\r\n\r\nhello") == b"hello"
-    assert (answer.is_whole, answer.is_last) == (False, True)
+    assert (answer.is_complete, answer.is_last) == (False, True)
     answer.end()
-    assert answer.is_whole
+    assert answer.is_complete
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_an_answer_without_a_length_ends_with_its_connection() -> None:
 )
 def test_what_is_no_http_is_refused(nonsense: bytes) -> None:
     with pytest.raises(ValueError, match="head|HTTP"):
-        Answer().feed(nonsense)
+        Response().feed(nonsense)
 
 
 def test_a_request_is_one_request() -> None:

@@ -7,14 +7,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.client import op, operations
+from kvstore.client import api_calls, op
 from kvstore.client.exchange import Event, Fault
 from kvstore.client.plan import (
     ATTEMPT_S_MIN,
     BACKOFF_S_MAX,
     BACKOFF_S_MIN,
     WRONG_ROUTES_MAX,
-    Core,
+    ClientCore,
     execute,
     prepare,
 )
@@ -38,12 +38,12 @@ WRITTEN = {"revision": 7, "version": 1, "created": True}
 VALUE_HEADERS = {"kv_revision": "7", "kv_version": "1", "kv_create_revision": "7"}
 
 
-def put(core: Core | None = None, timeout_s: float = 5.0, **keywords: Any) -> Script:
+def put(core: ClientCore | None = None, timeout_s: float = 5.0, **keywords: Any) -> Script:
     return Script(core or known_core(), op.put("key", b"v", **keywords).as_call(), timeout_s)
 
 
-def get(core: Core | None = None, timeout_s: float = 5.0) -> Script:
-    return Script(core or known_core(), operations.get("key").as_call(), timeout_s)
+def get(core: ClientCore | None = None, timeout_s: float = 5.0) -> Script:
+    return Script(core or known_core(), api_calls.get("key").as_call(), timeout_s)
 
 
 # Where it goes.
@@ -143,7 +143,7 @@ def test_stale_reads_are_spread_over_all_replicas() -> None:
     core = known_core()
     asked = set()
     for _ in range(3):
-        script = Script(core, operations.get("key", consistency="stale").as_call())
+        script = Script(core, api_calls.get("key", consistency="stale").as_call())
         asked.add(script.send.address)
         assert "consistency=stale" in script.send.request.target
     assert asked == set(ENDPOINTS)
@@ -290,7 +290,7 @@ def test_a_call_without_any_time_left_surely_does_nothing() -> None:
 
 
 def test_an_endless_long_call_is_served_in_pieces_that_a_node_accepts() -> None:
-    script = Script(known_core(), operations.delete_range("a"), math.inf)
+    script = Script(known_core(), api_calls.delete_range("a"), math.inf)
     assert script.header["KV-Timeout"] == "540000ms"
 
 
@@ -426,14 +426,14 @@ def test_a_read_leaves_a_leader_that_is_cut_off_from_the_other_nodes() -> None:
 
 
 def test_an_attempt_of_a_long_call_gets_half_the_time_that_is_left() -> None:
-    script = Script(known_core(), operations.count(operations.key_range("p", None, None)), 30.0)
+    script = Script(known_core(), api_calls.count(api_calls.key_range("p", None, None)), 30.0)
     assert script.send.timeout_s == 15.0
     script.time_out()
     assert script.send.timeout_s == 7.5
 
 
 def test_an_absent_document_is_an_error_even_if_it_calls_itself_a_key() -> None:
-    script = Script(known_core(), operations.fetch("GET", "/v1/shards/99"))
+    script = Script(known_core(), api_calls.fetch("GET", "/v1/shards/99"))
     with pytest.raises(NotFound):
         script.problem(404, "key-not-found")
 
@@ -516,7 +516,7 @@ def test_preparing_fetches_the_routes_once() -> None:
     assert not list(prepare(core, 5.0, Event(0.01, 0.5)))
 
 
-def script_shard(core: Core) -> int:
+def script_shard(core: ClientCore) -> int:
     shard = core.routes.shard_of(b"key")
     assert shard is not None
     return shard

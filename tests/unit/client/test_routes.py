@@ -7,8 +7,8 @@ from kvstore.client.routes import (
     CLOCK_AGE_S_MAX,
     FETCH_GAP_S_MIN,
     ROUTES_AGE_S_MAX,
-    SHUN_S_MAX,
-    SHUN_S_MIN,
+    SUSPECT_S_MAX,
+    SUSPECT_S_MIN,
     Routes,
     address_of,
 )
@@ -97,15 +97,15 @@ def test_a_node_that_failed_is_asked_last_even_if_it_leads() -> None:
     routes = known()
     routes.note_failure(ENDPOINTS[0], 0.0)
     assert routes.order(0, 0.1)[-1] == ENDPOINTS[0]
-    assert routes.order(0, SHUN_S_MIN + 0.1)[0] == ENDPOINTS[0]
+    assert routes.order(0, SUSPECT_S_MIN + 0.1)[0] == ENDPOINTS[0]
 
 
 def test_a_node_that_keeps_failing_is_shunned_longer_up_to_a_bound() -> None:
     routes, now = known(), 0.0
     for _ in range(20):
         routes.note_failure(ENDPOINTS[0], now)
-    assert routes.order(0, SHUN_S_MAX - 0.1)[0] != ENDPOINTS[0]
-    assert routes.order(0, SHUN_S_MAX + 0.1)[0] == ENDPOINTS[0]
+    assert routes.order(0, SUSPECT_S_MAX - 0.1)[0] != ENDPOINTS[0]
+    assert routes.order(0, SUSPECT_S_MAX + 0.1)[0] == ENDPOINTS[0]
 
 
 def test_an_answer_clears_a_nodes_record() -> None:
@@ -121,7 +121,7 @@ def test_routes_are_fetched_when_missing_old_or_doubted_and_not_too_often() -> N
     assert not routes.is_fetch_due(FETCH_GAP_S_MIN / 2), "somebody is at it"
     routes.learn(routes_document(), 1.0)
     assert not routes.is_fetch_due(2.0)
-    routes.doubt()
+    routes.invalidate()
     assert routes.is_fetch_due(2.0)
     routes.learn(routes_document(), 2.1)
     assert not routes.is_fetch_due(2.0 + ROUTES_AGE_S_MAX)

@@ -7,9 +7,9 @@ import json
 
 import pytest
 
-from kvstore.client import AsyncClient, Client, op, operations
+from kvstore.client import AsyncClient, Client, api_calls, op
 from kvstore.client.exchange import Event, Failure, Fault, Send
-from kvstore.client.plan import Core
+from kvstore.client.plan import ClientCore
 from kvstore.client.session_end import SESSION_END_S, end_session
 from kvstore.errors import Conflict
 from tests.support.client_script import ENDPOINTS, Script, known_core
@@ -18,12 +18,12 @@ from tests.support.fake_cluster import Answer, FakeCluster, Seen
 WRITTEN = {"revision": 7, "version": 1, "created": True}
 
 
-def written(core: Core, shard: int = 2) -> None:
+def written(core: ClientCore, shard: int = 2) -> None:
     script = Script(core, op.put("key", b"v").as_call())
     script.reply(200, WRITTEN, kv_shard=str(shard), kv_clock="5")
 
 
-def told(core: Core) -> Send | None:
+def told(core: ClientCore) -> Send | None:
     """The request of the end_session; its answer is lost."""
     plan = end_session(core)
     try:
@@ -62,7 +62,7 @@ def test_an_open_write_is_not_acknowledged() -> None:
 def test_whoever_wrote_nothing_says_nothing() -> None:
     core = known_core()
     assert told(core) is None
-    script = Script(core, operations.get("key").as_call())
+    script = Script(core, api_calls.get("key").as_call())
     script.problem(404, "key-not-found", headers={"kv_shard": "1", "kv_clock": "5"})
     assert told(core) is None
 
@@ -149,6 +149,6 @@ def test_a_session_end_that_is_refused_or_lost_is_no_error() -> None:
 
 def test_a_reply_without_a_shard_is_not_remembered() -> None:
     core = known_core()
-    script = Script(core, operations.delete_range("a"))
+    script = Script(core, api_calls.delete_range("a"))
     script.reply(200, {"deleted": 3})
     assert told(core) is None

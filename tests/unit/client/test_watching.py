@@ -12,14 +12,14 @@ from hypothesis import strategies as st
 
 from kvstore.client import Compacted, Delete, Expire, InvalidArgument, Progress, Put, Resynced, Unavailable
 from kvstore.client.exchange import Fault, Open, Receive, Send, Sleep
-from kvstore.client.watching import OPEN_S_MAX, SILENCE_S_MAX, Terms, Watched, watched
+from kvstore.client.watching import OPEN_S_MAX, SILENCE_S_MAX, Watched, WatchOptions, watched
 from tests.support.client_script import ENDPOINTS, WatchScript, known_core, plain_core, routes_document
 
 PREFIX = Watched(prefix=b"cfg/")
-TERMS = Terms(timeout_s=5.0)
+TERMS = WatchOptions(timeout_s=5.0)
 
 
-def begun(what: Watched = PREFIX, terms: Terms = TERMS) -> WatchScript:
+def begun(what: Watched = PREFIX, terms: WatchOptions = TERMS) -> WatchScript:
     script = WatchScript(known_core(), what, terms)
     script.begin({"type": "start", "pos": "p0"})
     return script
@@ -37,7 +37,7 @@ def put(number: int, **more: Any) -> dict[str, Any]:
 
 
 def test_a_watch_begins_where_its_caller_says() -> None:
-    script = WatchScript(known_core(), PREFIX, Terms(5.0, from_pos="here & now"))
+    script = WatchScript(known_core(), PREFIX, WatchOptions(5.0, from_pos="here & now"))
     assert script.open.request.target == "/v1/watch?prefix=cfg%2F&from=here%20%26%20now"
     assert script.open.request.headers["Accept"] == "application/x-ndjson"
     script = WatchScript(known_core(), Watched(key=b"a/b", is_with_prev=True), TERMS)
@@ -118,7 +118,7 @@ def test_a_node_that_accepts_and_says_nothing_costs_little() -> None:
 
 
 def test_a_watch_that_cannot_begin_fails_at_its_deadline() -> None:
-    script = WatchScript(known_core(), PREFIX, Terms(2.0))
+    script = WatchScript(known_core(), PREFIX, WatchOptions(2.0))
     with pytest.raises(Unavailable) as caught:
         _let_fail(script)
     assert script.now == pytest.approx(2.0, abs=0.6)
@@ -138,7 +138,7 @@ def test_a_watch_that_has_begun_goes_on_for_ever() -> None:
 
 
 def test_an_outage_may_be_limited() -> None:
-    script = begun(terms=Terms(5.0, outage_s=3.0))
+    script = begun(terms=WatchOptions(5.0, outage_s=3.0))
     script.lines(put(1))
     script.now = 100.0
     script.lines(put(2))
@@ -165,17 +165,17 @@ def test_where_history_is_gone_the_watch_lists_and_goes_on_from_the_list() -> No
 
 
 def test_a_refusal_with_410_resyncs_too_and_can_be_raised_instead() -> None:
-    script = WatchScript(known_core(), PREFIX, Terms(5.0, from_pos="old"))
+    script = WatchScript(known_core(), PREFIX, WatchOptions(5.0, from_pos="old"))
     script.reply(410, {"code": "compacted", "status": 410, "detail": "gone"})
     script.wake()
     assert script.send.request.target.startswith("/v1/kv?prefix=")
-    script = WatchScript(known_core(), PREFIX, Terms(5.0, from_pos="old", may_resync=False))
+    script = WatchScript(known_core(), PREFIX, WatchOptions(5.0, from_pos="old", may_resync=False))
     with pytest.raises(Compacted):
         script.reply(410, {"code": "compacted", "status": 410, "detail": "gone"})
 
 
 def test_a_snapshot_comes_first_where_it_is_asked_for() -> None:
-    script = WatchScript(known_core(), Watched(key=b"k"), Terms(5.0, has_snapshot=True))
+    script = WatchScript(known_core(), Watched(key=b"k"), WatchOptions(5.0, has_snapshot=True))
     assert script.send.request.target == "/v1/kv?start=k&end=k%00&limit=500"
     script.reply(200, {"items": [], "next": None, "pos": "p3"})
     assert script.emitted == [Resynced((), "p3")]
@@ -183,7 +183,7 @@ def test_a_snapshot_comes_first_where_it_is_asked_for() -> None:
 
 
 def test_a_listing_that_is_overtaken_by_compaction_begins_anew() -> None:
-    script = WatchScript(known_core(), PREFIX, Terms(5.0, has_snapshot=True))
+    script = WatchScript(known_core(), PREFIX, WatchOptions(5.0, has_snapshot=True))
     script.reply(200, {"items": [], "next": "more", "pos": "p1"})
     script.reply(410, {"code": "compacted", "status": 410, "detail": "gone"})
     script.wake()
@@ -193,7 +193,7 @@ def test_a_listing_that_is_overtaken_by_compaction_begins_anew() -> None:
 
 
 def test_the_callers_mistakes_end_the_watch() -> None:
-    script = WatchScript(known_core(), PREFIX, Terms(5.0, from_pos="nonsense"))
+    script = WatchScript(known_core(), PREFIX, WatchOptions(5.0, from_pos="nonsense"))
     with pytest.raises(InvalidArgument):
         script.reply(400, {"code": "invalid-argument", "status": 400, "detail": "no position"})
     for wrong in ({"key": None, "prefix": None}, {"key": "a", "prefix": "b"}):
@@ -256,7 +256,7 @@ def test_the_nodes_are_learnt_before_the_first_stream() -> None:
 @given(st.integers(0, 10**6))
 def test_no_run_of_cuts_loses_or_repeats_a_change(seed: int) -> None:
     rng = random.Random(seed)
-    script = WatchScript(known_core(), PREFIX, Terms(5.0, from_pos="p0"))
+    script = WatchScript(known_core(), PREFIX, WatchOptions(5.0, from_pos="p0"))
     history = [put(number) for number in range(1, 30)]
     for _ in range(400):
         if script.emitted and script.emitted[-1].pos == "p29":

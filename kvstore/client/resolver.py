@@ -13,7 +13,7 @@ AGE_S_MAX = 10.0
 """An answer is used for so long."""
 
 
-class Names:
+class Resolver:
     """Threads may share it. A name that is being looked up has one thread, however many wait for it, and
     goes on when they wait no longer: the next ones find its answer. No program waits for it at its end."""
 

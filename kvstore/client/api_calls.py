@@ -1,4 +1,4 @@
-"""Reads, ranges and documents as a `Call`: which request it is, and how its answer reads.
+"""Reads, ranges and documents as a `ApiCall`: which request it is, and how its answer reads.
 
 Both clients build their calls here and in `op`, so that they cannot differ in anything but how they wait.
 """
@@ -14,7 +14,7 @@ from kvstore.client import arguments, codec, op
 from kvstore.client.exchange import Reply
 from kvstore.client.item import Item
 from kvstore.client.op import Operation
-from kvstore.client.plan import Call, Kind
+from kvstore.client.plan import ApiCall, Kind
 from kvstore.errors import InvalidArgument, ReadTimeout
 
 if TYPE_CHECKING:
@@ -110,7 +110,7 @@ def get(
     revision: int | None = None,
     consistency: str = "linearizable",
     max_staleness: Duration | None = None,
-) -> Operation[Item | None] | Call[Item | None]:
+) -> Operation[Item | None] | ApiCall[Item | None]:
     """Only a linearizable read can be an operation of a batch."""
     operation = op.get(key, revision=revision)
     if consistency == "linearizable" and max_staleness is None:
@@ -121,7 +121,7 @@ def get(
     return operation.as_call()._replace(target=target, is_anywhere=consistency == "stale")
 
 
-def wait_for(key: str | bytes, revision: int, wait_s: float) -> Call[Item | None]:
+def wait_for(key: str | bytes, revision: int, wait_s: float) -> ApiCall[Item | None]:
     """Read the key once its revision is another. Raises ReadTimeout when it stays as it is."""
     encoded = codec.key_bytes(key)
     known = arguments.integer(revision, "revision")
@@ -134,7 +134,7 @@ def wait_for(key: str | bytes, revision: int, wait_s: float) -> Call[Item | None
             raise ReadTimeout(f"the key has not changed within {wait_s:g} s")
         return None if reply.status == 404 else codec.item_from_headers(encoded, reply)
 
-    return Call(
+    return ApiCall(
         Kind.READ,
         "GET",
         waiting(wait_s)[0],
@@ -150,8 +150,8 @@ def wait_for(key: str | bytes, revision: int, wait_s: float) -> Call[Item | None
 # Ranges.
 
 
-def scan_page(keys: Range, cursor: str | None, limit: int) -> Call[Page]:
-    return Call(
+def scan_page(keys: Range, cursor: str | None, limit: int) -> ApiCall[Page]:
+    return ApiCall(
         Kind.READ,
         "GET",
         codec.query(
@@ -212,12 +212,12 @@ class Pages:
             self._left = max(0, self._left - len(page.items))
 
 
-def count(keys: Range) -> Call[int]:
+def count(keys: Range) -> ApiCall[int]:
     """The whole range in one answer, which may come too late for a large one."""
     return _count(keys, None, lambda fields: codec.integer(fields, "count"))
 
 
-def count_slice(keys: Range, cursor: str) -> Call[tuple[int, str | None]]:
+def count_slice(keys: Range, cursor: str) -> ApiCall[tuple[int, str | None]]:
     """So many keys as are counted within a second, and the cursor of the rest; "" begins."""
 
     def decode(fields: dict[str, Any]) -> tuple[int, str | None]:
@@ -227,8 +227,8 @@ def count_slice(keys: Range, cursor: str) -> Call[tuple[int, str | None]]:
     return _count(keys, cursor, decode)
 
 
-def _count(keys: Range, cursor: str | None, decode: Callable[[dict[str, Any]], T]) -> Call[T]:
-    return Call(
+def _count(keys: Range, cursor: str | None, decode: Callable[[dict[str, Any]], T]) -> ApiCall[T]:
+    return ApiCall(
         Kind.READ,
         "GET",
         codec.query(
@@ -246,8 +246,8 @@ def _count(keys: Range, cursor: str | None, decode: Callable[[dict[str, Any]], T
     )
 
 
-def delete_range(prefix: str | bytes) -> Call[int]:
-    return Call(
+def delete_range(prefix: str | bytes) -> ApiCall[int]:
+    return ApiCall(
         Kind.WRITE,
         "DELETE",
         codec.query("/v1/kv", prefix=arguments.octets(prefix, "prefix"), confirm="*"),
@@ -259,10 +259,10 @@ def delete_range(prefix: str | bytes) -> Call[int]:
 # The cluster's own documents.
 
 
-def fetch(method: str, target: str, body: Any = None, *, once: bool = False) -> Call[Any]:
+def fetch(method: str, target: str, body: Any = None, *, once: bool = False) -> ApiCall[Any]:
     """Any request whose answer is a document. One that is not a GET must be repeatable; or `once`, if its
     route takes identities."""
-    return Call(
+    return ApiCall(
         Kind.WRITE if once else Kind.READ if method == "GET" else Kind.REPEATABLE,
         arguments.text(method, "a method"),
         arguments.target(target),
@@ -273,6 +273,6 @@ def fetch(method: str, target: str, body: Any = None, *, once: bool = False) -> 
     )
 
 
-def explain(key: str | bytes) -> Call[Any]:
+def explain(key: str | bytes) -> ApiCall[Any]:
     encoded = codec.key_bytes(key)
     return fetch("GET", codec.key_path(encoded).replace("/v1/kv/", "/v1/keys/", 1) + "/explain")

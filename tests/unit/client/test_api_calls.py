@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from kvstore.client import op, operations
+from kvstore.client import api_calls, op
 from kvstore.client.exchange import Reply
 from kvstore.client.plan import Kind
 from kvstore.errors import InvalidArgument
@@ -24,16 +24,16 @@ def test_contradictory_conditions_are_refused() -> None:
 
 def test_parameters_appear_only_when_they_matter() -> None:
     assert op.put("k", "v").as_call().target == "/v1/kv/k"
-    assert operations.get("k").as_call().target == "/v1/kv/k"
+    assert api_calls.get("k").as_call().target == "/v1/kv/k"
     assert op.put("k", "v", ttl=30, prev=True).as_call().target == "/v1/kv/k?ttl=30000ms&prev=1"
-    stale = operations.get("k", consistency="stale", max_staleness=2.0).as_call()
+    stale = api_calls.get("k", consistency="stale", max_staleness=2.0).as_call()
     assert stale.target == "/v1/kv/k?consistency=stale&max_staleness=2000ms"
 
 
 @pytest.mark.parametrize(("consistency", "bound_s"), [("eventual", None), ("linearizable", 1.0)])
 def test_a_consistency_that_is_none_is_refused(consistency: str, bound_s: float | None) -> None:
     with pytest.raises(InvalidArgument):
-        operations.get("k", consistency=consistency, max_staleness=bound_s).as_call()
+        api_calls.get("k", consistency=consistency, max_staleness=bound_s).as_call()
 
 
 def test_an_increment_says_by_how_much_and_within_what() -> None:
@@ -44,19 +44,19 @@ def test_an_increment_says_by_how_much_and_within_what() -> None:
 
 
 def test_a_scan_names_its_range_and_cursor() -> None:
-    keys = operations.key_range("p/", None, None, reverse=True, keys_only=True, with_ttl=True)
-    call = operations.scan_page(keys, "c1", 10)
+    keys = api_calls.key_range("p/", None, None, reverse=True, keys_only=True, with_ttl=True)
+    call = api_calls.scan_page(keys, "c1", 10)
     assert call.target == "/v1/kv?prefix=p%2F&limit=10&cursor=c1&keys_only=1&with_ttl=1&order=desc"
 
 
 def test_a_prefix_and_bounds_exclude_each_other() -> None:
     with pytest.raises(InvalidArgument):
-        operations.key_range("p", "a", None)
+        api_calls.key_range("p", "a", None)
 
 
 def test_an_empty_prefix_is_every_key() -> None:
-    assert operations.scan_page(operations.key_range("", None, None), None, 5).target == "/v1/kv?limit=5"
-    assert operations.delete_range("").target == "/v1/kv?prefix=&confirm=*".replace("*", "%2A")
+    assert api_calls.scan_page(api_calls.key_range("", None, None), None, 5).target == "/v1/kv?limit=5"
+    assert api_calls.delete_range("").target == "/v1/kv?prefix=&confirm=*".replace("*", "%2A")
 
 
 def test_the_replaced_item_is_given_back_with_its_key() -> None:
@@ -69,4 +69,4 @@ def test_the_replaced_item_is_given_back_with_its_key() -> None:
 
 
 def test_explaining_a_key_keeps_its_bytes() -> None:
-    assert operations.explain("a/b").target == "/v1/keys/a%2Fb/explain"
+    assert api_calls.explain("a/b").target == "/v1/keys/a%2Fb/explain"

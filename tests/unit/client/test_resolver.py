@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.client import AsyncClient, Client, Unavailable
 from kvstore.client.blocking import http as sync_http
-from kvstore.client.names import Names
+from kvstore.client.resolver import Resolver
 from tests.support.fake_cluster import FakeCluster
 
 
@@ -75,7 +75,7 @@ def test_a_node_whose_name_is_not_answered_does_not_keep_a_call_from_the_others(
 
 def test_an_answer_is_used_again_and_a_failure_is_not(names: SlowNames) -> None:
     names.may_answer.set()
-    found = Names()
+    found = Resolver()
     for _ in range(2):
         assert found.look_up("node.test", 1).result(5.0)[0][4] == ("127.0.0.1", 1)
         with pytest.raises(socket.gaierror, match="no such name"):
