@@ -13,8 +13,8 @@ from click.core import ParameterSource
 
 from kvstore.cli import exit_codes, failures, output
 from kvstore.cli.arguments import doubt_about_command, options_first, repeated
+from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.output import FORMS
-from kvstore.cli.settings import DURATION, Settings
 from kvstore.errors import KvError
 
 _VALUE_NAMES = ("endpoints", "timeout_s", "output", "context", "ca_file", "cert_file", "key_file")

@@ -35,7 +35,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from jwt.algorithms import RSAAlgorithm
 
 from chaos.targets.local import free_ports
-from kvstore.cli.gateway import new_token
+from kvstore.cli.apps.gateway import new_token
 from kvstore.client import Client
 from tests.bench.processes import cpu_s
 from tests.support.local_cluster import served_cluster

@@ -8,7 +8,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from kvstore.cli import authority
+from kvstore.cli.security import authority
 from kvstore.tls.certificates import Files
 
 

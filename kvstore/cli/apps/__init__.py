@@ -1,0 +1,1 @@
+"""Commands for the applications: rate limits, caches, experiments and the API gateway."""

@@ -1,0 +1,1 @@
+"""`kvctl backup`: creates, verifies and restores backups."""

@@ -1,0 +1,1 @@
+"""`kvctl demo`: a temporary cluster on this machine."""

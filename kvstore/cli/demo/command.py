@@ -1,0 +1,307 @@
+"""demo: a real cluster of processes in a temporary directory, gone when it ends."""
+
+from __future__ import annotations
+
+import http.client
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from kvstore.cli import exit_codes, output
+from kvstore.cli.cluster.init import CLIENT_PORT, PEER_PORT, cluster_yaml
+from kvstore.cli.command import Command, pass_settings
+from kvstore.cli.failures import Failure, Quiet
+from kvstore.cli.global_settings import DURATION, Settings
+from kvstore.cli.processes import background
+from kvstore.cli.processes.child import ended_in_order, run
+
+if TYPE_CHECKING:
+    from kvstore.cli.demo.gateway import DemoGateway
+    from kvstore.cli.demo.secure import Secured
+
+POLL_S = 0.05
+STOP_S = 10.0
+"""A process that has not ended cleanly after this is killed."""
+LOG_TAIL_LINES = 15
+NODE_COMMAND = (sys.executable, "-m", "kvstore.node")
+
+
+@click.command(cls=Command, short_help="Run a real cluster of processes in a temporary directory.")
+@click.option("--nodes", "node_count", type=click.IntRange(1, 15), default=3, show_default=True)
+@click.option("--shards", type=click.IntRange(1, 4096), default=16, show_default=True, help="A power of two.")
+@click.option("--exec", "command", metavar="CMD", help="Run CMD in a shell against the cluster, then stop.")
+@click.option("--keep", is_flag=True, help="Leave the directory with data and logs behind.")
+@click.option(
+    "--wait", "ready_s", type=DURATION, default="30s", show_default=True, help="Time to become ready."
+)
+@click.option(
+    "--gateway", "has_gateway", is_flag=True, help="Start an API gateway before a sample service too."
+)
+@click.option(
+    "--secure", "is_secure", is_flag=True, help="With TLS, and an administrator's token. Needs cryptography."
+)
+@pass_settings
+def demo(
+    settings: Settings,
+    node_count: int,
+    shards: int,
+    command: str | None,
+    keep: bool,
+    ready_s: float,
+    has_gateway: bool,
+    is_secure: bool,
+) -> None:
+    """Start a cluster of real node processes, print its endpoints and run it until Ctrl-C. Its data goes when
+    it ends. The nodes listen on 127.0.0.1:7401 and up, or on other free ports where those are taken.
+
+    With --exec CMD the endpoints are put into KVCTL_ENDPOINTS, CMD runs in a shell, and its exit code is
+    ours. With --gateway it finds GATEWAY_URL and GATEWAY_TOKEN too, with --secure KVCTL_CA and KVCTL_TOKEN.
+
+    \b
+    Examples:
+      kvctl demo
+      kvctl demo --nodes 5 --shards 64
+      kvctl demo --secure --exec 'kvctl user ls'
+      kvctl demo --exec 'kvctl put a 1 && kvctl get a'
+      kvctl demo --exec 'kvctl bench put --check "p99<50ms"'
+      kvctl demo --gateway --exec 'curl -H "Authorization: Bearer $GATEWAY_TOKEN" $GATEWAY_URL/api/v1/x'
+    """
+    if shards & (shards - 1):
+        raise click.UsageError("--shards must be a power of two")
+    try:
+        directory = Path(tempfile.mkdtemp(prefix="kvctl-demo-"))
+    except OSError as error:
+        raise _no_place(error) from error
+    try:
+        with ended_in_order(), _Cluster(directory, node_count, shards, is_secure) as cluster:
+            took_s = cluster.wait_until_ready(ready_s)
+            if cluster.secured is not None:
+                cluster.secured.ask_for_names(cluster.endpoints.split(","), ready_s)
+            if has_gateway:
+                cluster.add_gateway(ready_s)
+            output.hint(f"{node_count} nodes are ready after {took_s:.1f} s", is_quiet=settings.is_quiet)
+            if command is not None:
+                raise Quiet(_run(command, cluster))
+            # To be stopped is how a demo ends: not a failure.
+            with suppress(KeyboardInterrupt):
+                _show(settings, cluster)
+                output.hint("Ctrl-C stops the cluster.", is_quiet=settings.is_quiet)
+                cluster.watch()
+            output.hint("stopping", is_quiet=settings.is_quiet)
+    except OSError as error:
+        if error.filename is None or not str(error.filename).startswith(str(directory)):
+            raise
+        raise _no_place(error) from error
+    finally:
+        if keep:
+            output.say(f"kept {directory}")
+        else:
+            shutil.rmtree(directory, ignore_errors=True)
+
+
+def _show(settings: Settings, cluster: _Cluster) -> None:
+    if settings.form() == "raw":
+        click.echo(cluster.endpoints)
+        return
+    nodes = [
+        {"id": node.id, "endpoint": node.endpoint, "pid": node.process.pid, "log": str(node.log)}
+        for node in cluster.nodes
+    ]
+    if settings.form() == "table":
+        output.show_rows("table", "nodes", nodes, ("id", "endpoint", "pid", "log"))
+        click.echo(f"\nexport KVCTL_ENDPOINTS={cluster.endpoints}")
+        if cluster.secured is not None:
+            click.echo(
+                "\n".join(f"export {each}" for each in map("=".join, cluster.secured.variables().items()))
+            )
+        if cluster.gateway is not None:
+            click.echo(f"\n{cluster.gateway.example}")
+    else:
+        shown: dict[str, Any] = {"endpoints": cluster.endpoints.split(","), "nodes": nodes}
+        if cluster.secured is not None:
+            shown |= {"ca": str(cluster.secured.ca), "token": cluster.secured.token}
+        if cluster.gateway is not None:
+            shown["gateway"] = {"url": cluster.gateway.url, "token": cluster.gateway.token}
+        output.show(settings.form(), shown)
+    sys.stdout.flush()
+
+
+def _run(command: str, cluster: _Cluster) -> int:
+    """Run the command and return the exit code a shell would show for it."""
+    scripts = [str(Path(sys.executable).parent)]
+    if Path(sys.argv[0]).name == "kvctl":
+        scripts.insert(0, str(Path(sys.argv[0]).resolve().parent))
+    variables = {
+        **background.importable(),
+        "PATH": os.pathsep.join([*scripts, os.environ.get("PATH", os.defpath)]),
+        "KVCTL_ENDPOINTS": cluster.endpoints,
+        "KVCTL_CONTEXT": "",
+    }
+    if cluster.secured is not None:
+        variables |= cluster.secured.variables()
+    if cluster.gateway is not None:
+        variables |= {"GATEWAY_URL": cluster.gateway.url, "GATEWAY_TOKEN": cluster.gateway.token}
+    return run(command, variables, grace_s=STOP_S).code
+
+
+@dataclass
+class _Node:
+    id: str
+    endpoint: str
+    log: Path
+    process: subprocess.Popen[bytes]
+    is_reported: bool = False
+
+
+class _Cluster:
+    def __init__(self, directory: Path, node_count: int, shards: int, is_secure: bool) -> None:
+        self._directory = directory
+        self._shards = shards
+        self._claim = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        ports = _usual_ports(node_count, self._claim) or background.free_ports(2 * node_count)
+        self._plan = [
+            {"id": f"n{at + 1}", "client": f"127.0.0.1:{client}", "peer": f"127.0.0.1:{peer}",
+             "host": f"h{at + 1}"}
+            for at, (client, peer) in enumerate(zip(ports[:node_count], ports[node_count:], strict=True))
+        ]  # fmt: skip
+        self.nodes: list[_Node] = []
+        self.gateway: DemoGateway | None = None
+        self.secured: Secured | None = None
+        if is_secure:
+            from kvstore.cli.demo.secure import Secured
+
+            self.secured = Secured(directory, "demo", [planned["id"] for planned in self._plan])
+
+    @property
+    def endpoints(self) -> str:
+        scheme = "" if self.secured is None else "https://"
+        return ",".join(scheme + node.endpoint for node in self.nodes)
+
+    def __enter__(self) -> _Cluster:
+        config = self._directory / "cluster.yaml"
+        replication = 3 if len(self._plan) >= 3 else 1
+        # Nothing can have been here before.
+        text = cluster_yaml("demo", self._plan, self._shards, replication) + "timeouts: {founding_s: 0}\n"
+        if self.secured is not None:
+            from kvstore.cli.demo.secure import SETTINGS
+
+            text += SETTINGS
+        config.write_text(text)
+        try:
+            for planned in self._plan:
+                self.nodes.append(self._start(planned, config))
+        except BaseException:
+            self.stop()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+        self._claim.close()
+
+    def _start(self, planned: dict[str, str], config: Path) -> _Node:
+        data = self._directory / planned["id"]
+        log = self._directory / f"{planned['id']}.log"
+        arguments = ["--config", str(config), "--node", planned["id"], "--data", str(data)]
+        process = background.start([*NODE_COMMAND, *arguments], log)
+        return _Node(planned["id"], planned["client"], log, process)
+
+    def add_gateway(self, limit_s: float) -> None:
+        """Start it and wait for it."""
+        from kvstore.cli.demo.gateway import DemoGateway
+
+        self.gateway = DemoGateway(self._directory, self.endpoints, self.secured)
+        self._wait_for([self.gateway], limit_s)
+        self.gateway.make_token(limit_s)
+
+    def wait_until_ready(self, limit_s: float) -> float:
+        """Return the seconds it took. Raises Failure if a node ends, or time runs out."""
+        return self._wait_for(self.nodes, limit_s)
+
+    def _wait_for(self, started: Sequence[_Node | DemoGateway], limit_s: float) -> float:
+        begun = time.monotonic()
+        waiting = list(started)
+        while waiting:
+            for node in waiting:
+                if node.process.poll() is not None:
+                    raise _failure(node, f"{_named(node)} ended with {_how(node.process.returncode)}")
+            waiting = [node for node in waiting if not _is_ready(node.endpoint)]
+            if waiting and time.monotonic() - begun > limit_s:
+                names = ", ".join(node.id for node in waiting)
+                raise _failure(waiting[0], f"not ready after {limit_s:g} s: {names}", exit_codes.UNAVAILABLE)
+            if waiting:
+                time.sleep(POLL_S)
+        return time.monotonic() - begun
+
+    def watch(self) -> None:
+        """Wait for Ctrl-C. Say which nodes end: people try out what happens when they kill one."""
+        while True:
+            for node in self.nodes:
+                if node.process.poll() is not None and not node.is_reported:
+                    node.is_reported = True
+                    output.say(f"node {node.id} ended with {_how(node.process.returncode)}")
+            time.sleep(0.2)
+
+    def stop(self) -> None:
+        if self.gateway is not None:
+            self.gateway.stop()
+        background.end([node.process for node in self.nodes], STOP_S)
+
+
+def _no_place(error: OSError) -> Failure:
+    return Failure(
+        f"{error.filename or 'TMPDIR'}: {error.strerror}",
+        next_step="set TMPDIR to a directory with some room",
+    )
+
+
+def _named(node: _Node | DemoGateway) -> str:
+    return f"node {node.id}" if isinstance(node, _Node) else "the gateway"
+
+
+def _failure(node: _Node | DemoGateway, message: str, exit_code: int = exit_codes.FAILURE) -> Failure:
+    lines = node.log.read_text(errors="replace").splitlines()
+    # Where the code was when it failed tells a user nothing: --keep leaves it to who wants to know.
+    told = [line for line in lines if line and not line.startswith((" ", "Traceback"))]
+    shown = "".join(f"\n  {line}" for line in told[-LOG_TAIL_LINES:]) or "\n  (its log is empty)"
+    return Failure(f"{message}; log of {node.id}:{shown}", exit_code)
+
+
+def _how(code: int) -> str:
+    return f"signal {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
+
+
+def _is_ready(endpoint: str) -> bool:
+    connection = http.client.HTTPConnection(endpoint, timeout=1.0)
+    try:
+        connection.request("GET", "/readyz")
+        return connection.getresponse().status == 200
+    except (OSError, http.client.HTTPException):
+        return False
+    finally:
+        connection.close()
+
+
+def _usual_ports(node_count: int, claim: socket.socket) -> list[int]:
+    """The ports that all examples use, for clients and then for peers; none if one of them is taken.
+
+    Until the nodes listen another demo would find them free: `claim`, a UDP socket, tells it better.
+    """
+    found = [first + at for first in (CLIENT_PORT, PEER_PORT) for at in range(node_count)]
+    try:
+        claim.bind(("127.0.0.1", CLIENT_PORT))
+    except OSError:
+        return []
+    return found if background.are_free(found) else []

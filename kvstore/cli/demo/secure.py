@@ -1,0 +1,55 @@
+"""What makes a demo secure: certificates of its own, and an administrator."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Final
+
+from kvstore.cli.security.access import FIRST_ADMIN, new_token
+from kvstore.cli.security.cert import authority
+from kvstore.client import Client
+from kvstore.errors import KvError
+
+DAYS: Final = 30
+POLL_S: Final = 0.1
+SETTINGS: Final = """tls:
+  client: {certificate: "certs/{node}.crt", key: "certs/{node}.key", ca: certs/ca.crt}
+  peer: {certificate: "certs/{node}.crt", key: "certs/{node}.key", ca: certs/ca.crt}
+"""
+
+
+class Secured:
+    def __init__(self, directory: Path, cluster: str, nodes: Iterable[str]) -> None:
+        """Make the files that `SETTINGS` name, below the directory of cluster.yaml."""
+        made = {"ca": authority().make_ca(cluster, DAYS)}
+        for node in nodes:
+            made[node] = authority().issue(*made["ca"], node, DAYS, ("127.0.0.1", "localhost"))
+        place = directory / "certs"
+        place.mkdir()
+        for name, (certificate, key) in made.items():
+            (place / f"{name}.crt").write_bytes(certificate)
+            (place / f"{name}.key").touch(mode=0o600)
+            (place / f"{name}.key").write_bytes(key)
+        self.ca = place / "ca.crt"
+        self.token, self._hashes = new_token(FIRST_ADMIN)
+
+    def ask_for_names(self, endpoints: Sequence[str], timeout_s: float) -> None:
+        """From here on every request needs a name. Raises KvError, if that can't be reached in time."""
+        body = {"mode": "on", "admin": {"name": FIRST_ADMIN, "tokens": self._hashes}}
+        until = time.monotonic() + timeout_s
+        with Client(*endpoints, timeout=timeout_s, tls=str(self.ca), token=self.token) as client:
+            while True:
+                try:
+                    client.fetch("PUT", "/v1/auth", body)
+                    return
+                except KvError:
+                    # The nodes have only just met: some have not written yet what they are.
+                    if time.monotonic() > until:
+                        raise
+                time.sleep(POLL_S)
+
+    def variables(self) -> dict[str, str]:
+        """With them kvctl reaches the cluster."""
+        return {"KVCTL_CA": str(self.ca), "KVCTL_TOKEN": self.token}

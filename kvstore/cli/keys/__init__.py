@@ -1,0 +1,1 @@
+"""Commands on keys: reads and writes, transactions, watches, leases, locks, export and import."""

@@ -1,0 +1,256 @@
+"""export and import: keys as lines of JSON, for other programs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cached_property, lru_cache
+from typing import IO, TYPE_CHECKING, Any
+from urllib.parse import quote
+
+import click
+
+from kvstore.cli import exit_codes, failures, output
+from kvstore.cli.command import Command, pass_settings
+from kvstore.cli.failures import Failure
+from kvstore.cli.global_settings import Settings
+from kvstore.cli.keys import item_lines
+from kvstore.cli.keys.item_lines import Line
+from kvstore.cli.keys.kv import key_of
+from kvstore.cli.progress import Progress
+from kvstore.client.batch import BATCH_BYTES_MAX, BATCH_OPS_MAX
+from kvstore.client.coordination import ELECTIONS, LOCKS
+from kvstore.client.item import Item
+from kvstore.errors import Compacted, Conflict, InvalidArgument, KvError, LeaseNotFound, TooLarge
+
+if TYPE_CHECKING:
+    from kvstore.client.blocking.client import Client
+
+REQUEST_S = 30.0
+"""Of --timeout: a node that is renewed or a leader that moves ends no long run."""
+LINES_AT_ONCE = 500
+LINE_BYTES_MAX = 100 << 20
+"""The largest value that a store can be set to take, with each of its bytes escaped."""
+LEASES_KNOWN_MAX = 10_000
+DOCUMENT_ROUTES = {
+    b"_caches/": "/v1/caches/",
+    b"_experiments/": "/v1/experiments/",
+    b"_limits/": "/v1/limits/policies/",
+}
+"""Keys with these prefixes are written only through a route of their own."""
+
+
+@click.command(cls=Command, short_help="Write keys as lines of JSON.")
+@click.argument("prefix", default="")
+@pass_settings
+def export(settings: Settings, prefix: str) -> None:
+    """Write the keys that begin with PREFIX (all by default) to stdout, a JSON object on each line: key and
+    value (key_b64 and value_b64 where they are no text), content_type, and ttl_ms, what the key has yet to
+    live. A key of a lease has lease and lease_ttl_ms. Who holds locks and offices is left out.
+
+    Each shard is read at one moment; the shards' moments differ. Only exit code 0 means that all is there.
+
+    \b
+    Examples:
+      kvctl export > all.jsonl
+      kvctl export user/ | jq -r .key
+      kvctl export user/ | kvctl --endpoints other:7401 import
+    """
+    timeout_s = settings.timeout(REQUEST_S)
+    with (
+        settings.client(is_long=True) as client,
+        Progress("exported", is_quiet=settings.is_quiet) as progress,
+    ):
+
+        @lru_cache(LEASES_KNOWN_MAX)
+        def lease_ttl_ms(lease: str) -> int:
+            return round(client.lease_info(lease, timeout=timeout_s).ttl_s * 1000)
+
+        lines, size = list[bytes](), 0
+        for item in _items(client, key_of(prefix), timeout_s, progress):
+            try:
+                granted_ms = None if item.lease is None else lease_ttl_ms(item.lease)
+            except LeaseNotFound:
+                continue  # It has ended, and its keys are being deleted.
+            fields = item_lines.fields_of(item, granted_ms)
+            lines.append(output.json_bytes(fields) + b"\n")
+            size += len(lines[-1])
+            if len(lines) == LINES_AT_ONCE or size >= BATCH_BYTES_MAX:
+                click.echo(b"".join(lines), nl=False)
+                progress.add(len(lines), size)
+                lines, size = [], 0
+        click.echo(b"".join(lines), nl=False)
+        progress.add(len(lines), size)
+    output.hint(progress.text(), is_quiet=settings.is_quiet)
+
+
+def _items(client: Client, prefix: bytes, timeout_s: float, progress: Progress) -> Iterator[Item]:
+    """All keys that clients have written. Where history is compacted faster than this reads, the rest is read
+    at a later moment."""
+    start, last = prefix, None
+    # A scan beyond the prefix would be denied to a user who may read only the prefix.
+    stem = prefix.rstrip(b"\xff")
+    end = stem[:-1] + bytes((stem[-1] + 1,)) if stem else None
+    while True:
+        try:
+            for item in client.scan(start=start, end=end, with_ttl=True, timeout=timeout_s):
+                last = item.key
+                if not last.startswith((LOCKS, ELECTIONS)):
+                    yield item
+            return
+        except Compacted:
+            if last is None or last < start:
+                raise
+            start = last + b"\0"
+            progress.say("kvctl: history is compacted faster than this reads: later keys show a later moment")
+
+
+@click.command("import", cls=Command, short_help="Write what lines of JSON hold into the store.")
+@click.argument("file", type=click.File("rb"), default="-")
+@click.option("--from-line", type=click.IntRange(1), default=1, metavar="N", help="Leave out what is before.")
+@pass_settings
+def import_(settings: Settings, file: IO[bytes], from_line: int) -> None:
+    """Write the keys of FILE (stdin by default), which has a JSON object on each line, as `export` and
+    `ls -o jsonl` write them. Keys that exist are overwritten, others stay. So are policies of rate limits,
+    experiments and caches.
+
+    Lines that can't be stored are named on stderr and left out; the exit code is 1 then. If the store can't
+    be reached for longer than --timeout (here 30s), the last line says how to go on.
+
+    A time to live counts from now. A lease that does not exist is granted anew, with its full TTL; unless
+    somebody renews it, it ends with its keys.
+
+    \b
+    Examples:
+      kvctl import all.jsonl
+      echo '{"key": "user/1", "value": "ann", "ttl_ms": 60000}' | kvctl import
+    """
+    timeout_s = settings.timeout(REQUEST_S)
+    with (
+        settings.client(is_long=True) as client,
+        Progress("imported", is_quiet=settings.is_quiet) as progress,
+    ):
+        writer = _Writer(client, timeout_s, progress)
+        try:
+            writer.run(file, from_line)
+        except KvError as error:
+            failure = failures.of_error(error)
+            failure.next_step = writer.next_step()
+            raise failure from error
+        except KeyboardInterrupt:
+            progress.say(f"next: {writer.next_step()}")
+            raise
+    if settings.output is not None:
+        output.show(settings.form(), {"imported": progress.keys, "refused": writer.refused})
+    output.hint(progress.text(), is_quiet=settings.is_quiet)
+    if writer.refused:
+        raise Failure(f"{writer.refused} line(s) were left out", exit_codes.FAILURE)
+
+
+class _Writer:
+    """Writes lines in batches, one after the other: all before `next_line` is settled."""
+
+    def __init__(self, client: Client, timeout_s: float, progress: Progress) -> None:
+        self._client = client
+        self._timeout_s = timeout_s
+        self._progress = progress
+        self._grant = lru_cache(LEASES_KNOWN_MAX)(self._grant_once)
+        self._batch: dict[bytes, tuple[int, Line]] = {}
+        """By key: two lines of one key go in two batches, so that the later one wins."""
+        self._batch_bytes = 0
+        self.next_line = 1
+        self.refused = 0
+
+    def next_step(self) -> str:
+        return f"go on with the same input: kvctl import --from-line {self.next_line}"
+
+    def run(self, file: IO[bytes], from_line: int) -> None:
+        self.next_line, number = from_line, 0
+        for number, text in _lines(file):
+            if number < from_line or not text.strip():
+                continue
+            try:
+                line = item_lines.parse(text)
+                if self._put_document(line):
+                    continue
+                if line.lease is not None and line.lease_ttl_ms is not None:
+                    self._grant(line.lease, line.lease_ttl_ms)
+            except (InvalidArgument, TooLarge) as error:
+                self._refuse(number, error)
+                continue
+            size = line.put.bytes_count
+            is_full = len(self._batch) == BATCH_OPS_MAX or self._batch_bytes + size > BATCH_BYTES_MAX
+            if self._batch and (is_full or line.put.key in self._batch):
+                self._send()
+                self.next_line = number
+            self._batch[line.put.key] = number, line
+            self._batch_bytes += size
+        self._send()
+        if from_line > number + 1:
+            output.warn(f"--from-line {from_line} is beyond the input, which has {number} line(s)")
+
+    def _put_document(self, line: Line) -> bool:
+        """Write a policy, experiment or cache by its route. False: the line is an ordinary key."""
+        group, slash, name = line.put.key.partition(b"/")
+        route = DOCUMENT_ROUTES.get(group + slash)
+        if route is None or not self._has_documents:
+            return False
+        if line.lease is not None or "ttl" in line.put.fields:
+            raise InvalidArgument(f"a key below {group.decode()}/ takes no lease and no time to live")
+        document = item_lines.object_of(line.put.fields["value"], "a JSON object as the value")
+        self._client.fetch("PUT", route + quote(name, safe=""), document, timeout=self._timeout_s)
+        self._progress.add(1, line.put.bytes_count)
+        return True
+
+    @cached_property
+    def _has_documents(self) -> bool:
+        """Before feature level 1 their keys are ordinary ones."""
+        return bool(self._client.fetch("GET", "/v1/cluster", timeout=self._timeout_s).get("feature_level"))
+
+    def _grant_once(self, lease: str, ttl_ms: int) -> None:
+        with suppress(Conflict):  # It lives.
+            self._client.grant(ttl_ms / 1000, lease, timeout=self._timeout_s)
+
+    def _send(self) -> None:
+        with self._client.batch(check=False, timeout=self._timeout_s) as batch:
+            for _, line in self._batch.values():
+                batch.add(line.put)
+        stored = size = 0
+        for number, line in self._batch.values():
+            error = line.put.pending.error
+            if isinstance(error, InvalidArgument):
+                error = self._put_alone(line)
+            if error is None:
+                stored += 1
+                size += line.put.bytes_count
+            elif isinstance(error, LeaseNotFound) and line.lease_ttl_ms is not None:
+                pass  # The lease has ended since it was granted, and its keys with it.
+            elif isinstance(error, (InvalidArgument, TooLarge, LeaseNotFound)):
+                self._refuse(number, error)
+            else:
+                raise error
+        self._progress.add(stored, size)
+        self._batch, self._batch_bytes = {}, 0
+
+    def _put_alone(self, line: Line) -> KvError | None:
+        """One operation that is not well formed has a whole request refused: find out which it is."""
+        fields: dict[str, Any] = {name: value for name, value in line.put.fields.items() if name != "op"}
+        try:
+            self._client.put(**fields, timeout=self._timeout_s)
+        except KvError as error:
+            return error
+        return None
+
+    def _refuse(self, number: int, error: KvError) -> None:
+        self.refused += 1
+        self._progress.say(f"line {number}: {error.detail}")
+
+
+def _lines(file: IO[bytes]) -> Iterator[tuple[int, bytes]]:
+    """Lines with their numbers. Of one that is too long only the beginning is given, which is no JSON."""
+    number = 0
+    while text := file.readline(LINE_BYTES_MAX):
+        number += 1
+        yield number, text
+        while len(text) == LINE_BYTES_MAX and not text.endswith(b"\n"):
+            text = file.readline(LINE_BYTES_MAX)

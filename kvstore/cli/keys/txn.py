@@ -1,0 +1,231 @@
+"""txn: compare, then do one of two lists of operations, as one step."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Callable, Sequence
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from kvstore.cli import exit_codes, output
+from kvstore.cli.command import Command, pass_settings
+from kvstore.cli.failures import Quiet
+from kvstore.cli.global_settings import DURATION, Settings, text_of
+from kvstore.cli.keys.kv import item_fields, key_of, value_of
+from kvstore.client import op
+from kvstore.client.item import Item
+from kvstore.client.op import Operation
+from kvstore.client.results import DeleteResult, IncrResult, PutResult
+from kvstore.client.transactions import Committed, Compare, when
+from kvstore.errors import InvalidArgument
+
+if TYPE_CHECKING:
+    from kvstore.wire.bodies import BatchOp
+    from kvstore.wire.txn_bodies import Test
+
+_Parts = tuple[list[Compare], list[Operation[Any]], list[Operation[Any]]]
+
+_COMPARE = re.compile(
+    r"(?P<key>.+?)\.(?P<subject>value|revision|create_revision|version)\s*"
+    r"(?P<relation>==|!=|<=|>=|=|<|>)\s?(?P<operand>.*)",
+    re.DOTALL,
+)
+"""The key ends where the first subject with a relation begins; whatever follows that is the operand."""
+_PRESENCE = re.compile(r"(?P<key>.*\S)\s+(?P<what>absent|exists)", re.DOTALL)
+_RELATIONS = {"==": "eq", "=": "eq", "!=": "ne", "<": "lt", "<=": "le", ">": "gt", ">=": "ge"}
+_NUMBERS = ("revision", "create_revision", "version")
+
+
+@click.command(cls=Command, is_write=True, short_help="Compare, then do one of two lists of operations.")
+@click.argument("source", required=False, metavar="[- | @FILE]")
+@click.option("--if", "compares", multiple=True, metavar="COMPARE", help="May be repeated: all must hold.")
+@click.option("--then", "then", multiple=True, metavar="OP", help="Done if they all hold.")
+@click.option("--else", "otherwise", multiple=True, metavar="OP", help="Done if one doesn't.")
+@pass_settings
+def txn(
+    settings: Settings,
+    source: str | None,
+    compares: tuple[str, ...],
+    then: tuple[str, ...],
+    otherwise: tuple[str, ...],
+) -> None:
+    """Do all --then operations if every --if holds, else all --else operations; as one step over all keys
+    and shards. Exits 0 if the compares held, and 4 if not.
+
+    \b
+    COMPARE is one of
+      KEY.value == TEXT     also = != < <= > >=; of an absent key's value only != holds
+      KEY.revision == 7     also .version and .create_revision; an absent key has 0
+      KEY absent            KEY exists
+    KEY ends at the first such place from the left. TEXT is all that follows the relation and one blank,
+    whatever it looks like, without blanks at its end. Other keys and values need a document.
+
+    \b
+    OP is one of
+      put KEY VALUE [--ttl 30s] [--lease ID]      del KEY
+      get KEY                                     incr KEY [BY]
+    with quotes as in a shell. VALUE may be - or @FILE, as in `kvctl put`.
+
+    \b
+    Instead, "-" (stdin) or @FILE is a JSON document as POST /v1/txn takes it, for example
+      {"if":[{"key":"a","revision":{"eq":0}}],"then":[{"op":"put","key":"a","value":"1"}],"else":[]}
+
+    \b
+    Output: raw, the default, has what every get and incr found, one on a line; json has everything.
+
+    \b
+    Examples:
+      kvctl txn --if 'job absent' --then 'put job me' || echo taken
+      kvctl txn --then 'incr account/ann -5' --then 'incr account/bob 5'
+      id=$(kvctl lease grant 30s) && kvctl txn --then "put worker/7 here --lease $id"
+      kvctl txn --if 'cfg.version >= 2' --then 'get cfg' --else 'put cfg new' -o json || true
+      echo '{"then":[{"op":"get","key":"cfg"},{"op":"get","key":"job"}]}' | kvctl txn -
+    """
+    if source is not None:
+        if compares or then or otherwise:
+            raise click.UsageError("give either a document, or --if, --then and --else")
+        parts = _of_document(value_of(source if source == "-" or source.startswith("@") else f"@{source}"))
+    else:
+        if not compares and not then:
+            raise click.UsageError("give --if and --then, or a document: -, @FILE")
+        read_once = cache(value_of)
+        parts = (
+            [_compare(each, f"--if {at}") for at, each in enumerate(compares, 1)],
+            [_op(each, f"--then {at}", read_once) for at, each in enumerate(then, 1)],
+            [_op(each, f"--else {at}", read_once) for at, each in enumerate(otherwise, 1)],
+        )
+    with settings.client() as client:
+        done = client.commit(*parts)
+    _show(settings, done, parts[1] if done.succeeded else parts[2])
+    if not done.succeeded:
+        output.hint("the compares do not hold", is_quiet=settings.is_quiet)
+        raise Quiet(exit_codes.PRECONDITION_FAILED)
+
+
+def _compare(text: str, where: str) -> Compare:
+    text = text.strip()
+    found = _COMPARE.fullmatch(text)
+    if found is None:
+        presence = _PRESENCE.fullmatch(text)
+        if presence is None:
+            raise click.UsageError(
+                f"{where}: expected KEY.value == TEXT, KEY.revision == N, KEY absent or KEY exists"
+            )
+        about = when(key_of(presence["key"]))
+        return about.absent() if presence["what"] == "absent" else about.exists()
+    operand: int | bytes = key_of(found["operand"])
+    if found["subject"] in _NUMBERS:
+        try:
+            operand = int(found["operand"])
+        except ValueError:
+            raise click.UsageError(f"{where}: expected a number after {found['relation']}") from None
+    return Compare(key_of(found["key"]), found["subject"], _RELATIONS[found["relation"]], operand)
+
+
+def _op(text: str, where: str, value: Callable[[str], bytes]) -> Operation[Any]:
+    try:
+        return _op_of_words(shlex.split(text), value)
+    except (ValueError, IndexError):
+        raise click.UsageError(
+            f"{where}: expected put KEY VALUE [--ttl D] [--lease ID], get KEY, del KEY or incr KEY [BY], "
+            "with quotes around what has blanks"
+        ) from None
+
+
+def _op_of_words(words: list[str], value_of: Callable[[str], bytes]) -> Operation[Any]:
+    """Raises ValueError or IndexError where they are not an operation."""
+    match words:
+        case ["put", key, value, *options]:
+            given = dict(zip(options[::2], options[1::2], strict=True))
+            if 2 * len(given) < len(options):
+                raise ValueError("repeated option")
+            ttl, lease = given.pop("--ttl", None), given.pop("--lease", None)
+            if given:
+                raise ValueError("unknown option")
+            ttl_s = None if ttl is None else DURATION.convert(ttl, None, None)
+            return op.put(key_of(key), value_of(value), ttl=ttl_s, lease=lease)
+        case ["get", key]:
+            return op.get(key_of(key))
+        case ["del" | "delete", key]:
+            return op.delete(key_of(key))
+        case ["incr", key]:
+            return op.incr(key_of(key))
+        case ["incr", key, by]:
+            return op.incr(key_of(key), int(by))
+    raise ValueError("no operation")
+
+
+def _of_document(content: bytes) -> _Parts:
+    """Read it as a node does, so that both take and refuse the same."""
+    from kvstore.wire.txn_bodies import txn_body
+
+    try:
+        found = txn_body({}, text_of(content).encode())
+        return (
+            [_document_compare(each) for each in found.tests],
+            [_document_op(each, f"$.then[{number}]") for number, each in enumerate(found.then)],
+            [_document_op(each, f"$.else[{number}]") for number, each in enumerate(found.otherwise)],
+        )
+    except ValueError as error:
+        raise click.UsageError(f"the document: {error}") from None
+    except InvalidArgument as error:
+        raise click.UsageError(error.detail.replace("the body", "the document", 1)) from None
+
+
+def _document_compare(test: Test) -> Compare:
+    operand: int | bytes | str | None = test.operand
+    if test.field == "lease":
+        operand = operand.decode() if isinstance(operand, bytes) else ""
+    assert operand is not None
+    return Compare(test.key, test.field, test.operator, operand)
+
+
+def _document_op(parsed: BatchOp, where: str) -> Operation[Any]:
+    from msgspec import to_builtins
+
+    from kvstore.wire.bodies import bytes_of
+
+    given: dict[str, Any] = to_builtins(parsed, builtin_types=(bytes,))
+    fields = {name: value for name, value in given.items() if value is not None and value is not False}
+    key = bytes_of(fields.pop("key", None), fields.pop("key_b64", None), "key", where)
+    name = fields.pop("op")
+    if name == "put":
+        fields["value"] = bytes_of(fields.pop("value", None), fields.pop("value_b64", None), "value", where)
+    return Operation(name, key, fields)
+
+
+def _show(settings: Settings, done: Committed, operations: Sequence[Operation[Any]]) -> None:
+    form = settings.form("raw")
+    if form == "raw":
+        for result in done.results:
+            if isinstance(result, Item):
+                output.bare(result.value, settings.output, is_line=True)
+            elif isinstance(result, IncrResult):
+                click.echo(result.value)
+            elif result is None:
+                click.echo()
+        return
+    rows = [_row(each, result) for each, result in zip(operations, done.results, strict=True)]
+    if form == "table":
+        output.show_rows(form, "results", rows, ("op", "key", "value", "revision", "created", "deleted"))
+    else:
+        revisions = {str(shard): revision for shard, revision in done.revisions.items()}
+        output.show(form, {"succeeded": done.succeeded, "results": rows, "revisions": revisions})
+
+
+def _row(operation: Operation[Any], result: Any) -> dict[str, Any]:
+    row: dict[str, Any] = {"op": operation.name, **output.named_bytes("key", operation.key)}
+    match result:
+        case Item():
+            return row | {name: value for name, value in item_fields(result).items() if name[:3] != "key"}
+        case PutResult(revision, version, created):
+            return row | {"revision": revision, "version": version, "created": created}
+        case DeleteResult(deleted, revision):
+            return row | {"deleted": deleted, "revision": revision}
+        case IncrResult(value, revision):
+            return row | {"value": value, "revision": revision}
+        case _:
+            return row | {"value": None}

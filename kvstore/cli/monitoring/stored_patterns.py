@@ -1,0 +1,79 @@
+"""The check of `doctor` for patterns in stored policies and tokens."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Final
+
+from kvstore.apps.policy_copy import PREFIX as POLICIES
+from kvstore.cli.monitoring.doctor_checks import OK, WARNING, Finding
+from kvstore.errors import InvalidArgument, KvError
+from kvstore.gateway.steps.paths import flaw_of
+from kvstore.gateway.tokens import PREFIX as TOKENS
+from kvstore.gateway.tokens import read_token
+from kvstore.limiter.policy import check_name, parse_policy
+from kvstore.patterns import Pattern
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
+
+CHECK: Final = "patterns"
+NAMED_MAX: Final = 20
+
+
+def check(client: Client) -> Finding:
+    """Name the patterns that cannot match, and those with `{name}`, which earlier releases took literally."""
+    problems: dict[str, str] = {}
+    """What was found, and what to do about it."""
+
+    def read(kind: str, prefix: str, parse: _Parse) -> list[tuple[str, Pattern]]:
+        try:
+            return list(_stored(client, prefix, parse))
+        except KvError as error:
+            found = f"{kind} cannot be read ({error.code})"
+            problems[found] = "run doctor again when all shards answer, as a user who may read them"
+            return []
+
+    policies, tokens = read("policies", POLICIES, _of_policy), read("tokens", TOKENS, _of_token)
+    flawed = [each for each in policies if each[1].flaw] + [each for each in tokens if flaw_of(each[1])]
+    if flawed:
+        step = "write them again: `kvctl limit apply` and `kvctl gateway token import` say what is wrong"
+        problems[f"cannot match: {_named(flawed)}"] = step
+    if widened := [each for each in tokens if each[1].has_placeholder]:
+        step = "revoke the tokens that are not meant to open these routes"
+        problems[f"{{name}} opens any one segment: {_named(widened)}"] = step
+    counting = [each for each in policies if each[1].has_placeholder]
+    notes = [f"{{name}} counts any one segment: {_named(counting)}"] if counting else []
+    if problems:
+        steps = dict.fromkeys(problems.values())
+        return Finding(CHECK, WARNING, "; ".join([*problems, *notes]), "; ".join(steps))
+    return Finding(CHECK, OK, "; ".join(["all of policies and tokens can match", *notes]))
+
+
+_Parse = Callable[[str, bytes], tuple[str, tuple[str, ...]]]
+"""From the name and value of a key to what it is called, and its patterns."""
+
+
+def _stored(client: Client, prefix: str, parse: _Parse) -> Iterator[tuple[str, Pattern]]:
+    for item in client.scan(prefix=prefix):
+        try:
+            owner, texts = parse(item.key.decode(errors="replace").removeprefix(prefix), item.value)
+        except (InvalidArgument, ValueError, RecursionError):
+            continue  # it is not in force, so neither are its patterns
+        yield from ((owner, Pattern(each)) for each in texts)
+
+
+def _of_policy(name: str, value: bytes) -> tuple[str, tuple[str, ...]]:
+    return f"policy {check_name(name)}", parse_policy(json.loads(value)).endpoints
+
+
+def _of_token(_name: str, value: bytes) -> tuple[str, tuple[str, ...]]:
+    record = read_token(value).record
+    return f"token {record.id}", record.allowed_routes
+
+
+def _named(patterns: list[tuple[str, Pattern]]) -> str:
+    shown = ", ".join(f"{owner} {pattern.text!r}" for owner, pattern in patterns[:NAMED_MAX])
+    more = len(patterns) - NAMED_MAX
+    return shown if more <= 0 else f"{shown} and {more} more (kvctl limit ls, kvctl gateway token ls)"

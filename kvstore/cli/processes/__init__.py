@@ -1,0 +1,1 @@
+"""Runs and stops child processes, for the commands that take a command to run and for `demo`."""

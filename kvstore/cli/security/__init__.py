@@ -1,0 +1,1 @@
+"""Commands for authentication, users, roles and TLS certificates."""

@@ -1,0 +1,201 @@
+"""cert ca, node, client, show: the certificates that a cluster with TLS needs."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from kvstore.cli import exit_codes, output
+from kvstore.cli.command import Command, LazyGroup, pass_settings
+from kvstore.cli.directory_argument import LocalDirectory
+from kvstore.cli.failures import Failure
+from kvstore.cli.global_settings import Settings
+from kvstore.cli.output import hint
+
+if TYPE_CHECKING:
+    from kvstore.cli.security.authority import Made
+
+Decorated = TypeVar("Decorated", bound=Callable[..., Any])
+
+_DIRECTORY = click.option(
+    "--dir",
+    "directory",
+    type=LocalDirectory(is_written=True),
+    default="certs",
+    show_default=True,
+    metavar="DIR",
+    help="Where the files are.",
+)
+_FORCE = click.option("-f", "--force", is_flag=True, help="Replace the files if they exist.")
+
+
+def _days(default: int) -> Callable[[Decorated], Decorated]:
+    return click.option("--days", type=click.IntRange(1, 36_500), default=default, show_default=True)
+
+
+@click.group(cls=LazyGroup, short_help="Make certificates for TLS.")
+def cert() -> None:
+    """Make the certificates that a cluster with TLS needs, and look into them. No node is asked.
+
+    \b
+    Examples:
+      kvctl cert ca --cluster demo
+      kvctl cert node n1 --host 10.0.0.1 --host n1.example.com
+      kvctl cert client ann
+      kvctl cert show certs/n1.crt
+    """
+
+
+@cert.command("ca", cls=Command)
+@click.option("--cluster", default="demo", show_default=True, help="The cluster's name, as in cluster.yaml.")
+@_days(3650)
+@_DIRECTORY
+@_FORCE
+@pass_settings
+def ca(settings: Settings, cluster: str, days: int, directory: Path, force: bool) -> None:
+    """Make the cluster's authority: ca.crt, which everybody gets, and ca.key, which makes certificates. Keep
+    that one off the nodes.
+
+    \b
+    Example:
+      kvctl cert ca --cluster orders
+    """
+    try:
+        made = authority().make_ca(cluster, days)
+    except ValueError as error:
+        raise click.UsageError(f"--cluster: {error}") from error
+    _write(settings, directory, "ca", made, force=force)
+
+
+@cert.command("node", cls=Command)
+@click.argument("node", metavar="ID")
+@click.option(
+    "--host",
+    "hosts",
+    multiple=True,
+    required=True,
+    help="Name or IP address by which clients reach it; may be repeated.",
+)
+@_days(825)
+@_DIRECTORY
+@_FORCE
+@pass_settings
+def node(
+    settings: Settings, node: str, hosts: tuple[str, ...], days: int, directory: Path, force: bool
+) -> None:
+    """Make ID.crt and ID.key for a node, for clients and for the other nodes.
+
+    \b
+    Example:
+      kvctl cert node n1 --host 10.0.0.1 --host n1.example.com
+    """
+    _write(settings, directory, node, _issue(directory, node, days, hosts), force=force)
+
+
+@cert.command("client", cls=Command)
+@click.argument("name", metavar="NAME")
+@_days(825)
+@_DIRECTORY
+@_FORCE
+@pass_settings
+def client(settings: Settings, name: str, days: int, directory: Path, force: bool) -> None:
+    """Make NAME.crt and NAME.key for a client.
+
+    \b
+    Example:
+      kvctl cert client ann
+    """
+    _write(settings, directory, name, _issue(directory, name, days), force=force)
+
+
+@cert.command("show", cls=Command)
+@click.argument("file", metavar="FILE")
+@pass_settings
+def show(settings: Settings, file: str) -> None:
+    """Tell whose certificate FILE holds, by which names, made by whom and until when. Warns if it
+    expires soon, or if an authority in FILE or in the ca.crt beside it expires soon or earlier.
+
+    \b
+    Example:
+      kvctl cert show certs/n1.crt
+    """
+    pem = Path(file).read_bytes()
+    try:
+        facts = authority().describe(pem)
+    except ValueError as error:
+        raise Failure(f"{file}: {error}", exit_codes.USAGE) from error
+    _warn(Path(file), pem)
+    if settings.form() in ("json", "jsonl"):
+        (output.document if settings.form() == "json" else output.line)(facts)
+        return
+    width = max(map(len, facts))
+    for name, value in facts.items():
+        click.echo(f"{name:<{width}}  {output.cell(value)}")
+
+
+def authority() -> Any:
+    """What needs the extra package."""
+    try:
+        from kvstore.cli.security import authority as found
+    except ImportError:
+        raise Failure(
+            "certificates need the package cryptography",
+            exit_codes.USAGE,
+            "in kvstore's source directory: pip install '.[tls]'",
+        ) from None
+    return found
+
+
+def _issue(directory: Path, name: str, days: int, hosts: Sequence[str] = ()) -> Made:
+    if name == "ca":
+        raise click.UsageError("'ca' is the authority's own name")
+    maker = authority()
+    certificate, key = (Path(directory, f"ca.{kind}") for kind in ("crt", "key"))
+    try:
+        made: Made = maker.issue(certificate.read_bytes(), key.read_bytes(), name, days, hosts)
+    except FileNotFoundError as error:
+        raise Failure(f"{error.filename} is missing", exit_codes.USAGE, "kvctl cert ca makes it") from None
+    except ValueError as error:
+        raise Failure(str(error), exit_codes.USAGE) from error
+    return made
+
+
+def _write(settings: Settings, directory: Path, name: str, made: Made, *, force: bool) -> None:
+    """The key first, so that no certificate is ever without its own for longer than it takes to rename."""
+    if not name or Path(name).name != name:
+        raise click.UsageError(f"{name!r}: expected a name that can be a file's")
+    files = {Path(directory, f"{name}.key"): made.key, Path(directory, f"{name}.crt"): made.certificate}
+    there = [str(path) for path in files if path.exists()]
+    if there and not force:
+        raise Failure(
+            f"{' and '.join(there)} exist already", exit_codes.USAGE, "repeat with --force to replace them"
+        )
+    directory.mkdir(parents=True, exist_ok=True)
+    for path, content in files.items():
+        _replace(path, content, mode=0o600 if path.suffix == ".key" else 0o644)
+    hint(f"wrote {' and '.join(map(str, files))}", is_quiet=settings.is_quiet)
+    _warn(Path(directory, f"{name}.crt"), made.certificate)
+
+
+def _warn(file: Path, pem: bytes) -> None:
+    """Also where no person listens: a script that renews certificates has a log."""
+    ca_file, ca_pem = file.with_name("ca.crt"), b""
+    with suppress(OSError):
+        ca_pem = ca_file.read_bytes()
+    for warning in authority().warnings(str(file), pem, str(ca_file), ca_pem):
+        click.echo(f"warning: {warning}", err=True)
+
+
+def _replace(path: Path, content: bytes, mode: int) -> None:
+    """Whole or not at all, and never readable for others for a moment."""
+    draft = path.with_name(f".{path.name}.new")
+    with suppress(FileNotFoundError):
+        draft.unlink()
+    with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+        file.write(content)
+    draft.replace(path)

@@ -1,0 +1,117 @@
+"""kvctl gateway token: records that the store keeps, and a secret that is shown once."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from kvstore.gateway.tokens import PREFIX, hash_of, parse_record
+from tests.support.fake_cluster import Answer, FakeCluster
+from tests.unit.cli.conftest import Run
+
+
+def at_level(level: int, cluster: FakeCluster) -> None:
+    cluster.before = lambda seen: (
+        Answer(200, {"feature_level": level}) if seen.target == "/v1/cluster" else None
+    )
+
+
+def test_create_prints_the_secret_alone_and_stores_its_hash(run: Run, cluster: FakeCluster) -> None:
+    at_level(1, cluster)
+    made = run(
+        "gateway", "token", "create", "--routes", "/api/*", "--routes", "get /x", "--rate", "100/minute",
+        "--expires", "90d",
+    )  # fmt: skip
+    assert made.exit_code == 0, made.stderr
+    secret = made.stdout.strip()
+    assert len(secret) > 40
+    assert len(secret.split()) == 1
+    [(key, stored)] = cluster.keys.items()
+    assert key.decode() == PREFIX + hash_of(secret)
+    assert secret not in stored.value.decode()
+    record = json.loads(stored.value)
+    expires_at = datetime.fromisoformat(record.pop("expires_at"))
+    assert abs(expires_at - datetime.now(UTC) - timedelta(days=90)) < timedelta(minutes=5)
+    assert record == {
+        "api_key": f"sha256:{hash_of(secret)}",
+        "rate_limit": 100,
+        "period": "minute",
+        "allowed_routes": ["/api/*", "GET /x"],
+    }
+
+
+def test_create_names_what_is_wrong_and_writes_nothing(run: Run, cluster: FakeCluster) -> None:
+    at_level(1, cluster)
+    for arguments, named in (
+        (("--rate", "100"), "--rate must be like 100/minute"),
+        (("--rate", "100/fortnight"), "period"),
+        (("--expires", "soon"), "--expires must be"),
+        (("--routes", "api"), "allowed_routes"),
+        (("--routes", "/users/:id"), "allowed_routes: '/users/:id' cannot match"),
+        (("--rate", "9" * 5000 + "/day"), "--rate must be like"),
+    ):
+        refused = run("gateway", "token", "create", *arguments)
+        assert (refused.exit_code, refused.stdout) == (2, "")
+        assert named in refused.stderr
+    at_level(0, cluster)
+    refused = run("gateway", "token", "create")
+    assert (refused.exit_code, refused.stdout) == (1, "")
+    assert "kvctl cluster upgrade" in refused.stderr
+    assert not cluster.keys
+
+
+def test_tokens_are_listed_revoked_and_taken_in_again(run: Run, cluster: FakeCluster) -> None:
+    at_level(1, cluster)
+    records = [{"api_key": f"api-key-in-clear-{number}", "allowed_routes": ["/*"]} for number in range(2)]
+    assert run("gateway", "token", "import", "-", stdin=json.dumps(records).encode()).exit_code == 0
+    assert b"api-key-in-clear" not in b"".join(each.value for each in cluster.keys.values())
+    listed = run("gateway", "token", "ls", "-o", "json").stdout
+    ids = {parse_record(each).id for each in records}
+    assert {each["id"] for each in json.loads(listed)["tokens"]} == ids
+    kept = dict(cluster.keys)
+    for each in ids:
+        assert run("gateway", "token", "revoke", each).exit_code == 0
+        assert run("gateway", "token", "revoke", each).exit_code == 3
+    assert not cluster.keys
+    assert run("gateway", "token", "revoke", "5").exit_code == 2
+    assert run("gateway", "token", "import", "-", stdin=listed.encode()).exit_code == 0
+    assert {key: each.value for key, each in cluster.keys.items()} == {
+        key: each.value for key, each in kept.items()
+    }
+
+
+def test_import_takes_all_or_nothing(run: Run, cluster: FakeCluster) -> None:
+    at_level(1, cluster)
+    good = {"api_key": "api-key-in-clear-1", "allowed_routes": ["/*"]}
+    for content, named in (
+        (json.dumps([good, {**good, "api_key": "short"}]), "tokens[1].api_key"),
+        ("{", "expected JSON"),
+        ('[\n{"a": 1,}]', "line 2, column"),
+        ('{"api_key": 1, "api_key": 2}', "'api_key' is given twice"),
+        ("[" * 100_000, "nested too deeply"),
+        (json.dumps({**good, "allowed_routes": ["PSOT /a"]}), "tokens[0].allowed_routes: 'PSOT /a' cannot"),
+        ("3", "a list of tokens"),
+        ("[3]", "tokens[0]"),
+    ):
+        refused = run("gateway", "token", "import", "-", stdin=content.encode())
+        assert refused.exit_code == 2
+        assert named in refused.stderr
+    assert not cluster.keys
+
+
+def test_a_stored_record_cannot_command_the_terminal(run: Run, cluster: FakeCluster) -> None:
+    run("put", PREFIX + "\x1b[2J", json.dumps({"period": "\x07", "allowed_routes": ["/\x1b]0;x"]}))
+    listed = run("gateway", "token", "ls", "-o", "table").stdout
+    assert r"/\x1b]0;x" in listed
+    assert listed.replace("\n", "").isprintable()
+
+
+def test_doctor_names_a_token_with_a_placeholder(
+    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.cli.monitoring.doctor.LOOK_S", 0.0)
+    record = {"api_key": "sha256:" + "a" * 64, "allowed_routes": ["/users/{id}"]}
+    run("put", PREFIX + "a" * 64, json.dumps(record))
+    assert f"token {'a' * 16} '/users/{{id}}'" in run("doctor").stdout

@@ -1,0 +1,325 @@
+"""backup create, verify, inspect."""
+
+from __future__ import annotations
+
+import json
+import re
+from hashlib import sha256
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from kvstore.cli.backup import commands as backup
+from kvstore.cli.backup import files as backup_files
+from tests.support.fake_cluster import Answer, FakeCluster, Seen, problem
+from tests.unit.cli.conftest import Run
+
+
+@pytest.fixture
+def filled(run: Run, cluster: FakeCluster) -> FakeCluster:
+    for number in range(40):
+        cluster._put(b"k%02d" % number, b"v")
+    run("lease", "grant", "90s", "--id", "w7")
+    run("put", "leased", "here", "--lease", "w7", "--content-type", "a/b")
+    return cluster
+
+
+def rows_of(directory: Path) -> list[Any]:
+    whole = backup_files.read_manifest(directory)
+    return [
+        row
+        for part in whole.shards
+        for rows in backup_files.rows_of(directory, part, lambda rows, size: None)
+        for row in rows
+    ]
+
+
+def test_a_backup_holds_everything(run: Run, filled: FakeCluster, tmp_path: Path) -> None:
+    made = run("backup", "create", str(tmp_path / "b"), "-o", "json")
+    assert made.exit_code == 0, made.stderr
+    told = json.loads(made.stdout)
+    assert (told["keys"], told["leases"], told["cluster"]) == (41, 1, "fake")
+    assert json.loads(run("backup", "inspect", str(tmp_path / "b"), "-o", "json").stdout) == told
+    assert run("backup", "verify", str(tmp_path / "b")).exit_code == 0
+    rows = {key: rest for key, *rest in rows_of(tmp_path / "b")}
+    assert rows.pop(b"leased") == [b"here", "a/b", b"w7", None]
+    assert rows == {b"k%02d" % number: [b"v", None, None, None] for number in range(40)}
+
+
+def test_an_interrupted_backup_goes_on_where_it_stood(run: Run, filled: FakeCluster, tmp_path: Path) -> None:
+    pages = 0
+
+    def die_on_the_way(seen: Seen) -> Answer | None:
+        nonlocal pages
+        pages += "/v1/backup/" in seen.target
+        return problem(403, "denied") if pages == 12 else None
+
+    filled.before = die_on_the_way
+    directory = tmp_path / "b"
+    assert run("backup", "create", str(directory)).exit_code == 5
+    unfinished = run("backup", "verify", str(directory))
+    assert unfinished.exit_code == 7
+    assert "not finished" in unfinished.stderr
+    torn = max(directory.glob("shard-*"), key=lambda path: path.name)
+    torn.write_bytes(torn.read_bytes() + b"\x00\x00\x00\x09torn")
+    filled.before = None
+    asked = len(filled.requests("GET", "/v1/backup/"))
+    done = run("backup", "create", str(directory), "-o", "json")
+    assert json.loads(done.stdout)["keys"] == 41
+    assert len(rows_of(directory)) == 41
+    assert len(filled.requests("POST", "/v1/backup")) == 1, "the revisions stay those of the beginning"
+    assert len(filled.requests("GET", "/v1/backup/")) - asked < 15, "what is there is not read again"
+
+
+def test_a_backup_whose_beginning_is_compacted_begins_anew(
+    run: Run, filled: FakeCluster, tmp_path: Path
+) -> None:
+    filled.before = lambda seen: problem(403, "denied") if "/v1/backup/2" in seen.target else None
+    directory = str(tmp_path / "b")
+    assert run("backup", "create", directory).exit_code == 5
+    filled.before = lambda seen: (
+        problem(410, "compacted")
+        if "/v1/backup/" in seen.target and len(filled.requests("POST", "/v1/backup")) == 1
+        else None
+    )
+    done = run("backup", "create", directory, "-o", "json")
+    assert done.exit_code == 0, done.stderr
+    assert "beginning anew" in done.stderr
+    assert json.loads(done.stdout)["keys"] == 41
+
+
+def test_damage_is_named_and_exits_7(run: Run, filled: FakeCluster, tmp_path: Path) -> None:
+    directory = tmp_path / "b"
+    run("backup", "create", str(directory))
+    whole = {path: path.read_bytes() for path in directory.iterdir()}
+    assert len(whole) == 7
+    for path, content in whole.items():
+        for damaged in (
+            content[:-1],
+            content[:9] + bytes((content[9] ^ 4,)) + content[10:] if content[9:] else b"",
+        ):
+            path.write_bytes(damaged)
+            found = run("backup", "verify", str(directory))
+            assert found.exit_code == 7
+            assert path.name in found.stderr
+        path.write_bytes(content)
+    first, second = directory / "shard-0", directory / "shard-1"
+    first.write_bytes(whole[second])
+    assert "shard-0: whole, but not the file" in run("backup", "verify", str(directory)).stderr
+    first.unlink()
+    assert "shard-0: missing" in run("backup", "verify", str(directory)).stderr
+
+
+def test_no_directory_is_written_over(run: Run, filled: FakeCluster, tmp_path: Path) -> None:
+    (tmp_path / "mine").write_text("x")
+    refused = run("backup", "create", str(tmp_path))
+    assert (refused.exit_code, [path.name for path in tmp_path.iterdir()]) == (2, ["mine"])
+    run("backup", "create", str(tmp_path / "b"))
+    assert run("backup", "create", str(tmp_path / "b")).exit_code == 2
+
+
+def test_a_directory_without_a_backup_is_named(run: Run, tmp_path: Path) -> None:
+    for command in ("verify", "inspect"):
+        found = run("backup", command, str(tmp_path))
+        assert found.exit_code == 7
+        assert "holds no backup" in found.stderr
+
+
+def test_a_backup_is_restored_step_by_step(run: Run, filled: FakeCluster, tmp_path: Path) -> None:
+    directory = str(tmp_path / "b")
+    run("backup", "create", directory)
+    kept = {key: (each.value, each.content_type) for key, each in filled.keys.items()}
+    filled.keys.clear()
+    done = run("backup", "restore", directory, "-o", "json")
+    assert done.exit_code == 0, done.stderr
+    assert json.loads(done.stdout)["keys"] == 41
+    assert {key: (each.value, each.content_type) for key, each in filled.keys.items()} == kept
+    names = [step["step"] for step in filled.restore_steps]
+    assert names[:2] == ["begin", "leases"]
+    assert names[-2:] == ["leases", "end"], "leases begin when the store opens"
+    assert filled.restore_steps[0]["revision"] > max(filled.revisions)
+    assert filled.restore_steps[0]["clock_ms"] > filled.clock_ms
+    assert filled.restore_steps[1]["rows"] == [[b"w7", 90_000]]
+    assert filled.restore_steps[-1]["rows"] == [[b"access", b"{}"]]
+    again = run("backup", "restore", directory)
+    assert again.exit_code == 0
+    assert "nothing was changed" in again.stderr
+    assert len({step["id"] for step in filled.restore_steps}) == 1, "it is known again"
+
+
+def test_a_restore_that_fails_opens_nothing(run: Run, filled: FakeCluster, tmp_path: Path) -> None:
+    directory = str(tmp_path / "b")
+    run("backup", "create", directory)
+    filled.keys.clear()
+    filled.before = lambda seen: problem(507, "disk-full") if b"k17" in seen.body else None
+    assert run("backup", "restore", directory).exit_code == 1
+    assert "end" not in [step["step"] for step in filled.restore_steps]
+
+
+def test_a_damaged_backup_is_not_restored(run: Run, filled: FakeCluster, tmp_path: Path) -> None:
+    directory = tmp_path / "b"
+    run("backup", "create", str(directory))
+    last = directory / "shard-3"
+    last.write_bytes(last.read_bytes()[:-1])
+    refused = run("backup", "restore", str(directory))
+    assert refused.exit_code == 7
+    assert "shard-3" in refused.stderr
+    assert filled.restore_steps == []
+
+
+def test_a_restore_can_be_given_up(run: Run, filled: FakeCluster, tmp_path: Path) -> None:
+    assert run("backup", "restore", "--abort").exit_code == 0
+    assert [step["step"] for step in filled.restore_steps] == ["abort"]
+    assert run("backup", "restore").exit_code == 2
+    assert run("backup", "restore", str(tmp_path), "--abort").exit_code == 2
+
+
+def test_shards_are_kept_alive_until_they_are_read(
+    run: Run, filled: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backup, "KEEPALIVE_S", 0.0)
+    paths: list[str] = []
+    filled.before = lambda seen: paths.append(seen.target.partition("?")[0])
+    assert run("backup", "create", str(tmp_path / "b")).exit_code == 0
+    first, second = paths.index("/v1/backup/0"), paths.index("/v1/backup/1")
+    assert {"/v1/backup/0/keepalive", "/v1/backup/1/keepalive"} <= set(paths[first:second])
+    assert "/v1/backup/0/keepalive" not in paths[second:]
+
+
+def test_the_owners_of_leases_are_restored(run: Run, cluster: FakeCluster, tmp_path: Path) -> None:
+    leases = [{"lease": "a", "ttl_ms": 5000, "owner": "ann"}, {"lease": "b", "ttl_ms": 1000}]
+    page = Answer(200, {"leases": leases, "next": None})
+    cluster.before = lambda seen: page if seen.target == "/v1/leases" else None
+    for verb in ("create", "restore"):
+        assert run("backup", verb, str(tmp_path / "b")).exit_code == 0
+    assert cluster.restore_steps[1]["rows"] == [[b"a", 5000, b"ann"], [b"b", 1000]]
+
+
+def test_a_restore_keeps_its_rate(
+    run: Run, cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster._put(b"large", Random(1).randbytes(500_000))
+    run("backup", "create", str(tmp_path / "b"))
+    cluster.keys.clear()
+    slept: list[float] = []
+    monkeypatch.setattr("kvstore.cli.backup.restoring.time", SimpleNamespace(sleep=slept.append))
+    assert run("backup", "restore", str(tmp_path / "b"), "--rate", "0.1").exit_code == 0
+    assert sum(slept) == pytest.approx(5.0, rel=0.01)
+
+
+def test_an_overloaded_store_is_named_with_what_to_do(run: Run, cluster: FakeCluster, tmp_path: Path) -> None:
+    cluster.before = lambda seen: problem(504, "outcome-unknown") if seen.target == "/v1/backup" else None
+    failed = run("backup", "create", str(tmp_path / "b"), "--timeout", "2s")
+    assert failed.exit_code == 6
+    assert "overloaded" in failed.stderr
+    assert "the same command goes on" in failed.stderr
+
+
+@pytest.mark.parametrize("change", [("del", "k07"), ("put", "k07", "other"), ("put", "new", "v")])
+def test_a_second_restore_into_a_changed_store_fails(
+    run: Run, filled: FakeCluster, tmp_path: Path, change: tuple[str, ...]
+) -> None:
+    run("backup", "create", str(tmp_path / "b"))
+    run(*change)
+    refused = run("backup", "restore", str(tmp_path / "b"))
+    assert refused.exit_code == 2
+    assert "has changed since: nothing was restored" in refused.stderr
+
+
+def with_roles(cluster: FakeCluster, *, merges: bool = True, **roles: list[str]) -> None:
+    def answer(seen: Seen) -> Answer | None:
+        if seen.target == "/v1/backup/meta":
+            return Answer(200, {"items": [[b"access", json.dumps({"roles": roles}).encode()]], "next": None})
+        if not merges and b"begin" in seen.body:
+            return Answer(200, {"id": b"r", "state": "filling"})
+        return None
+
+    cluster.before = answer
+
+
+def test_a_second_restore_fails_if_a_role_is_gone(run: Run, filled: FakeCluster, tmp_path: Path) -> None:
+    with_roles(filled, shop=["read"])
+    run("backup", "create", str(tmp_path / "b"))
+    with_roles(filled)
+    assert run("backup", "restore", str(tmp_path / "b")).exit_code == 2
+
+
+def test_a_restore_names_the_roles_that_the_cluster_keeps(
+    run: Run, cluster: FakeCluster, tmp_path: Path
+) -> None:
+    with_roles(cluster, shop=["read"])
+    run("backup", "create", str(tmp_path / "b"))
+    with_roles(cluster, shop=["read"], monitoring=["metrics"])
+    done = run("backup", "restore", str(tmp_path / "b"))
+    assert (done.exit_code, done.stderr) == (0, "kvctl: this cluster also keeps its own role monitoring\n")
+
+
+def test_a_role_with_other_grants_stops_a_restore_before_it_begins(
+    run: Run, cluster: FakeCluster, tmp_path: Path
+) -> None:
+    with_roles(cluster, shop=["read"])
+    run("backup", "create", str(tmp_path / "b"))
+    with_roles(cluster, shop=["admin"])
+    refused = run("backup", "restore", str(tmp_path / "b"))
+    assert (refused.exit_code, cluster.restore_steps) == (7, [])
+    assert "role shop" in refused.stderr
+
+
+def test_a_node_that_would_drop_the_users_is_not_opened(
+    run: Run, cluster: FakeCluster, tmp_path: Path
+) -> None:
+    with_roles(cluster, shop=["read"])
+    run("backup", "create", str(tmp_path / "b"))
+    with_roles(cluster, merges=False, monitoring=["metrics"])
+    refused = run("backup", "restore", str(tmp_path / "b"))
+    assert (refused.exit_code, cluster.restore_steps) == (7, [])
+    assert "stays closed" in refused.stderr
+
+
+@pytest.mark.parametrize(
+    "place", ["s3://bucket/monday", "file:///b", "ann@vault:b", "vault:/b", "-", "~/b", ""]
+)
+def test_what_is_no_local_directory_does_not_become_one(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for words in (("backup", "create"), ("cert", "ca", "--dir")):
+        refused = run(*words, place)
+        assert (refused.exit_code, list(tmp_path.iterdir())) == (2, [])
+        assert "expected a local directory" in refused.stderr
+
+
+def test_a_backup_in_a_directory_with_an_odd_name_can_be_read(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert run("backup", "create", "2026-01-01T10:00").exit_code == 0
+    assert run("backup", "verify", "s3://bucket/monday").exit_code == 2
+    assert run("backup", "create", "./s3://bucket/monday").exit_code == 0
+    assert run("backup", "verify", "s3://bucket/monday").exit_code == 0
+
+
+@pytest.mark.parametrize(
+    ("pattern", "odd"),
+    [
+        (rb'"release"', b'"deep": ' + b"[" * 100_000 + b"]" * 100_000 + b', "release"'),
+        (rb'"fake"', b'"\xff"'),
+        (rb'"created": "[^"]*"', b'"created": "monday"'),
+        (rb"\+00:00", b""),
+        (rb'"shard-0"', b'"../shard-0"'),
+        (rb'(?s)"shards": \[.*\]', b'"shards": []'),
+    ],
+    ids=["deep", "no text", "no time", "no zone", "outside", "no shards"],
+)
+def test_an_odd_manifest_is_named(run: Run, tmp_path: Path, pattern: bytes, odd: bytes) -> None:
+    run("backup", "create", str(tmp_path))
+    path = tmp_path / "manifest.json"
+    text = re.sub(pattern, lambda _: odd, path.read_bytes().rsplit(b"\n", 2)[0])
+    path.write_bytes(text + b"\n" + sha256(text).hexdigest().encode() + b"\n")
+    for command in ("inspect", "verify", "restore"):
+        refused = run("backup", command, str(tmp_path))
+        assert refused.exit_code == 7
+        assert "manifest.json: " in refused.stderr

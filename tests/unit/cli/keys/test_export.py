@@ -1,0 +1,209 @@
+"""export and import."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvstore.cli.keys import export
+from tests.support.api_node import ApiNode
+from tests.support.fake_cluster import Answer, FakeCluster, Seen, problem
+from tests.unit.cli.conftest import Run
+
+
+def lines(*fields: dict[str, Any]) -> bytes:
+    return b"".join(json.dumps(each).encode() + b"\n" for each in fields)
+
+
+def exported(run: Run, *arguments: str) -> list[dict[str, Any]]:
+    done = run("export", *arguments)
+    assert (done.exit_code, done.stderr) == (0, "")
+    return [json.loads(line) for line in done.stdout_bytes.splitlines()]
+
+
+def test_a_key_is_a_line_with_all_that_is_its_own(run: Run) -> None:
+    run("put", "a/1", "é\n", "--content-type", "text/plain", "--ttl", "60s")
+    run("put", "a/2", "-", stdin=b"\xff\x00")
+    run("put", "b", "another prefix")
+    first, second = exported(run, "a/")
+    assert 50_000 < first.pop("ttl_ms") <= 60_000
+    assert first == {"key": "a/1", "value": "é\n", "content_type": "text/plain"}
+    assert second == {"key": "a/2", "value_b64": "/wA="}
+
+
+def test_control_characters_beyond_ascii_are_escaped(run: Run) -> None:
+    text = "\x9b31m\u202e"
+    run("put", text, text)
+    assert run("export").stdout_bytes.isascii()
+    assert exported(run) == [{"key": text, "value": text}]
+
+
+def test_what_was_exported_comes_back_whole(run: Run, cluster: FakeCluster) -> None:
+    run("put", "a", "-", "--content-type", "text/plain", stdin=b"\xff\x00")
+    run("put", "b", "", "--ttl", "60s")
+    run("lease", "grant", "90s", "--id", "w7")
+    run("put", "c", "here", "--lease", "w7")
+    taken = run("export").stdout_bytes
+    run("del", "--prefix", "", "--yes")
+    cluster.coordination.leases.clear()
+    assert run("import", stdin=taken).exit_code == 0
+    found = {key: (each.value, each.content_type, each.lease) for key, each in cluster.keys.items()}
+    assert found == {
+        b"a": (b"\xff\x00", "text/plain", None),
+        b"b": (b"", None, None),
+        b"c": (b"here", None, "w7"),
+    }
+    assert set(cluster.coordination.due) == {b"b"}
+    assert cluster.coordination.leases["w7"].ttl_s == 90
+
+
+def test_who_holds_a_lock_is_not_exported(run: Run, cluster: FakeCluster) -> None:
+    for key in (b"_locks/jobs", b"_elections/boss", b"_limits/x"):
+        cluster._put(key, b"1")
+    assert [each["key"] for each in exported(run)] == ["_limits/x"]
+
+
+def test_an_export_goes_on_where_history_was_compacted(run: Run, cluster: FakeCluster) -> None:
+    for number in range(1200):
+        cluster._put(b"k%04d" % number, b"1")
+    cluster._put(b"l", b"behind the prefix")
+
+    def compacted(seen: Seen) -> Answer | None:
+        if "cursor=1000" not in seen.target:
+            return None
+        return problem(410, "compacted")
+
+    cluster.before = compacted
+    done = run("export", "k")
+    assert done.exit_code == 0
+    assert [json.loads(line)["key"] for line in done.stdout.splitlines()] == [f"k{n:04}" for n in range(1200)]
+    assert "a later moment" in done.stderr
+
+
+def test_bad_lines_are_named_and_the_others_stored(run: Run, cluster: FakeCluster) -> None:
+    bad = {
+        2: b"{nope",
+        3: b"[1]",
+        4: b'{"key": "s3cret"}',
+        5: b'{"key": "a", "value": "s3cret", "value_b64": ""}',
+        6: b'{"key": "a", "value": "s3cret", "tll_ms": 5}',
+        7: b'{"key": "a", "value_b64": "s3cret!"}',
+        8: b'{"key": "a", "value": 7}',
+        9: b'{"key": "a", "value": "s3cret", "ttl_ms": "5s"}',
+        10: b'{"key": "", "value": "s3cret"}',
+        11: b"\xff",
+        12: b'{"key": "a", "value": "\\ud800"}',
+        13: b'{"key": "a", "value": "s3cret", "lease": "gone"}',
+        14: b"[" * 100_000,
+        15: b'{"key": "a", "value": "s3cret", "ttl_ms": ' + b"9" * 5000 + b"}",
+    }
+    done = run("import", stdin=lines({"key": "a", "value": "1"}) + b"\n".join(bad.values()) + b"\n\n"
+               + lines({"key": "b", "value": "2"}))  # fmt: skip
+    assert done.exit_code == 1
+    *named, last = done.stderr.splitlines()
+    assert sorted(int(line.split(":")[0].removeprefix("line ")) for line in named) == sorted(bad)
+    assert f"{len(bad)} line(s)" in last
+    assert "s3cret" not in done.stderr
+    assert {key: each.value for key, each in cluster.keys.items()} == {b"a": b"1", b"b": b"2"}
+
+
+def test_a_line_that_the_server_refuses_takes_no_other_with_it(run: Run, cluster: FakeCluster) -> None:
+    def refuse(seen: Seen) -> Answer | None:
+        is_reserved = b"_locks/" in seen.body or "_locks" in seen.target
+        return problem(400, "invalid-argument") if is_reserved and seen.method != "GET" else None
+
+    cluster.before = refuse
+    given = [{"key": name, "value": "1"} for name in ("a", "_locks/x", "b")]
+    done = run("import", stdin=lines(*given))
+    assert done.exit_code == 1
+    assert done.stderr.startswith("line 2: ")
+    assert set(cluster.keys) == {b"a", b"b"}
+
+
+def test_the_last_of_several_lines_of_one_key_wins(run: Run, cluster: FakeCluster) -> None:
+    assert run("import", stdin=lines(*({"key": "a", "value": str(n)} for n in range(5)))).exit_code == 0
+    assert cluster.keys[b"a"].value == b"4"
+
+
+def test_a_time_to_live_of_almost_nothing_is_one_the_store_takes(run: Run, cluster: FakeCluster) -> None:
+    assert run("import", stdin=lines({"key": "a", "value": "1", "ttl_ms": 0})).exit_code == 0
+    [put] = cluster.requests("POST", "/v1/batch")
+    assert b"1000ms" in put.body
+
+
+def test_what_ls_prints_can_be_imported(run: Run, cluster: FakeCluster) -> None:
+    run("put", "a", "1")
+    listed = run("ls", "-o", "jsonl").stdout_bytes
+    assert run("import", stdin=listed).exit_code == 0
+    assert cluster.keys[b"a"].version == 2
+
+
+def test_an_import_says_how_to_go_on_and_does(run: Run, cluster: FakeCluster, tmp_path: Path) -> None:
+    file = tmp_path / "all.jsonl"
+    file.write_bytes(lines(*({"key": f"k{n:04}", "value": "1"} for n in range(2500))))
+    cluster.before = lambda seen: problem(503, "no-leader") if b"k2100" in seen.body else None
+    broken = run("import", str(file), "--timeout", "2s")
+    assert broken.exit_code == 6
+    assert "--from-line 2001" in broken.stderr
+    assert "nothing was changed" not in broken.stderr
+    cluster.before = None
+    done = run("import", str(file), "--from-line", "2001", "-o", "json")
+    assert json.loads(done.stdout) == {"imported": 500, "refused": 0}
+    assert len(cluster.keys) == 2500
+
+
+def test_a_line_without_end_is_not_held_in_memory(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(export, "LINE_BYTES_MAX", 100)
+    done = run("import", "-o", "json", stdin=b'{"key": "a", "value": "' + b"x" * 350 + b'"}\n'
+               + lines({"key": "b", "value": "1"}))  # fmt: skip
+    assert done.exit_code == 1
+    assert done.stderr.startswith("line 1: ")
+    assert json.loads(done.stdout) == {"imported": 1, "refused": 1}
+
+
+def test_a_file_that_is_not_there_is_wrong_usage(run: Run, cluster: FakeCluster) -> None:
+    assert run("import", "/nowhere/at/all").exit_code == 2
+    assert not cluster.seen
+
+
+def test_policies_experiments_and_caches_come_back(run: Run, cluster: FakeCluster) -> None:
+    documents = {
+        "/v1/limits/policies/api": {"by": "user", "rate": 3, "period": "hour"},
+        "/v1/experiments/button": {"variants": {"old": 50, "green": 50}},
+        "/v1/caches/pages": {"capacity": "1MiB"},
+    }
+    old, new = ApiNode(), ApiNode()
+    for target, document in documents.items():
+        assert old.ask_json("PUT", target, document).status == 200
+    keys = [b"_limits/api", b"_experiments/button", b"_caches/pages"]
+    for key in keys:
+        cluster._put(key, old.value(key.decode()))
+    cluster._put(b"_limits/wrong", b'{"by": "nobody"}')
+    taken = run("export").stdout_bytes
+
+    def answer(seen: Seen) -> Answer:
+        if seen.target == "/v1/cluster":
+            return Answer(200, {"feature_level": 1})
+        reply = new.ask(seen.method, seen.target, seen.body, dict(seen.headers))
+        return Answer(reply.status, reply.content, dict(reply.headers))
+
+    cluster.before = lambda seen: None if seen.target == "/v1/routes" else answer(seen)
+    done = run("import", "-o", "json", stdin=taken)
+    assert json.loads(done.stdout) == {"imported": 3, "refused": 1}
+    assert done.stderr.startswith("line 4: ")
+    assert [new.value(key.decode()) for key in keys] == [old.value(key.decode()) for key in keys]
+
+
+def test_an_export_asks_for_nothing_beyond_its_prefix(run: Run, cluster: FakeCluster) -> None:
+    exported(run, "shop/")
+    assert all("end=shop0" in seen.target for seen in cluster.requests("GET", "/v1/kv"))
+
+
+@pytest.mark.parametrize("field", [{"\ud800": 1}, {"lease": "\ud800", "lease_ttl_ms": 5000}])
+def test_half_a_character_costs_only_its_line(run: Run, cluster: FakeCluster, field: dict[str, Any]) -> None:
+    stale = {"key": "b", "value": "2", "staleness_ms": 3}
+    done = run("import", stdin=lines({"key": "a", "value": "1", **field}, stale))
+    assert (done.exit_code, done.stderr[:8], set(cluster.keys)) == (1, "line 1: ", {b"b"})

@@ -1,0 +1,241 @@
+"""doctor: each check with what makes it fail, and the command around them."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from kvstore.backup.manifest import encode
+from kvstore.cli.backup.files import read_manifest
+from kvstore.cli.monitoring import doctor
+from kvstore.cli.monitoring import doctor_checks as checkup
+from kvstore.cli.monitoring.doctor_checks import FAILED, OK, WARNING, Finding
+from kvstore.cli.monitoring.samples import Figures, NodeSeen, Survey, quantile
+from tests.support.fake_cluster import FakeCluster
+from tests.unit.cli.conftest import Run
+
+HEALTHY = """
+kv_disk_free_bytes 5e10
+kv_event_loop_lag_seconds 0.01
+process_open_fds 100
+process_max_fds 1000
+"""
+RESERVED = {"id": "n3", "up": False, "state": "joining"}
+
+
+def sync_buckets(quick: int, slow: int) -> str:
+    name = "kv_wal_fsync_duration_seconds"
+    rows = (("0.01", quick), ("0.2", quick + slow), ("+Inf", quick + slow))
+    return f"# TYPE {name} histogram\n" + "".join(f'{name}_bucket{{le="{le}"}} {n}\n' for le, n in rows)
+
+
+def lag(entries: int) -> str:
+    return f'kv_raft_replication_lag_entries{{shard="0",peer="n2"}} {entries}\n'
+
+
+def survey(
+    more: str = "",
+    *,
+    nodes: dict[str, Any] | None = None,
+    role: str = "follower",
+    clock_s: float = 0.0,
+    n2: NodeSeen | None = None,
+    **cluster: Any,
+) -> Survey:
+    rows = [
+        {"id": name, "up": True, "release": "0.2.0"} | (nodes or {}).get(name, {}) for name in ("n1", "n2")
+    ]
+    replicas = [{"node": "n1", "role": "leader"}, {"node": "n2", "role": role}]
+    seen = {"n1": NodeSeen(Figures(HEALTHY + more)), "n2": n2 or NodeSeen(Figures(HEALTHY), clock_s=clock_s)}
+    return Survey(0.0, cluster, rows, [{"id": 0, "leader": "n1", "replicas": replicas}], seen)
+
+
+def trouble(name: str) -> dict[str, Any]:
+    return {"troubles": [{"node": "n2", "name": name, "detail": "it is so"}]}
+
+
+def findings(before: Survey, now: Survey) -> dict[str, Finding]:
+    return {each.check: each for each in checkup.examine(before, now)}
+
+
+def is_unchecked(finding: Finding) -> bool:
+    return finding.found.startswith("not checked")
+
+
+def test_a_healthy_cluster_has_nothing_to_do() -> None:
+    found = findings(survey(), survey())
+    assert {each.state for each in found.values()} == {OK}
+    assert {each.next for each in found.values()} == {""}
+
+
+@pytest.mark.parametrize(
+    ("check", "state", "told", "now"),
+    [
+        ("nodes", FAILED, "n2", survey(nodes={"n2": {"up": False}}, n2=NodeSeen(None, "refused"))),
+        ("nodes", WARNING, "refused", survey(n2=NodeSeen(None, "refused"))),
+        ("leaders", FAILED, "3", survey(shards_without_leader=[3])),
+        ("nodes", WARNING, "not started yet: n3", survey()._replace(nodes=[*survey().nodes, RESERVED])),
+        ("leaders", FAILED, "meta", survey(meta_leader=None)),
+        ("leaders", WARNING, "it is so", survey(**trouble("leaders_known"))),
+        ("serving", FAILED, "closed", survey(**trouble("restored"))),
+        ("replicas", FAILED, "it is so", survey(**trouble("no_quarantine"))),
+        ("copies", WARNING, "one copy", survey(replication=1)),
+        ("copies", WARNING, "shard 0 has 2", survey(replication=3)),
+        ("replicas", FAILED, "0 n2", survey(role="quarantined")),
+        ("replicas", WARNING, "0 n2", survey(role="learner")),
+        ("state hashes", FAILED, "it is so", survey(**trouble("state_hash"))),
+        ("transactions", FAILED, "it is so", survey(**trouble("transactions"))),
+        ("disk space", FAILED, "it is so", survey(**trouble("disk_space"))),
+        ("disk space", WARNING, "n2 0.1 GB", survey(n2=NodeSeen(Figures("kv_disk_free_bytes 1e8")))),
+        ("syncs", FAILED, "it is so", survey(**trouble("log_disk"))),
+        ("processor", WARNING, "n2 300 ms",
+         survey(n2=NodeSeen(Figures("kv_disk_free_bytes 5e10\nkv_event_loop_lag_seconds 0.3")))),
+        ("open files", WARNING, "n2 900 of 1000",
+         survey(n2=NodeSeen(Figures("kv_disk_free_bytes 5e10\nprocess_open_fds 900\nprocess_max_fds 1000")))),
+        ("clocks", WARNING, "n2 is 60 s ahead of n1", survey(clock_s=60.0)),
+        ("versions", WARNING, "0.1.0: n2", survey(nodes={"n2": {"release": "0.1.0"}})),
+        ("versions", WARNING, "level 0", survey(feature_level=0, feature_levels={"n1": 1, "n2": 1})),
+        ("certificates", WARNING, "n2: it is so", survey(**trouble("certificates"))),
+        ("certificates", FAILED, "ca.crt",
+         survey(troubles=[{"node": "n2", "name": "certificates", "detail": "ca.crt has expired"}])),
+        ("settings", WARNING, "it is so", survey(**trouble("member"))),
+        ("health", WARNING, "it is so", survey(**trouble("of a later release"))),
+    ],
+)  # fmt: skip
+def test_what_is_wrong_is_told_by_one_check(check: str, state: str, told: str, now: Survey) -> None:
+    found = findings(survey(), now)
+    assert {name for name, each in found.items() if each.state == state and not is_unchecked(each)} == {check}
+    assert FAILED not in {each.state for name, each in found.items() if name != check}
+    assert told in found[check].found
+    assert found[check].next
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "state"),
+    [(5000, 6000, FAILED), (5000, 5000, FAILED), (6000, 5000, OK), (0, 5000, OK), (3, 4, OK)],
+)
+def test_a_replica_is_behind_if_it_does_not_catch_up(before: int, now: int, state: str) -> None:
+    found = findings(survey(lag(before)), survey(lag(now)))["lag"]
+    assert found.state == state
+    assert ("n2" in found.found) == (state == FAILED)
+
+
+def test_syncs_are_judged_by_those_of_the_moment() -> None:
+    slow_once = sync_buckets(100, 50)
+    assert findings(survey(slow_once), survey(slow_once))["syncs"].state == OK
+    assert findings(survey(slow_once), survey(sync_buckets(200, 50)))["syncs"].found == "p99 10 ms"
+    worse = findings(survey(slow_once), survey(sync_buckets(110, 60)))["syncs"]
+    assert (worse.state, worse.found) == (WARNING, "p99 of a sync: n1 200 ms")
+
+
+@pytest.mark.parametrize(
+    ("optimised", "state", "remark"),
+    [("yes", OK, ", optimised"), ("unknown", OK, ""), ("no", WARNING, ", built without optimisation")],
+)
+def test_each_nodes_interpreter_is_named_and_only_one_known_to_be_slow_warns(optimised, state, remark):
+    now = survey(f'kv_interpreter_info{{interpreter="CPython 3.11.7",optimised="{optimised}"}} 1\n')
+    found = findings(survey(), now)["interpreter"]
+    assert (found.state, found.found) == (
+        state,
+        f"CPython 3.11.7{remark}: n1; not reported by this release: n2",
+    )
+
+
+def test_a_quantile_of_nothing_is_none() -> None:
+    same = Figures(sync_buckets(1, 1))
+    assert quantile(0.99, "kv_wal_fsync_duration_seconds", same, same) is None
+    assert quantile(0.99, "no_such", same, same) is None
+
+
+def test_doctor_prints_a_line_for_each_check(
+    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(doctor, "LOOK_S", 0.0)
+    cluster.metrics = HEALTHY
+    done = run("doctor")
+    assert done.exit_code == 0
+    assert done.stdout.splitlines()[0].split() == ["ok", "nodes", "all", "3", "answer"]
+    cluster.metrics = HEALTHY.replace("5e10", "1e8")
+    assert run("doctor").exit_code == 0, "a warning is no failure"
+
+
+def test_doctor_exits_7_if_a_check_fails(
+    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(doctor, "LOOK_S", 0.0)
+    cluster.metrics = HEALTHY + lag(5000)
+    done = run("doctor", "-o", "json")
+    assert done.exit_code == 7
+    failed = [each for each in json.loads(done.stdout)["checks"] if each["state"] == FAILED]
+    assert [each["check"] for each in failed] == ["lag"]
+
+
+def test_doctor_without_any_node_is_told_who_was_asked(run: Run, cluster: FakeCluster) -> None:
+    for server in cluster.servers:
+        server.stop()
+    done = run("doctor")
+    assert done.exit_code == 6
+    assert cluster.endpoints[0] in done.stderr
+
+
+def test_doctor_knows_the_age_of_the_newest_backup(
+    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(doctor, "LOOK_S", 0.0)
+    cluster.metrics = HEALTHY
+    assert "none in" in run("doctor", "--backups", str(tmp_path)).stdout
+    assert run("backup", "create", str(tmp_path / "monday")).exit_code == 0
+    assert run("doctor", "--backups", str(tmp_path)).exit_code == 0
+    (tmp_path / "broken").mkdir()
+    (tmp_path / "broken" / "manifest.json").write_text("{}")
+    assert run("doctor", "--backups", str(tmp_path)).exit_code == 0
+    created = datetime(2026, 1, 1, tzinfo=UTC)
+    late = checkup.backup_age(created, created + timedelta(hours=3), 7200.0)
+    assert (late.state, late.found) == (FAILED, "the last one was begun 3.0 h ago")
+
+
+def unchecked(now: Survey) -> set[str]:
+    return {name for name, each in findings(survey(), now).items() if is_unchecked(each)}
+
+
+def test_no_check_passes_for_lack_of_answers() -> None:
+    by_figures = {"lag", "disk space", "syncs", "processor", "open files", "clocks", "interpreter"}
+    assert unchecked(survey(n2=NodeSeen(None, "refused"))) == by_figures
+    silent = survey(feature_level=0, feature_levels={"n1": 1, "n2": None})
+    assert unchecked(silent) >= {"serving", "replicas", "transactions", "versions", "settings", "health"}
+    assert unchecked(survey(shards_without_leader=[0])) == {"replicas"}
+    assert unchecked(survey()._replace(nodes=[*survey().nodes, RESERVED])) == set()
+    assert findings(survey(), survey(nodes={"n2": {"up": False}}))["replicas"].state == WARNING
+
+
+def test_doctor_looks_at_the_meta_shard(
+    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(doctor, "LOOK_S", 0.0)
+    cluster.meta_replicas.append({"node": "n3", "role": "quarantined"})
+    done = run("doctor")
+    assert done.exit_code == 7
+    assert "kvctl shard rebuild meta n3" in done.stdout
+
+
+@pytest.mark.parametrize("fault", ["gone", "cut", "foreign", "future"])
+def test_doctor_fails_a_backup_that_would_not_bring_this_store_back(
+    run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, fault: str
+) -> None:
+    monkeypatch.setattr(doctor, "LOOK_S", 0.0)
+    directory = tmp_path / "monday"
+    run("backup", "create", str(directory))
+    if fault == "gone":
+        (directory / "shard-1").unlink()
+    elif fault == "cut":
+        (directory / "shard-1").write_bytes(b"")
+    else:
+        changed = {"cluster_id": "other"} if fault == "foreign" else {"created": "2999-01-01T00:00:00+00:00"}
+        (directory / "manifest.json").write_bytes(encode(replace(read_manifest(directory), **changed)))
+    done = run("doctor", "--backups", str(tmp_path))
+    assert (done.exit_code, done.stdout.splitlines()[-1].split()[:2]) == (7, [FAILED, "backup"])

@@ -1,0 +1,56 @@
+"""What `doctor` says of the patterns in stored policies and tokens."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from kvstore.cli.monitoring import stored_patterns
+from kvstore.cli.monitoring.doctor_checks import OK, WARNING
+from kvstore.client import Client
+from kvstore.gateway.tokens import PREFIX
+from tests.support.fake_cluster import problem
+
+
+@pytest.fixture
+def client(cluster):
+    with Client(*cluster.endpoints) as made:
+        yield made
+
+
+def put_policy(client, name, *patterns):
+    client.put(f"_limits/{name}", json.dumps({"by": "ip", "rate": "1/hour", "endpoints": patterns}))
+
+
+def put_token(client, digit, *patterns):
+    client.put(
+        PREFIX + digit * 64, json.dumps({"api_key": "sha256:" + digit * 64, "allowed_routes": patterns})
+    )
+
+
+def test_doctor_warns_of_widened_tokens_and_of_patterns_that_cannot_match(client):
+    put_policy(client, "old", "/users/:id", "/fine")
+    put_token(client, "a", "GET /users/{id}", "/fine")
+    put_token(client, "b", "TRACE /x")
+    client.put(PREFIX + "c", b"\xff")
+    finding = stored_patterns.check(client)
+    assert (finding.state, finding.found) == (
+        WARNING,
+        f"cannot match: policy old '/users/:id', token {'b' * 16} 'TRACE /x'; "
+        f"{{name}} opens any one segment: token {'a' * 16} 'GET /users/{{id}}'",
+    )
+
+
+def test_doctor_names_a_policy_with_a_placeholder_without_a_warning(client):
+    put_policy(client, "users", "/users/{id}")
+    finding = stored_patterns.check(client)
+    assert finding.state == OK
+    assert "policy users '/users/{id}'" in finding.found
+
+
+def test_doctor_does_not_pass_what_it_could_not_read(client, cluster):
+    cluster.before = lambda seen: problem(403, "denied")
+    finding = stored_patterns.check(client)
+    assert finding.state == WARNING
+    assert "tokens cannot be read (denied)" in finding.found
