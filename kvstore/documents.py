@@ -1,6 +1,7 @@
-"""What documents share that people write, like policies and experiments: errors that name the field.
+"""Validation shared by the documents that people write: policies, experiments and cache definitions.
 
-Every error is an `InvalidArgument` that begins with the field and says what it takes; `field` names it too.
+Every error is an `InvalidArgument` whose message begins with the name of the invalid field and describes the
+expected value. The error's `field` holds that name too.
 """
 
 from __future__ import annotations
@@ -24,14 +25,14 @@ def refuse(field: str, expected: str, found: Any) -> NoReturn:
 
 
 def field_error(field: str, problem: str) -> InvalidArgument:
-    """People choose the names of fields: errors have them cut, and with control characters escaped."""
+    """The field name comes from the user, so it is truncated and its control characters are escaped."""
     field = field[:_FIELD_CHARS_MAX]
     printable = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in field)
     return InvalidArgument(printable + problem, field=printable)
 
 
 def check_names(given: Mapping[Any, Any], at: str, known: tuple[str, ...]) -> None:
-    """Refuse fields that are not `known`. `at` stands before their names in errors."""
+    """Rejects fields that are not `known`. `at` is put before the field name in the error."""
     for name in given:
         if name not in known:
             close = get_close_matches(str(name)[:80], known, n=1)
@@ -40,7 +41,7 @@ def check_names(given: Mapping[Any, Any], at: str, known: tuple[str, ...]) -> No
 
 
 def share_of(given: Any) -> float:
-    """0.2 of 0.2 and of "20%"; not a number if it is neither."""
+    """Parses a fraction given as 0.2 or as "20%". Returns NaN for anything else."""
     try:
         if isinstance(given, str) and given.strip().endswith("%"):
             return float(given.strip()[:-1]) / 100
@@ -50,12 +51,12 @@ def share_of(given: Any) -> float:
 
 
 def shown(value: Any) -> str:
-    """What was found, for an error: short, however large or deep it is."""
+    """Formats a value for an error message in at most 80 characters, however large or deeply nested it is."""
     return "nothing" if value is None else _SHORT.repr(value)[:80]
 
 
 def depth_of(document: Any) -> int:
-    """How many levels of lists and mappings it has."""
+    """The number of nested levels of lists and mappings in the document."""
     depth, level = 0, [document]
     while containers := [each for each in level if type(each) in _CONTAINERS]:
         depth += 1

@@ -1,10 +1,10 @@
-"""Patterns of endpoints, as policies, tokens and routes write them: `POST /api/*`, `/users/{id}/orders`.
+"""Endpoint patterns, as used by policies, gateway tokens and routes: `POST /api/*`, `/users/{id}/orders`.
 
-A pattern is an optional method, then a path. `{name}` is one segment. So is `*`, but at the end it is any
-number of them, also none: `/users/*` covers `/users` and `/users/7/orders`, not `/users2`. A slash at the end
-makes no difference, and `GET` covers `HEAD`.
+A pattern is an optional method and a path. `{name}` and `*` match one segment. A final `*` matches zero or
+more segments: `/users/*` covers `/users` and `/users/7/orders`, but not `/users2`. A trailing slash is
+ignored, and `GET` also covers `HEAD`.
 
-Patterns and requests are compared in one canonical form, in which a path is read as web frameworks read it.
+Patterns and requests are compared in a canonical form, which reads a path the way web frameworks do.
 """
 
 from __future__ import annotations
@@ -23,31 +23,32 @@ METHODS: Final = frozenset(
     MOVE ORDERPATCH PROPFIND PROPPATCH REBIND REPORT SEARCH UNBIND UNCHECKOUT UNLINK UNLOCK UPDATE
     UPDATEREDIRECTREF BAN NOTIFY PURGE SOURCE SUBSCRIBE UNSUBSCRIBE""".split()  # noqa: SIM905
 )
-"""The methods of HTTP and WebDAV, and the unregistered ones that caches and servers commonly know."""
+"""The methods of HTTP and WebDAV, and unregistered methods that caches and servers commonly support."""
 
 _PATTERN: Final = re.compile(r"(?:(?P<method>[A-Za-z]+)\s+)?(?P<path>/\S*|\*)", re.ASCII)
 _PLACEHOLDER: Final = re.compile(r"\{[\w-]+(?:\.[\w-]+)*\}")
 _FOREIGN_SYNTAX: Final = re.compile(r"^:|[{}<>\[\]\\^|]|\.\+|.\$$")
-"""Parameters and regular expressions of other routers: `:id`, `<int:id>`, `{rest...}`, `[0-9]+`, `a$`."""
+"""Matches the parameter and regex syntax of other routers: `:id`, `<int:id>`, `{rest...}`, `[0-9]+`, `a$`."""
 _ENDPOINT: Final = re.compile(r"(?:([A-Za-z-]+) +)?(/.*)", re.DOTALL)
 _CANONICAL: Final = re.compile(r"(?:[A-Z]+ )?/[!-$&->@-~]*")
 _KEPT_ESCAPES: Final = (b"%25", b"%2F", b"%2f", b"%3F", b"%3f")
 _STRAY_PERCENT: Final = re.compile(r"%(?![0-9A-Fa-f]{2})")
 _SLASHES: Final = re.compile(r"//+")
 _ANY: Final = "?"
-"""Stands for any method or segment in examples. No canonical pattern contains it."""
+"""Represents a wildcard method or segment internally. A canonical pattern never contains this character."""
 
 
 class Pattern:
     __slots__ = ("_covers", "_segments", "is_open_ended", "method", "path", "prefix", "text")
 
     def __init__(self, text: Any, where: str = "a pattern") -> None:
-        """`where` names it in errors. A pattern with a `flaw` is accepted, because it may be stored."""
+        """`where` names the pattern in errors. A pattern with a `problem` is accepted, because it may already
+        be stored."""
         match = _PATTERN.fullmatch(text.strip()) if isinstance(text, str) else None
         if match is None or len(text) > PATTERN_CHARS_MAX or "//" in text:
             raise InvalidArgument(f'{where} must be like "POST /api/*" or "/api/*", got {text!r:.80}')
         self.method = method = (match["method"] or "").upper()
-        """Empty if it covers all methods."""
+        """Empty if the pattern covers all methods."""
         self.path = path = "/" + match["path"].strip("/")
         written = path.split("/")[1:] if path != "/" else []
         if any("*" in each and each != "*" for each in written):
@@ -62,14 +63,14 @@ class Pattern:
             for each in (written[:-1] if self.is_open_ended else written)
         ]
         self.prefix = "".join(f"/{each}" for each in segments).partition(_ANY)[0]
-        """What all canonical paths that it covers begin with."""
+        """The common prefix of all canonical paths that the pattern covers."""
         start = "(?:GET|HEAD) " if method == "GET" else f"{method} " if method else "(?:[^ /]+ )?"
         inner = "".join("/[^/]+" if each == _ANY else f"/{re.escape(each)}" for each in segments)
         end = "(?:/.*)?" if self.is_open_ended else "(?:/\n?)?"
         self._covers = re.compile(start + inner + end, re.DOTALL).fullmatch
 
     def covers(self, endpoint: str) -> bool:
-        """Whether it covers an endpoint like `POST /api/x`, which must be in the form of `canonical`."""
+        """Whether the pattern matches an endpoint like `POST /api/x`, which must come from `canonical`."""
         return self._covers(endpoint) is not None
 
     @property
@@ -78,7 +79,7 @@ class Pattern:
 
     @property
     def flaw(self) -> str | None:
-        """Why it cannot match the requests that it was written for, as a sentence; None if it can."""
+        """A sentence that explains why the pattern cannot match the intended requests. None if it can."""
         reason = next(self._flaws(), None)
         return reason and f"{self.text!r:.80} cannot match: {reason}"
 
@@ -103,7 +104,8 @@ class Pattern:
         path = "".join(f"/{each}" for each in self._segments)
         example, start = f"{self.method or _ANY} {path}", f"{path}/"
         earlier = [each for each in earlier if start.startswith(each.prefix)]
-        # Beyond the longest pattern, one more segment makes no difference.
+        # Try this pattern's path with more and more segments, up to one more than the longest earlier pattern
+        # has.
         depth = max((len(each._segments) for each in earlier), default=0) + 1 if self.is_open_ended else 0
         return all(
             any(each.covers(example + f"/{_ANY}" * more) for each in earlier) for more in range(depth + 1)
@@ -115,7 +117,7 @@ def is_placeholder(segment: str) -> bool:
 
 
 def problems_of(texts: Iterable[str]) -> list[str]:
-    """The flaws of well-formed patterns."""
+    """The `problem` of each pattern that has one. The patterns must be syntactically valid."""
     return [flaw for text in texts if (flaw := Pattern(text).flaw)]
 
 
@@ -123,7 +125,7 @@ def problems_of(texts: Iterable[str]) -> list[str]:
 
 
 def canonical(endpoint: str) -> str:
-    """`get //caf%C3%A9?x=1` as `GET /café`. Text that is not a path only loses its query."""
+    """Turns `get //caf%C3%A9?x=1` into `GET /café`. Text that is not a path only loses its query string."""
     if "//" not in endpoint and _CANONICAL.fullmatch(endpoint):
         return endpoint
     endpoint = endpoint.partition("?")[0]
@@ -135,11 +137,12 @@ def canonical(endpoint: str) -> str:
 
 
 def canonical_path(path: str) -> str:
-    """A path as it is sent, with all escapes decoded except `%25`, `%2F` and `%3F`.
+    """Normalizes a raw request path, and decodes all escapes except `%25`, `%2F` and `%3F`.
 
-    Flask serves `//login` as `/login`, and routers whose regular expressions end with `$` serve `/login%0A`
-    so. Therefore repeated slashes are merged, and line feeds at the end are dropped. A last segment that has
-    nothing else keeps one: routers serve `/users/%0A` as `/users/` or as `/users/{id}`, so both cover it."""
+    Repeated slashes are merged, because Flask serves `//login` as `/login`. Trailing line feeds are dropped,
+    because routers whose regular expressions end with `$` serve `/login%0A` as `/login`. A last segment of
+    only line feeds keeps one: routers serve `/users/%0A` as either `/users/` or `/users/{id}`, so both
+    patterns must cover it."""
     decoded = _decoded(path)
     kept = decoded.rstrip("\n")
     if kept != decoded and kept.endswith("/"):
@@ -148,7 +151,8 @@ def canonical_path(path: str) -> str:
 
 
 def escaped(path: str) -> str:
-    """A path that a server has decoded already, protected from being decoded or cut a second time."""
+    """Escapes a path that a server has already decoded, so that `canonical` neither decodes it again nor cuts
+    it at a `?`."""
     return path.replace("%", "%25").replace("?", "%3F")
 
 
@@ -157,10 +161,10 @@ def _decoded(text: str) -> str:
         return text
     raw = text.encode("utf-8", "surrogatepass")
     if _STRAY_PERCENT.search(text):
-        raw = raw.replace(b"%", b"%25")  # it was decoded before
+        raw = raw.replace(b"%", b"%25")  # a stray percent sign shows that the text is already decoded
     else:
-        # Quoted-printable has the same escapes with `=`. Its decoder is many times as fast as `unquote`,
-        # which matters because a node reads all endpoints of a request on its loop.
+        # Quoted-printable has the same escapes, with `=` for `%`, and its decoder is many times faster than
+        # `unquote`. That matters because a node decodes all endpoints of a request on its event loop.
         raw = raw.replace(b"=", b"=3D")
         for escape in _KEPT_ESCAPES:
             raw = raw.replace(escape, b"=25" + escape[1:].upper())

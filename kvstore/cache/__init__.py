@@ -1,6 +1,7 @@
-"""Caches in memory: what is kept, and what goes first when they are full. Pure, and for one thread at a time.
+"""In-memory caches, without I/O. Nodes and client programs share this code.
 
-entries                what is kept, bounded, with its time to live: `Entries`
-expiry                 which of it has ended
-lru, lfu, fifo, sieve  the orders in which entries are evicted; `eviction` says what they have in common
+- entries: a bounded cache whose entries may have a time to live
+- expiry: finds expired entries
+- eviction: the interface of the eviction policies, which are lru, lfu, fifo and sieve
+- dedup: detects retried puts at a shard's leader
 """

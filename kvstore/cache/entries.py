@@ -1,4 +1,4 @@
-"""What a cache keeps: so many entries, or so heavy ones, each with a time to live if it was given one."""
+"""A cache with a bound on the total weight of its entries, each of which may have a time to live."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvstore.errors import InvalidArgument
 
 POLICIES: Final[dict[str, Callable[[], Eviction]]] = {"fifo": Fifo, "lfu": Lfu, "lru": Lru, "sieve": Sieve}
 ENDED_AT_ONCE: Final = 4
-"""So many that have ended are removed with each put, which adds one."""
+"""Each put adds one entry and removes up to this many expired entries."""
 
 
 class Lock(Protocol):
@@ -27,11 +27,11 @@ class Lock(Protocol):
 
 
 class Entries:
-    """`clock_s` never goes back. Entries that have ended are never shown, and go before others do: they
-    take some room for a second more, and longer only while nothing is put.
+    """Expired entries are never returned. Puts remove them, from at most a second after their expiry, before
+    evicting live entries. `clock_s` must be monotonic.
 
-    With a lock as `alone` any thread may `get` while another, which has the lock, does anything else. A `get`
-    never waits for it: a hit at that moment does not change the order of evictions."""
+    If `lock` is given, any thread may call `get`, and all other methods need the lock. `get` never blocks: a
+    hit while another thread holds the lock does not update the eviction order."""
 
     def __init__(
         self, capacity: int, policy: str, clock_s: Callable[[], float], alone: Lock | None = None
@@ -56,7 +56,7 @@ class Entries:
 
     def get(self, key: Hashable, default: Any = None) -> Any:
         entry = self._entries.get(key)
-        # Once: a thread may write it again just now.
+        # Read the field only once, because another thread may overwrite it.
         end_s = None if entry is None else entry.end_s
         if entry is None or (end_s is not None and end_s <= self._clock_s()):
             self.misses += 1
@@ -72,22 +72,24 @@ class Entries:
         except KeyError:  # another thread has just removed it
             pass
         finally:
-            # Whatever `acquire` said, since a signal's handler may raise before that is known.
+            # Release without knowing the result of `acquire`: a signal handler may raise before that result
+            # is seen.
             if alone is not None:
                 try:  # noqa: SIM105 - `suppress` takes as long as a hit
                     alone.release()
-                except RuntimeError:  # another thread has it
+                except RuntimeError:  # another thread holds the lock
                     pass
         return entry.value
 
     def peek(self, key: Hashable, default: Any = None) -> Any:
-        """As `get`, for who does not use the value: it counts nowhere."""
+        """Like `get`, but changes neither the statistics nor the eviction order."""
         entry = self._entries.get(key)
         is_there = entry is not None and (entry.end_s is None or entry.end_s > self._clock_s())
         return entry.value if entry is not None and is_there else default
 
     def put(self, key: Hashable, value: Any, weight: int = 1, ttl_s: float | None = None) -> None:
-        """What weighs more than the capacity is not kept, and nothing else goes for it."""
+        """An entry heavier than the capacity is not stored. It removes the key's old entry, and evicts no
+        other."""
         now_s = self._clock_s()
         for ended in self._expiry.ended(now_s, ENDED_AT_ONCE):
             self._remove(ended)
@@ -112,12 +114,12 @@ class Entries:
         self._eviction.on_put(key, entry)
 
     def delete(self, key: Hashable) -> bool:
-        """Whether it was there."""
+        """Returns whether the key had an entry that had not expired."""
         entry = self._remove(key)
         return entry is not None and (entry.end_s is None or entry.end_s > self._clock_s())
 
     def keys(self) -> list[Any]:
-        """Those that are there at this moment, ended ones too."""
+        """A snapshot of the keys, including those of expired entries."""
         return list(self._entries)
 
     def clear(self) -> None:

@@ -1,4 +1,4 @@
-"""What an order of eviction does. Each step takes constant time, some only on average."""
+"""The interface of an eviction policy. Every method takes amortized constant time."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ class Entry(msgspec.Struct, eq=False):
     weight: int
     end_s: float | None
     uses: int = 0
-    """Counted whenever it is read or written again. Orders of eviction may set it back."""
+    """Incremented by each read and each overwrite. An eviction policy may lower it."""
 
 
 class Eviction(Protocol):
     on_get: Callable[[Any], None] | None
-    """Must hear of each read at once. None: `Entry.uses` tells enough, so that reads need no lock."""
+    """Called for each hit. None if the policy needs only `CacheEntry.uses`, so that reads take no lock."""
 
     def on_put(self, key: Hashable, entry: Entry) -> None:
-        """A key was written, new or not. Its entry is the same as long as it is there."""
+        """Called for each put. A key keeps the same entry object until the key is removed."""
         ...
 
     def remove(self, key: Hashable) -> None:
-        """A key that is there goes for another reason."""
+        """Forgets a key that was deleted or has expired."""
         ...
 
     def evict(self) -> Hashable:
-        """Take out the key that goes next. There must be one."""
+        """Removes and returns the next key to evict. The cache must not be empty."""
         ...

@@ -1,4 +1,4 @@
-"""The keys of a cache that end, by the second in which they do."""
+"""An index of a cache's keys by the second in which they expire."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from itertools import islice
 
 
 class Expiry:
-    """Each step takes constant time; looking does so on average."""
+    """`add` and `remove` take constant time, and `expired` takes amortized constant time."""
 
     def __init__(self) -> None:
         self._keys: dict[int, dict[Hashable, None]] = {}
-        """By second. None is empty."""
+        """The keys that expire in each second. Seconds without keys are removed."""
         self._next = 0
-        """Nothing ends before it."""
+        """No key expires before this second."""
 
     def add(self, key: Hashable, end_s: float) -> None:
         self._keys.setdefault(int(end_s), {})[key] = None
@@ -25,7 +25,7 @@ class Expiry:
             del self._keys[int(end_s)]
 
     def ended(self, now_s: float, count: int) -> list[Hashable]:
-        """Some that have ended, a second ago at most; the caller removes them."""
+        """Up to `count` keys that expired before the current second. The caller must remove them."""
         now = int(now_s)
         if now - self._next > len(self._keys):
             self._next = min([now, *self._keys])

@@ -1,4 +1,4 @@
-"""First in, first out: what was written first goes first."""
+"""First in, first out: evicts the entry that was written longest ago."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ class Fifo:
     on_get: Callable[[Any], None] | None = None
 
     def __init__(self) -> None:
-        # A dict would look through all that was removed before its first key.
+        # Not a plain dict, which finds its first key by scanning past the slots of all removed keys.
         self._keys: OrderedDict[Hashable, None] = OrderedDict()
 
     def on_put(self, key: Hashable, _: Entry) -> None:

@@ -1,6 +1,8 @@
-"""Least frequently used: what was used least often goes first.
+"""Least frequently used: evicts the entry with the fewest uses.
 
-Keys lie in groups by their uses, but move there only when it matters: when they are the next to go."""
+Keys are grouped by their number of uses. A read does not move a key: the key is regrouped only when it comes
+up for eviction.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +13,8 @@ from typing import Any, Final
 from kvstore.cache.eviction import Entry
 
 USES_MAX: Final = 255
-"""More are not told apart. So there are few groups to look through, and what was popular once does not stay
-ahead of what is popular now for ever."""
+"""Use counts are capped here. That keeps the groups few, and lets newly popular keys catch up with formerly
+popular ones."""
 
 
 class Lfu:
@@ -20,7 +22,8 @@ class Lfu:
 
     def __init__(self) -> None:
         self._groups: dict[int, OrderedDict[Hashable, Entry]] = {}
-        """By the uses that each key had when it came there: it has as many, or more. None is empty."""
+        """The keys by their use count when they were grouped; it may have grown since. Empty groups are
+        removed."""
         self._uses: dict[Hashable, int] = {}
         """The group of each key."""
 

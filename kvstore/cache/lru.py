@@ -1,4 +1,4 @@
-"""Least recently used: what was neither read nor written for the longest time goes first."""
+"""Least recently used: evicts the entry that was read or written longest ago."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""Which puts a shard's leader has carried out, so that a late copy of one brings no old value back.
+"""Detects retried cache puts at a shard's leader, so that a late duplicate cannot bring back an old value.
 
-Whoever may send a put again gives it an identity, and dates it: by the newest date that it had heard from the
-shard's leader when it sent the first copy. A date belongs to one term, and to a stretch of it in which the
-leader remembers every put. So a put is carried out once, or it is known to be too old to tell.
+The leader remembers recent puts by session and sequence number. It divides its term into epochs, and
+remembers all puts of the current and the previous epoch. A client that may retry a put sends along the newest
+epoch that it knew when it first sent the put. If the leader still remembers that epoch, the put is applied
+exactly once. Otherwise the put is rejected as too old.
 """
 
 from __future__ import annotations
@@ -11,31 +12,32 @@ from enum import Enum
 from typing import Final
 
 STRETCH_BITS: Final = 32
-"""Of a date: the rest is the term."""
+"""The low bits of an epoch number count the epochs within a term. The high bits are the term."""
 
 
 class Found(Enum):
     NEW = "new"
     REPEATED = "repeated"
     TOO_OLD = "too old"
-    """An earlier copy may have been carried out, maybe by another leader."""
+    """The leader cannot know whether an earlier copy was applied, by itself or by a previous leader."""
 
 
 class Repeats:
-    """Of one shard, for one term of its leader."""
+    """The recent puts of one shard, during one term of its leader."""
 
     def __init__(self, term: int, puts_max: int) -> None:
-        """Up to twice `puts_max` are remembered."""
+        """`puts_max` is the number of puts per epoch, so up to twice as many are remembered."""
         self.term = term
         self.date = term << STRETCH_BITS
         self._puts_max = puts_max
         self._first_date = self.date
         self._seen: set[tuple[bytes, int]] = set()
         self._seen_before: set[tuple[bytes, int]] = set()
-        """In the stretch before this one."""
+        """The puts of the previous epoch."""
 
     def note(self, session: bytes, sequence: int, since: int | None) -> Found:
-        """A put has come that was first sent when `since` was the date; None: surely not before this term."""
+        """Records a put that was first sent in the epoch `since`. None means that the put cannot be older
+        than this term."""
         if since is not None and not max(self._first_date, self.date - 1) <= since <= self.date:
             return Found.TOO_OLD
         identity = session, sequence

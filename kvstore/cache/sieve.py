@@ -1,6 +1,8 @@
-"""SIEVE (Zhang et al., NSDI 2024): first in, first out, but what was read since the hand came by is spared.
+"""SIEVE (Zhang et al., NSDI 2024): first in, first out, except that a moving "hand" spares each entry that
+was used since the hand last passed it.
 
-The queue is cut in two where the hand is: it moves by taking from one part and adding to the other."""
+The queue is stored in two parts, split at the hand. The hand moves by transferring an entry between them.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +18,9 @@ class Sieve:
 
     def __init__(self) -> None:
         self._ahead: OrderedDict[Hashable, Entry] = OrderedDict()
-        """Those that the hand still comes to in this round; new ones join at the end."""
+        """The entries that the hand has yet to visit in this round. New entries are appended here."""
         self._passed: OrderedDict[Hashable, Entry] = OrderedDict()
-        """Those that it has spared in this round: all older than the ones ahead."""
+        """The entries that the hand has spared in this round. All are older than the entries in `_ahead`."""
 
     def on_put(self, key: Hashable, entry: Entry) -> None:
         if key not in self._ahead and key not in self._passed:

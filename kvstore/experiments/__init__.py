@@ -1,9 +1,9 @@
-"""Experiments: who gets which variant. Pure.
+"""The logic of experiments, which assigns users to variants. It does no I/O.
 
-experiment  one experiment, ready to assign users: `Experiment.assign`
-document    how people write it: `parse_definition`
-faults      what is well formed and cannot work as it is written: `validate_definition`
-targeting   conditions on a user's attributes
-buckets     where a user stands in an experiment, and which part of the buckets a variant has
-fnv         the hash
+- experiment: assigns a user to a variant
+- document: parses the document of an experiment
+- validation: rejects definitions that parse but cannot work as intended
+- targeting: conditions on a user's attributes
+- buckets: hashes a user to a bucket
+- fnv: the hash function
 """

@@ -1,10 +1,10 @@
-"""Where a user stands in an experiment: one of 10,000 buckets, the same for ever.
+"""Hashes a user to one of an experiment's 10,000 buckets. The results must never change between releases.
 
-`fnv1a` hashes the experiment's name, a zero byte and the user. FNV alone would crowd some buckets, and treat
-users alike in experiments with similar names, so the last step of MurmurHash3 mixes its bits.
+`fnv1a` hashes the experiment's name, a zero byte and the user, and then applies the finalizer of MurmurHash3.
+FNV alone would fill the buckets unevenly, and would correlate experiments with similar names.
 
-`fnv1a-mod100` is the formula that many programs use: (name + user) % 100. It knows whole percents only, and
-`exp1` with user `1u` is the same to it as `exp11` with user `u`.
+`fnv1a-mod100` is a formula that many other programs use: hash(name + user) % 100. It supports only whole
+percentages, and cannot distinguish `exp1` with user `1u` from `exp11` with user `u`.
 """
 
 from __future__ import annotations
@@ -41,4 +41,4 @@ def _octets(text: str) -> bytes:
 
 
 HASHES: Final[dict[str, Callable[[str], BucketOf]]] = {"fnv1a": _mixed, "fnv1a-mod100": _mod100}
-"""By the name of an experiment: the bucket of a user."""
+"""Each hash scheme takes the name of an experiment, and returns the function from user to bucket."""

@@ -1,10 +1,10 @@
-"""The document of an experiment: what people write, checked.
+"""Parses the document of an experiment:
 
     variants: {old: 50, green: {weight: 50, value: "#0a0"}}
     traffic: 20%
     target: {country: {in: [de, at]}, age: {ge: 18}}
 
-Every error is an `InvalidArgument` that begins with the field and says what it takes; `field` names it too.
+Errors are `InvalidArgument`s that name the field (see `kvstore.documents`).
 """
 
 from __future__ import annotations
@@ -22,14 +22,13 @@ VARIANTS_MAX: Final = 100
 WEIGHT_MAX: Final = 1_000_000
 CONDITIONS_MAX: Final = 100
 VALUES_MAX: Final = 10_000
-"""Of one `in` or `not_in`."""
+"""The most values in the list of one `in` or `not_in` condition."""
 NAME_CHARS_MAX: Final = 128
 
 
 def parse_definition(document: Any, at: str = "") -> Definition:
-    """Reads all that was ever stored; a new document must also pass `faults.validate_definition`. `at`
-    stands before
-    the names of fields in errors."""
+    """Accepts every document that any release has stored. A new document must also pass
+    `validate_definition`. `at` is put before field names in errors."""
     given = _mapping(document, at.rstrip(".") or "the experiment", "fields like variants")
     check_names(given, at, ("variants", "traffic", "target", "hash"))
     scheme = given.get("hash", "fnv1a")
@@ -44,7 +43,7 @@ def parse_definition(document: Any, at: str = "") -> Definition:
 
 
 def document_of(definition: Definition) -> dict[str, Any]:
-    """The design as it is stored and shown. `parse_definition` reads it back."""
+    """The definition as it is stored and shown. `parse_definition` reads it back."""
     target: dict[str, dict[str, Any]] = {}
     for attribute, operator, wanted in definition.target:
         target.setdefault(attribute, {})[operator] = wanted

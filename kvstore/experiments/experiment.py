@@ -1,4 +1,4 @@
-"""One experiment, ready to assign users."""
+"""Assigns users to the variants of an experiment."""
 
 from __future__ import annotations
 
@@ -14,17 +14,18 @@ Reason = Literal["split", "traffic", "target", "unknown"]
 
 
 class Variant(NamedTuple):
-    """What a user gets."""
+    """The result of assigning a user."""
 
     name: str
     value: Any
     reason: Reason
-    """`split`: the user takes part. Who does not gets the first variant: `traffic`, outside of the traffic;
-    `target`, not covered by the target. `unknown`: there is no such experiment, and the name is empty."""
+    """`split`: the user takes part. `traffic` and `target`: the user is outside the traffic share or fails
+    the target's conditions, and gets the first variant. `unknown`: there is no such experiment, and `name` is
+    empty."""
 
     @property
     def is_exposed(self) -> bool:
-        """Whether the user takes part."""
+        """Whether the user takes part in the experiment."""
         return self.reason == "split"
 
 
@@ -32,7 +33,7 @@ UNKNOWN = Variant("", None, "unknown")
 
 
 class Weighted(NamedTuple):
-    """A variant as it is written."""
+    """A variant as the document defines it."""
 
     name: str
     weight: int
@@ -42,12 +43,12 @@ class Weighted(NamedTuple):
 class Definition(NamedTuple):
     variants: tuple[Weighted, ...]
     traffic: int = BUCKETS
-    """So many buckets of all take part."""
+    """The number of buckets, out of `BUCKETS`, whose users take part."""
     target: tuple[Condition, ...] = ()
     hash: str = "fnv1a"
 
     def ranges(self) -> list[range]:
-        """The buckets of each variant that take part."""
+        """For each variant, the buckets whose users take part and get that variant."""
         sums = list(accumulate((each.weight for each in self.variants), initial=0))
         edges = [BUCKETS * each // sums[-1] for each in sums]
         return [
@@ -56,8 +57,9 @@ class Definition(NamedTuple):
 
 
 class Experiment:
-    """Each variant has a range of buckets as wide as its weight, which the traffic fills from its start. So
-    more traffic brings users in and moves nobody; other weights do move some."""
+    """Each variant owns a range of buckets in proportion to its weight, and the traffic share fills each
+    range from its start. So raising the traffic adds users without moving any to another variant. Changing
+    the weights does move some."""
 
     __slots__ = ("_bucket_of", "_ends", "_outside", "_starts", "_taking_part", "_target", "_untargeted")
 

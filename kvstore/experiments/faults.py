@@ -1,7 +1,7 @@
-"""Experiments that are well formed and cannot work as they are written.
+"""Finds experiments that parse but cannot work as intended, like a variant that no user can get.
 
-They are refused when somebody writes them. One that is stored already goes on running, so that its users keep
-their variants.
+Such a definition is rejected when it is written. An experiment that is already stored keeps running, so that
+its users keep their variants.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _PERCENT: Final = BUCKETS // 100
 
 
 def validate_definition(definition: Definition, at: str = "") -> None:
-    """`at` stands before the names of fields in errors. Raises InvalidArgument."""
+    """`at` is put before field names in errors. Raises: InvalidArgument."""
     _check_shares(definition, at)
     by_attribute: dict[str, dict[str, Any]] = {}
     for attribute, operator, wanted in definition.target:
@@ -62,7 +62,8 @@ def _shares(definition: Definition) -> list[int]:
 
 
 def _remedy(definition: Definition) -> str:
-    """Another hash or other weights would move users, so the nearest traffic that works comes first."""
+    """Suggests the nearest traffic share that works. Changing the hash or the weights would reassign
+    users."""
     percents = sorted(range(_PERCENT, BUCKETS + 1, _PERCENT), key=lambda each: abs(each - definition.traffic))
     for traffic in percents:
         shares = _shares(definition._replace(traffic=traffic))
@@ -85,7 +86,7 @@ def _check_user(operator: str, wanted: Any, at: str) -> None:
 
 
 def _can_be_met(conditions: dict[str, Any]) -> bool:
-    """False only where it is certain that no value of one attribute meets all of them."""
+    """Returns False only if it is certain that no value meets all these conditions on one attribute."""
     if "eq" in conditions or "in" in conditions:
         return _is_met_by_any(conditions, [conditions["eq"]] if "eq" in conditions else conditions["in"])
     bounds = {operator: conditions[operator] for operator in conditions if operator in ORDERS}
@@ -93,7 +94,8 @@ def _can_be_met(conditions: dict[str, Any]) -> bool:
     if "starts_with" in conditions:
         needs_text.add(True)
     if "contains" in conditions and needs_text:
-        # A list is neither ordered nor does it start with text, and only text contains text.
+        # Comparisons and `starts_with` never match a list, so the value must be text, which contains only
+        # text.
         if not isinstance(conditions["contains"], str):
             return False
         needs_text.add(True)

@@ -9,7 +9,7 @@ PRIME: Final = 0x01000193
 
 
 def fnv1a32(data: bytes, state: int = OFFSET) -> int:
-    """`state` is the hash of what comes before `data`."""
+    """To continue a hash, pass the hash of the preceding bytes as `state`."""
     for byte in data:
         state = (state ^ byte) * PRIME & 0xFFFFFFFF
     return state

@@ -1,4 +1,4 @@
-"""Conditions on the attributes of a user. All must be met."""
+"""Conditions on the attributes of a user. A user must meet all of them to take part in an experiment."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Condition(NamedTuple):
 
 
 class Target:
-    """Conditions, made ready to be asked often."""
+    """A list of conditions, compiled for fast evaluation."""
 
     __slots__ = ("_checks",)
 
@@ -27,7 +27,8 @@ class Target:
         ]
 
     def covers(self, user: str, attributes: Mapping[str, Any]) -> bool:
-        """`user` is an attribute too."""
+        """Whether the user meets all conditions. Conditions on the attribute "user" test the `user`
+        argument."""
         for name, meets, is_met_by_absence in self._checks:
             found = user if name == "user" else attributes.get(name)
             if not (is_met_by_absence if found is None else meets(found)):
@@ -36,13 +37,14 @@ class Target:
 
 
 def _one_of(wanted: Sequence[Any]) -> Meets:
-    # The garbage collector skips a dict of plain values. Sets with a million of them took it 150 ms.
+    # A dict, because the garbage collector skips a dict of plain values. It took 150 ms to scan sets with a
+    # million values.
     values = dict.fromkeys(wanted)
     return lambda found: isinstance(found, str | int | float) and found in values
 
 
 def _ordered(compare: Callable[[Any, Any], bool]) -> Callable[[Any], Meets]:
-    """Text is compared with text, numbers with numbers; nothing else is in order."""
+    """Text is compared only with text, and numbers with numbers. Any other value fails the condition."""
 
     def ready(wanted: Any) -> Meets:
         kind = str if isinstance(wanted, str) else int | float
@@ -52,7 +54,7 @@ def _ordered(compare: Callable[[Any, Any], bool]) -> Callable[[Any], Meets]:
 
 
 def _contains(wanted: Any) -> Meets:
-    """A part of a text, or an element of a list."""
+    """Tests for a substring of a text, or for an element of a list."""
 
     def meets(found: Any) -> bool:
         if isinstance(found, str):

@@ -1,11 +1,11 @@
-"""Rate limits: who is counted, by which numbers, and what the algorithms say. Pure.
+"""The logic of rate limits, without I/O or clocks. Nodes, the gateway and client programs share it.
 
-policy      the document that people write: `parse_policy`
-subject     who asks: `Caller`, and the names under which counters lie
-matching    which policies count a caller, and by which numbers: `Rule.match`
-limit       those numbers, resolved; the head of every state
-algorithms  `judge(state, now_ms, limit, cost)` -> verdict and next state
-counters    the counters of one policy in a process's memory, bounded
-allowance   admissions taken in advance
-fields      the headers of an answer
+- policy: parses and validates the document of a policy
+- subject: describes a caller, and derives the names of its counters
+- matching: finds the policies that apply to a caller
+- limit: the resolved numbers of one counter, and their binary form
+- algorithms: evaluates one request against the state of a counter
+- counters: keeps counters in the memory of one process, up to a size limit
+- allowance: admissions that a process takes in advance
+- headers: the RateLimit headers of a response
 """

@@ -1,16 +1,15 @@
-"""What a limit says to one more request: state, time and numbers in, verdict and next state out.
+"""The rate limiting algorithms, as pure functions from a counter's state to a verdict and the next state.
 
-    verdict, state = judge(state, now_ms, limit, cost)
+    verdict, state = evaluate(state, now_ms, limit, cost)
 
-Apply, programs and the simulator run these steps. They are integers only, so that every replica comes to the
-same bytes. The clock of one counter may stand still and never goes back. What any period admits, from
-whichever moment it is counted:
+They use only integers, so that every replica computes the same bytes. For any one counter, `now_ms` must
+never decrease. In any interval of one period, each algorithm admits at most:
 
     sliding-log       `rate`
-    sliding-counter   about `rate`; below 2 x `rate` after a spike at an edge
+    sliding-counter   about `rate`; below 2 x `rate` after a spike at the edge of a window
     fixed-window      below 2 x `rate`; the window begins with the first request
     token-bucket      `rate` + `burst`
-    leaky-bucket      the same, and `delay_ms` spaces it out: no more than `rate` set out in a period
+    leaky-bucket      the same, but `delay_ms` spaces the requests so that only `rate` start per period
 """
 
 from __future__ import annotations
@@ -28,21 +27,21 @@ from kvstore.limiter.limit import HEAD_BYTES, Algorithm, Limit, unpack_limit
 class Verdict(msgspec.Struct, frozen=True, gc=False):
     allowed: bool
     remaining: int
-    """What could still pass now, after this request."""
+    """The cost that could still be admitted right after this request."""
     retry_after_ms: int
-    """0 if allowed, else when the same cost could pass, if nobody else came."""
+    """How long until the same cost could be admitted, if no other request arrives. 0 if allowed."""
     reset_ms: int
-    """Until nothing counts as spent, if nobody came."""
+    """How long until the counter is back at zero, if no other request arrives."""
     delay_ms: int
     """Leaky bucket: how long the admitted request has to wait for its turn."""
 
 
 def judge(state: bytes | None, now_ms: int, limit: Limit, cost: int = 1) -> tuple[Verdict, bytes | None]:
-    """Judge a request of `cost` >= 1 and charge it if it is allowed; None is a counter at zero.
+    """Evaluates a request of `cost` >= 1 and charges it if allowed. A state of None is a counter at zero.
 
-    A refusal changes nothing: it gives back the very state that came in. To judge without a charge, leave the
-    new state. Changed numbers keep what was spent, another algorithm begins at zero, and a limit of an older
-    revision than the state's is not heard: the state's own is."""
+    A refusal returns the same state object that was passed in. If the state was charged under another limit,
+    new numbers keep what was spent and a new algorithm starts at zero. If that other limit has a newer
+    revision than `limit`, it is used instead of `limit`."""
     if state is None or state.startswith(limit.packed):
         return STEPS[limit.algorithm](state, now_ms, limit, cost)
     held = unpack_limit(state)
@@ -60,7 +59,7 @@ class Charge(NamedTuple):
 
 
 def evaluate_all(charges: Sequence[Charge], now_ms: int) -> tuple[bool, list[tuple[Verdict, bytes | None]]]:
-    """Charge all counters or, if one of them refuses, none. Each verdict is that counter's own."""
+    """Charges all counters, or none if any of them refuses. Each verdict concerns only its own counter."""
     judged = [judge(state, now_ms, limit, cost) for state, limit, cost in charges]
     if all(verdict.allowed for verdict, _ in judged):
         return True, judged
@@ -71,45 +70,45 @@ def evaluate_all(charges: Sequence[Charge], now_ms: int) -> tuple[bool, list[tup
 
 
 def uncharged(verdict: Verdict, charge: Charge, now_ms: int) -> Verdict:
-    """What a counter says that would allow a request, if that is not charged."""
+    """Corrects the verdict of an allowed request for the case that the request is not charged after all."""
     reset_ms = 0 if charge.state is None else max(0, end_ms(charge.state) - now_ms)
     return Verdict(True, verdict.remaining + charge.cost, 0, reset_ms, 0)
 
 
 def look(charge: Charge, now_ms: int) -> Verdict:
-    """Judge without a charge."""
+    """Evaluates a request without charging it."""
     verdict, _ = judge(charge.state, now_ms, charge.limit, charge.cost)
     return uncharged(verdict, charge, now_ms) if verdict.allowed else verdict
 
 
 def give_back(state: bytes | None, now_ms: int, limit: Limit, cost: int, charged_ms: int) -> bytes | None:
-    """The state without a charge that was made at `charged_ms` by `limit`; to be called once for it.
+    """Undoes a charge that was made at `charged_ms` under `limit`. Call it at most once per charge.
 
-    Never gives back more than still counts. After a change of the limit it gives back nothing."""
+    Refunds only the part of the charge that still counts, and nothing if the limit has changed since."""
     if state is None or not state.startswith(limit.packed):
         return state
     return _RETURNS[limit.algorithm](state, now_ms, limit, cost, charged_ms)
 
 
 def end_ms(state: bytes) -> int:
-    """When nothing counts as spent any more: from then on the state may go."""
+    """The time at which the counter is back at zero, and its state can be deleted."""
     limit = unpack_limit(state)
     return _ENDS[limit.algorithm](state, limit)
 
 
 def spent_permille(state: bytes, now_ms: int) -> int:
-    """How much of its limit a counter has spent."""
+    """The part of its capacity that a counter has spent, from 0 to 1000."""
     limit = unpack_limit(state)
     verdict, _ = judge(state, now_ms, limit)
     free = verdict.remaining + 1 if verdict.allowed else 0
     return 1000 * (limit.capacity - free) // limit.capacity
 
 
-# --- sliding log: a time, and how long after it (ms) each unit was admitted, in order ---------------
+# --- sliding log: a start time, then for each admitted unit its offset from the start (ms), ascending ---
 
 TIME_BYTES: Final = 4
 TIMES: Final = HEAD_BYTES + 8
-"""Where they begin. A state has one at least."""
+"""The position of the first offset in a state. A state has at least one offset."""
 AFTER_MAX: Final = 2**32 - 1
 _OLDEST: Final = struct.Struct(">QI").unpack_from
 _pack_time: Final = struct.Struct(">I").pack
@@ -128,20 +127,21 @@ def _sliding_log(state: bytes | None, now_ms: int, limit: Limit, cost: int) -> t
     free = limit.rate - (len(log) - TIMES) // TIME_BYTES
     if cost <= free:
         return Verdict(True, free - cost, 0, limit.period_ms, 0), log + _pack_time(now_ms - start_ms) * cost
-    if len(log) == TIMES:  # more than the whole limit, which callers refuse before
+    if len(log) == TIMES:  # the cost exceeds the whole limit; callers reject such costs earlier
         return Verdict(False, free, limit.period_ms, 0, 0), state
     ended_ms = start_ms - passed_ms
     reset_ms = int.from_bytes(log[-TIME_BYTES:], "big") + ended_ms
     if cost - free == 1:
         return Verdict(False, cost - 1, oldest + ended_ms, reset_ms, 0), state
-    # So many of the oldest have to end first; there are fewer if the cost is above the whole limit.
+    # The oldest `cost - free` units must expire first. The log has fewer if the cost exceeds the limit.
     end = min(TIMES + (cost - free) * TIME_BYTES, len(log))
     retry_after_ms = int.from_bytes(log[end - TIME_BYTES : end], "big") + ended_ms
     return Verdict(False, max(0, free), retry_after_ms, reset_ms, 0), state
 
 
 def _counting(state: bytes, passed_ms: int, now_ms: int) -> bytes | None:
-    """The log without what is not later than `passed_ms`, and with a start that `now_ms` can be told from."""
+    """Drops the units admitted up to `passed_ms`. Moves the start time if the offset of `now_ms` would
+    overflow. Returns None if no unit is left."""
     start_ms, _ = _OLDEST(state, HEAD_BYTES)
     first = _first_after(state, passed_ms)
     if first == len(state):
@@ -154,7 +154,8 @@ def _counting(state: bytes, passed_ms: int, now_ms: int) -> bytes | None:
 
 
 def _first_after(state: bytes, time_ms: int) -> int:
-    """Where in the state the first later time stands. Mostly near the front: few end between two requests."""
+    """The position of the first unit admitted after `time_ms`. The search starts at the front, because few
+    units expire between two requests."""
     after_ms = time_ms - _OLDEST(state, HEAD_BYTES)[0]
     count = (len(state) - TIMES) // TIME_BYTES
     near = 1
@@ -183,7 +184,7 @@ def _end_of_log(state: bytes, limit: Limit) -> int:
     return int(start_ms) + int.from_bytes(state[-TIME_BYTES:], "big") + limit.period_ms
 
 
-# --- sliding counter: start of the window, its count, the count of the window before -------------
+# --- sliding counter: start of the current window, its count, the count of the previous window ---
 
 _WINDOWS: Final = struct.Struct(">QQQ")
 
@@ -191,7 +192,7 @@ _WINDOWS: Final = struct.Struct(">QQQ")
 def _sliding_counter(
     state: bytes | None, now_ms: int, limit: Limit, cost: int
 ) -> tuple[Verdict, bytes | None]:
-    """What the window before admitted counts by the share of it that the last period still covers."""
+    """The previous window's count is weighted by how much of that window lies within the last period."""
     rate, period_ms = limit.rate, limit.period_ms
     start_ms, count, before = (now_ms, 0, 0) if state is None else _windows(state, now_ms, limit)
     left_ms = start_ms + period_ms - now_ms
@@ -218,7 +219,7 @@ def _windows(state: bytes, now_ms: int, limit: Limit) -> tuple[int, int, int]:
 
 
 def _covered_ms(before: int, room: int, period_ms: int) -> int:
-    """How much of the window before may still be covered for its count to take up no more than `room`."""
+    """The longest overlap with the previous window at which its weighted count is at most `room`."""
     return min(period_ms, room * period_ms // before) if before else period_ms
 
 
@@ -261,14 +262,14 @@ def _end_of_window(state: bytes, limit: Limit) -> int:
     return int(_WINDOW.unpack_from(state, HEAD_BYTES)[0]) + limit.period_ms
 
 
-# --- buckets: when the bucket is at rest again, in ms x rate (GCRA) --------------------------------
+# --- buckets: the time at which the debt is zero again, in ms x rate (GCRA) ---
 
 REST_BYTES: Final = 12
-"""Scaled by the rate, no rate from one a day to ten million a second loses anything to rounding."""
+"""The time is multiplied by the rate, so that no rate from one a day to ten million a second is rounded."""
 
 
 def _bucket(state: bytes | None, now_ms: int, limit: Limit, cost: int) -> tuple[Verdict, bytes | None]:
-    """One unit of cost is `period_ms` of debt, of which `rate` is paid each ms."""
+    """Each unit of cost adds `period_ms` of debt, and each millisecond pays off `rate` of it."""
     rate, period_ms = limit.rate, limit.period_ms
     debt = 0 if state is None else _debt(state, now_ms, rate)
     debt_max = period_ms * limit.burst
@@ -290,7 +291,7 @@ def _bucket_state(limit: Limit, now_ms: int, debt: int) -> bytes:
 
 
 def _return_to_bucket(state: bytes, now_ms: int, limit: Limit, cost: int, charged_ms: int) -> bytes:
-    """What has been paid since the charge may have been paid for it, so that it is not given back again."""
+    """Debt paid off since the charge may have been this charge's debt, so that part is not refunded."""
     unpaid = max(0, limit.period_ms * cost - (now_ms - charged_ms) * limit.rate)
     return _bucket_state(limit, now_ms, max(0, _debt(state, now_ms, limit.rate) - unpaid))
 
@@ -299,11 +300,11 @@ def _end_of_bucket(state: bytes, limit: Limit) -> int:
     return -(-int.from_bytes(state[HEAD_BYTES:], "big") // limit.rate)
 
 
-# --- changed numbers ---------------------------------------------------------------------------------
+# --- a change of the limit ---
 
 
 def _carried(state: bytes, now_ms: int, held: Limit, limit: Limit) -> bytes:
-    """The state in terms of other numbers of the same algorithm, with what was spent."""
+    """Converts a state to another limit of the same algorithm, keeping what was spent."""
     if limit.algorithm in (Algorithm.TOKEN_BUCKET, Algorithm.LEAKY_BUCKET):
         debt = -(-_debt(state, now_ms, held.rate) * limit.period_ms // held.period_ms)
         return _bucket_state(limit, now_ms, debt)

@@ -1,8 +1,9 @@
-"""Admissions that a process takes in advance, to spend them without asking.
+"""Allowances: admissions that a process takes in advance and then spends without asking the cluster.
 
-They are charged at once, as one request of so many. Whatever a process does with them, any period admits at
-most what the limit promises and `prefetch` x `rate` more: so much may be out unspent, which a counter of its
-own sees to."""
+An allowance is charged when it is taken, as one request of that cost. Because it is spent later, a period may
+admit up to `prefetch` x `rate` more than the limit. A second counter, of outstanding admissions, enforces
+that bound.
+"""
 
 from __future__ import annotations
 
@@ -14,25 +15,26 @@ from kvstore.limiter.limit import Algorithm, Limit
 
 LIFE_MS_MAX: Final = 1000
 RARE: Final = 4
-"""Who asks less often than this in the life of an allowance is asked for each time."""
+"""A subject that spends less than this during the life of an allowance gets none: each request is checked."""
 LAST_PART: Final = 5
-"""The next allowance is due when so small a part of the life of one is left."""
+"""The next allowance is requested when 1 / LAST_PART of the life of the current one is left."""
 GROWTH_MAX: Final = 16
-"""An allowance is at most so many times the one before. While one is asked for everybody waits, so few steps
-have to lead from the first to what is needed."""
+"""An allowance is at most this many times the previous one. The factor is high because requests wait while an
+allowance is fetched, so the size must reach the demand in few steps."""
 
 
 def life_ms(limit: Limit, prefetch: float) -> int:
-    """How long an allowance holds, from the moment it was asked for."""
+    """How long an allowance is valid, counted from the moment it was requested."""
     return min(LIFE_MS_MAX, int(limit.period_ms * prefetch))
 
 
 def outstanding_limit(limit: Limit, prefetch: float) -> Limit | None:
-    """The limit of what all processes together take in the life of an allowance. None: take nothing."""
+    """Limits what all processes together may take during the life of an allowance. None if allowances are not
+    possible with this limit."""
     most, life = int(limit.rate * prefetch), life_ms(limit, prefetch)
     if most < 2 or life < 1 or limit.algorithm is Algorithm.LEAKY_BUCKET:
         return None
-    # Half at once and half by and by: any such time admits the sum.
+    # Half as the burst and half as the refill: any interval of length `life` admits at most `most`.
     return Limit(Algorithm.TOKEN_BUCKET, most // 2, life, most - most // 2, limit.revision)
 
 
@@ -46,8 +48,8 @@ class Grant(NamedTuple):
 def grant(
     state: bytes | None, outstanding: bytes | None, now_ms: int, limit: Limit, prefetch: float, wanted: int
 ) -> Grant:
-    """Charge up to `wanted`, and leave at least half of what remains to others. `outstanding` is the state of
-    the second counter."""
+    """Charges an allowance of up to `wanted`, leaving at least half of the remaining capacity to other
+    callers. `outstanding` is the state of the counter that `outstanding_limit` bounds."""
     bound = outstanding_limit(limit, prefetch)
     if bound is None:
         return Grant(0, 0, state, outstanding)
@@ -68,7 +70,7 @@ def _free(state: bytes | None, now_ms: int, limit: Limit) -> int:
 
 
 class Allowance:
-    """What a process holds for one subject, and how much it would use."""
+    """The admissions that a process holds for one subject, and an estimate of the subject's demand."""
 
     __slots__ = (
         "_before",
@@ -88,7 +90,7 @@ class Allowance:
         self.left = 0
         self.until_ms = 0
         self.is_low = True
-        """Time to ask for the next one: while this one lasts nobody has to wait for that."""
+        """Whether to request the next allowance now, so that it arrives before this one runs out."""
         self._granted = 0
         self._begun_ms = 0
         self._low = 0
@@ -99,9 +101,10 @@ class Allowance:
         self._before = 0
 
     def spend(self, cost: int, clock_ms: Callable[[], int]) -> bool:
-        """Whether what is held covers the request. If not, ask; then `wanted` may be taken along.
+        """Spends `cost` if the allowance covers it. On False, the caller must check with the cluster.
 
-        The clock is read after the admissions are taken: a process may be stopped at any point."""
+        The clock is read after the admissions are subtracted, because the process may be paused at any point,
+        and must not spend an expired allowance afterwards."""
         covered = self.left >= cost
         if covered:
             self.left -= cost
@@ -114,8 +117,8 @@ class Allowance:
         return False
 
     def wanted(self, now_ms: int) -> int:
-        """As much as was used in the last life of an allowance, or would be at the pace at which this one was
-        used up before its time; 0 for those who are rare."""
+        """The size of the next allowance: the demand during the previous life span, or more if the current
+        allowance is running out early. 0 if the demand is below `RARE`."""
         if self._before < RARE:
             return 0
         if now_ms >= self._low_ms:
@@ -124,13 +127,13 @@ class Allowance:
         return max(self._before, min(used * self._life_ms // took_ms, GROWTH_MAX * self._granted))
 
     def add(self, granted: int, life_ms: int, asked_ms: int, now_ms: int) -> None:
-        """Hold what was granted. `asked_ms` is when the request was sent, by the clock of `spend`."""
+        """Replaces the allowance. `asked_ms` is when its request was sent, by the clock given to `spend`."""
         self.left = granted
         self.until_ms = asked_ms + life_ms
         self.is_low = False
         self._granted, self._begun_ms = granted, now_ms
         self._low = granted // (2 * LAST_PART)
-        # At the end of a fixed window the next one would end no later.
+        # Do not renew early near the end of a fixed window: the next allowance would expire just as soon.
         last_ms = self._life_ms // LAST_PART
         self._low_ms = self.until_ms - (last_ms if life_ms > 2 * last_ms else 0)
 

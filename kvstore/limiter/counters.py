@@ -22,19 +22,21 @@ if TYPE_CHECKING:
     from threading import Lock
 
 COUNTER_BYTES: Final = 170
-"""What a counter takes besides its name and state, on a 64-bit CPython."""
+"""The memory that a counter needs besides its name and state, on a 64-bit CPython."""
 STEP_BYTES: Final = 256
-"""Logs are given room in such steps."""
+"""Memory for a sliding log is reserved in multiples of this size."""
 CANDIDATES: Final = 8
 LOOKS_PER_PERIOD: Final = 512
 
 
 class Counters:
-    """While requests come, who came only once is gone within three periods. Made-up names neither fill the
-    memory nor lock anybody out: at the bound the least charged of eight goes, but never one above half of its
-    limit. If all eight are above it, the newcomer is judged and not remembered.
+    """Counters by subject. While requests keep coming, an idle counter is removed within three periods.
 
-    `clock_ns` never goes back. Any thread may charge; `sleep(0)` lets the others run."""
+    A flood of made-up subjects can neither exhaust memory nor reset a busy counter. At `bytes_max`, the least
+    charged of eight candidates is evicted, but never one that has spent over half of its limit. If all eight
+    have, the new request is evaluated and its charge is not stored.
+
+    Thread-safe. `clock_ns` must be monotonic, and `sleep(0)` must yield to other threads."""
 
     def __init__(
         self, bytes_max: int, clock_ns: Callable[[], int], alone: Lock, sleep: Callable[[float], None]
@@ -46,14 +48,14 @@ class Counters:
         self._sleep = sleep
         self._states: dict[str, bytes] = {}
         self._turns: list[str] = []
-        """Those that are still to be looked at in this round."""
+        """The subjects that the current sweep over all counters has not visited yet."""
         self._next_look_ms = 0
 
     def __len__(self) -> int:
         return len(self._states)
 
     def charge(self, subject: str, limit: Limit, cost: int = 1) -> Verdict:
-        """Judge a request, and charge it if it is allowed."""
+        """Evaluates a request, and charges it if it is allowed."""
         states = self._states
         while True:
             state = states.get(subject)
@@ -64,8 +66,9 @@ class Counters:
                 break
             needs_room = not is_known or len(charged) ^ len(state or b"") >= STEP_BYTES
             if self._alone.locked():
-                # A thread that is woken at the lock holds it while it waits for the GIL. So the next one
-                # would queue too, and every call from then on would cost a thread switch: a lock convoy.
+                # Yield and retry instead of blocking. A thread woken at the lock holds it while waiting for
+                # the GIL, so the next thread would block too, and every later call would cost a thread switch
+                # (a lock convoy).
                 self._sleep(0)
                 continue
             if needs_room:
@@ -73,13 +76,13 @@ class Counters:
                     break
                 continue
             try:
-                # Threads judge at the same time, and again if another was first. CPython changes threads at
-                # calls: there is none in here, so that hardly ever one has to wait for the lock.
+                # Compare and swap: evaluate again if another thread changed the state first. CPython switches
+                # threads at calls and this block has none, so the lock is almost never contended.
                 with self._alone:
                     if states[subject] is state:
                         states[subject] = charged
                         break
-            except KeyError:  # it was removed meanwhile
+            except KeyError:  # another thread removed the counter
                 continue
         if now_ms >= self._next_look_ms and not self._alone.locked():
             self._next_look_ms = now_ms + limit.period_ms // LOOKS_PER_PERIOD + 1
@@ -87,16 +90,16 @@ class Counters:
         return verdict
 
     def look(self, subject: str, limit: Limit, cost: int = 1) -> Verdict:
-        """Judge a request without a charge."""
+        """Evaluates a request without charging it."""
         return look(Charge(self._states.get(subject), limit, cost), self._clock_ns() // 1_000_000)
 
     def reset(self, subject: str) -> None:
-        """Forget what was spent."""
         with self._alone:
             self._remove(subject)
 
     def _resize(self, subject: str, state: bytes | None, charged: bytes, now_ms: int) -> bool:
-        """Replace the state by one that takes other room. False if it is not the state any more."""
+        """Stores a state that needs a different amount of memory. False if another thread changed the state
+        first."""
         with self._alone:
             if self._states.get(subject) is not state:
                 return False
@@ -122,14 +125,14 @@ class Counters:
         return subject if least <= 500 else None
 
     def _remove_ended(self, now_ms: int) -> None:
-        """Look at so many that all have their turn in a period."""
+        """Removes expired counters. Each call visits enough counters to cover all of them once per period."""
         with self._alone:
             for each in self._next(CANDIDATES + len(self._states) // LOOKS_PER_PERIOD):
                 if end_ms(self._states[each]) <= now_ms:
                     self._remove(each)
 
     def _next(self, count: int) -> list[str]:
-        """Those whose turn it is to be looked at."""
+        """The next `count` subjects of the sweep, without those that were removed meanwhile."""
         if len(self._turns) < count:
             self._turns = list(self._states)
         found = self._turns[-count:]
@@ -143,8 +146,8 @@ class Counters:
 
 
 def reserved_bytes(name_bytes: int, state: bytes) -> int:
-    """The bytes that a counter is given: it is never removed above half of its limit, so a log that grows has
-    the room for its other half before it gets there."""
+    """The memory reserved for a counter. A sliding log gets room for twice its size, because a counter above
+    half of its limit must never be dropped for lack of memory."""
     size = len(state)
     if state[0] == Algorithm.SLIDING_LOG:
         full = TIMES + packed_rate(state) * TIME_BYTES

@@ -1,4 +1,4 @@
-"""The headers that tell a caller about its limits: draft-ietf-httpapi-ratelimit-headers, and Retry-After.
+"""The response headers about rate limits: draft-ietf-httpapi-ratelimit-headers, and Retry-After.
 
 RateLimit-Policy: "api-minute";q=100;w=60
 RateLimit: "api-minute";r=57;t=21
@@ -14,7 +14,7 @@ from kvstore.limiter.limit import Limit
 
 
 class PolicyVerdict(NamedTuple):
-    """What one policy said to a request. Names of policies need no escape (`policy.check_name`)."""
+    """One policy's verdict on a request. The name needs no escaping in a header (`documents.check_name`)."""
 
     policy: str
     limit: Limit
@@ -22,7 +22,7 @@ class PolicyVerdict(NamedTuple):
 
 
 def headers_of(judged: Sequence[PolicyVerdict]) -> dict[str, str]:
-    """The headers of an answer, also of one that refuses. Empty if nothing is limited."""
+    """The headers for an allowed or refused request. Empty if no policy limits the request."""
     tightest = tightest_of(judged)
     if tightest is None:
         return {}
@@ -38,7 +38,7 @@ def headers_of(judged: Sequence[PolicyVerdict]) -> dict[str, str]:
 
 
 def tightest_of(judged: Sequence[PolicyVerdict]) -> PolicyVerdict | None:
-    """Of those that refuse the one that does so longest, else the one with the least left."""
+    """The refusal with the longest wait or, if all policies allow, the verdict with the least remaining."""
     limiting = [each for each in judged if not each.limit.only_counts]
     return min(limiting, key=_room) if len(limiting) > 1 else limiting[0] if limiting else None
 
@@ -49,5 +49,5 @@ def _room(judged: PolicyVerdict) -> tuple[bool, int, int, int]:
 
 
 def whole_seconds(duration_ms: int) -> int:
-    """Rounded up: who comes back then is not too early."""
+    """Rounds up, so that a client that waits this long does not retry too early."""
     return -(-duration_ms // 1000)

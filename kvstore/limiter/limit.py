@@ -1,4 +1,4 @@
-"""The numbers by which one counter is judged, and how they stand at the head of its state."""
+"""The numbers that limit one counter, and their binary form at the start of the counter's state."""
 
 from __future__ import annotations
 
@@ -15,11 +15,12 @@ PERIOD_MS_MAX: Final = 31 * 86_400_000
 
 _HEAD: Final = struct.Struct(">BQQIQ")
 HEAD_BYTES: Final = _HEAD.size
-"""algorithm, revision, rate, period (ms), burst. A changed format of a state gets a number of its own."""
+"""The packed limit: algorithm, revision, rate, period (ms), burst. A new layout of a state needs a new
+algorithm number."""
 
 
 class Algorithm(IntEnum):
-    """The numbers are disk format."""
+    """The values are stored on disk and must not change."""
 
     SLIDING_LOG = 1
     SLIDING_COUNTER = 2
@@ -32,17 +33,17 @@ BUCKETS: Final = (Algorithm.TOKEN_BUCKET, Algorithm.LEAKY_BUCKET)
 
 
 class Limit(msgspec.Struct, frozen=True):
-    """`rate` in each `period_ms`. `revision` is that of the policy: a counter never goes back to a lower
-    one."""
+    """Admits `rate` per `period_ms`. `revision` is the revision of the policy's document: a counter never
+    returns to a limit with a lower revision."""
 
     algorithm: Algorithm
     rate: int
     period_ms: int
     burst: int = 0
-    """Of buckets: what may come at once. 0 elsewhere."""
+    """The size of a token bucket or leaky bucket. 0 for the other algorithms."""
     revision: int = 0
     packed: bytes = b""
-    """The head of every state that was charged by this limit. Made here, never given."""
+    """The first bytes of every state charged under this limit. Computed: do not pass it."""
 
     def __post_init__(self) -> None:
         assert 0 < self.rate <= RATE_MAX
@@ -53,17 +54,17 @@ class Limit(msgspec.Struct, frozen=True):
 
     @property
     def capacity(self) -> int:
-        """What passes at once when nothing is spent. A higher cost never does."""
+        """The highest cost that an unused counter admits."""
         return self.burst or self.rate
 
     @property
     def only_counts(self) -> bool:
-        """Whether it is there to be read and refuses nobody."""
+        """Whether the limit never refuses, and exists only so that its count can be read."""
         return self.rate == RATE_MAX
 
 
 def unpack_limit(packed: bytes) -> Limit:
-    """The limit at the head of a state, or alone."""
+    """Decodes `Limit.packed`, which may be followed by the rest of a state."""
     algorithm, revision, rate, period_ms, burst = _HEAD.unpack_from(packed)
     try:
         return Limit(Algorithm(algorithm), rate, period_ms, burst, revision)

@@ -1,4 +1,4 @@
-"""Which policies count a caller, under which name and by which numbers."""
+"""Finds the policies that apply to a caller, and the subject and limit for each of them."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from kvstore.limiter.subject import Caller, named, parse_address, subject_of
 from kvstore.patterns import Pattern
 
 INDEXED_ABOVE: Final = 16
-"""Fewer patterns are tried faster than they are looked up."""
+"""Up to this many patterns, trying each one is faster than using an index."""
 
 
 class Match(NamedTuple):
     policy: str
     subject: str
-    """Names the counter, together with the policy: `user:ann`, or parts joined by NUL."""
+    """With the policy, this names the counter: `user:ann`, or several such identities joined by NUL."""
     limit: Limit
     is_own: bool = False
-    """The check brought it itself: there is no such policy."""
+    """True for a limit that was given in the check itself and belongs to no stored policy."""
 
     @property
     def home(self) -> str:
-        """The first identity, whose shard has the counter: all that is counted by one user first lies
-        together."""
+        """The subject's first identity. It selects the shard, so counters that begin with the same user share
+        a shard."""
         return self.subject.partition("\0")[0]
 
 
 class Rule:
-    """A policy made ready to be asked often. `revision` is that of its document."""
+    """A policy compiled for fast matching. `revision` is the revision of the policy's document."""
 
     def __init__(self, name: str, policy: Policy, revision: int) -> None:
         self.name = name
@@ -44,8 +44,8 @@ class Rule:
         self._networks = _by_prefix(self._limits)
 
     def match(self, caller: Caller) -> Match | None:
-        """None if this policy does not count the caller: another endpoint, an identity that is not known, or
-        a rate of none."""
+        """None if the policy does not apply: no pattern covers the endpoint, the caller lacks an identity
+        that the policy counts by, or the caller's rate is `none`."""
         pattern = None
         if self._patterns:
             pattern = self._covering(caller.endpoint) or self._covering(caller.full_endpoint)
@@ -73,9 +73,9 @@ class Rule:
         return None
 
     def match_subject(self, subject: str) -> Match | None:
-        """The counter of a subject that was given by name (`parse_subject`), None if it has a rate of none.
+        """Matches a subject from `parse_subject`. None if the subject's rate is `none`.
 
-        Raises: InvalidArgument, if the policy counts by something else."""
+        Raises: InvalidArgument, if the policy counts by other identities."""
         parts = [part.partition(":") for part in subject.split("\0")]
         if tuple(kind for kind, _, _ in parts) != self.policy.by:
             expected = ", ".join("all" if each == "all" else f"{each}:…" for each in self.policy.by)
@@ -88,7 +88,7 @@ class Rule:
         return None if limit is None else Match(self.name, subject, limit)
 
     def _limit_for(self, caller: Caller) -> Limit | None:
-        """The most specific first: who, network, tier."""
+        """Picks the most specific rate: by user, then API key, network and tier. None means unlimited."""
         limits = self._limits
         if caller.user is not None and (who := f"user:{caller.user}") in limits:
             return limits[who]
@@ -103,7 +103,7 @@ class Rule:
 
 
 class _PatternIndex:
-    """Patterns by the segments that stand before their first wildcard."""
+    """Indexes patterns by the path segments before their first wildcard."""
 
     def __init__(self, patterns: list[Pattern]) -> None:
         self._patterns = patterns
@@ -113,7 +113,7 @@ class _PatternIndex:
         self._chars_max = max(map(len, self._places))
 
     def candidates(self, endpoint: str) -> Iterable[Pattern]:
-        """Those that may cover the endpoint, in their order."""
+        """The patterns that may cover the endpoint, in their original order."""
         path = endpoint[endpoint.find("/") :][: self._chars_max + 1] + "/"
         places, end = list(self._places.get("", ())), 0
         while (end := path.find("/", end + 1)) > 0:
@@ -122,8 +122,8 @@ class _PatternIndex:
 
 
 def _by_prefix(limits: dict[str, Limit | None]) -> dict[int, list[tuple[int, dict[int, Limit | None]]]]:
-    """For each IP version, the limits of networks by their host bits and prefix, the smallest networks first.
-    An address is found by one look-up for each size, however many networks there are."""
+    """Indexes the limits of networks by IP version, number of host bits (ascending) and prefix. Finding an
+    address takes one lookup per network size, however many networks there are."""
     found: dict[int, dict[int, dict[int, Limit | None]]] = {4: {}, 6: {}}
     for who, limit in limits.items():
         if who.startswith("ip:"):
@@ -135,5 +135,5 @@ def _by_prefix(limits: dict[str, Limit | None]) -> dict[int, list[tuple[int, dic
 
 
 def matches(rules: Iterable[Rule], caller: Caller) -> list[Match]:
-    """All that are to be charged for one request, or none of them (`algorithms.evaluate_all`)."""
+    """The counters of one request. Charge them together, with `algorithms.evaluate_all`."""
     return [found for rule in rules if (found := rule.match(caller)) is not None]

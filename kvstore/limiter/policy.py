@@ -1,6 +1,7 @@
-"""The document of a policy: what people write, checked and brought into one form.
+"""Parses, validates and normalizes the document of a rate limit policy.
 
-Every error is an `InvalidArgument` that begins with the field and says what it takes; `field` names it too.
+Errors are `InvalidArgument`s that name the field (see `kvstore.documents`). The argument `at` is put before
+field names in errors.
 """
 
 from __future__ import annotations
@@ -23,10 +24,12 @@ OnOutage = Literal["open", "closed", "local"]
 Network = IPv4Network | IPv6Network
 
 LOG_RATE_MAX: Final = 10_000
-"""A sliding log keeps the time of each admission."""
+"""The highest rate of a sliding log, whose state grows with the rate: it stores the time of each
+admission."""
 LOG_COST_MAX: Final = 100
 BURST_MS_MIN: Final = 50
-"""A bucket holds at least what comes in this time: nodes judge all that arrives together by one moment."""
+"""A bucket must hold at least this many milliseconds of its rate, because a node evaluates all requests that
+arrive together at the same clock value."""
 ENDPOINTS_MAX: Final = 1000
 RATES_MAX: Final = 10_000
 
@@ -40,26 +43,26 @@ _PERIODS: Final = {1000: "second", 60_000: "minute", 3_600_000: "hour", 86_400_0
 class Policy(msgspec.Struct, frozen=True, kw_only=True):
     by: tuple[Identity, ...]
     endpoints: tuple[str, ...] = ()
-    """Patterns; empty: all."""
+    """The patterns of the endpoints that the policy applies to. Empty means all endpoints."""
     rate: int
     period_ms: int
     algorithm: Algorithm = Algorithm.SLIDING_LOG
     burst: int = 0
-    """Of buckets."""
+    """The size of a token bucket or leaky bucket. 0 for the other algorithms."""
     rates: dict[str, int | None]
-    """By `user:`, `key:`, `ip:` (a network) and `tier:`. None: not limited."""
+    """Overrides of `rate`, keyed by `user:`, `key:`, `ip:` (a network) or `tier:`. None means unlimited."""
     on_outage: OnOutage = "local"
     prefetch: float = 0.0
 
     def limit(self, revision: int, rate: int | None = None) -> Limit:
-        """The numbers of this policy, or those for another rate: a burst grows and shrinks with it."""
+        """The policy's limit. If another `rate` is given, the burst is scaled in proportion."""
         rate = rate or self.rate
         burst = min(RATE_MAX, -(-self.burst * rate // self.rate))
         return Limit(self.algorithm, rate, self.period_ms, burst, revision)
 
 
 def parse_policies(document: Any) -> dict[str, Policy]:
-    """Policies by name, as a file has them."""
+    """Parses a file's mapping of names to new policies."""
     if not isinstance(document, Mapping):
         raise InvalidArgument(f"expected policies by name, got {shown(document)}")
     for name in document:
@@ -68,7 +71,8 @@ def parse_policies(document: Any) -> dict[str, Policy]:
 
 
 def parse_new_policy(document: Any, at: str = "") -> Policy:
-    """A policy that is about to be written. Unlike a stored one, it may have no pattern that cannot match."""
+    """Parses a policy that is about to be stored. Unlike `parse_policy`, rejects patterns that can never
+    match."""
     policy = parse_policy(document, at)
     for flaw in problems_of(policy.endpoints):
         raise InvalidArgument(f"{at}endpoints: {flaw}", field=f"{at}endpoints")
@@ -87,7 +91,6 @@ def check_name(name: Any, field: str = "name") -> str:
 
 
 def parse_policy(document: Any, at: str = "") -> Policy:
-    """`at` stands before the names of fields in errors."""
     fields = _Fields(document, at, ("by", "endpoints", *_NUMBERS, "rates", "on_outage", "prefetch"))
     rate, period_ms, algorithm, burst = _numbers(fields)
     return Policy(
@@ -125,13 +128,13 @@ def document_of(policy: Policy) -> dict[str, Any]:
 
 
 def parse_limit(document: Any, at: str = "", revision: int = 0) -> Limit:
-    """Only the numbers: `{"rate": 100, "period": "minute", "algorithm": "token-bucket", "burst": 20}`."""
+    """Parses a bare limit: `{"rate": 100, "period": "minute", "algorithm": "token-bucket", "burst": 20}`."""
     rate, period_ms, algorithm, burst = _numbers(_Fields(document, at, _NUMBERS))
     return Limit(algorithm, rate, period_ms, burst, revision)
 
 
 def parse_rate(document: Mapping[str, Any], at: str = "") -> Limit:
-    """For settings that name no algorithm: a sliding log, or above its bound a sliding counter."""
+    """Parses a limit without an algorithm: a sliding log, or a sliding counter above `LOG_RATE_MAX`."""
     limit = parse_limit({**document, "algorithm": "sliding-counter"}, at)
     return limit if limit.rate > LOG_RATE_MAX else parse_limit(document, at)
 
@@ -142,7 +145,7 @@ def _period(period_ms: int) -> str:
 
 
 class OwnLimit(msgspec.Struct, frozen=True):
-    """A limit that a check brings itself."""
+    """A limit that is given in the check itself, instead of in a stored policy."""
 
     name: str
     subject: str
@@ -150,7 +153,7 @@ class OwnLimit(msgspec.Struct, frozen=True):
 
 
 def parse_own_limit(document: Any, at: str = "") -> OwnLimit:
-    """A `rate` of null only counts."""
+    """A `rate` of null gives a limit that counts requests and never refuses."""
     fields = _Fields(document, at, ("name", "subject", *_NUMBERS, "revision"))
     name, subject = check_name(fields.required("name"), f"{at}name"), fields.required("subject")
     if not isinstance(subject, str) or not subject:
@@ -168,7 +171,7 @@ def parse_own_limit(document: Any, at: str = "") -> OwnLimit:
 
 
 class _Fields:
-    """What a document gives, and the errors about it."""
+    """Reads the fields of a document, and raises errors that name the field."""
 
     def __init__(self, document: Any, at: str, known: tuple[str, ...]) -> None:
         if not isinstance(document, Mapping):
@@ -215,7 +218,7 @@ _NUMBERS: Final = ("rate", "period", "algorithm", "burst")
 
 
 def _numbers(fields: _Fields) -> tuple[int, int, Algorithm, int]:
-    """Rate, period, algorithm and burst. `rate: 100/minute` says the period too."""
+    """Returns rate, period, algorithm and burst. The period may be part of the rate: `rate: 100/minute`."""
     algorithm = ALGORITHMS[fields.word("algorithm", tuple(ALGORITHMS), "sliding-log")]
     given = fields.required("rate")
     both = _RATE.fullmatch(given) if isinstance(given, str) else None
@@ -305,7 +308,7 @@ def _who(fields: _Fields, who: Any) -> str:
 
 
 def parse_network(text: str) -> Network:
-    """Raises `ValueError`. IPv4 in IPv6 form is IPv4."""
+    """Converts an IPv4-mapped network to IPv4. Raises: ValueError."""
     network = ip_network(text, strict=False)
     if isinstance(network, IPv6Network) and network.prefixlen >= 96:
         address = network.network_address.ipv4_mapped
@@ -328,5 +331,5 @@ def _listed(given: Any) -> list[Any]:
 
 
 def _word(value: Any) -> str:
-    """People write `Sliding_Log`."""
+    """Normalizes a keyword, so that `Sliding_Log` is read as `sliding-log`."""
     return re.sub(r"[\s_]+", "-", value.strip().lower()) if isinstance(value, str) else ""

@@ -1,4 +1,4 @@
-"""Who asks, and the name under which a policy counts them."""
+"""The caller of a rate-limited request, and the subjects (like `user:ann`) under which it is counted."""
 
 from __future__ import annotations
 
@@ -18,25 +18,25 @@ IDENTITIES: Final[tuple[Identity, ...]] = get_args(Identity)
 Address = IPv4Address | IPv6Address
 
 NAME_CHARS_MAX: Final = 200
-"""A longer name is counted by its hash, so that no caller can be too long to be counted."""
+"""A longer name is replaced by its hash, so that a caller cannot avoid a limit by using a very long name."""
 MOUNTED: Final = "? under "
-"""`GET /api/hello? under /api` is `/hello` of an application that is mounted at `/api`. No request target
-contains this text, and a node that does not know it drops it as a query."""
+"""Appends a mount point to an endpoint: `GET /api/hello? under /api` is `/hello` of an application mounted at
+`/api`. No request target contains this text, and an older node drops it as a query string."""
 _HASHED: Final = re.compile(r"sha256:[0-9a-f]{64}", re.ASCII)
 
 
 class Caller(msgspec.Struct, frozen=True):
-    """What is known of who asks. Made by `caller`."""
+    """The normalized facts about the sender of a request. Create it with `caller`."""
 
     user: str | None = None
     key: str | None = None
-    """As `sha256:` and 64 hexadecimal digits."""
+    """The hash of the API key: `sha256:` and 64 hexadecimal digits."""
     address: Address | None = None
     endpoint: str | None = None
-    """In canonical form, and without the prefix at which its application is mounted."""
+    """In canonical form, and without the prefix at which the application is mounted."""
     tier: str | None = None
     full_endpoint: str | None = None
-    """The endpoint with that prefix, if there is one."""
+    """The endpoint including the mount prefix. None if the application is not mounted at a prefix."""
 
 
 def caller(
@@ -46,8 +46,7 @@ def caller(
     endpoint: str | None = None,
     tier: str | None = None,
 ) -> Caller:
-    """`endpoint` is like `POST /api/x`; `key` is an API key in clear, or hashed already. Raises
-    `InvalidArgument`."""
+    """`endpoint` is like `POST /api/x`. `key` is an API key, plain or hashed. Raises: InvalidArgument."""
     endpoint, full_endpoint = read_endpoint(endpoint) if endpoint else (None, None)
     return Caller(
         user or None,
@@ -60,7 +59,7 @@ def caller(
 
 
 def read_endpoint(text: str) -> tuple[str, str | None]:
-    """The canonical endpoint as its application routes it and, if that is mounted, with its prefix."""
+    """Returns the canonical endpoint without its mount prefix, and with it (None if there is no prefix)."""
     text, _, root = text.partition(MOUNTED)
     full = canonical(text)
     if root:
@@ -72,8 +71,7 @@ def read_endpoint(text: str) -> tuple[str, str | None]:
 
 
 def subject_of(identity: Identity, caller: Caller) -> str | None:
-    """The name of one identity of a caller, None if it is not known. An endpoint is named by its pattern,
-    where there is one."""
+    """One identity of the caller, like `user:ann`. None if the caller has no identity of that kind."""
     match identity:
         case "user":
             name = caller.user
@@ -91,7 +89,7 @@ def subject_of(identity: Identity, caller: Caller) -> str | None:
 
 
 def parse_subject(given: Any) -> str:
-    """The subject that people write as `user:ann`, or as a list for policies that count by several."""
+    """Parses a subject like `user:ann`, or a list of them for a policy that counts by several identities."""
     parts = given if isinstance(given, list) and 0 < len(given) <= len(IDENTITIES) else [given]
     return "\0".join(map(_part_of, parts))
 
@@ -114,7 +112,8 @@ def _part_of(given: Any) -> str:
 
 
 def named(kind: str, name: str) -> str:
-    """`user:ann`. Parts of a subject are joined by NUL, which is in none of them."""
+    """Formats an identity like `user:ann`. A name with NUL is hashed, because NUL separates the identities of
+    a subject."""
     if len(name) > NAME_CHARS_MAX or "\0" in name:
         name = _sha256(name)
     return f"{kind}:{name}"
@@ -129,7 +128,7 @@ def _sha256(text: str) -> str:
 
 
 def parse_address(text: str) -> Address:
-    """An address without a port or zone. IPv4 in IPv6 form is IPv4."""
+    """Parses an IP address without a port. Drops a zone, and converts an IPv4-mapped address to IPv4."""
     try:
         address = ip_address(text.strip().partition("%")[0])
     except ValueError:
@@ -140,7 +139,7 @@ def parse_address(text: str) -> Address:
 
 
 def _counted_address(address: Address) -> str:
-    """One subscriber of IPv6 has a /64 at least."""
+    """IPv6 addresses are counted per /64 network, because one subscriber has at least that many."""
     if isinstance(address, IPv4Address):
         return str(address)
     return f"{IPv6Address(int(address) >> 64 << 64)}/64"
