@@ -7,6 +7,7 @@ expected value. The error's `field` holds that name too.
 from __future__ import annotations
 
 import math
+import re
 import reprlib
 from collections.abc import Mapping
 from difflib import get_close_matches
@@ -14,6 +15,7 @@ from typing import Any, Final, NoReturn
 
 from kvstore.errors import InvalidArgument
 
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", re.ASCII)
 _FIELD_CHARS_MAX: Final = 400
 _CONTAINERS: Final = frozenset({dict, list, tuple})
 _SHORT: Final = reprlib.Repr()
@@ -31,7 +33,18 @@ def field_error(field: str, problem: str) -> InvalidArgument:
     return InvalidArgument(printable + problem, field=printable)
 
 
-def check_names(given: Mapping[Any, Any], at: str, known: tuple[str, ...]) -> None:
+def check_name(name: Any, field: str = "name") -> str:
+    """Validates the name of a document, which must be safe to use in headers, keys and metric labels."""
+    if isinstance(name, str) and _NAME.fullmatch(name):
+        return name
+    raise InvalidArgument(
+        "a name must have 1 to 64 letters, digits, '.', '_' or '-' and begin with a letter or digit, "
+        f"got {shown(name)}",
+        field=field,
+    )
+
+
+def check_fields(given: Mapping[Any, Any], at: str, known: tuple[str, ...]) -> None:
     """Rejects fields that are not `known`. `at` is put before the field name in the error."""
     for name in given:
         if name not in known:

@@ -53,7 +53,7 @@ class Pattern:
         written = path.split("/")[1:] if path != "/" else []
         if any("*" in each and each != "*" for each in written):
             raise InvalidArgument(f"{where}: '*' stands for a whole segment of the path, got {text!r:.80}")
-        if any(mark in path for mark in "?#"):
+        if any(character in path for character in "?#"):
             raise InvalidArgument(f"{where} must be a path without '?' and '#', got {text!r:.80}")
         self.text = f"{method} {path}".strip()
         """The spelling that is stored and shown."""
@@ -78,12 +78,12 @@ class Pattern:
         return any(map(is_placeholder, self.path.split("/")))
 
     @property
-    def flaw(self) -> str | None:
+    def problem(self) -> str | None:
         """A sentence that explains why the pattern cannot match the intended requests. None if it can."""
-        reason = next(self._flaws(), None)
+        reason = next(self._problems(), None)
         return reason and f"{self.text!r:.80} cannot match: {reason}"
 
-    def _flaws(self) -> Iterator[str]:
+    def _problems(self) -> Iterator[str]:
         if self.method and self.method not in METHODS:
             yield f"{self.method:.20} is no HTTP method; write one like GET or POST, or none for all methods"
         if not self.path.isprintable():
@@ -118,7 +118,7 @@ def is_placeholder(segment: str) -> bool:
 
 def problems_of(texts: Iterable[str]) -> list[str]:
     """The `problem` of each pattern that has one. The patterns must be syntactically valid."""
-    return [flaw for text in texts if (flaw := Pattern(text).flaw)]
+    return [problem for text in texts if (problem := Pattern(text).problem)]
 
 
 # --- the canonical form of requests --------------------------------------------------------------

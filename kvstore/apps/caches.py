@@ -150,7 +150,7 @@ class Cache(Generic[K, V]):
 
     def _forked(self, lock: threading.RLock) -> None:
         """The entries stay, unless a thread of the parent was in the middle of changing them."""
-        inherited, self._entries.alone = self._entries.alone, lock
+        inherited, self._entries.lock = self._entries.lock, lock
         if inherited is not None and not inherited.acquire(False):
             self._entries.clear()
 

@@ -46,8 +46,8 @@ class Requests:
         self._skipped = [Pattern(each, "skip") for each in _several("skip", skip)]
         self._has_warned = False
         for pattern in self._skipped:
-            if pattern.flaw:
-                log.warning("skip: %s", pattern.flaw)
+            if pattern.problem:
+                log.warning("skip: %s", pattern.problem)
 
     def is_skipped(self, endpoint: str) -> bool:
         if not self._skipped or _AMBIGUOUS.search(endpoint):

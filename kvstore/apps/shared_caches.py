@@ -15,8 +15,8 @@ from kvstore.apps.store_loads import loads_of
 from kvstore.client import arguments, cached, op
 from kvstore.client.op import Operation
 from kvstore.client.plan import is_session_unknown
+from kvstore.documents import check_name
 from kvstore.errors import KvError, OutcomeUnknown
-from kvstore.limiter.policy import check_name
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient, Client

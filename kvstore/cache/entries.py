@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable
 from typing import Any, Final, Protocol
 
-from kvstore.cache.eviction import Entry, Eviction
+from kvstore.cache.eviction import CacheEntry, Eviction
 from kvstore.cache.expiry import Expiry
 from kvstore.cache.fifo import Fifo
 from kvstore.cache.lfu import Lfu
@@ -14,7 +14,7 @@ from kvstore.cache.sieve import Sieve
 from kvstore.errors import InvalidArgument
 
 POLICIES: Final[dict[str, Callable[[], Eviction]]] = {"fifo": Fifo, "lfu": Lfu, "lru": Lru, "sieve": Sieve}
-ENDED_AT_ONCE: Final = 4
+EXPIRED_PER_PUT: Final = 4
 """Each put adds one entry and removes up to this many expired entries."""
 
 
@@ -34,7 +34,7 @@ class Entries:
     hit while another thread holds the lock does not update the eviction order."""
 
     def __init__(
-        self, capacity: int, policy: str, clock_s: Callable[[], float], alone: Lock | None = None
+        self, capacity: int, policy: str, clock_s: Callable[[], float], lock: Lock | None = None
     ) -> None:
         """`capacity` bounds the sum of the weights."""
         if type(capacity) is not int or capacity < 1:
@@ -48,7 +48,7 @@ class Entries:
         self.misses = 0
         self.evictions = 0
         self._clock_s = clock_s
-        self.alone = alone
+        self.lock = lock
         self.clear()
 
     def __len__(self) -> int:
@@ -57,26 +57,26 @@ class Entries:
     def get(self, key: Hashable, default: Any = None) -> Any:
         entry = self._entries.get(key)
         # Read the field only once, because another thread may overwrite it.
-        end_s = None if entry is None else entry.end_s
-        if entry is None or (end_s is not None and end_s <= self._clock_s()):
+        expires_s = None if entry is None else entry.expires_s
+        if entry is None or (expires_s is not None and expires_s <= self._clock_s()):
             self.misses += 1
             return default
         self.hits += 1
         entry.uses += 1
-        on_get, alone = self._eviction.on_get, self.alone
+        on_get, lock = self._eviction.on_get, self.lock
         if on_get is None:
             return entry.value
         try:
-            if alone is None or alone.acquire(False):
+            if lock is None or lock.acquire(False):
                 on_get(key)
         except KeyError:  # another thread has just removed it
             pass
         finally:
             # Release without knowing the result of `acquire`: a signal handler may raise before that result
             # is seen.
-            if alone is not None:
+            if lock is not None:
                 try:  # noqa: SIM105 - `suppress` takes as long as a hit
-                    alone.release()
+                    lock.release()
                 except RuntimeError:  # another thread holds the lock
                     pass
         return entry.value
@@ -84,15 +84,15 @@ class Entries:
     def peek(self, key: Hashable, default: Any = None) -> Any:
         """Like `get`, but changes neither the statistics nor the eviction order."""
         entry = self._entries.get(key)
-        is_there = entry is not None and (entry.end_s is None or entry.end_s > self._clock_s())
+        is_there = entry is not None and (entry.expires_s is None or entry.expires_s > self._clock_s())
         return entry.value if entry is not None and is_there else default
 
     def put(self, key: Hashable, value: Any, weight: int = 1, ttl_s: float | None = None) -> None:
         """An entry heavier than the capacity is not stored. It removes the key's old entry, and evicts no
         other."""
         now_s = self._clock_s()
-        for ended in self._expiry.ended(now_s, ENDED_AT_ONCE):
-            self._remove(ended)
+        for expired in self._expiry.expired(now_s, EXPIRED_PER_PUT):
+            self._remove(expired)
         if weight > self.capacity:
             self._remove(key)
             return
@@ -100,23 +100,23 @@ class Entries:
             evicted = self._eviction.evict()
             self._release(evicted, self._entries.pop(evicted))
             self.evictions += 1
-        end_s = None if ttl_s is None else now_s + ttl_s
+        expires_s = None if ttl_s is None else now_s + ttl_s
         entry = self._entries.get(key)
         if entry is None:
-            entry = self._entries[key] = Entry(value, weight, end_s)
+            entry = self._entries[key] = CacheEntry(value, weight, expires_s)
         else:
             self._release(key, entry)
-            entry.value, entry.weight, entry.end_s = value, weight, end_s
+            entry.value, entry.weight, entry.expires_s = value, weight, expires_s
             entry.uses += 1
         self.weight += weight
-        if end_s is not None:
-            self._expiry.add(key, end_s)
+        if expires_s is not None:
+            self._expiry.add(key, expires_s)
         self._eviction.on_put(key, entry)
 
     def delete(self, key: Hashable) -> bool:
         """Returns whether the key had an entry that had not expired."""
         entry = self._remove(key)
-        return entry is not None and (entry.end_s is None or entry.end_s > self._clock_s())
+        return entry is not None and (entry.expires_s is None or entry.expires_s > self._clock_s())
 
     def keys(self) -> list[Any]:
         """A snapshot of the keys, including those of expired entries."""
@@ -124,7 +124,7 @@ class Entries:
 
     def clear(self) -> None:
         self.weight = 0
-        self._entries: dict[Hashable, Entry] = {}
+        self._entries: dict[Hashable, CacheEntry] = {}
         self._expiry = Expiry()
         self._eviction = POLICIES[self.policy]()
 
@@ -132,14 +132,14 @@ class Entries:
         entry = self._entries.get(key)
         return 0 if entry is None else entry.weight
 
-    def _remove(self, key: Hashable) -> Entry | None:
+    def _remove(self, key: Hashable) -> CacheEntry | None:
         entry = self._entries.pop(key, None)
         if entry is not None:
             self._eviction.remove(key)
             self._release(key, entry)
         return entry
 
-    def _release(self, key: Hashable, entry: Entry) -> None:
+    def _release(self, key: Hashable, entry: CacheEntry) -> None:
         self.weight -= entry.weight
-        if entry.end_s is not None:
-            self._expiry.remove(key, entry.end_s)
+        if entry.expires_s is not None:
+            self._expiry.remove(key, entry.expires_s)

@@ -8,10 +8,10 @@ from typing import Any, Protocol
 import msgspec
 
 
-class Entry(msgspec.Struct, eq=False):
+class CacheEntry(msgspec.Struct, eq=False):
     value: Any
     weight: int
-    end_s: float | None
+    expires_s: float | None
     uses: int = 0
     """Incremented by each read and each overwrite. An eviction policy may lower it."""
 
@@ -20,7 +20,7 @@ class Eviction(Protocol):
     on_get: Callable[[Any], None] | None
     """Called for each hit. None if the policy needs only `CacheEntry.uses`, so that reads take no lock."""
 
-    def on_put(self, key: Hashable, entry: Entry) -> None:
+    def on_put(self, key: Hashable, entry: CacheEntry) -> None:
         """Called for each put. A key keeps the same entry object until the key is removed."""
         ...
 

@@ -15,16 +15,16 @@ class Expiry:
         self._next = 0
         """No key expires before this second."""
 
-    def add(self, key: Hashable, end_s: float) -> None:
-        self._keys.setdefault(int(end_s), {})[key] = None
+    def add(self, key: Hashable, expires_s: float) -> None:
+        self._keys.setdefault(int(expires_s), {})[key] = None
 
-    def remove(self, key: Hashable, end_s: float) -> None:
-        keys = self._keys[int(end_s)]
+    def remove(self, key: Hashable, expires_s: float) -> None:
+        keys = self._keys[int(expires_s)]
         del keys[key]
         if not keys:
-            del self._keys[int(end_s)]
+            del self._keys[int(expires_s)]
 
-    def ended(self, now_s: float, count: int) -> list[Hashable]:
+    def expired(self, now_s: float, count: int) -> list[Hashable]:
         """Up to `count` keys that expired before the current second. The caller must remove them."""
         now = int(now_s)
         if now - self._next > len(self._keys):

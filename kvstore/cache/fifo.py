@@ -6,7 +6,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from typing import Any
 
-from kvstore.cache.eviction import Entry
+from kvstore.cache.eviction import CacheEntry
 
 
 class Fifo:
@@ -16,7 +16,7 @@ class Fifo:
         # Not a plain dict, which finds its first key by scanning past the slots of all removed keys.
         self._keys: OrderedDict[Hashable, None] = OrderedDict()
 
-    def on_put(self, key: Hashable, _: Entry) -> None:
+    def on_put(self, key: Hashable, _: CacheEntry) -> None:
         self._keys[key] = None
         self._keys.move_to_end(key)
 

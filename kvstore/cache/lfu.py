@@ -10,7 +10,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from typing import Any, Final
 
-from kvstore.cache.eviction import Entry
+from kvstore.cache.eviction import CacheEntry
 
 USES_MAX: Final = 255
 """Use counts are capped here. That keeps the groups few, and lets newly popular keys catch up with formerly
@@ -21,13 +21,13 @@ class Lfu:
     on_get: Callable[[Any], None] | None = None
 
     def __init__(self) -> None:
-        self._groups: dict[int, OrderedDict[Hashable, Entry]] = {}
+        self._groups: dict[int, OrderedDict[Hashable, CacheEntry]] = {}
         """The keys by their use count when they were grouped; it may have grown since. Empty groups are
         removed."""
         self._uses: dict[Hashable, int] = {}
         """The group of each key."""
 
-    def on_put(self, key: Hashable, entry: Entry) -> None:
+    def on_put(self, key: Hashable, entry: CacheEntry) -> None:
         if key not in self._uses:
             self._join(key, entry)
 
@@ -46,7 +46,7 @@ class Lfu:
                 return key
             self._join(key, entry)
 
-    def _join(self, key: Hashable, entry: Entry) -> None:
+    def _join(self, key: Hashable, entry: CacheEntry) -> None:
         uses = entry.uses = min(entry.uses, USES_MAX)
         self._uses[key] = uses
         if uses not in self._groups:

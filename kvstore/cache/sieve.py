@@ -10,19 +10,19 @@ from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from typing import Any
 
-from kvstore.cache.eviction import Entry
+from kvstore.cache.eviction import CacheEntry
 
 
 class Sieve:
     on_get: Callable[[Any], None] | None = None
 
     def __init__(self) -> None:
-        self._ahead: OrderedDict[Hashable, Entry] = OrderedDict()
+        self._ahead: OrderedDict[Hashable, CacheEntry] = OrderedDict()
         """The entries that the hand has yet to visit in this round. New entries are appended here."""
-        self._passed: OrderedDict[Hashable, Entry] = OrderedDict()
+        self._passed: OrderedDict[Hashable, CacheEntry] = OrderedDict()
         """The entries that the hand has spared in this round. All are older than the entries in `_ahead`."""
 
-    def on_put(self, key: Hashable, entry: Entry) -> None:
+    def on_put(self, key: Hashable, entry: CacheEntry) -> None:
         if key not in self._ahead and key not in self._passed:
             self._begin_round_if_over()
             self._ahead[key] = entry

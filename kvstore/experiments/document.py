@@ -13,7 +13,7 @@ import math
 from collections.abc import Mapping
 from typing import Any, Final
 
-from kvstore.documents import check_names, refuse, share_of
+from kvstore.documents import check_fields, refuse, share_of
 from kvstore.experiments.buckets import BUCKETS, HASHES
 from kvstore.experiments.experiment import Definition, Weighted
 from kvstore.experiments.targeting import OPERATORS, ORDERS, Condition
@@ -30,7 +30,7 @@ def parse_definition(document: Any, at: str = "") -> Definition:
     """Accepts every document that any release has stored. A new document must also pass
     `validate_definition`. `at` is put before field names in errors."""
     given = _mapping(document, at.rstrip(".") or "the experiment", "fields like variants")
-    check_names(given, at, ("variants", "traffic", "target", "hash"))
+    check_fields(given, at, ("variants", "traffic", "target", "hash"))
     scheme = given.get("hash", "fnv1a")
     if not isinstance(scheme, str) or scheme not in HASHES:
         refuse(f"{at}hash", f"one of {', '.join(HASHES)}", scheme)
@@ -60,12 +60,12 @@ def document_of(definition: Definition) -> dict[str, Any]:
 
 def _variants(given: Any, at: str) -> tuple[Weighted, ...]:
     variants = []
-    for name, told in _mapping(given, at, "names with weights, like {old: 50, new: 50}").items():
+    for name, written in _mapping(given, at, "names with weights, like {old: 50, new: 50}").items():
         _check_name(name, at)
-        weight, value = told, name
-        if isinstance(told, Mapping):
-            check_names(told, f"{at}.{name}.", ("weight", "value"))
-            weight, value = told.get("weight"), told.get("value", name)
+        weight, value = written, name
+        if isinstance(written, Mapping):
+            check_fields(written, f"{at}.{name}.", ("weight", "value"))
+            weight, value = written.get("weight"), written.get("value", name)
         if isinstance(weight, float) and weight.is_integer():
             weight = int(weight)
         if isinstance(weight, bool) or not isinstance(weight, int) or not 0 <= weight <= WEIGHT_MAX:
@@ -93,7 +93,7 @@ def _target(given: Any, at: str) -> tuple[Condition, ...]:
         _check_name(attribute, at)
         where = f"{at}.{attribute}"
         for operator, written in _mapping(conditions, where, "conditions, like {in: [de, at]}").items():
-            check_names({operator: written}, f"{where}.", tuple(OPERATORS))
+            check_fields({operator: written}, f"{where}.", tuple(OPERATORS))
             wanted = _wanted(operator, written, f"{where}.{operator}")
             if attribute == "user" and operator not in ORDERS:
                 wanted = [_user(each) for each in wanted] if isinstance(wanted, list) else _user(wanted)

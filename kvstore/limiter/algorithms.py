@@ -36,7 +36,7 @@ class Verdict(msgspec.Struct, frozen=True, gc=False):
     """Leaky bucket: how long the admitted request has to wait for its turn."""
 
 
-def judge(state: bytes | None, now_ms: int, limit: Limit, cost: int = 1) -> tuple[Verdict, bytes | None]:
+def evaluate(state: bytes | None, now_ms: int, limit: Limit, cost: int = 1) -> tuple[Verdict, bytes | None]:
     """Evaluates a request of `cost` >= 1 and charges it if allowed. A state of None is a counter at zero.
 
     A refusal returns the same state object that was passed in. If the state was charged under another limit,
@@ -44,11 +44,11 @@ def judge(state: bytes | None, now_ms: int, limit: Limit, cost: int = 1) -> tupl
     revision than `limit`, it is used instead of `limit`."""
     if state is None or state.startswith(limit.packed):
         return STEPS[limit.algorithm](state, now_ms, limit, cost)
-    held = unpack_limit(state)
-    if held.revision > limit.revision:
-        return STEPS[held.algorithm](state, now_ms, held, cost)
-    carried = _carried(state, now_ms, held, limit) if held.algorithm == limit.algorithm else None
-    verdict, charged = STEPS[limit.algorithm](carried, now_ms, limit, cost)
+    stored = unpack_limit(state)
+    if stored.revision > limit.revision:
+        return STEPS[stored.algorithm](state, now_ms, stored, cost)
+    converted = _converted(state, now_ms, stored, limit) if stored.algorithm == limit.algorithm else None
+    verdict, charged = STEPS[limit.algorithm](converted, now_ms, limit, cost)
     return verdict, charged if verdict.allowed else state
 
 
@@ -60,12 +60,12 @@ class Charge(NamedTuple):
 
 def evaluate_all(charges: Sequence[Charge], now_ms: int) -> tuple[bool, list[tuple[Verdict, bytes | None]]]:
     """Charges all counters, or none if any of them refuses. Each verdict concerns only its own counter."""
-    judged = [judge(state, now_ms, limit, cost) for state, limit, cost in charges]
-    if all(verdict.allowed for verdict, _ in judged):
-        return True, judged
+    evaluated = [evaluate(state, now_ms, limit, cost) for state, limit, cost in charges]
+    if all(verdict.allowed for verdict, _ in evaluated):
+        return True, evaluated
     return False, [
         (uncharged(verdict, charge, now_ms) if verdict.allowed else verdict, charge.state)
-        for (verdict, _), charge in zip(judged, charges, strict=True)
+        for (verdict, _), charge in zip(evaluated, charges, strict=True)
     ]
 
 
@@ -77,17 +77,17 @@ def uncharged(verdict: Verdict, charge: Charge, now_ms: int) -> Verdict:
 
 def look(charge: Charge, now_ms: int) -> Verdict:
     """Evaluates a request without charging it."""
-    verdict, _ = judge(charge.state, now_ms, charge.limit, charge.cost)
+    verdict, _ = evaluate(charge.state, now_ms, charge.limit, charge.cost)
     return uncharged(verdict, charge, now_ms) if verdict.allowed else verdict
 
 
-def give_back(state: bytes | None, now_ms: int, limit: Limit, cost: int, charged_ms: int) -> bytes | None:
+def refund(state: bytes | None, now_ms: int, limit: Limit, cost: int, charged_ms: int) -> bytes | None:
     """Undoes a charge that was made at `charged_ms` under `limit`. Call it at most once per charge.
 
     Refunds only the part of the charge that still counts, and nothing if the limit has changed since."""
     if state is None or not state.startswith(limit.packed):
         return state
-    return _RETURNS[limit.algorithm](state, now_ms, limit, cost, charged_ms)
+    return _REFUNDS[limit.algorithm](state, now_ms, limit, cost, charged_ms)
 
 
 def end_ms(state: bytes) -> int:
@@ -99,7 +99,7 @@ def end_ms(state: bytes) -> int:
 def spent_permille(state: bytes, now_ms: int) -> int:
     """The part of its capacity that a counter has spent, from 0 to 1000."""
     limit = unpack_limit(state)
-    verdict, _ = judge(state, now_ms, limit)
+    verdict, _ = evaluate(state, now_ms, limit)
     free = verdict.remaining + 1 if verdict.allowed else 0
     return 1000 * (limit.capacity - free) // limit.capacity
 
@@ -120,7 +120,7 @@ def _sliding_log(state: bytes | None, now_ms: int, limit: Limit, cost: int) -> t
     if log is not None:
         start_ms, oldest = _OLDEST(log, HEAD_BYTES)
         if start_ms + oldest <= passed_ms or now_ms - start_ms > AFTER_MAX:
-            log = _counting(log, passed_ms, now_ms)
+            log = _without_expired(log, passed_ms, now_ms)
             start_ms, oldest = (now_ms, 0) if log is None else _OLDEST(log, HEAD_BYTES)
     if log is None:
         log = limit.packed + now_ms.to_bytes(8, "big")
@@ -139,7 +139,7 @@ def _sliding_log(state: bytes | None, now_ms: int, limit: Limit, cost: int) -> t
     return Verdict(False, max(0, free), retry_after_ms, reset_ms, 0), state
 
 
-def _counting(state: bytes, passed_ms: int, now_ms: int) -> bytes | None:
+def _without_expired(state: bytes, passed_ms: int, now_ms: int) -> bytes | None:
     """Drops the units admitted up to `passed_ms`. Moves the start time if the offset of `now_ms` would
     overflow. Returns None if no unit is left."""
     start_ms, _ = _OLDEST(state, HEAD_BYTES)
@@ -172,7 +172,7 @@ def _time_at(state: bytes, at: int) -> int:
     return int.from_bytes(state[start : start + TIME_BYTES], "big")
 
 
-def _return_to_log(state: bytes, now_ms: int, limit: Limit, cost: int, charged_ms: int) -> bytes | None:
+def _refund_log(state: bytes, now_ms: int, limit: Limit, cost: int, charged_ms: int) -> bytes | None:
     first = _first_after(state, charged_ms - 1)
     end = min(first + cost * TIME_BYTES, _first_after(state, charged_ms))
     left = state[:first] + state[end:]
@@ -223,7 +223,7 @@ def _covered_ms(before: int, room: int, period_ms: int) -> int:
     return min(period_ms, room * period_ms // before) if before else period_ms
 
 
-def _return_to_counter(state: bytes, now_ms: int, limit: Limit, cost: int, charged_ms: int) -> bytes:
+def _refund_counter(state: bytes, now_ms: int, limit: Limit, cost: int, charged_ms: int) -> bytes:
     start_ms, count, before = _WINDOWS.unpack_from(state, HEAD_BYTES)
     if charged_ms >= start_ms:
         count = max(0, count - cost)
@@ -253,7 +253,7 @@ def _fixed_window(state: bytes | None, now_ms: int, limit: Limit, cost: int) -> 
     return Verdict(True, free - cost, 0, left_ms, 0), limit.packed + _WINDOW.pack(start_ms, count + cost)
 
 
-def _return_to_window(state: bytes, now_ms: int, limit: Limit, cost: int, charged_ms: int) -> bytes:
+def _refund_window(state: bytes, now_ms: int, limit: Limit, cost: int, charged_ms: int) -> bytes:
     start_ms, count = _WINDOW.unpack_from(state, HEAD_BYTES)
     return limit.packed + _WINDOW.pack(start_ms, max(0, count - cost)) if charged_ms >= start_ms else state
 
@@ -290,7 +290,7 @@ def _bucket_state(limit: Limit, now_ms: int, debt: int) -> bytes:
     return limit.packed + (now_ms * limit.rate + debt).to_bytes(REST_BYTES, "big")
 
 
-def _return_to_bucket(state: bytes, now_ms: int, limit: Limit, cost: int, charged_ms: int) -> bytes:
+def _refund_bucket(state: bytes, now_ms: int, limit: Limit, cost: int, charged_ms: int) -> bytes:
     """Debt paid off since the charge may have been this charge's debt, so that part is not refunded."""
     unpaid = max(0, limit.period_ms * cost - (now_ms - charged_ms) * limit.rate)
     return _bucket_state(limit, now_ms, max(0, _debt(state, now_ms, limit.rate) - unpaid))
@@ -303,15 +303,15 @@ def _end_of_bucket(state: bytes, limit: Limit) -> int:
 # --- a change of the limit ---
 
 
-def _carried(state: bytes, now_ms: int, held: Limit, limit: Limit) -> bytes:
+def _converted(state: bytes, now_ms: int, stored: Limit, limit: Limit) -> bytes:
     """Converts a state to another limit of the same algorithm, keeping what was spent."""
     if limit.algorithm in (Algorithm.TOKEN_BUCKET, Algorithm.LEAKY_BUCKET):
-        debt = -(-_debt(state, now_ms, held.rate) * limit.period_ms // held.period_ms)
+        debt = -(-_debt(state, now_ms, stored.rate) * limit.period_ms // stored.period_ms)
         return _bucket_state(limit, now_ms, debt)
-    if limit.algorithm is Algorithm.SLIDING_COUNTER and held.period_ms != limit.period_ms:
-        start_ms, count, before = _windows(state, now_ms, held)
-        left_ms = start_ms + held.period_ms - now_ms
-        return limit.packed + _WINDOWS.pack(now_ms, count - (-before * left_ms // held.period_ms), 0)
+    if limit.algorithm is Algorithm.SLIDING_COUNTER and stored.period_ms != limit.period_ms:
+        start_ms, count, before = _windows(state, now_ms, stored)
+        left_ms = start_ms + stored.period_ms - now_ms
+        return limit.packed + _WINDOWS.pack(now_ms, count - (-before * left_ms // stored.period_ms), 0)
     return limit.packed + state[HEAD_BYTES:]
 
 
@@ -322,12 +322,12 @@ STEPS: Final[dict[Algorithm, Callable[[bytes | None, int, Limit, int], tuple[Ver
     Algorithm.TOKEN_BUCKET: _bucket,
     Algorithm.LEAKY_BUCKET: _bucket,
 }
-_RETURNS: Final[dict[Algorithm, Callable[[bytes, int, Limit, int, int], bytes | None]]] = {
-    Algorithm.SLIDING_LOG: _return_to_log,
-    Algorithm.SLIDING_COUNTER: _return_to_counter,
-    Algorithm.FIXED_WINDOW: _return_to_window,
-    Algorithm.TOKEN_BUCKET: _return_to_bucket,
-    Algorithm.LEAKY_BUCKET: _return_to_bucket,
+_REFUNDS: Final[dict[Algorithm, Callable[[bytes, int, Limit, int, int], bytes | None]]] = {
+    Algorithm.SLIDING_LOG: _refund_log,
+    Algorithm.SLIDING_COUNTER: _refund_counter,
+    Algorithm.FIXED_WINDOW: _refund_window,
+    Algorithm.TOKEN_BUCKET: _refund_bucket,
+    Algorithm.LEAKY_BUCKET: _refund_bucket,
 }
 _ENDS: Final[dict[Algorithm, Callable[[bytes, Limit], int]]] = {
     Algorithm.SLIDING_LOG: _end_of_log,

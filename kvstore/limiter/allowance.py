@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from kvstore.limiter.algorithms import Charge, evaluate_all, judge
+from kvstore.limiter.algorithms import Charge, evaluate, evaluate_all
 from kvstore.limiter.limit import Algorithm, Limit
 
 LIFE_MS_MAX: Final = 1000
@@ -38,34 +38,34 @@ def outstanding_limit(limit: Limit, prefetch: float) -> Limit | None:
     return Limit(Algorithm.TOKEN_BUCKET, most // 2, life, most - most // 2, limit.revision)
 
 
-class Grant(NamedTuple):
+class Allotment(NamedTuple):
     granted: int
     life_ms: int
     state: bytes | None
     outstanding: bytes | None
 
 
-def grant(
+def allot(
     state: bytes | None, outstanding: bytes | None, now_ms: int, limit: Limit, prefetch: float, wanted: int
-) -> Grant:
+) -> Allotment:
     """Charges an allowance of up to `wanted`, leaving at least half of the remaining capacity to other
     callers. `outstanding` is the state of the counter that `outstanding_limit` bounds."""
     bound = outstanding_limit(limit, prefetch)
     if bound is None:
-        return Grant(0, 0, state, outstanding)
+        return Allotment(0, 0, state, outstanding)
     count = min(wanted, _free(state, now_ms, limit) // 2, _free(outstanding, now_ms, bound))
     if count < 1:
-        return Grant(0, 0, state, outstanding)
-    _, judged = evaluate_all([Charge(state, limit, count), Charge(outstanding, bound, count)], now_ms)
-    (verdict, charged), (_, taken) = judged
+        return Allotment(0, 0, state, outstanding)
+    _, evaluated = evaluate_all([Charge(state, limit, count), Charge(outstanding, bound, count)], now_ms)
+    (verdict, charged), (_, taken) = evaluated
     life = life_ms(limit, prefetch)
     if limit.algorithm is Algorithm.FIXED_WINDOW:
         life = min(life, verdict.reset_ms)
-    return Grant(count, life, charged, taken)
+    return Allotment(count, life, charged, taken)
 
 
 def _free(state: bytes | None, now_ms: int, limit: Limit) -> int:
-    verdict, _ = judge(state, now_ms, limit)
+    verdict, _ = evaluate(state, now_ms, limit)
     return verdict.remaining + 1 if verdict.allowed else 0
 
 

@@ -12,7 +12,7 @@ from kvstore.limiter.algorithms import (
     Charge,
     Verdict,
     end_ms,
-    judge,
+    evaluate,
     look,
     spent_permille,
 )
@@ -39,15 +39,15 @@ class Counters:
     Thread-safe. `clock_ns` must be monotonic, and `sleep(0)` must yield to other threads."""
 
     def __init__(
-        self, bytes_max: int, clock_ns: Callable[[], int], alone: Lock, sleep: Callable[[float], None]
+        self, bytes_max: int, clock_ns: Callable[[], int], lock: Lock, sleep: Callable[[float], None]
     ) -> None:
         self.bytes_max = bytes_max
         self.bytes_reserved = 0
         self._clock_ns = clock_ns
-        self._alone = alone
+        self._lock = lock
         self._sleep = sleep
         self._states: dict[str, bytes] = {}
-        self._turns: list[str] = []
+        self._unvisited: list[str] = []
         """The subjects that the current sweep over all counters has not visited yet."""
         self._next_look_ms = 0
 
@@ -61,11 +61,11 @@ class Counters:
             state = states.get(subject)
             now_ms = self._clock_ns() // 1_000_000
             is_known = state is not None and state.startswith(limit.packed)
-            verdict, charged = (STEPS[limit.algorithm] if is_known else judge)(state, now_ms, limit, cost)
+            verdict, charged = (STEPS[limit.algorithm] if is_known else evaluate)(state, now_ms, limit, cost)
             if charged is None or charged is state:
                 break
             needs_room = not is_known or len(charged) ^ len(state or b"") >= STEP_BYTES
-            if self._alone.locked():
+            if self._lock.locked():
                 # Yield and retry instead of blocking. A thread woken at the lock holds it while waiting for
                 # the GIL, so the next thread would block too, and every later call would cost a thread switch
                 # (a lock convoy).
@@ -78,13 +78,13 @@ class Counters:
             try:
                 # Compare and swap: evaluate again if another thread changed the state first. CPython switches
                 # threads at calls and this block has none, so the lock is almost never contended.
-                with self._alone:
+                with self._lock:
                     if states[subject] is state:
                         states[subject] = charged
                         break
             except KeyError:  # another thread removed the counter
                 continue
-        if now_ms >= self._next_look_ms and not self._alone.locked():
+        if now_ms >= self._next_look_ms and not self._lock.locked():
             self._next_look_ms = now_ms + limit.period_ms // LOOKS_PER_PERIOD + 1
             self._remove_ended(now_ms)
         return verdict
@@ -94,13 +94,13 @@ class Counters:
         return look(Charge(self._states.get(subject), limit, cost), self._clock_ns() // 1_000_000)
 
     def reset(self, subject: str) -> None:
-        with self._alone:
+        with self._lock:
             self._remove(subject)
 
     def _resize(self, subject: str, state: bytes | None, charged: bytes, now_ms: int) -> bool:
         """Stores a state that needs a different amount of memory. False if another thread changed the state
         first."""
-        with self._alone:
+        with self._lock:
             if self._states.get(subject) is not state:
                 return False
             growth = reserved_bytes(len(subject), charged) - (
@@ -126,17 +126,17 @@ class Counters:
 
     def _remove_ended(self, now_ms: int) -> None:
         """Removes expired counters. Each call visits enough counters to cover all of them once per period."""
-        with self._alone:
+        with self._lock:
             for each in self._next(CANDIDATES + len(self._states) // LOOKS_PER_PERIOD):
                 if end_ms(self._states[each]) <= now_ms:
                     self._remove(each)
 
     def _next(self, count: int) -> list[str]:
         """The next `count` subjects of the sweep, without those that were removed meanwhile."""
-        if len(self._turns) < count:
-            self._turns = list(self._states)
-        found = self._turns[-count:]
-        del self._turns[-count:]
+        if len(self._unvisited) < count:
+            self._unvisited = list(self._states)
+        found = self._unvisited[-count:]
+        del self._unvisited[-count:]
         return [each for each in found if each in self._states]
 
     def _remove(self, subject: str) -> None:

@@ -21,9 +21,9 @@ class PolicyVerdict(NamedTuple):
     verdict: Verdict
 
 
-def headers_of(judged: Sequence[PolicyVerdict]) -> dict[str, str]:
+def headers_of(evaluated: Sequence[PolicyVerdict]) -> dict[str, str]:
     """The headers for an allowed or refused request. Empty if no policy limits the request."""
-    tightest = tightest_of(judged)
+    tightest = tightest_of(evaluated)
     if tightest is None:
         return {}
     name, limit, verdict = tightest
@@ -37,14 +37,14 @@ def headers_of(judged: Sequence[PolicyVerdict]) -> dict[str, str]:
     return headers
 
 
-def tightest_of(judged: Sequence[PolicyVerdict]) -> PolicyVerdict | None:
+def tightest_of(evaluated: Sequence[PolicyVerdict]) -> PolicyVerdict | None:
     """The refusal with the longest wait or, if all policies allow, the verdict with the least remaining."""
-    limiting = [each for each in judged if not each.limit.only_counts]
-    return min(limiting, key=_room) if len(limiting) > 1 else limiting[0] if limiting else None
+    limiting = [each for each in evaluated if not each.limit.only_counts]
+    return min(limiting, key=_slack) if len(limiting) > 1 else limiting[0] if limiting else None
 
 
-def _room(judged: PolicyVerdict) -> tuple[bool, int, int, int]:
-    verdict = judged.verdict
+def _slack(evaluated: PolicyVerdict) -> tuple[bool, int, int, int]:
+    verdict = evaluated.verdict
     return verdict.allowed, -verdict.retry_after_ms, verdict.remaining, -verdict.reset_ms
 
 

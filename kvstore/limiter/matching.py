@@ -40,7 +40,9 @@ class Rule:
         self._patterns = [Pattern(each) for each in policy.endpoints]
         self._index = _PatternIndex(self._patterns) if len(self._patterns) > INDEXED_ABOVE else None
         by_rate = {rate: policy.limit(revision, rate) for rate in set(policy.rates.values())}
-        self._limits = {who: None if rate is None else by_rate[rate] for who, rate in policy.rates.items()}
+        self._limits = {
+            selector: None if rate is None else by_rate[rate] for selector, rate in policy.rates.items()
+        }
         self._networks = _by_prefix(self._limits)
 
     def match(self, caller: Caller) -> Match | None:
@@ -90,10 +92,10 @@ class Rule:
     def _limit_for(self, caller: Caller) -> Limit | None:
         """Picks the most specific rate: by user, then API key, network and tier. None means unlimited."""
         limits = self._limits
-        if caller.user is not None and (who := f"user:{caller.user}") in limits:
-            return limits[who]
-        if caller.key is not None and (who := f"key:{caller.key}") in limits:
-            return limits[who]
+        if caller.user is not None and (selector := f"user:{caller.user}") in limits:
+            return limits[selector]
+        if caller.key is not None and (selector := f"key:{caller.key}") in limits:
+            return limits[selector]
         if caller.address is not None:
             address = int(caller.address)
             for host_bits, networks in self._networks[caller.address.version]:
@@ -125,9 +127,9 @@ def _by_prefix(limits: dict[str, Limit | None]) -> dict[int, list[tuple[int, dic
     """Indexes the limits of networks by IP version, number of host bits (ascending) and prefix. Finding an
     address takes one lookup per network size, however many networks there are."""
     found: dict[int, dict[int, dict[int, Limit | None]]] = {4: {}, 6: {}}
-    for who, limit in limits.items():
-        if who.startswith("ip:"):
-            network = parse_network(who[3:])
+    for selector, limit in limits.items():
+        if selector.startswith("ip:"):
+            network = parse_network(selector[3:])
             host_bits = network.max_prefixlen - network.prefixlen
             prefix = int(network.network_address) >> host_bits
             found[network.version].setdefault(host_bits, {})[prefix] = limit

@@ -13,10 +13,10 @@ from typing import Any, Final, Literal, NoReturn, get_args
 
 import msgspec
 
-from kvstore.documents import check_names, refuse, share_of, shown
+from kvstore.documents import check_fields, check_name, refuse, share_of, shown
 from kvstore.errors import InvalidArgument
 from kvstore.limiter.limit import BUCKETS, PERIOD_MS_MAX, RATE_MAX, Algorithm, Limit
-from kvstore.limiter.subject import IDENTITIES, Identity, hashed_key
+from kvstore.limiter.subject import IDENTITIES, IdentityKind, hashed_key
 from kvstore.patterns import Pattern, problems_of
 from kvstore.units import period_ms_of
 
@@ -34,14 +34,13 @@ ENDPOINTS_MAX: Final = 1000
 RATES_MAX: Final = 10_000
 
 ALGORITHMS: Final = {each.name.lower().replace("_", "-"): each for each in Algorithm}
-_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", re.ASCII)
 _WHOLE: Final = re.compile(r"[0-9]{1,19}|[0-9]{1,3}(?:_[0-9]{3}){1,5}", re.ASCII)
 _RATE: Final = re.compile(r"\s*([0-9_]+)\s*(?:/|\bper\b)\s*(\S.*)", re.ASCII)
 _PERIODS: Final = {1000: "second", 60_000: "minute", 3_600_000: "hour", 86_400_000: "day"}
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True):
-    by: tuple[Identity, ...]
+    by: tuple[IdentityKind, ...]
     endpoints: tuple[str, ...] = ()
     """The patterns of the endpoints that the policy applies to. Empty means all endpoints."""
     rate: int
@@ -74,20 +73,9 @@ def parse_new_policy(document: Any, at: str = "") -> Policy:
     """Parses a policy that is about to be stored. Unlike `parse_policy`, rejects patterns that can never
     match."""
     policy = parse_policy(document, at)
-    for flaw in problems_of(policy.endpoints):
-        raise InvalidArgument(f"{at}endpoints: {flaw}", field=f"{at}endpoints")
+    for problem in problems_of(policy.endpoints):
+        raise InvalidArgument(f"{at}endpoints: {problem}", field=f"{at}endpoints")
     return policy
-
-
-def check_name(name: Any, field: str = "name") -> str:
-    """Names go into headers, keys and metrics."""
-    if isinstance(name, str) and _NAME.fullmatch(name):
-        return name
-    raise InvalidArgument(
-        "a name must have 1 to 64 letters, digits, '.', '_' or '-' and begin with a letter or digit, "
-        f"got {shown(name)}",
-        field=field,
-    )
 
 
 def parse_policy(document: Any, at: str = "") -> Policy:
@@ -180,7 +168,7 @@ class _Fields:
                 f"{where or 'the policy'} must have fields like rate, got {shown(document)}",
                 **({"field": where} if where else {}),
             )
-        check_names(document, at, known)
+        check_fields(document, at, known)
         self.given = document
         self.at = at
 
@@ -254,14 +242,14 @@ def _period_ms(fields: _Fields, name: str = "period", value: Any = ...) -> int:
     return period_ms if 1 <= period_ms <= PERIOD_MS_MAX else fields.refuse(name, "from 1ms to 31 days", value)
 
 
-def _by(fields: _Fields) -> tuple[Identity, ...]:
+def _by(fields: _Fields) -> tuple[IdentityKind, ...]:
     given = fields.required("by")
     words = [_word(each) for each in _listed(given)]
     names = tuple(name for word in words for name in IDENTITIES if name == word)
     if not names or len(names) < len(words):
         fields.refuse("by", f"one or more of {', '.join(IDENTITIES)}")
     if len(set(names)) < len(names) or ("all" in names and len(names) > 1):
-        fields.refuse("by", "different identities, and all only alone")
+        fields.refuse("by", "different identities; all cannot be combined with others")
     return names
 
 
@@ -279,21 +267,21 @@ def _endpoints(fields: _Fields) -> tuple[str, ...]:
 def _rates(fields: _Fields, algorithm: Algorithm) -> dict[str, int | None]:
     given = fields.given.get("rates") or {}
     if not isinstance(given, Mapping) or len(given) > RATES_MAX:
-        fields.refuse("rates", f'at most {RATES_MAX} rates by who, like {{"tier:premium": 1000}}')
+        fields.refuse("rates", f'at most {RATES_MAX} rates by caller, like {{"tier:premium": 1000}}')
     rates: dict[str, int | None] = {}
-    for who, value in given.items():
-        name = _who(fields, who)
+    for selector, value in given.items():
+        name = _selector(fields, selector)
         if name in rates:
             fields.refuse("rates", f"one rate for {name}", "two")
         is_free = value is None or _word(value) == "none"
         rates[name] = (
-            None if is_free else _rate(_Fields({}, f"{fields.at}rates.", ()), str(who), value, algorithm)
+            None if is_free else _rate(_Fields({}, f"{fields.at}rates.", ()), str(selector), value, algorithm)
         )
     return rates
 
 
-def _who(fields: _Fields, who: Any) -> str:
-    kind, _, name = str(who).partition(":")
+def _selector(fields: _Fields, selector: Any) -> str:
+    kind, _, name = str(selector).partition(":")
     kind, name = kind.strip().lower(), name.strip()
     if name and kind in ("user", "tier"):
         return f"{kind}:{name}"
@@ -303,8 +291,8 @@ def _who(fields: _Fields, who: Any) -> str:
         try:
             return f"ip:{parse_network(name)}"
         except ValueError:
-            fields.refuse("rates", 'by networks like "ip:10.0.0.0/8"', who)
-    fields.refuse("rates", "by user:NAME, key:KEY, ip:NETWORK or tier:NAME", who)
+            fields.refuse("rates", 'by networks like "ip:10.0.0.0/8"', selector)
+    fields.refuse("rates", "by user:NAME, key:KEY, ip:NETWORK or tier:NAME", selector)
 
 
 def parse_network(text: str) -> Network:
@@ -322,7 +310,7 @@ def _prefetch(fields: _Fields, algorithm: Algorithm) -> float:
     if not 0 <= share <= 1:
         fields.refuse("prefetch", "a share from 0 to 1, like 0.1")
     if share and algorithm is Algorithm.LEAKY_BUCKET:
-        fields.refuse("prefetch", "0 with leaky-bucket, which gives each request its turn")
+        fields.refuse("prefetch", "0 with leaky-bucket, which delays each request individually")
     return share
 
 

@@ -13,8 +13,8 @@ from kvstore.documents import shown
 from kvstore.errors import InvalidArgument
 from kvstore.patterns import canonical, canonical_path
 
-Identity = Literal["user", "key", "ip", "endpoint", "all"]
-IDENTITIES: Final[tuple[Identity, ...]] = get_args(Identity)
+IdentityKind = Literal["user", "key", "ip", "endpoint", "all"]
+IDENTITIES: Final[tuple[IdentityKind, ...]] = get_args(IdentityKind)
 Address = IPv4Address | IPv6Address
 
 NAME_CHARS_MAX: Final = 200
@@ -70,7 +70,7 @@ def read_endpoint(text: str) -> tuple[str, str | None]:
     return full, None
 
 
-def subject_of(identity: Identity, caller: Caller) -> str | None:
+def subject_of(identity: IdentityKind, caller: Caller) -> str | None:
     """One identity of the caller, like `user:ann`. None if the caller has no identity of that kind."""
     match identity:
         case "user":

@@ -33,7 +33,7 @@ CacheOp = CachedGet | CachedPut | CachedDelete | CacheCounts
 
 
 class CacheIdentity(msgspec.Struct, frozen=True, array_like=True):
-    """What makes a repeated request the same one (`kvstore.cache.repeats`)."""
+    """What makes a repeated request the same one (`kvstore.cache.dedup`)."""
 
     session: bytes
     sequence: Count

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch
 
-from kvstore.cache.repeats import Found, Repeats
+from kvstore.cache.dedup import PutStatus, RecentPuts
 from kvstore.extensions.caches import service as caches
 from kvstore.extensions.caches.service import Caches
 from kvstore.node.replication.replica import Replica
@@ -30,7 +30,7 @@ def entries_survive_the_term() -> Iterator[None]:
 
 @planted(23, "a late copy of a put is carried out again")
 def late_put_carried_out() -> Iterator[None]:
-    with patch.object(Repeats, "note", lambda *_: Found.NEW):
+    with patch.object(RecentPuts, "record", lambda *_: PutStatus.NEW):
         yield
 
 

@@ -64,7 +64,7 @@ def late_copy_admitted() -> Iterator[None]:
 
 @planted(25, "a node that has not heard of a new policy brings a counter back to the old one")
 def older_policy_wins() -> Iterator[None]:
-    judge = algorithms.judge
+    evaluate = algorithms.evaluate
 
     def obey(state: bytes | None, now_ms: int, limit: Limit, cost: int = 1) -> Any:
         if state is not None:
@@ -72,10 +72,10 @@ def older_policy_wins() -> Iterator[None]:
             if held.revision > limit.revision:
                 older = msgspec.structs.replace(held, revision=0)
                 state = older.packed + state[counters.HEAD_BYTES :]
-        return judge(state, now_ms, limit, cost)
+        return evaluate(state, now_ms, limit, cost)
 
     with (
-        patch.object(algorithms, "judge", obey),
+        patch.object(algorithms, "evaluate", obey),
         patch.object(counters, "newer_limit", lambda _, limit: limit),
     ):
         yield

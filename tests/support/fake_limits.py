@@ -9,8 +9,8 @@ from typing import Any
 import msgpack
 
 from kvstore.errors import InvalidArgument
-from kvstore.limiter.algorithms import Charge, evaluate_all, give_back, look
-from kvstore.limiter.allowance import grant
+from kvstore.limiter.algorithms import Charge, evaluate_all, look, refund
+from kvstore.limiter.allowance import allot
 from kvstore.limiter.limit import RATE_MAX
 from kvstore.limiter.matching import Rule, matches
 from kvstore.limiter.policy import document_of, parse_own_limit, parse_policy
@@ -130,11 +130,11 @@ class FakeLimits:
         key, prefetch = (match.policy, match.subject), self.rules[match.policy].policy.prefetch
         if body["unused"]:
             self.given_back += body["unused"]
-            self.states[key] = give_back(
+            self.states[key] = refund(
                 self.states[key], self.clock_ms(), match.limit, body["unused"], body["at_ms"]
             )
         now_ms = self.clock_ms()
-        found = grant(
+        found = allot(
             self.states.get(key), self.taken.get(key), now_ms, match.limit, prefetch, body["wanted"]
         )
         self.states[key], self.taken[key] = found.state, found.outstanding

@@ -101,9 +101,9 @@ def test_the_canonical_form_does_not_change_again(pieces):
      "PSOT /u", "ANY /u", "/u/../v", "/u/%2E", "/u\x1b[2J", "/u\u200b", "/u/{rest...}", "/u$", "/u,/v"],
 )  # fmt: skip
 def test_a_pattern_that_cannot_match_loads_and_has_a_flaw(text):
-    flaw = Pattern(text).flaw
-    assert "cannot match" in flaw
-    assert flaw.isprintable()
+    problem = Pattern(text).problem
+    assert "cannot match" in problem
+    assert problem.isprintable()
 
 
 @pytest.mark.parametrize(
@@ -112,7 +112,7 @@ def test_a_pattern_that_cannot_match_loads_and_has_a_flaw(text):
      "/Items(1)/$count", "/at/52.5,13.4/map", "/u%2C/v"],
 )  # fmt: skip
 def test_unusual_patterns_that_can_match_have_no_flaw(text):
-    assert Pattern(text).flaw is None
+    assert Pattern(text).problem is None
 
 
 @pytest.mark.parametrize(

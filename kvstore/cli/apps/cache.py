@@ -27,8 +27,8 @@ cache = LazyGroup("cache", help=_HELP, short_help="Caches in the memory of the n
 
 
 def _parse(tree: Any) -> Mapping[str, Document]:
+    from kvstore.documents import check_name
     from kvstore.errors import InvalidArgument
-    from kvstore.limiter.policy import check_name
     from kvstore.wire.cache_bodies import document_of, parse_definition
 
     if not isinstance(tree, Mapping):

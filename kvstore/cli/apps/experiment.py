@@ -31,10 +31,10 @@ experiment = LazyGroup(
 
 
 def _parse(tree: Any) -> Mapping[str, Document]:
+    from kvstore.documents import check_name
     from kvstore.errors import InvalidArgument
     from kvstore.experiments.document import document_of, parse_definition
-    from kvstore.experiments.faults import validate_definition
-    from kvstore.limiter.policy import check_name
+    from kvstore.experiments.validation import validate_definition
 
     if not isinstance(tree, Mapping):
         raise InvalidArgument("expected experiments by name")

@@ -8,11 +8,12 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.apps.policy_copy import PREFIX as POLICIES
 from kvstore.cli.monitoring.doctor_checks import OK, WARNING, Finding
+from kvstore.documents import check_name
 from kvstore.errors import InvalidArgument, KvError
 from kvstore.gateway.steps.paths import flaw_of
 from kvstore.gateway.tokens import PREFIX as TOKENS
 from kvstore.gateway.tokens import read_token
-from kvstore.limiter.policy import check_name, parse_policy
+from kvstore.limiter.policy import parse_policy
 from kvstore.patterns import Pattern
 
 if TYPE_CHECKING:
@@ -36,7 +37,7 @@ def check(client: Client) -> Finding:
             return []
 
     policies, tokens = read("policies", POLICIES, _of_policy), read("tokens", TOKENS, _of_token)
-    flawed = [each for each in policies if each[1].flaw] + [each for each in tokens if flaw_of(each[1])]
+    flawed = [each for each in policies if each[1].problem] + [each for each in tokens if flaw_of(each[1])]
     if flawed:
         step = "write them again: `kvctl limit apply` and `kvctl gateway token import` say what is wrong"
         problems[f"cannot match: {_named(flawed)}"] = step

@@ -2,7 +2,7 @@
 
 Entries belong to one term of their shard's leader, and are gone with it. The leader answers only while its
 lease runs, or once a quorum has confirmed it (`Shortcut`). So a get shows the last put that was
-acknowledged, or nothing. A late copy of an earlier put changes nothing (`kvstore.cache.repeats`).
+acknowledged, or nothing. A late copy of an earlier put changes nothing (`kvstore.cache.dedup`).
 
 Each cache has one pool on a node, for all shards that the node leads.
 """
@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from kvstore.cache.dedup import PutStatus, RecentPuts
 from kvstore.cache.entries import Entries
-from kvstore.cache.repeats import Found, Repeats
 from kvstore.errors import InvalidArgument, KvError, NotFound
 from kvstore.node.replication.calls import Call, Done, Shortcut
 from kvstore.node.replication.replica import Replica
@@ -84,7 +84,7 @@ class Caches:
         self._router = router
         self._runtime = runtime
         self._puts_max = REMEMBERED_PUTS // len(router.shards()) + 1
-        self._terms: dict[ShardId, Repeats] = {}
+        self._terms: dict[ShardId, RecentPuts] = {}
         """Of the shards led here, those with entries."""
         self._over: set[bytes] = set()
         """How the keys of entries begin whose term is over."""
@@ -199,7 +199,7 @@ class Caches:
         if pool is None:
             raise NotFound(f"there is no cache {request.cache!r:.80}")
         term, whose = self._term_of(replica), request.identity
-        found = Found.NEW if whose is None else term.note(whose.session, whose.sequence, whose.since)
+        found = PutStatus.NEW if whose is None else term.record(whose.session, whose.sequence, whose.since)
         start = start_of(replica.shard, term.term)
         results: list[Result | None] = []
         byte_count = 0
@@ -213,15 +213,15 @@ class Caches:
                 results.append(_carry_out(pool, start, op, found) if fits else [READS_TOO_LARGE])
             else:
                 results.append(_carry_out(pool, start, op, found))
-        return [term.date, found is Found.REPEATED, results]
+        return [term.epoch, found is PutStatus.REPEATED, results]
 
-    def _term_of(self, replica: Replica) -> Repeats:
+    def _term_of(self, replica: Replica) -> RecentPuts:
         assert replica.led_term is not None, "only a leader has entries"
         term = self._terms.get(replica.shard)
         if term is None or term.term != replica.led_term:
             if term is not None:
                 self._over.add(start_of(replica.shard, term.term))
-            term = self._terms[replica.shard] = Repeats(replica.led_term, self._puts_max)
+            term = self._terms[replica.shard] = RecentPuts(replica.led_term, self._puts_max)
             if not self._is_sweeping:
                 self._is_sweeping = True
                 spawn(self._sweep()).on_done(_raise_failure)
@@ -262,17 +262,17 @@ def weight_of(key: bytes, value: bytes) -> int:
 
 
 def _carry_out(
-    pool: Pool, start: bytes, op: CachedGet | CachedPut | CachedDelete, found: Found
+    pool: Pool, start: bytes, op: CachedGet | CachedPut | CachedDelete, found: PutStatus
 ) -> Result | None:
     entries, key = pool.entries, start + op.key
     if type(op) is CachedGet:
         held = entries.get(key)
         return None if held is None else [OK, *held]
-    if found is Found.TOO_OLD:
+    if found is PutStatus.TOO_OLD:
         return [SESSION_UNKNOWN]
     if type(op) is not CachedPut:
         return [OK, entries.delete(key)]
-    if found is Found.REPEATED:
+    if found is PutStatus.REPEATED:
         return [OK, entries.peek(key) == (op.value, op.content_type)]
     if op.if_absent and entries.peek(key) is not None:
         return [PRECONDITION_FAILED]

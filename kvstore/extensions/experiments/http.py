@@ -12,7 +12,7 @@ import msgspec
 from kvstore.errors import InvalidArgument
 from kvstore.experiments.document import document_of, parse_definition
 from kvstore.experiments.experiment import Variant
-from kvstore.experiments.faults import validate_definition
+from kvstore.experiments.validation import validate_definition
 from kvstore.extensions.experiments.service import PREFIX, Running
 from kvstore.http.messages import JSON, Request, Response
 from kvstore.ports.http.answers import respond_in_pieces

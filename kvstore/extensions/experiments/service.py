@@ -10,7 +10,7 @@ import msgspec
 from kvstore.errors import InvalidArgument
 from kvstore.experiments.document import parse_definition
 from kvstore.experiments.experiment import Experiment
-from kvstore.experiments.faults import validate_definition
+from kvstore.experiments.validation import validate_definition
 from kvstore.node.replication.router import Router
 from kvstore.node.watch import Watches
 from kvstore.runtime.protocols import Runtime

@@ -9,6 +9,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from kvstore.documents import check_name
 from kvstore.errors import CostTooHigh, InvalidArgument, KvError, NotFound, RateLimited, TooLarge
 from kvstore.extensions.limits.service import PREFIX, Check, Counted, Done, Limits, Outcome, packed_counters
 from kvstore.http.messages import Request
@@ -16,7 +17,7 @@ from kvstore.limiter.allowance import outstanding_limit
 from kvstore.limiter.headers import PolicyVerdict, headers_of, tightest_of
 from kvstore.limiter.limit import RATE_MAX, Algorithm
 from kvstore.limiter.matching import Match, Rule
-from kvstore.limiter.policy import LOG_COST_MAX, check_name, document_of, parse_new_policy, parse_own_limit
+from kvstore.limiter.policy import LOG_COST_MAX, document_of, parse_new_policy, parse_own_limit
 from kvstore.limiter.subject import Caller, caller, parse_subject
 from kvstore.node.replication.calls import Answer
 from kvstore.ports.http.body_mark import mark_body

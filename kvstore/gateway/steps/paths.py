@@ -42,9 +42,9 @@ def one_form(path: str) -> str:
 
 
 def flaw_of(pattern: Pattern) -> str | None:
-    """`Pattern.flaw` for a route or a token, which also cannot match what the gateway refuses."""
-    if pattern.flaw:
-        return pattern.flaw
+    """`Pattern.problem` for a route or a token, which also cannot match what the gateway refuses."""
+    if pattern.problem:
+        return pattern.problem
     if pattern.method in ("TRACE", "CONNECT"):
         return f"{pattern.text!r:.80} cannot match: the gateway refuses {pattern.method}"
     try:

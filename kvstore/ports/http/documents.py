@@ -9,10 +9,9 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from kvstore.config import Limits
-from kvstore.documents import depth_of
+from kvstore.documents import check_name, depth_of
 from kvstore.errors import InvalidArgument, NotFound, TooLarge
 from kvstore.http.messages import JSON, MSGPACK, Request, Response
-from kvstore.limiter.policy import check_name
 from kvstore.ports.http.answers import respond_in_pieces
 from kvstore.ports.http.context import Context
 from kvstore.runtime.promises import gather, spawn

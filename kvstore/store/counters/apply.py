@@ -48,7 +48,7 @@ def apply_charge(batch: WriteBatch, op: Charge) -> Result:
         [(group, subject, packed)] = op.counters
         counter = _Counter(batch, group, subject)
         held, limit = counter.state, limit_of(packed)
-        verdict, state = algorithms.judge(held, now_ms, limit, op.cost)
+        verdict, state = algorithms.evaluate(held, now_ms, limit, op.cost)
         counter.keep(state, op.room_bytes)
         return [OK, now_ms, op.position, *_fields(verdict, newer_limit(held, limit))]
     counters = [_Counter(batch, group, subject) for group, subject, _ in op.counters]
@@ -116,9 +116,7 @@ def apply_give_back(batch: WriteBatch, op: GiveBack) -> Result:
     for group, subject, packed in op.counters:
         counter = _Counter(batch, group, subject)
         if counter.state is not None:
-            left = algorithms.give_back(
-                counter.state, batch.clock_ms, limit_of(packed), op.cost, op.charged_ms
-            )
+            left = algorithms.refund(counter.state, batch.clock_ms, limit_of(packed), op.cost, op.charged_ms)
             counter.keep(left, 0)
     return [OK, batch.clock_ms]
 
@@ -135,7 +133,7 @@ def apply_take(batch: WriteBatch, op: Take) -> Result:
     """-> `[OK, clock, granted, for how long (ms)]`."""
     group, subject, packed = op.counter
     counter, outstanding = _Counter(batch, group, subject), _Counter(batch, taken_of(group), subject)
-    grant = allowance.grant(
+    grant = allowance.allot(
         counter.state, outstanding.state, batch.clock_ms, limit_of(packed), op.prefetch, op.wanted
     )
     if grant.granted:

@@ -101,7 +101,7 @@ def test_weights_and_ends_add_up_whatever_happens(policy):
                 entries.put(key, key, rng.randrange(1, 20), rng.choice([None, 0.1, 3, 50]))
         clock.now += rng.random()
         assert entries.weight == sum(entry.weight for entry in entries._entries.values()) <= 200
-    with_end = {key for key, entry in entries._entries.items() if entry.end_s is not None}
+    with_end = {key for key, entry in entries._entries.items() if entry.expires_s is not None}
     assert {key for keys in entries._expiry._keys.values() for key in keys} == with_end
     entries.clear()
     assert (len(entries), entries.weight) == (0, 0)
@@ -111,11 +111,11 @@ def test_ends_are_found_after_any_silence():
     expiry = Expiry()
     expiry.add("soon", 10**9 + 5.5)
     expiry.add("late", 10**9 + 9_000_000.5)
-    assert expiry.ended(10**9 + 5.9, 4) == []
-    assert expiry.ended(10**9 + 6, 4) == ["soon"]
+    assert expiry.expired(10**9 + 5.9, 4) == []
+    assert expiry.expired(10**9 + 6, 4) == ["soon"]
     expiry.remove("soon", 10**9 + 5.5)
-    assert expiry.ended(10**9 + 8_000_000, 4) == []
-    assert expiry.ended(10**9 + 10_000_000, 4) == ["late"]
+    assert expiry.expired(10**9 + 8_000_000, 4) == []
+    assert expiry.expired(10**9 + 10_000_000, 4) == ["late"]
 
 
 @pytest.mark.parametrize("capacity", [0, -1, 1.5, "10", None, True])

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.errors import Corrupt
-from kvstore.limiter.algorithms import Charge, end_ms, evaluate_all, give_back, judge, spent_permille
+from kvstore.limiter.algorithms import Charge, end_ms, evaluate, evaluate_all, refund, spent_permille
 from kvstore.limiter.limit import BUCKETS, Algorithm, Limit, unpack_limit
 
 START_MS = 1_700_000_000_000
@@ -36,7 +36,7 @@ def run(limit, arrivals, state=None):
     times = accumulate((gap for gap, _ in arrivals), initial=START_MS)
     next(times)
     for now_ms, (_, cost) in zip(times, arrivals, strict=True):
-        verdict, state = judge(state, now_ms, limit, cost)
+        verdict, state = evaluate(state, now_ms, limit, cost)
         if verdict.allowed:
             admitted.append((now_ms, cost, verdict.delay_ms))
     return admitted
@@ -65,9 +65,9 @@ def test_a_clock_may_begin_at_zero(algorithm):
     limit = Limit(algorithm, 2, 1000, 2 if algorithm in BUCKETS else 0)
     state = None
     for _ in range(2):
-        _, state = judge(state, 0, limit)
-    assert not judge(state, 100, limit)[0].allowed
-    assert judge(state, 2000, limit, 2)[0].allowed
+        _, state = evaluate(state, 0, limit)
+    assert not evaluate(state, 100, limit)[0].allowed
+    assert evaluate(state, 2000, limit, 2)[0].allowed
 
 
 @quick
@@ -82,7 +82,7 @@ def test_a_sliding_log_refuses_only_what_would_exceed_the_rate(limit, arrivals):
     now_ms, state, admitted = START_MS, None, []
     for gap, cost in arrivals:
         now_ms += gap
-        verdict, state = judge(state, now_ms, limit, cost)
+        verdict, state = evaluate(state, now_ms, limit, cost)
         spent = sum(cost for at, cost in admitted if at > now_ms - limit.period_ms)
         assert verdict.allowed == (spent + cost <= limit.rate)
         assert verdict.remaining == limit.rate - spent - (cost if verdict.allowed else 0)
@@ -95,9 +95,9 @@ def test_a_log_goes_on_for_years():
     day_ms = 86_400_000
     limit, state = Limit(Algorithm.SLIDING_LOG, 31, 31 * day_ms), None
     for day in range(400):
-        verdict, state = judge(state, START_MS + day * day_ms, limit)
+        verdict, state = evaluate(state, START_MS + day * day_ms, limit)
         assert (verdict.allowed, verdict.remaining) == (True, max(0, 30 - day))
-        assert not judge(state, START_MS + day * day_ms, limit, 31)[0].allowed
+        assert not evaluate(state, START_MS + day * day_ms, limit, 31)[0].allowed
     assert end_ms(state) == START_MS + (399 + 31) * day_ms
 
 
@@ -116,14 +116,14 @@ def test_retry_after_is_the_first_moment_at_which_the_same_request_passes(limit,
     state, now_ms = None, START_MS
     for each, each_cost in [*arrivals, (gap, cost)]:
         now_ms += each
-        before, (verdict, state) = state, judge(state, now_ms, limit, each_cost)
+        before, (verdict, state) = state, evaluate(state, now_ms, limit, each_cost)
     if verdict.allowed:
         assert verdict.retry_after_ms == 0
         return
     assert state is before
     assert verdict.retry_after_ms > 0
-    assert judge(state, now_ms + verdict.retry_after_ms, limit, cost)[0].allowed
-    assert not judge(state, now_ms + verdict.retry_after_ms - 1, limit, cost)[0].allowed
+    assert evaluate(state, now_ms + verdict.retry_after_ms, limit, cost)[0].allowed
+    assert not evaluate(state, now_ms + verdict.retry_after_ms - 1, limit, cost)[0].allowed
 
 
 @quick
@@ -132,15 +132,15 @@ def test_a_state_may_go_when_it_ends_and_not_before(limit, arrivals):
     state, now_ms = None, START_MS
     for gap, cost in arrivals:
         now_ms += gap
-        verdict, state = judge(state, now_ms, limit, cost)
+        verdict, state = evaluate(state, now_ms, limit, cost)
         if state is not None:
             assert max(now_ms, end_ms(state)) == now_ms + verdict.reset_ms
     if state is None:
         return
     end = end_ms(state)
-    assert judge(state, max(now_ms, end), limit, limit.capacity)[0].allowed
+    assert evaluate(state, max(now_ms, end), limit, limit.capacity)[0].allowed
     if end > now_ms:
-        assert not judge(state, end - 1, limit, limit.capacity)[0].allowed
+        assert not evaluate(state, end - 1, limit, limit.capacity)[0].allowed
 
 
 @quick
@@ -152,7 +152,7 @@ def test_a_change_of_the_rate_forgets_nothing(old, before, after, rate, burst):
     for limit, arrivals in ((old, before), (new, after)):
         for gap, cost in arrivals:
             now_ms += gap
-            verdict, state = judge(state, now_ms, limit, cost)
+            verdict, state = evaluate(state, now_ms, limit, cost)
             if verdict.allowed:
                 admitted.append((now_ms, cost))
     higher = Limit(old.algorithm, max(old.rate, new.rate), old.period_ms, max(old.burst, new.burst))
@@ -162,14 +162,14 @@ def test_a_change_of_the_rate_forgets_nothing(old, before, after, rate, burst):
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_a_lower_rate_counts_what_the_higher_one_admitted(algorithm):
     burst = 8 if algorithm in BUCKETS else 0
-    _, state = judge(None, START_MS, Limit(algorithm, 8, 1000, burst), 6)
+    _, state = evaluate(None, START_MS, Limit(algorithm, 8, 1000, burst), 6)
     lower = Limit(algorithm, 4, 1000, burst // 2, revision=1)
-    verdict, same = judge(state, START_MS, lower)
+    verdict, same = evaluate(state, START_MS, lower)
     assert not verdict.allowed
     assert verdict.remaining == 0
     assert same is state
     higher = Limit(algorithm, 10, 1000, 10 if burst else 0, revision=1)
-    verdict, state = judge(state, START_MS, higher)
+    verdict, state = evaluate(state, START_MS, higher)
     assert (verdict.allowed, verdict.remaining) == (True, 3)
     assert unpack_limit(state) == higher
 
@@ -177,14 +177,14 @@ def test_a_lower_rate_counts_what_the_higher_one_admitted(algorithm):
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_a_longer_period_counts_what_the_shorter_one_admitted(algorithm):
     burst = 8 if algorithm in BUCKETS else 0
-    _, state = judge(None, START_MS, Limit(algorithm, 8, 1000, burst), 6)
-    verdict, _ = judge(state, START_MS, Limit(algorithm, 8, 60_000, burst, revision=1))
+    _, state = evaluate(None, START_MS, Limit(algorithm, 8, 1000, burst), 6)
+    verdict, _ = evaluate(state, START_MS, Limit(algorithm, 8, 60_000, burst, revision=1))
     assert (verdict.allowed, verdict.remaining) == (True, 1)
 
 
 def test_another_algorithm_begins_at_zero():
-    _, state = judge(None, START_MS, Limit(Algorithm.SLIDING_LOG, 5, 1000), 5)
-    verdict, state = judge(state, START_MS, Limit(Algorithm.FIXED_WINDOW, 5, 1000, revision=1), 5)
+    _, state = evaluate(None, START_MS, Limit(Algorithm.SLIDING_LOG, 5, 1000), 5)
+    verdict, state = evaluate(state, START_MS, Limit(Algorithm.FIXED_WINDOW, 5, 1000, revision=1), 5)
     assert verdict.allowed
     assert unpack_limit(state).algorithm is Algorithm.FIXED_WINDOW
 
@@ -193,10 +193,10 @@ def test_another_algorithm_begins_at_zero():
 def test_a_counter_never_goes_back_to_an_older_policy(algorithm):
     newer = Limit(Algorithm.SLIDING_LOG, 2, 1000, revision=7)
     older = Limit(algorithm, 100, 1000, 100 if algorithm in BUCKETS else 0, revision=6)
-    _, state = judge(None, START_MS, newer)
-    verdict, state = judge(state, START_MS, older)
+    _, state = evaluate(None, START_MS, newer)
+    verdict, state = evaluate(state, START_MS, older)
     assert (verdict.allowed, verdict.remaining) == (True, 0)
-    verdict, state = judge(state, START_MS, older)
+    verdict, state = evaluate(state, START_MS, older)
     assert not verdict.allowed
     assert unpack_limit(state) == newer
 
@@ -204,10 +204,10 @@ def test_a_counter_never_goes_back_to_an_older_policy(algorithm):
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_a_cost_above_the_whole_limit_is_refused_whatever_the_state(algorithm):
     limit = Limit(algorithm, 5, 1000, 5 if algorithm in BUCKETS else 0)
-    _, spent = judge(None, START_MS, limit)
+    _, spent = evaluate(None, START_MS, limit)
     for state in (None, spent):
         for later_ms in (0, 1000, 5000):
-            verdict, after = judge(state, START_MS + later_ms, limit, 6)
+            verdict, after = evaluate(state, START_MS + later_ms, limit, 6)
             assert not verdict.allowed
             assert verdict.retry_after_ms > 0
             assert verdict.reset_ms >= 0
@@ -221,12 +221,12 @@ def test_what_is_given_back_lets_no_period_admit_more(limit, arrivals, data):
     state, now_ms, admitted = None, START_MS, []
     for gap, cost in arrivals:
         now_ms += gap
-        verdict, state = judge(state, now_ms, limit, cost)
+        verdict, state = evaluate(state, now_ms, limit, cost)
         if verdict.allowed:
             admitted.append((now_ms, cost))
         if admitted and data.draw(st.integers(0, 3)) == 0:
             at_ms, cost = admitted.pop(data.draw(st.integers(0, len(admitted) - 1)))
-            state = give_back(state, now_ms, limit, cost, at_ms)
+            state = refund(state, now_ms, limit, cost, at_ms)
     # The first request of a fixed window may be the one that was given back.
     most = most_ever(limit) + (limit.algorithm is Algorithm.FIXED_WINDOW)
     assert most_in_a_period(admitted, limit.period_ms) <= most
@@ -235,29 +235,29 @@ def test_what_is_given_back_lets_no_period_admit_more(limit, arrivals, data):
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_what_is_given_back_at_once_is_free_again(algorithm):
     limit = Limit(algorithm, 5, 1000, 5 if algorithm in BUCKETS else 0)
-    _, state = judge(None, START_MS, limit, 2)
-    _, state = judge(state, START_MS + 10, limit, 3)
-    state = give_back(state, START_MS + 10, limit, 3, START_MS + 10)
-    verdict, _ = judge(state, START_MS + 10, limit, 3)
+    _, state = evaluate(None, START_MS, limit, 2)
+    _, state = evaluate(state, START_MS + 10, limit, 3)
+    state = refund(state, START_MS + 10, limit, 3, START_MS + 10)
+    verdict, _ = evaluate(state, START_MS + 10, limit, 3)
     assert verdict.allowed
-    assert not judge(state, START_MS + 10, limit, 4)[0].allowed
+    assert not evaluate(state, START_MS + 10, limit, 4)[0].allowed
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_the_only_charge_given_back_leaves_nothing_spent(algorithm):
     limit = Limit(algorithm, 5, 1000, 5 if algorithm in BUCKETS else 0)
-    _, state = judge(None, START_MS, limit, 3)
-    state = give_back(state, START_MS, limit, 3, START_MS)
-    assert judge(state, START_MS, limit, 5)[0].allowed
+    _, state = evaluate(None, START_MS, limit, 3)
+    state = refund(state, START_MS, limit, 3, START_MS)
+    assert evaluate(state, START_MS, limit, 5)[0].allowed
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_what_counts_no_more_is_not_given_back(algorithm):
     limit = Limit(algorithm, 5, 1000, 5 if algorithm in BUCKETS else 0)
-    _, state = judge(None, START_MS, limit, 5)
+    _, state = evaluate(None, START_MS, limit, 5)
     now_ms = START_MS + 2000
-    _, state = judge(state, now_ms, limit, 5)
-    assert not judge(give_back(state, now_ms, limit, 5, START_MS), now_ms, limit)[0].allowed
+    _, state = evaluate(state, now_ms, limit, 5)
+    assert not evaluate(refund(state, now_ms, limit, 5, START_MS), now_ms, limit)[0].allowed
 
 
 def test_nobody_sets_out_before_the_turn():
@@ -267,9 +267,9 @@ def test_nobody_sets_out_before_the_turn():
 
 def test_after_a_change_nothing_is_given_back():
     old, new = (Limit(Algorithm.FIXED_WINDOW, 5, 1000, revision=revision) for revision in (1, 2))
-    _, state = judge(None, START_MS, new, 5)
-    assert give_back(state, START_MS, old, 5, START_MS) is state
-    assert give_back(None, START_MS, old, 5, START_MS) is None
+    _, state = evaluate(None, START_MS, new, 5)
+    assert refund(state, START_MS, old, 5, START_MS) is state
+    assert refund(None, START_MS, old, 5, START_MS) is None
 
 
 def test_all_counters_are_charged_or_none():
@@ -293,19 +293,19 @@ def test_all_counters_are_charged_or_none():
 )
 def test_a_token_bucket_is_exact_at_any_rate(rate, period_ms):
     limit = Limit(Algorithm.TOKEN_BUCKET, rate, period_ms, burst=rate)
-    verdict, state = judge(None, START_MS, limit, rate)
+    verdict, state = evaluate(None, START_MS, limit, rate)
     assert (verdict.allowed, verdict.remaining, verdict.reset_ms) == (True, 0, period_ms)
-    verdict, _ = judge(state, START_MS + period_ms // 2, limit, rate)
+    verdict, _ = evaluate(state, START_MS + period_ms // 2, limit, rate)
     assert (verdict.remaining, verdict.retry_after_ms) == (rate // 2, period_ms // 2)
-    assert judge(state, START_MS + period_ms, limit, rate)[0].allowed
+    assert evaluate(state, START_MS + period_ms, limit, rate)[0].allowed
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_how_much_is_spent(algorithm):
     limit = Limit(algorithm, 10, 1000, 10 if algorithm in BUCKETS else 0)
-    _, state = judge(None, START_MS, limit, 4)
+    _, state = evaluate(None, START_MS, limit, 4)
     assert spent_permille(state, START_MS) == 400
-    assert spent_permille(judge(state, START_MS, limit, 6)[1], START_MS) == 1000
+    assert spent_permille(evaluate(state, START_MS, limit, 6)[1], START_MS) == 1000
     assert spent_permille(state, end_ms(state)) == 0
 
 
@@ -322,8 +322,8 @@ def test_how_much_is_spent(algorithm):
 def test_states_keep_their_bytes(algorithm, body):
     """They are stored: a change needs an algorithm number of its own."""
     limit = Limit(algorithm, 9, 1000, 8 if algorithm in BUCKETS else 0, revision=7)
-    _, state = judge(None, START_MS, limit, 2)
-    _, state = judge(state, START_MS + 100, limit, 1)
+    _, state = evaluate(None, START_MS, limit, 2)
+    _, state = evaluate(state, START_MS + 100, limit, 1)
     numbers = f"{algorithm:02x}" + f"{7:016x}" + f"{9:016x}" + f"{1000:08x}" + f"{limit.burst:016x}"
     assert state.hex() == numbers + body
 

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.limiter.algorithms import judge
-from kvstore.limiter.allowance import Allowance, grant, life_ms, outstanding_limit
+from kvstore.limiter.algorithms import evaluate
+from kvstore.limiter.allowance import Allowance, allot, life_ms, outstanding_limit
 from kvstore.limiter.limit import Algorithm, Limit
 
 LOG = Limit(Algorithm.SLIDING_LOG, 100, 60_000)
@@ -29,30 +29,30 @@ def test_how_long_an_allowance_holds():
 )
 def test_where_every_check_is_exact(limit, prefetch):
     assert outstanding_limit(limit, prefetch) is None
-    assert grant(None, None, 5, limit, prefetch, 10) == (0, 0, None, None)
+    assert allot(None, None, 5, limit, prefetch, 10) == (0, 0, None, None)
 
 
 def test_processes_share_what_may_be_out():
     state = outstanding = None
     taken = []
     for _ in range(4):
-        granted, _, state, outstanding = grant(state, outstanding, 5, LOG, 0.1, 3)
+        granted, _, state, outstanding = allot(state, outstanding, 5, LOG, 0.1, 3)
         taken.append(granted)
     assert taken == [3, 2, 0, 0]
-    assert judge(state, 5, LOG)[0].remaining == 94
+    assert evaluate(state, 5, LOG)[0].remaining == 94
 
 
 def test_half_of_what_is_left_stays_for_others():
-    _, state = judge(None, 5, LOG, 96)
-    assert grant(state, None, 5, LOG, 0.1, 5).granted == 2
-    _, state = judge(None, 5, LOG, 99)
-    assert grant(state, None, 5, LOG, 0.1, 5).granted == 0
+    _, state = evaluate(None, 5, LOG, 96)
+    assert allot(state, None, 5, LOG, 0.1, 5).granted == 2
+    _, state = evaluate(None, 5, LOG, 99)
+    assert allot(state, None, 5, LOG, 0.1, 5).granted == 0
 
 
 def test_no_allowance_outlives_a_fixed_window():
     window = Limit(Algorithm.FIXED_WINDOW, 100, 60_000)
-    _, state = judge(None, 0, window)
-    assert grant(state, None, 59_700, window, 0.1, 2).life_ms == 300
+    _, state = evaluate(None, 0, window)
+    assert allot(state, None, 59_700, window, 0.1, 2).life_ms == 300
 
 
 def test_demand_decides_how_much_is_wanted():
@@ -116,11 +116,11 @@ def test_any_period_admits_at_most_the_limit_and_what_may_be_out(algorithm, pref
         if process.spend(1, lambda: now_ms):  # noqa: B023
             admitted.append(now_ms)
         else:
-            verdict, state = judge(state, now_ms, limit)
+            verdict, state = evaluate(state, now_ms, limit)
             if verdict.allowed:
                 admitted.append(now_ms)
         if process.is_low:
-            granted, life, state, outstanding = grant(state, outstanding, now_ms, limit, prefetch, wanted)
+            granted, life, state, outstanding = allot(state, outstanding, now_ms, limit, prefetch, wanted)
             if granted:
                 process.add(granted, life, now_ms, now_ms)
     most = limit.rate + limit.burst + int(limit.rate * prefetch)

@@ -231,4 +231,4 @@ def test_refuses_ops_that_could_not_be_carried_out(op: list[Any]) -> None:
 
 def test_a_state_is_what_the_algorithms_make(tablet: Tablet) -> None:
     tablet.run(charge("ann"))
-    assert states(tablet, "ann") == [algorithms.judge(None, tablet.clock_ms, LOG3)[1]]
+    assert states(tablet, "ann") == [algorithms.evaluate(None, tablet.clock_ms, LOG3)[1]]

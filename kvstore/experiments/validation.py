@@ -49,7 +49,7 @@ def _check_shares(definition: Definition, at: str) -> None:
         if variant.weight and not share:
             raise field_error(
                 f"{at}variants.{variant.name}",
-                f": nobody would get it, because its weight's part of the traffic is below {step}, the "
+                f": no user would get it, because its weight's part of the traffic is below {step}, the "
                 f"smallest share that {definition.hash} can give: {_remedy(definition)}",
             )
 

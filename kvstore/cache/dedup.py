@@ -11,40 +11,40 @@ from __future__ import annotations
 from enum import Enum
 from typing import Final
 
-STRETCH_BITS: Final = 32
+EPOCH_BITS: Final = 32
 """The low bits of an epoch number count the epochs within a term. The high bits are the term."""
 
 
-class Found(Enum):
+class PutStatus(Enum):
     NEW = "new"
     REPEATED = "repeated"
     TOO_OLD = "too old"
     """The leader cannot know whether an earlier copy was applied, by itself or by a previous leader."""
 
 
-class Repeats:
+class RecentPuts:
     """The recent puts of one shard, during one term of its leader."""
 
     def __init__(self, term: int, puts_max: int) -> None:
         """`puts_max` is the number of puts per epoch, so up to twice as many are remembered."""
         self.term = term
-        self.date = term << STRETCH_BITS
+        self.epoch = term << EPOCH_BITS
         self._puts_max = puts_max
-        self._first_date = self.date
+        self._first_epoch = self.epoch
         self._seen: set[tuple[bytes, int]] = set()
         self._seen_before: set[tuple[bytes, int]] = set()
         """The puts of the previous epoch."""
 
-    def note(self, session: bytes, sequence: int, since: int | None) -> Found:
+    def record(self, session: bytes, sequence: int, since: int | None) -> PutStatus:
         """Records a put that was first sent in the epoch `since`. None means that the put cannot be older
         than this term."""
-        if since is not None and not max(self._first_date, self.date - 1) <= since <= self.date:
-            return Found.TOO_OLD
+        if since is not None and not max(self._first_epoch, self.epoch - 1) <= since <= self.epoch:
+            return PutStatus.TOO_OLD
         identity = session, sequence
         if identity in self._seen or identity in self._seen_before:
-            return Found.REPEATED
+            return PutStatus.REPEATED
         if len(self._seen) >= self._puts_max:
             self._seen, self._seen_before = set(), self._seen
-            self.date += 1
+            self.epoch += 1
         self._seen.add(identity)
-        return Found.NEW
+        return PutStatus.NEW

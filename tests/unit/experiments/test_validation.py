@@ -10,7 +10,7 @@ import pytest
 from kvstore.errors import InvalidArgument
 from kvstore.experiments.document import parse_definition
 from kvstore.experiments.experiment import Experiment
-from kvstore.experiments.faults import validate_definition
+from kvstore.experiments.validation import validate_definition
 
 
 def checked(**fields):
@@ -24,8 +24,8 @@ def checked(**fields):
     [
         ({"traffic": "1%"}, "so 2% would take part instead of 1%: a traffic of 2% works"),
         ({"traffic": "20.5%"}, "instead of 20.5%: a traffic of 20% works"),
-        ({"variants": {"a": 995, "b": 5}}, "variants.b: nobody would get it"),
-        ({"hash": "fnv1a", "traffic": "0.01%"}, "variants.a: nobody would get it"),
+        ({"variants": {"a": 995, "b": 5}}, "variants.b: no user would get it"),
+        ({"hash": "fnv1a", "traffic": "0.01%"}, "variants.a: no user would get it"),
         ({"hash": "fnv1a", "variants": {"a": 1, "b": 10**6}}, "choose weights that are closer"),
     ],
 )
