@@ -15,7 +15,9 @@ from kvstore.reserved import RESERVED, prefix_end
 ADMIN: Final = "admin"
 SCOPED: Final = ("read", "write", "lock", "cache")
 """Kinds of grant that take a scope: a prefix of keys or of lock names, or the name of a cache."""
-PLAIN: Final = ("limit", "experiment", "gateway", "metrics", ADMIN)
+_READABLE_WITH: Final = {prefix: each.grant for prefix, each in RESERVED.items() if each.grant not in SCOPED}
+"""The reserved prefixes that a grant without a scope allows to read."""
+PLAIN: Final = (*dict.fromkeys(_READABLE_WITH.values()), "metrics", ADMIN)
 
 RESERVED_PREFIXES: Final = tuple(RESERVED)
 _ANSWERS: Final = b"_gateway/answers/"
@@ -75,9 +77,7 @@ class Rights:
             self._reserved_reads = (
                 *caches,
                 *(reserved + prefix for prefix in self._locks for reserved in (b"_locks/", b"_elections/")),
-                *(b"_limits/" for _ in scopes["limit"]),
-                *(b"_experiments/" for _ in scopes["experiment"]),
-                *(b"_gateway/" for _ in scopes["gateway"]),
+                *(prefix for prefix, kind in _READABLE_WITH.items() if scopes[kind]),
             )
             self._reserved_writes = (*caches, *(_ANSWERS for _ in scopes["gateway"]))
         self._documents = frozenset(b"_caches/%b" % name for name in scopes["cache"])
