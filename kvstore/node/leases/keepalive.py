@@ -12,13 +12,15 @@ those that would move the deadline by little are answered with what is logged.
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 from kvstore.errors import KvError, NotApplied, Unavailable
 from kvstore.node.replication.router import Router
 from kvstore.runtime.promises import Promise, gather, sleep, spawn
 from kvstore.runtime.protocols import Runtime
+from kvstore.runtime.scatter import Scatter
 from kvstore.store import commands
 from kvstore.store.format import keys
 from kvstore.store.kv.ops import PutOptions, attached, lease_of
@@ -46,15 +48,12 @@ class Renewed(NamedTuple):
     left_ms: int
 
 
-class _Part:
+class _Part(NamedTuple):
     """The ids of one keepalive request that live on one shard."""
 
-    __slots__ = ("deadline", "done", "ids")
-
-    def __init__(self, ids: list[bytes], deadline: float) -> None:
-        self.ids = ids
-        self.deadline = deadline
-        self.done: Promise[list[Renewed | KvError | None]] = Promise()
+    ids: list[bytes]
+    deadline: float
+    deliver: Callable[[list[Renewed | KvError | None]], None]
 
 
 class Leases:
@@ -117,21 +116,17 @@ class Leases:
 
     async def renew(self, lease_ids: Sequence[bytes], deadline: float) -> list[Renewed | KvError | None]:
         """For each lease how long it now lasts, None if there is none, or why that can't be told."""
-        places: dict[ShardId, list[int]] = {}
-        for index, lease_id in enumerate(lease_ids):
-            places.setdefault(self.home_of(lease_id), []).append(index)
-        parts = []
-        for shard, indexes in places.items():
-            part = _Part([lease_ids[index] for index in indexes], deadline)
+        found: Promise[list[Renewed | KvError | None]] = Promise()
+        scatter = Scatter([self.home_of(lease_id) for lease_id in lease_ids], found.resolve)
+
+        def enqueue(shard: ShardId, positions: list[int]) -> None:
             if not self._renewals:
                 self._runtime.call_soon(self._send_renewals)
-            self._renewals.setdefault(shard, []).append(part)
-            parts.append(part.done)
-        found: list[Renewed | KvError | None] = [None] * len(lease_ids)
-        for indexes, answers in zip(places.values(), await gather(parts), strict=True):
-            for index, answer in zip(indexes, answers, strict=True):
-                found[index] = answer
-        return found
+            ids, deliver = [lease_ids[each] for each in positions], partial(scatter.deliver, positions)
+            self._renewals.setdefault(shard, []).append(_Part(ids, deadline, deliver))
+
+        scatter.start(enqueue)
+        return await found
 
     def _send_renewals(self) -> None:
         renewals, self._renewals = self._renewals, {}
@@ -150,7 +145,7 @@ class Leases:
             except KvError as error:
                 known.update((lease_id, error) for lease_id in some if lease_id not in known)
         for part in parts:
-            part.done.resolve([known[lease_id] for lease_id in part.ids])
+            part.deliver([known[lease_id] for lease_id in part.ids])
 
     async def _renew_some(
         self,
