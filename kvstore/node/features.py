@@ -210,7 +210,7 @@ class Features:
     def __init__(self, supported: int = SUPPORTED) -> None:
         self.supported = supported
         self.release = __version__ if supported == SUPPORTED else LEVELS[supported].release
-        self.on_rise: Callable[[], None] = lambda: None
+        self.on_rise: list[Callable[[], None]] = []
         self.level = 0
         self._bar()
 
@@ -220,7 +220,8 @@ class Features:
         if self.level < level <= self.supported:
             self.level = level
             self._bar()
-            self.on_rise()
+            for listener in self.on_rise:
+                listener()
 
     def _bar(self) -> None:
         above = LEVELS[self.level + 1 :]

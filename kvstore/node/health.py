@@ -67,7 +67,7 @@ class Health:
             self._log_disk(),
             _warning("transactions", self._oldest_intents()),
             _warning("placement", node.steward.waits_for()),
-            _warning("certificates", node.certificates.warning()),
+            _warning("certificates", node.process.certificate_warning()),
             _warning("strangers", self._strangers()),
             running,
             log,

@@ -5,9 +5,10 @@ The counters of prometheus_client take a lock for each increment. These cells ar
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Generic, TypeVar
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Generic, TypeVar
 
+from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.metrics_core import Metric
 
@@ -57,12 +58,10 @@ class Family(Generic[Cell]):
         if self.kind == "histogram":
             return self._export_histogram()
         kind = CounterMetricFamily if self.kind == "counter" else GaugeMetricFamily
-        metric: Metric = kind(self.name.removesuffix("_total"), self.help, labels=self.label_names)
-        if self.kind == "gauge":
-            metric = GaugeMetricFamily(self.name, self.help, labels=self.label_names)
+        metric = kind(self.name, self.help, labels=self.label_names)
         for labels, cell in self.cells.items():
             assert isinstance(cell, Number)
-            metric.add_metric(labels, cell.value)  # type: ignore[attr-defined]
+            metric.add_metric(labels, cell.value)
         return metric
 
     def _export_histogram(self) -> Metric:
@@ -76,3 +75,45 @@ class Family(Generic[Cell]):
                 buckets.append((bound, running))
             metric.add_metric(labels, buckets, cell.total)
         return metric
+
+
+class Metrics:
+    """All metrics of a process. `counter`, `gauge` and `histogram` each add a family."""
+
+    def __init__(self) -> None:
+        self.families: list[Family[Any]] = []
+        self._fillers: list[Callable[[], None]] = []
+
+    def counter(self, name: str, help_text: str, labels: Sequence[str] = ()) -> Family[Number]:
+        return self._add(Family(name, help_text, labels, Number, "counter"))
+
+    def gauge(self, name: str, help_text: str, labels: Sequence[str] = ()) -> Family[Number]:
+        return self._add(Family(name, help_text, labels, Number, "gauge"))
+
+    def histogram(
+        self, name: str, help_text: str, bounds: Sequence[float], labels: Sequence[str] = ()
+    ) -> Family[Histogram]:
+        return self._add(Family(name, help_text, labels, lambda: Histogram(bounds), "histogram"))
+
+    def _add(self, family: Family[Cell]) -> Family[Cell]:
+        self.families.append(family)
+        if not family.label_names:
+            family.of()
+        return family
+
+    def on_scrape(self, fill: Callable[[], None]) -> None:
+        """Call `fill` before each export, to set gauges and to copy counters that are kept elsewhere."""
+        self._fillers.append(fill)
+
+    def collect(self) -> Iterable[Metric]:
+        """Implements the Collector protocol of prometheus_client."""
+        for fill in self._fillers:
+            fill()
+        return [family.export() for family in self.families]
+
+    def exposition(self) -> bytes:
+        """All families and the standard process metrics, in the Prometheus text format."""
+        registry = CollectorRegistry(auto_describe=False)
+        registry.register(self)
+        ProcessCollector(registry=registry)
+        return generate_latest(registry)

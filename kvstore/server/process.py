@@ -20,20 +20,20 @@ from kvstore.config import Config, config_hash, split_address
 from kvstore.errors import Fatal
 from kvstore.files import OsFiles
 from kvstore.http.server import HttpLimits, HttpServer, TlsPort
-from kvstore.node import certificates
 from kvstore.node.boot.identity import Removed
 from kvstore.node.disk.watchdog import watch_log
 from kvstore.node.features import Features
-from kvstore.node.node import Node
+from kvstore.node.node import Node, ProcessHooks
 from kvstore.node.peers.handshake import Addresses, Handshake
 from kvstore.node.peers.links import LinkSettings, LinkTls, PeerLinks
 from kvstore.node.telemetry.raft_trace import Observe, open_trace
-from kvstore.node.telemetry.scrape import scraper
 from kvstore.ports.http.dispatch import Api
 from kvstore.runtime.aio import AioRuntime
 from kvstore.runtime.allocator import keep_large_blocks, release_free_memory
 from kvstore.runtime.gc_pauses import GcPauses
 from kvstore.runtime.open_files import BACKLOG_MAX, Shares, files_advised, raise_limit, share
+from kvstore.server import certificates
+from kvstore.server.scrape import scraper
 from kvstore.service.admin import NodeView
 from kvstore.store.engine.interface import Engines
 from kvstore.store.engine.memory import MemoryEngines
@@ -86,20 +86,20 @@ class Server:
             LinkSettings(outbox_bytes_max=config.limits.peer_outbox_bytes_max),
             on_hello=lambda hello: self._node.on_hello(hello),
             on_link=lambda node, is_up: self._node.greet(node) if is_up else None,
+            on_fatal=self._on_fatal,
             seeds={NodeId(each.id): each.peer for each in config.nodes},
             tls=self._peer_tls(),
         )
-        self._links.on_fatal = self._on_fatal
         self._engines = self._make_engines()
         self._node = self._make_node()
-        self._node.certificates = self._certificates
-        self._node.trim.release_memory = release_free_memory
         node = self._node
         view = NodeView(node, self._links)
         api = Api(node.router, view, config, self._runtime, node.watches, node.access)
         limits = _http_limits(config, self._share_files())
         self._http = HttpServer(api.handle, limits, api.body_limit, api.refusal)
-        api.metrics.on_scrape(scraper(api.metrics, self._node, self._links, self._http, self._pauses))
+        api.metrics.on_scrape(
+            scraper(api.metrics, self._node, self._links, self._http, self._pauses, self._certificates)
+        )
 
     def _peer_tls(self) -> LinkTls | None:
         peer = self._certificates.peer
@@ -160,6 +160,15 @@ class Server:
         return shares
 
     def _make_node(self) -> Node:
+        hooks = ProcessHooks(
+            on_fatal=self._on_fatal,
+            on_member=self._on_member,
+            on_addresses=self._dial_all,
+            link_problem=self._links.problems.get,
+            certificate_warning=self._certificates.warning,
+            release_memory=release_free_memory,
+            observe=self._open_trace(),
+        )
         return Node(
             self._config,
             self._me,
@@ -169,8 +178,7 @@ class Server:
             self._data,
             self._engines,
             self._addresses,
-            self._on_fatal,
-            self._open_trace(),
+            hooks,
             self._features,
         )
 
@@ -194,9 +202,6 @@ class Server:
         loop.add_signal_handler(signal.SIGHUP, self._certificates.reload, self._runtime)
         await self._listen()
         self._handshake.cluster_id = self._node.boot.identity.cluster_id
-        self._node.on_member = self._on_member
-        self._node.on_addresses = self._dial_all
-        self._node.link_problem = self._links.problems.get
         self._dial_all()
         watch_log(self._log_busy_s, self._config.timeouts.disk_dead_s)
         self._node.start()

@@ -95,7 +95,7 @@ class Ambush:
     def watch(self, process: Process) -> None:
         """Look at what leaves a process life."""
         host, router = process.node.host, process.node.router
-        post, write, tell = host._post_raft, router.write, host.tell
+        post, write, tell = host._post_raft, router.write, host.send_control
 
         def watched(replica: Replica, messages: tuple[Message, ...], **more: Any) -> None:
             post(replica, messages, **more)
@@ -115,7 +115,7 @@ class Ambush:
                 if trap is not None and node != process.name:
                     self._go_off(trap, message.shard, process.name, node)
 
-        host.tell = told  # type: ignore[method-assign]
+        host.send_control = told  # type: ignore[method-assign]
         host._post_raft = watched  # type: ignore[method-assign]
         router.write = written  # type: ignore[method-assign]
 

@@ -24,7 +24,7 @@ from kvstore.node.disk.maintenance import MaintenanceSettings
 from kvstore.node.disk.trim import TrimSettings
 from kvstore.node.features import SUPPORTED, Features
 from kvstore.node.meta.joining import enter
-from kvstore.node.node import Node
+from kvstore.node.node import Node, ProcessHooks
 from kvstore.node.peers.handshake import Addresses
 from kvstore.node.repair import verdicts
 from kvstore.node.replication.replica import Replica
@@ -64,6 +64,16 @@ class Process:
         machine.files.on_datasync = lambda path: self.runtime.block("wal")
         self.failure: BaseException | None = None
         addresses = Addresses()
+        hooks = ProcessHooks(
+            on_fatal=self._on_fatal,
+            on_member=lambda: None,
+            on_addresses=self._look_again,
+            link_problem=lambda node: None,
+            certificate_warning=lambda: "",
+            release_memory=lambda: None,
+            observe=cluster.observe(name),
+        )
+        self._is_started = False
         self.node = Node(
             config,
             name,
@@ -73,8 +83,7 @@ class Process:
             DATA,
             machine.engines(),
             addresses,
-            self._on_fatal,
-            cluster.observe(name),
+            hooks,
             Features(machine.supported),
         )
         if cluster.maintenance is not None:
@@ -100,7 +109,6 @@ class Process:
             config_hash(config),
             addresses.announce(name, self.place, config.node(name).client),
         )
-        self.node.on_addresses = self._look_again
         # Nobody but nodes is on the simulated network.
         self.node.access.check_peers = lambda: None  # type: ignore[method-assign]
         view = NodeView(self.node, self.transport)
@@ -138,19 +146,20 @@ class Process:
         self.node.host.add = added  # type: ignore[method-assign]
 
     def _tell_roles(self) -> None:
-        host, world = self.node.host, self.cluster.world
-        on_role_change = host.on_role_change
+        hooks, world = self.node.host_hooks, self.cluster.world
+        on_role_change = hooks.on_role_change
 
         def tell(replica: Replica) -> None:
             role = "follows" if replica.led_term is None else "leads"
             world.note(f"{self.name} {role} shard {replica.shard} in term {replica.core.term}")
             on_role_change(replica)
 
-        host.on_role_change = tell
+        hooks.on_role_change = tell
 
     def start(self) -> None:
         self.cluster.world.note(f"{self.name} starts")
         self.cluster.network.listen(self.name, self._on_frame)
+        self._is_started = True
         self.node.start()
         for process in self.cluster.processes.values():
             if process is not self:
@@ -171,7 +180,7 @@ class Process:
 
     def _look_again(self) -> None:
         for name, process in self.cluster.processes.items():
-            if (self.name, name) in self.cluster.network.astray:
+            if self._is_started and (self.name, name) in self.cluster.network.astray:
                 self.dial(process)
 
     def _on_frame(self, source: NodeId, lane: Lane, frame: bytes) -> None:

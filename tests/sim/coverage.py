@@ -38,7 +38,7 @@ FAKES: dict[str, tuple[str, ...]] = {
         "kvstore.runtime.log_lines",
         "kvstore.runtime.open_files",
         "kvstore.server.probe",
-        "kvstore.node.telemetry.scrape",
+        "kvstore.server.scrape",
         "kvstore.server.process",
         "kvstore.node.disk.watchdog",
     ),
@@ -108,8 +108,8 @@ class States:
         self._watch_ends(process)
         process.node.trim.release_memory = lambda: self.counts.update(["trimmed"])
         router = process.node.router
-        host = process.node.host
-        serve_lease, forward, confirm_reads = router._serve_lease, router._forward, host.confirm_reads
+        hooks = process.node.host_hooks
+        serve_lease, forward, confirm_reads = router._serve_lease, router._forward, hooks.confirm_reads
 
         def serve(replica: Replica, call: Call) -> bool:
             is_served = serve_lease(replica, call)
@@ -126,7 +126,7 @@ class States:
 
         router._serve_lease = serve  # type: ignore[method-assign]
         router._forward = send  # type: ignore[method-assign]
-        host.confirm_reads = ask
+        hooks.confirm_reads = ask
 
     def _watch_ends(self, process: Process) -> None:
         quarantine, replicas = process.node.quarantine, process.node.host.replicas

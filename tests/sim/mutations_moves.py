@@ -51,7 +51,7 @@ def ended_without_proof() -> Iterator[None]:
     def at_once(self: endings.Endings, node: NodeId, shard: Any, asking: Any) -> None:
         replica = self._host.replicas.get(shard)
         if replica is not None and endings.is_left_out(replica.core.configuration, asking):
-            self._host.tell(node, peer.DestroyReplica(shard, asking))
+            self._host.send_control(node, peer.DestroyReplica(shard, asking))
 
     with patch.object(endings.Endings, "judge", at_once):
         yield

@@ -30,7 +30,7 @@ def ask_before_anybody_knows(story: MoveStory) -> None:
     leader = story.leader()
     assert leader is not None
     question = peer.MembershipQuestion(SHARD, old)
-    leader.node.host.on_message[peer.MembershipQuestion](story.victim, question)
+    leader.node.host.frames.handlers[peer.MembershipQuestion](story.victim, question)
     story.check_whole()
 
 
@@ -46,7 +46,7 @@ def ask_as_a_learner(story: MoveStory) -> None:
     learner, leader = story.hosted(story.target), story.leader()
     assert learner is not None
     assert leader is not None
-    leader.node.host.on_message[peer.MembershipQuestion](
+    leader.node.host.frames.handlers[peer.MembershipQuestion](
         story.target, peer.MembershipQuestion(SHARD, learner)
     )
     story.check_whole()
@@ -77,7 +77,7 @@ def repeat_an_order(story: MoveStory) -> None:
         story.wish(homes)
         story.until(story.is_over)
     order = peer.DestroyReplica(SHARD, ReplicaId(old))
-    story.process(story.victim).node.host.on_message[peer.DestroyReplica](story.target, order)
+    story.process(story.victim).node.host.frames.handlers[peer.DestroyReplica](story.target, order)
     story.check_whole()
 
 
@@ -101,7 +101,7 @@ def ended_without_another_entry() -> Iterator[None]:
         replica = self._host.replicas.get(shard)
         is_led = replica is not None and replica.led_term is not None
         if is_led and steps.is_left_out(replica.core.configuration, asking):
-            self._host.tell(node, peer.DestroyReplica(shard, asking))
+            self._host.send_control(node, peer.DestroyReplica(shard, asking))
 
     with patch.object(Endings, "judge", at_once):
         yield

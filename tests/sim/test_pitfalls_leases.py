@@ -86,7 +86,7 @@ def _arrive(script: Script, held: list[tuple[NodeId, NodeId, peer.ForwardWrite]]
     """What was held back arrives, late."""
     script.network.sift = None
     for source, target, message in held:
-        script.process(target).node.host.on_message[peer.ForwardWrite](source, message)
+        script.process(target).node.host.frames.handlers[peer.ForwardWrite](source, message)
     script.run(1.0)
 
 

@@ -282,7 +282,7 @@ def test_a_destroyed_replica_leaves_neither_log_nor_directory_behind(story: Stor
 def test_a_late_word_for_another_incarnation_destroys_nothing(story: Story) -> None:
     story.lose_replica()
     quarantine = story.process(N1).node.quarantine
-    on_message = story.process(N1).node.host.on_message
+    on_message = story.process(N1).node.host.frames.handlers
     for replica in (NEW, ReplicaId("n2/1"), ReplicaId("n1/9")):
         on_message[peer.DestroyReplica](N2, peer.DestroyReplica(SHARD, replica))
     story.run(1.0)

@@ -13,7 +13,7 @@ from kvstore.node.leases.ends import LeaseEnds
 from kvstore.node.leases.expiry import Expiry
 from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.node.replication.heartbeats import NodeHeartbeats
-from kvstore.node.replication.host import Host, HostSettings
+from kvstore.node.replication.host import Host, HostHooks, HostSettings
 from kvstore.node.replication.replica import Replica, ReplicaLimits
 from kvstore.node.replication.router import Router
 from kvstore.node.replication.shard_clocks import ShardClocks
@@ -35,6 +35,10 @@ from tests.support.sim_files import SimFiles
 N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
 SHARD = ShardId(0)
 FIRST = Incarnation(1)
+
+
+def ignore(*arguments: Any) -> None:
+    """Stands in for a hook that a test does not need."""
 
 
 class ListLog:
@@ -117,7 +121,17 @@ class HostedNode:
 
     def start(self) -> None:
         self._group.network.listen(self.name, self.host.on_frame)
-        self.host.start()
+        hooks = HostHooks(
+            send_heartbeats=self.heartbeats.send_all,
+            confirm_reads=self.router.read_indexes.ask,
+            on_leader_change=self.router.wake,
+            on_tick=ignore,
+            on_role_change=ignore,
+            on_halt=ignore,
+            on_snapshot_offer=ignore,
+            on_snapshots_wanted=ignore,
+        )
+        self.host.start(hooks)
         self._sweep()
 
     def _sweep(self) -> None:

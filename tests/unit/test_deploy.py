@@ -21,7 +21,7 @@ needs_promtool = pytest.mark.skipif(
 
 
 def test_alerts_name_only_metrics_and_labels_that_a_node_has() -> None:
-    families = {family.name: family for family in NodeMetrics()._families}
+    families = {family.name: family for family in NodeMetrics().families}
     document = yaml.safe_load((DEPLOY / "alerts.yaml").read_text())
     rules = [rule for group in document["groups"] for rule in group["rules"]]
     named = {name.removesuffix("_bucket") for rule in rules for name in re.findall(r"\bkv_\w+", rule["expr"])}

@@ -37,6 +37,7 @@ class Trim:
         wal: Wal,
         engines: Engines,
         reached: Callable[[], Collection[NodeId]],
+        release_memory: Callable[[], None],
     ) -> None:
         self._host = host
         self._maintenance = maintenance
@@ -48,7 +49,7 @@ class Trim:
         """Which step is due; None: there was no burst since the last one."""
         self._record_count = 0
         self.settings = TrimSettings()
-        self.release_memory: Callable[[], None] = lambda: None
+        self.release_memory = release_memory
         """Hands what the process has freed to the system. Runs in a thread."""
 
     def start(self) -> None:

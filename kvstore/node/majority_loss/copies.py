@@ -72,12 +72,14 @@ class Copies:
         self._next_id = 0
         self._under_way: dict[ShardId, list[Callable[[str], None]]] = {}
         """Whom to answer once a copy is taken."""
-        host.on_message |= {
-            peer.CopiesRequest: self._on_request,
-            peer.TakeCopy: self._on_take,
-            peer.CopiesReply: self._on_answer,
-            peer.CopyTaken: self._on_answer,
-        }
+        host.register(
+            {
+                peer.CopiesRequest: self._on_request,
+                peer.TakeCopy: self._on_take,
+                peer.CopiesReply: self._on_answer,
+                peer.CopyTaken: self._on_answer,
+            }
+        )
 
     # ---- asking ----------------------------------------------------------------------------------
 
@@ -100,7 +102,7 @@ class Copies:
         number = self._number(arrived)
         self._host.runtime.call_later(ANSWER_S, finish)
         for node in able:
-            self._host.tell(node, peer.CopiesRequest(number))
+            self._host.send_control(node, peer.CopiesRequest(number))
         return promise
 
     def take(
@@ -131,7 +133,7 @@ class Copies:
 
         number = self._number(arrived)
         timer = self._host.runtime.call_later(max(0.0, deadline - self._host.runtime.now()), give_up)
-        self._host.tell(node, peer.TakeCopy(number, shard, heir, revision))
+        self._host.send_control(node, peer.TakeCopy(number, shard, heir, revision))
         return promise
 
     def _number(self, arrived: Callable[[NodeId, peer.CopiesReply | peer.CopyTaken], None]) -> int:
@@ -153,7 +155,7 @@ class Copies:
             if replica.core.configuration.voters
         )
         if self._hosting.is_open:
-            self._host.tell(node, peer.CopiesReply(request.id, copies))
+            self._host.send_control(node, peer.CopiesReply(request.id, copies))
 
     def _copy(self, replica: Replica) -> peer.Copy:
         core, machine, now = replica.core, replica.machine, self._host.runtime.now()
@@ -176,7 +178,7 @@ class Copies:
         shard, heir = order.shard, order.heir
 
         def answer(error: str) -> None:
-            self._host.tell(node, peer.CopyTaken(order.id, error[:1000]))
+            self._host.send_control(node, peer.CopyTaken(order.id, error[:1000]))
 
         replica = self._host.replicas.get(shard)
         if replica is None:

@@ -42,8 +42,6 @@ class Upgrade:
         self._status = status
         self._records = records
         self._is_started = False
-        status.pledged = lambda: directory.identity.pledged
-        status.on_pledge = self._pledge
 
     def start(self, level: int) -> None:
         """This node is a member, of a cluster that was at `level` when it last knew."""
@@ -81,7 +79,7 @@ class Upgrade:
         self._check(await self._status.ask_all(), level)
         await self._check_keys(level, deadline)
         mine: Promise[None] = Promise()
-        self._pledge(level, lambda: mine.resolve(None))
+        self.pledge(level, lambda: mine.resolve(None))
         await mine
         while True:
             statuses = await self._status.ask_all(level)
@@ -124,7 +122,7 @@ class Upgrade:
                 keys=names,
             )
 
-    def _pledge(self, level: int, go_on: Callable[[], None]) -> None:
+    def pledge(self, level: int, go_on: Callable[[], None]) -> None:
         """Before it is a member a node only pledges what it is founded at (`agreement.py`)."""
         if not self._is_started or level > self._features.supported:
             go_on()

@@ -63,7 +63,7 @@ class Moves:
         self._pursuits: dict[tuple[ShardId, ReplicaId], Pursuit] = {}
         self._noticed: dict[tuple[ShardId, ReplicaId], float] = {}
         self._handed_over: dict[ShardId, float] = {}
-        host.on_message[peer.CreateRefused] = self._on_refused
+        host.register({peer.CreateRefused: self._on_refused})
 
     def start(self) -> None:
         self._look()
@@ -115,7 +115,7 @@ class Moves:
         progress = core.progress[learner]
         if progress.match == 0:
             # It has acknowledged nothing, so it may be created again if its node has lost it.
-            self._host.tell(node_of(learner), peer.CreateReplica(replica.shard, learner))
+            self._host.send_control(node_of(learner), peer.CreateReplica(replica.shard, learner))
         before = self._pursuits.get((replica.shard, learner))
         is_known = before is not None and before.term == core.term
         is_heard = progress.silent_ticks * self._host.settings.tick_s < HEARD_S

@@ -43,7 +43,7 @@ class Endings:
         self._asked = 0
         self._proving: set[ShardId] = set()
         """Shards with such an entry under way. Other questions are dropped meanwhile, and come again."""
-        host.on_message[peer.MembershipQuestion] = self._on_question
+        host.register({peer.MembershipQuestion: self._on_question})
 
     def start(self) -> None:
         self._ask()
@@ -56,7 +56,7 @@ class Endings:
             for replica in self._host.replicas.values():
                 if replica.is_left_out or not replica.core.hears_leader:
                     for node in self._who_may_know(replica):
-                        self._host.tell(node, peer.MembershipQuestion(replica.shard, replica.me))
+                        self._host.send_control(node, peer.MembershipQuestion(replica.shard, replica.me))
         self._host.runtime.call_later(ASK_S, self._ask)
 
     def _who_may_know(self, replica: Replica) -> Sequence[NodeId]:
@@ -83,7 +83,7 @@ class Endings:
             self._proving.discard(shard)
             if error is None and replica.core.configuration == configuration:
                 log.info("shard=%d replica=%s is no member any more: it may go", shard, asking)
-                self._host.tell(node, peer.DestroyReplica(shard, asking))
+                self._host.send_control(node, peer.DestroyReplica(shard, asking))
 
         self._proving.add(shard)
         deadline = self._host.runtime.now() + PROOF_S

@@ -32,7 +32,8 @@ OPEN_AGAIN_S: Final = 1.0
 
 class Hosting:
     """`open_replica` opens and hosts a replica whose creation is durable, or raises Fatal; `end_copies`
-    ends the transfer of snapshots, to or from an earlier incarnation."""
+    ends the transfer of snapshots, to or from an earlier incarnation. `on_end(shard, leader)` is called when
+    a replica has left this node."""
 
     def __init__(
         self,
@@ -41,22 +42,21 @@ class Hosting:
         quarantine: Quarantine,
         open_replica: Callable[[ShardId, Incarnation, RecoveredReplica], None],
         end_copies: Callable[[ShardId], None],
+        on_end: Callable[[ShardId, NodeId], None],
     ) -> None:
         self._host = host
         self._tablets = tablets
         self._quarantine = quarantine
         self._open_replica = open_replica
         self._end_copies = end_copies
+        self._on_end = on_end
         self._creating: set[ShardId] = set()
         """Shards with a replica that is being created. A later incarnation has to wait until it has gone."""
         self._ending: dict[Key, Replica | None] = {}
         """Replicas whose tombstone is being written, with what this process had opened of them."""
         self.is_open = False
         """Whether the log has been read. Before that nothing may be created or destroyed."""
-        self.on_end: Callable[[ShardId, NodeId], None] = lambda shard, leader: None
-        """Called when a replica has left this node, with the node that leads its shard."""
-        host.on_message[peer.CreateReplica] = self._on_create
-        host.on_message[peer.DestroyReplica] = self._on_destroy
+        host.register({peer.CreateReplica: self._on_create, peer.DestroyReplica: self._on_destroy})
 
     def ending(self) -> Iterator[Replica]:
         """Replicas that are still open here but out of service."""
@@ -71,10 +71,10 @@ class Hosting:
         hosted = self._host.replicas.get(shard)
         if hosted is not None and hosted.incarnation < incarnation:
             log.info("shard=%d replica=%s lives here: %s is refused", shard, hosted.me, message.replica)
-            self._host.tell(node, peer.CreateRefused(shard, message.replica))
+            self._host.send_control(node, peer.CreateRefused(shard, message.replica))
             if self._host.features.may_move:
                 # The leader that sends a successor knows whether the present replica is still a member.
-                self._host.tell(node, peer.MembershipQuestion(shard, hosted.me))
+                self._host.send_control(node, peer.MembershipQuestion(shard, hosted.me))
         elif incarnation > self._quarantine.newest(shard) and shard not in self._creating:
             self._create(shard, incarnation)
 
@@ -143,7 +143,7 @@ class Hosting:
         else:
             return
         self._host.write_down([ShardDestroyed(*key)], then=lambda: self._destroyed(key))
-        self.on_end(message.shard, node)
+        self._on_end(message.shard, node)
 
     def _destroyed(self, key: Key) -> None:
         shard, incarnation = key

@@ -33,11 +33,13 @@ class Rebuilds:
         self._endings = endings
         self._asked: dict[int, tuple[Promise[ReplicaId], Timer]] = {}
         self._next_id = 0
-        host.on_message |= {
-            peer.RebuildRequest: self._on_request,
-            peer.RebuildReply: self._on_reply,
-            peer.QuarantineNotice: self.on_notice,
-        }
+        host.register(
+            {
+                peer.RebuildRequest: self._on_request,
+                peer.RebuildReply: self._on_reply,
+                peer.QuarantineNotice: self.on_notice,
+            }
+        )
 
     def ask(self, leader: NodeId, shard: ShardId, lost: ReplicaId) -> Promise[ReplicaId]:
         """Have the shard's leader replace `lost`; the new incarnation, which may not be committed yet.

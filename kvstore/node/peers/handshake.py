@@ -91,7 +91,7 @@ class Handshake:
         config_hash: bytes,
         addresses: Addresses,
         is_known: Callable[[NodeId], bool],
-        is_removed: Callable[[NodeId], bool] = lambda node: False,
+        is_removed: Callable[[NodeId], bool],
         features: Features | None = None,
         speaks_tls: bool = False,
     ) -> None:

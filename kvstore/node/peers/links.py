@@ -30,9 +30,9 @@ from typing import Any, NamedTuple
 import aiohttp
 import msgspec
 from aiohttp import web
+from aiohttp.http import HttpProcessingError
 
 from kvstore.errors import Fatal
-from kvstore.http.parser import HttpProcessingError
 from kvstore.node.peers.callers import Caller, Callers, runs_twice
 from kvstore.node.peers.handshake import Handshake
 from kvstore.runtime.aio import boottime
@@ -192,8 +192,9 @@ class PeerLinks:
         rng: Random,
         settings: LinkSettings | None = None,
         *,
-        on_hello: Callable[[Hello], None] = lambda hello: None,
-        on_link: Callable[[NodeId, bool], None] = lambda node, is_up: None,
+        on_hello: Callable[[Hello], None],
+        on_link: Callable[[NodeId, bool], None],
+        on_fatal: Callable[[Fatal], None],
         seeds: Mapping[NodeId, str] | None = None,
         tls: LinkTls | None = None,
     ) -> None:
@@ -218,7 +219,7 @@ class PeerLinks:
         self._complaints: dict[tuple[NodeId, str], float] = {}
         self.problems: dict[NodeId, str] = {}
         """Why there is no link to a node."""
-        self.on_fatal: Callable[[Fatal], None] = lambda error: None
+        self._on_fatal = on_fatal
         """Called when a peer keeps hearing another process of this node: this one must stop."""
 
     # ---- Transport -------------------------------------------------------------------------------
@@ -398,7 +399,7 @@ class PeerLinks:
         now = boottime()
         if now - self._second_since.setdefault(node, now) > 2 * self._settings.silence_s:
             advice = "Run only the original: a copy of its data directory lacks what it has acknowledged"
-            self.on_fatal(Fatal(f"refused by node {node}: {answer.reason}. {advice}"))
+            self._on_fatal(Fatal(f"refused by node {node}: {answer.reason}. {advice}"))
 
     async def _connect(self, address: str) -> aiohttp.ClientWebSocketResponse:
         """By TLS where this node has it; plain only if the other side has none and that is allowed."""

@@ -38,7 +38,6 @@ class Quarantine:
         """Every incarnation on disk that is not hosted."""
         self._newest: dict[ShardId, Incarnation] = {}
         """Highest incarnation this node has ever known of each shard, destroyed ones included."""
-        host.on_halt = self._on_halt
 
     def start(self) -> None:
         self._notice()
@@ -68,7 +67,7 @@ class Quarantine:
         log.critical("shard=%d replica=%s is quarantined: %s", shard, me, reason)
         self._keep((shard, incarnation), Copy(reason, is_marked=True, halted=None))
 
-    def _on_halt(self, replica: Replica, reason: str, is_lost: bool) -> None:
+    def on_halt(self, replica: Replica, reason: str, is_lost: bool) -> None:
         """It is out of service. Unless it is lost, a restart may find it fit: it has no mark yet."""
         key = (replica.shard, replica.incarnation)
         if is_lost:
@@ -98,7 +97,7 @@ class Quarantine:
         for shard, incarnation in sorted(self.copies):
             notice = peer.QuarantineNotice(shard, replica_id(me, incarnation))
             for node in (me, *self._host.peers):
-                self._host.tell(node, notice)
+                self._host.send_control(node, notice)
         self._host.runtime.call_later(NOTICE_S, self._notice)
 
     # ---- the end ---------------------------------------------------------------------------------

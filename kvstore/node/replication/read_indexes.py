@@ -59,9 +59,7 @@ class ReadIndexes:
         self._is_deceived = is_deceived
         self._asks: dict[int, Ask] = {}
         self._next_id = host.runtime.rng.getrandbits(48)
-        host.confirm_reads = self.ask
-        host.on_message[IndexRequest] = self._on_request
-        host.on_message[IndexReply] = self._on_reply
+        host.register({IndexRequest: self._on_request, IndexReply: self._on_reply})
 
     def ask(self, replica: Replica) -> None:
         """Ask once for all new reads at this replica, unless an earlier request is still under way."""

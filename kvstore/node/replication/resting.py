@@ -10,18 +10,25 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from kvstore.node.replication.replica import Replica
+from kvstore.node.replication.ticks import Ticks
 from kvstore.types import ShardId
 
 
 class Resting:
     """Of `replicas`, those in `awake` get the ticks."""
 
-    def __init__(self, replicas: Mapping[ShardId, Replica], now: Callable[[], float]) -> None:
+    def __init__(self, replicas: Mapping[ShardId, Replica], ticks: Ticks, now: Callable[[], float]) -> None:
         self._replicas = replicas
+        self._ticks = ticks
         self._now = now
         self.awake: dict[ShardId, Replica] = {}
-        self.tick_count = 0
         self._next_look = 0
+
+    def add(self, replica: Replica) -> None:
+        self.awake[replica.shard] = replica
+
+    def remove(self, replica: Replica) -> None:
+        self.awake.pop(replica.shard, None)
 
     def wake(self, replica: Replica) -> None:
         """Call it before the replica is given a message or a call."""
@@ -31,22 +38,21 @@ class Resting:
         self.awake[replica.shard] = replica
         replica.run_clock(self._now())
         if not replica.core.is_leader:
-            for _ in range(self.tick_count - since):
+            for _ in range(self._ticks.count - since):
                 replica.core.tick()
 
     def hear_leader(self, replica: Replica) -> None:
         """The core has just heard of its leader, so the ticks that it has missed until now do not count."""
         if replica.rests_since is not None:
-            replica.rests_since = self.tick_count
+            replica.rests_since = self._ticks.count
 
     def after_tick(self) -> None:
         """The replicas that are awake have had their tick."""
-        self.tick_count += 1
-        if self.tick_count < self._next_look:
+        if self._ticks.count < self._next_look:
             return
         for replica in self._replicas.values():
             self.wake(replica)
-            self._next_look = self.tick_count + replica.core.settings.rest_ticks
+            self._next_look = self._ticks.count + replica.core.settings.rest_ticks
             if replica.is_idle and replica.core.rest():
-                replica.rests_since = self.tick_count
+                replica.rests_since = self._ticks.count
                 del self.awake[replica.shard]

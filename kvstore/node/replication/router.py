@@ -52,6 +52,10 @@ WAIT_SLICE_S = 5.0
 """A waiting read waits at most so long at another node before it is sent there again."""
 WAIT_SLACK_S = 1.0
 
+LARGE_REPLY_BYTES = 64 << 10
+"""A reply of this size gains nothing by sharing a frame. It goes straight to the link, whose queue is
+bounded, unlike the outbox."""
+
 DOUBT_S = 1.0
 """Silence after which a node is no longer taken for the leader that it was heard to be."""
 
@@ -109,7 +113,7 @@ class Router:
         self._parked: dict[ShardId, list[Call]] = {}
         self._forwards: dict[int, Forward] = {}
         self._waves = Waves(host, self.dispatch)
-        self._read_indexes = ReadIndexes(host, transport, self._doubt, self._is_deceived)
+        self.read_indexes = ReadIndexes(host, transport, self._doubt, self._is_deceived)
         self._seen: OrderedDict[tuple[NodeId, int], None] = OrderedDict()
         """In the order of arrival. The first key of a plain dict is slow to find where many were deleted."""
         self._waits: dict[Call, None] = {}
@@ -120,11 +124,14 @@ class Router:
         """The disk is nearly full: writes that grow are refused here."""
         self._shortcuts: dict[int, Shortcut] = {}
         """For forwarded commands, by the code of their first op."""
-        host.on_leader_change = self.wake
-        host.on_message[peer.ForwardWrite] = self._on_forward_write
-        host.on_message[peer.ForwardRead] = self._on_forward_read
-        host.on_message[peer.ForwardWait] = self._on_forward_wait
-        host.on_message[peer.ForwardReply] = self._on_forward_reply
+        host.register(
+            {
+                peer.ForwardWrite: self._on_forward_write,
+                peer.ForwardRead: self._on_forward_read,
+                peer.ForwardWait: self._on_forward_wait,
+                peer.ForwardReply: self._on_forward_reply,
+            }
+        )
 
     def add_shortcut(self, op_code: int, shortcut: Shortcut) -> None:
         """Try `shortcut` on commands that other nodes forward and that begin with this op."""
@@ -139,7 +146,7 @@ class Router:
                 deadline = self._now() + message.timeout_ms / 1000
                 handler(message, deadline, self._replier(node, message.id, _read_content))
 
-        self._host.on_message[kind] = on_message
+        self._host.register({kind: on_message})
 
     # ---- the API's side --------------------------------------------------------------------------
 
@@ -536,7 +543,10 @@ class Router:
                 reply = peer.ForwardReply(number, error.code, fields, b"")
             else:
                 raise error
-            self._host.reply(node, reply)
+            if len(reply.payload) < LARGE_REPLY_BYTES or self._host.is_stopped:
+                self._host.post(node, Lane.APPEND, reply)
+            else:
+                self._host.frames.send(node, Lane.APPEND, [reply])
 
         return done
 
@@ -602,7 +612,7 @@ class Router:
             for call in calls:
                 self._expire_or(call, now, self.dispatch)
         self._sweep_forwards(now)
-        self._read_indexes.sweep(now)
+        self.read_indexes.sweep(now)
         for replica in list(self._host.resting.awake.values()):
             if not replica.reads.new or replica.led_term is not None:
                 continue

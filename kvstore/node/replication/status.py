@@ -42,30 +42,37 @@ def newest_leaders(statuses: Mapping[NodeId, StatusReply]) -> dict[ShardId, LedS
 
 
 class Status:
-    """Answers for this node and asks the others."""
+    """Reports this node's status and collects that of its peers.
+
+    `on_leader(shard, node)` is called for every leader that `ask_all` finds. `on_pledge(level, go_on)` must
+    raise the minimum feature level of the data directory and then call `go_on`. The other functions supply
+    fields of `StatusReply`."""
 
     def __init__(
         self,
         host: Host,
         transport: Transport,
+        *,
         is_hosting: Callable[[], bool],
-        troubles: Callable[[], tuple[tuple[str, str], ...]] = tuple,
+        troubles: Callable[[], tuple[tuple[str, str], ...]],
+        pledged: Callable[[], int],
+        fetches: Callable[[], tuple[SnapshotFetch, ...]],
+        reached: Callable[[], tuple[NodeId, ...]],
+        on_leader: Callable[[ShardId, NodeId], None],
+        on_pledge: Callable[[int, Callable[[], None]], None],
     ) -> None:
         self._host = host
+        self._transport = transport
         self._is_hosting = is_hosting
         self._troubles = troubles
-        self._transport = transport
+        self._pledged = pledged
+        self._fetches = fetches
+        self.reached = reached
+        self._on_leader = on_leader
+        self._on_pledge = on_pledge
         self._asked: dict[int, Callable[[NodeId, StatusReply], None]] = {}
         self._next_id = 0
-        self.pledged: Callable[[], int] = lambda: 0
-        self.fetches: Callable[[], tuple[SnapshotFetch, ...]] = tuple
-        self.reached: Callable[[], tuple[NodeId, ...]] = tuple
-        self.on_leader: Callable[[ShardId, NodeId], None] = lambda shard, node: None
-        """Is told who leads, whenever all have been asked."""
-        self.on_pledge: Callable[[int, Callable[[], None]], None] = lambda level, go_on: go_on()
-        """Asked to pledge a feature level (`upgrade.py`), before the answer leaves."""
-        host.on_message[StatusRequest] = self._on_request
-        host.on_message[StatusReply] = self._on_reply
+        host.register({StatusRequest: self._on_request, StatusReply: self._on_reply})
 
     def mine(self, number: int = 0) -> StatusReply:
         led = [led_shard(each) for each in self._host.replicas.values() if each.led_term is not None]
@@ -77,10 +84,10 @@ class Status:
             hosted if self._is_hosting() else None,
             self._host.features.level,
             self._host.features.supported,
-            self.pledged(),
+            self._pledged(),
             self._host.features.release,
             self._troubles(),
-            self.fetches(),
+            self._fetches(),
             self.reached(),
         )
 
@@ -96,7 +103,7 @@ class Status:
         def finish() -> None:
             if self._asked.pop(number, None) is not None:
                 for shard, led in newest_leaders(answers).items():
-                    self.on_leader(shard, node_of(led.leader))
+                    self._on_leader(shard, node_of(led.leader))
                 promise.resolve(answers)
 
         timer: Timer = self._host.runtime.call_later(ASK_S, finish)
@@ -120,8 +127,8 @@ class Status:
         def answer() -> None:
             self._host.post(node, Lane.CONTROL, self.mine(request.id))
 
-        if request.pledge > self.pledged():
-            self.on_pledge(request.pledge, answer)
+        if request.pledge > self._pledged():
+            self._on_pledge(request.pledge, answer)
         else:
             answer()
 

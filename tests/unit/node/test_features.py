@@ -48,7 +48,7 @@ def test_everything_of_this_release_may_be_used_at_its_own_level() -> None:
 def test_the_level_rises_to_what_the_release_supports_and_never_falls() -> None:
     told = []
     mine = Features(1)
-    mine.on_rise = lambda: told.append(mine.level)
+    mine.on_rise.append(lambda: told.append(mine.level))
     for level in (0, 2, 1, 0, 1):
         mine.rise(level)
     assert (mine.level, told) == (1, [1])

@@ -233,7 +233,9 @@ class TestOrders:
     def test_a_transfer_to_no_voter_or_at_no_leader_does_nothing(self, script: Script) -> None:
         node = script.process(N1).node
         node.ask_transfer(SHARD, NodeId("n9"))
-        script.process(N2).node.host.on_message[peer.TransferRequest](N1, peer.TransferRequest(0, SHARD, N2))
+        script.process(N2).node.host.frames.handlers[peer.TransferRequest](
+            N1, peer.TransferRequest(0, SHARD, N2)
+        )
         script.run(0.5)
         assert script.leader() == N1
         assert script.replica(N1).core.transfer_target is None
@@ -256,7 +258,7 @@ class TestOrders:
         assert progress.match > 0
         script.part(N1, N3)
         host = script.process(N1).node.host
-        host.on_message[peer.QuarantineNotice](N3, peer.QuarantineNotice(SHARD, ReplicaId("n3/1")))
+        host.frames.handlers[peer.QuarantineNotice](N3, peer.QuarantineNotice(SHARD, ReplicaId("n3/1")))
         assert progress.match == 0
         script.mend()
         script.run(1.0)
@@ -266,7 +268,7 @@ class TestOrders:
         script.run(0.5)
         progress = script.replica(N1).core.progress[ReplicaId("n3/1")]
         host = script.process(N1).node.host
-        host.on_message[peer.QuarantineNotice](N2, peer.QuarantineNotice(SHARD, ReplicaId("n3/1")))
+        host.frames.handlers[peer.QuarantineNotice](N2, peer.QuarantineNotice(SHARD, ReplicaId("n3/1")))
         assert progress.match > 0
 
 
@@ -274,7 +276,7 @@ class TestAddresses:
     def test_a_changed_address_is_learnt_kept_and_passed_on(self, script: Script) -> None:
         moved = peer.NodeAddress(N3, 9, "10.9.9.9:1", "10.9.9.9:2")
         changes: list[str] = []
-        script.process(N1).node.on_addresses = lambda: changes.append("n1")
+        script.process(N1).node.process.on_addresses = lambda: changes.append("n1")
         script.process(N1).node.learn_addresses((moved,))
         script.run(0.1)
         assert changes == ["n1"]
@@ -289,7 +291,7 @@ class TestAddresses:
         node = script.process(N1).node
         known = node.address_of(N3)
         assert known is not None
-        node.on_addresses = lambda: pytest.fail("nothing is new")
+        node.process.on_addresses = lambda: pytest.fail("nothing is new")
         node.learn_addresses((known,))
 
     def test_addresses_that_cannot_be_saved_are_still_used(self, script: Script) -> None:

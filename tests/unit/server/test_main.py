@@ -116,7 +116,7 @@ def test_it_refuses_to_run_without_assertions(config: Path) -> None:
 
 FULL_FOR_A_WHILE = """
 import logging, os, sys
-from kvstore.node import main as command, server
+from kvstore.server import main as command, server
 
 def run(config, me, data):
     log = logging.getLogger("kvstore.node")

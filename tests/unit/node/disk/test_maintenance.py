@@ -12,7 +12,7 @@ from kvstore.node.disk.maintenance import Maintenance, MaintenanceSettings
 from kvstore.node.replication.replica import Replica
 from kvstore.store import commands
 from kvstore.types import Incarnation, LogIndex, ShardId
-from tests.support.host_group import N1, SHARD, HostedNode, HostGroup
+from tests.support.host_group import N1, SHARD, HostedNode, HostGroup, ignore
 
 FIRST = Incarnation(1)
 
@@ -31,7 +31,11 @@ class Kept:
             self.node.files,
             "/data",
             MaintenanceSettings(**settings),
-            self.read_only.append,
+            on_read_only=self.read_only.append,
+            pins=dict,
+            on_long_pin=ignore,
+            halted=tuple,
+            are_buffers_filling=bool,
         )
 
     @property

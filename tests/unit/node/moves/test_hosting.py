@@ -75,6 +75,7 @@ class PaperHost:
         self.damaged: dict[ShardId, str] = {}
         self.damaged_replicas: dict[ShardId, ReplicaId] = {}
         self.on_message: dict[type, Any] = {}
+        self.register = self.on_message.update
         self.told: list[tuple[NodeId, Any]] = []
         self.features = Features()
         self.features.rise(1)
@@ -82,7 +83,7 @@ class PaperHost:
     def remove(self, replica: PaperReplica) -> None:
         del self.replicas[replica.shard]
 
-    def tell(self, node: NodeId, message: Any) -> None:
+    def send_control(self, node: NodeId, message: Any) -> None:
         self.told.append((node, message))
 
     def hear(self, message: Any) -> None:
@@ -101,10 +102,16 @@ class Keep:
         self.obstacles: list[Fatal] = []
         host: Any = self.host
         self.quarantine = Quarantine(host)
-        self.hosting = Hosting(host, self.tablets, self.quarantine, self._open, self.forgotten.append)
-        self.hosting.is_open = True
         self.left: list[tuple[ShardId, NodeId]] = []
-        self.hosting.on_end = lambda shard, leader: self.left.append((shard, leader))
+        self.hosting = Hosting(
+            host,
+            self.tablets,
+            self.quarantine,
+            self._open,
+            self.forgotten.append,
+            lambda *end: self.left.append(end),
+        )
+        self.hosting.is_open = True
 
     def _open(self, shard: ShardId, incarnation: Incarnation, replica: RecoveredReplica) -> None:
         assert replica.created is not None
@@ -188,7 +195,7 @@ def test_a_healthy_replica_is_not_pushed_out(keep: Keep) -> None:
 
 def test_a_halted_replica_gets_its_mark_with_the_creation_of_its_successor(keep: Keep) -> None:
     halted: Any = PaperReplica(1)
-    keep.host.on_halt(halted, "apply failed", False)  # type: ignore[attr-defined]
+    keep.quarantine.on_halt(halted, "apply failed", False)
     assert keep.kinds() == [], "a restart may find it whole"
     assert keep.host.damaged_replicas == {SHARD: OLD}
     assert keep.quarantine.halted() == [halted]
@@ -202,7 +209,7 @@ def test_a_halted_replica_gets_its_mark_with_the_creation_of_its_successor(keep:
 
 def test_a_replica_that_forgot_what_it_had_acknowledged_is_marked_at_once(keep: Keep) -> None:
     halted: Any = PaperReplica(1)
-    keep.host.on_halt(halted, "contradicted", True)  # type: ignore[attr-defined]
+    keep.quarantine.on_halt(halted, "contradicted", True)
     assert keep.kinds() == [Quarantined]
     keep.host.hear(peer.CreateReplica(SHARD, NEW))
     assert keep.kinds() == [Quarantined, ShardCreated]

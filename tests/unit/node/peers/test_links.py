@@ -34,7 +34,13 @@ class Node:
         self.addresses.announce(node, "127.0.0.1:0", "127.0.0.1:1")
         self.known: set[NodeId] = {N1, N2, N3}
         self.handshake = Handshake(
-            cluster, node, epoch, b"hash", self.addresses, is_known=lambda other: other in self.known
+            cluster,
+            node,
+            epoch,
+            b"hash",
+            self.addresses,
+            is_known=lambda other: other in self.known,
+            is_removed=lambda other: False,
         )
         self.frames: list[tuple[NodeId, Lane, bytes]] = []
         self.hellos: list[Hello] = []
@@ -48,8 +54,8 @@ class Node:
             settings,
             on_hello=self.hellos.append,
             on_link=lambda *change: self.changes.append(change),
+            on_fatal=self.failures.append,
         )
-        self.links.on_fatal = self.failures.append
         self.port = 0
 
     async def listen(self, port: int = 0) -> None:

@@ -10,7 +10,7 @@ import msgpack
 import pytest
 
 from kvstore.errors import Corrupt, DiskFull, Fatal, NoLeader, OutcomeUnknown, Unsupported, WalPoisoned
-from kvstore.node.replication import host as host_module
+from kvstore.node.replication import frames
 from kvstore.node.replication.host import HostSettings
 from kvstore.node.replication.replica import Replica, ReplicaLimits
 from kvstore.raft import Core
@@ -346,14 +346,14 @@ class TestFrames:
     ) -> None:
         monkeypatch.setattr(peer, "FRAME_BYTES_MAX", 3000)
         arrived: list[int] = []
-        group[N1].host.on_message[peer.ForwardWrite] = lambda node, message: arrived.append(message.id)
+        group[N1].host.frames.handlers[peer.ForwardWrite] = lambda node, message: arrived.append(message.id)
         for number in range(12):
             group[N2].host.post(N1, Lane.APPEND, peer.ForwardWrite(number, SHARD, bytes(800), False, 1))
         group.run(0.1)
         assert arrived == list(range(12))
 
     def test_a_single_message_that_no_frame_holds_is_dropped(self) -> None:
-        assert host_module._halves([peer.ForwardWrite(1, SHARD, b"", False, 1)]) == []
+        assert frames._halves([peer.ForwardWrite(1, SHARD, b"", False, 1)]) == []
 
 
 class TestFailures:
@@ -382,7 +382,7 @@ class TestFailures:
         group = HostGroup(shards=2)
         node = group.lead(N1, 0, 1)
         halted: list[tuple[Replica, str]] = []
-        node.host.on_halt = lambda replica, reason, *more: halted.append((replica, reason))
+        node.host.hooks.on_halt = lambda replica, reason, *more: halted.append((replica, reason))
         broken = node.replica(0)
 
         def fail(entries: Sequence[Entry], *, is_asked: bool) -> Any:
@@ -524,12 +524,12 @@ class TestLeases:
 class TestTime:
     def test_ticks_missed_in_a_stall_are_dropped(self, group: HostGroup) -> None:
         node = group[N2]
-        before = node.host.resting.tick_count
+        before = node.host.ticks.count
         node.runtime.paused_until = group.world.now + 3.0
         group.run(3.0)
         node.runtime.paused_until = 0.0
         group.run(1.0)
-        assert 18 <= node.host.resting.tick_count - before <= 23
+        assert 18 <= node.host.ticks.count - before <= 23
 
     def test_pitfall_22_a_disk_that_never_answers_ends_the_process(self) -> None:
         group = HostGroup(settings=HostSettings(disk_dead_s=5.0))
@@ -593,16 +593,18 @@ class TestTime:
 def test_what_a_node_tells_itself_needs_no_network(group: HostGroup) -> None:
     heard: list[Any] = []
     host = group[N1].host
-    host.on_message[peer.QuarantineNotice] = lambda node, message: heard.append((node, message))
+    host.frames.handlers[peer.QuarantineNotice] = lambda node, message: heard.append((node, message))
     notice = peer.QuarantineNotice(SHARD, ReplicaId("n1/1"))
-    host.tell(N1, notice)
+    host.send_control(N1, notice)
     assert heard == [(N1, notice)]
 
 
 def test_roles_are_told_once_per_change(group: HostGroup) -> None:
     changes: list[tuple[NodeId, Term | None]] = []
     for name in (N1, N2):
-        group[name].host.on_role_change = lambda replica, name=name: changes.append((name, replica.led_term))  # type: ignore[misc]
+        group[name].host.hooks.on_role_change = lambda replica, name=name: changes.append(
+            (name, replica.led_term)
+        )  # type: ignore[misc]
     term = group[N1].replica().core.term
     group.lead(N2)
     assert changes == [(N1, None), (N2, Term(term + 1))]
@@ -619,3 +621,8 @@ def test_a_core_that_was_replaced_hears_nothing_of_its_syncs(group: HostGroup) -
     assert replica.core.synced == synced
     assert isinstance(replica.core, Core)
     assert isinstance(replica.machine, Machine)
+
+
+def test_a_message_gets_only_one_handler(group: HostGroup) -> None:
+    with pytest.raises(AssertionError, match="already have a handler"):
+        group[N1].host.register({peer.ForwardWrite: lambda node, message: None})

@@ -21,7 +21,7 @@ def quiet_group(nodes: int = 3, shards: int = 1) -> HostGroup:
 def test_the_reads_of_all_shards_share_one_exchange_and_wake_no_shard(node, frames) -> None:
     group = quiet_group(shards=8)
     for each in group.nodes.values():
-        each.host.send_heartbeats = lambda: None
+        each.host.hooks.send_heartbeats = lambda: None
     group.run(0.01)
     raft, before = group.watch(peer.RaftMessages), group.network.counts["sent"]
     reads = [group.read(node, b"a", shard=shard) for shard in range(8) for _ in range(3)]

@@ -432,7 +432,7 @@ def _ask(group: HostGroup) -> int:
     drop(group, peer.IndexRequest)
     group.read(N2, b"a", timeout_s=60.0)
     group.run(0.01)
-    [number] = group[N2].router._read_indexes._asks
+    [number] = group[N2].router.read_indexes._asks
     return number
 
 

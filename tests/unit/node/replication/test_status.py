@@ -7,7 +7,21 @@ from kvstore.runtime.promises import Promise
 from kvstore.store import commands
 from kvstore.types import NodeId, ReplicaId
 from kvstore.wire.peer import StatusReply
-from tests.support.host_group import N1, N2, N3, SHARD, HostGroup
+from tests.support.host_group import N1, N2, N3, SHARD, HostedNode, HostGroup, ignore
+
+
+def status_of(node: HostedNode, *, is_hosting: bool) -> Status:
+    return Status(
+        node.host,
+        node.transport,
+        is_hosting=lambda: is_hosting,
+        troubles=tuple,
+        pledged=int,
+        fetches=tuple,
+        reached=tuple,
+        on_leader=ignore,
+        on_pledge=ignore,
+    )
 
 
 class Told:
@@ -16,8 +30,7 @@ class Told:
         self.group.lead(N1, 0)
         self.group.lead(N2, 1)
         self.statuses = {
-            name: Status(node.host, node.transport, lambda: is_hosting)
-            for name, node in self.group.nodes.items()
+            name: status_of(node, is_hosting=is_hosting) for name, node in self.group.nodes.items()
         }
 
     def ask(self, name: NodeId = N1) -> Promise[dict[NodeId, StatusReply]]:
@@ -73,7 +86,7 @@ def test_a_node_that_is_down_is_not_waited_for() -> None:
 def test_alone_it_answers_at_once() -> None:
     group = HostGroup(nodes=1)
     group.lead(N1)
-    answers = Status(group[N1].host, group[N1].transport, lambda: True).ask_all().result()
+    answers = status_of(group[N1], is_hosting=True).ask_all().result()
     assert list(answers) == [N1]
 
 

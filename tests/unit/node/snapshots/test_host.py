@@ -118,10 +118,10 @@ class TestMaking:
         made = count_checkpoints(script)
         request = SnapshotManifestRequest(SHARD, LogIndex(3), Term(1))
         host = script.process(N1).node.host
-        host.on_message[SnapshotManifestRequest](N3, request)
+        host.frames.handlers[SnapshotManifestRequest](N3, request)
         script.run(0.2)
         assert len(made) == 1
-        script.process(N2).node.host.on_message[SnapshotManifestRequest](N3, request)
+        script.process(N2).node.host.frames.handlers[SnapshotManifestRequest](N3, request)
         script.run(0.2)
         assert snapshots(script, N2).pins() == {}, "only a leader makes them"
 
@@ -150,7 +150,7 @@ class TestMaking:
         snapshots(script)._provide(script.replica(N1), REPLICA_3)
         script.run(0.2)
         assert snapshots(script).pins()
-        snapshots(script)._renew(script.replica(N1))
+        snapshots(script).on_long_pin(script.replica(N1))
         assert snapshots(script).pins() == {}
 
     def test_pitfall_13_without_space_no_snapshot_is_made_and_the_node_goes_on(self, script: Script) -> None:

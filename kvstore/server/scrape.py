@@ -10,11 +10,17 @@ from kvstore.node.peers.links import PeerLinks
 from kvstore.node.replication.replica import Replica
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.runtime.gc_pauses import GcPauses
+from kvstore.server.certificates import NodeCertificates
 from kvstore.types import node_of
 
 
 def scraper(
-    metrics: NodeMetrics, node: Node, links: PeerLinks, http: HttpServer, pauses: GcPauses
+    metrics: NodeMetrics,
+    node: Node,
+    links: PeerLinks,
+    http: HttpServer,
+    pauses: GcPauses,
+    certificates: NodeCertificates,
 ) -> Callable[[], None]:
     """The callback for `NodeMetrics.on_scrape`."""
     host = node.host
@@ -23,7 +29,7 @@ def scraper(
     metrics.apply_duration_seconds.show(host.tally.apply_seconds)
 
     def fill() -> None:
-        metrics.event_loop_lag_seconds.of().value = host.tick_delay.read(host.runtime.now())
+        metrics.event_loop_lag_seconds.of().value = host.ticks.delay.read(host.runtime.now())
         metrics.gc_pause_seconds.of().value = pauses.seconds
         metrics.http_connections.of().value = http.connection_count
         metrics.http_connections_dropped.of().value = http.dropped
@@ -34,7 +40,7 @@ def scraper(
         metrics.txn_recovered.of().value = node.txn_recovery.finished
         metrics.quarantined.of().value = len(host.damaged)
         metrics.disk_free_bytes.of().value = node.maintenance.free_bytes or 0
-        for port, left_s in node.certificates.seconds_left().items():
+        for port, left_s in certificates.seconds_left().items():
             metrics.certificate_expires_seconds.of(port).value = left_s
         metrics.disk_full.of().value = node.router.is_read_only
         metrics.raft_leader_changes.of().value = node.role_changes

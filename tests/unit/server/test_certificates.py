@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.config import Config, parse_config
 from kvstore.errors import Fatal
-from kvstore.node.certificates import REFRESH_S, load
+from kvstore.server.certificates import REFRESH_S, load
 from kvstore.types import NodeId
 from tests.support.certificates import Certificates
 from tests.support.fake_runtime import FakeRuntime

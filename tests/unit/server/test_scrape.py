@@ -9,13 +9,13 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from kvstore.http.server import HttpServer
-from kvstore.node.certificates import NodeCertificates
 from kvstore.node.peers.links import LinkCounters
-from kvstore.node.telemetry import metrics as metrics_module
-from kvstore.node.telemetry.scrape import scraper
+from kvstore.runtime import metrics as metrics_module
 from kvstore.runtime.gc_pauses import GcPauses
 from kvstore.runtime.measures import Histogram
 from kvstore.runtime.metrics import Number
+from kvstore.server.certificates import NodeCertificates
+from kvstore.server.scrape import scraper
 from kvstore.tls.dates import Dates, Period
 from kvstore.types import NodeId
 from tests.sim.script import N1, N2, N3, Script
@@ -55,8 +55,9 @@ def script(monkeypatch: pytest.MonkeyPatch) -> Script:
         http = HttpServer(process.api.handle)
         dates = Dates((Period("n1.crt", 0.0, 77.0),))
         certificate: Any = SimpleNamespace(shown=SimpleNamespace(dates=dates), warning=lambda now: "")
-        process.node.certificates = NodeCertificates(certificate)
-        metrics.on_scrape(scraper(metrics, process.node, links, http, GcPauses(process.runtime.now)))
+        certificates, pauses = NodeCertificates(certificate), GcPauses(process.runtime.now)
+        process.node.process.certificate_warning = certificates.warning
+        metrics.on_scrape(scraper(metrics, process.node, links, http, pauses, certificates))
     return script
 
 
@@ -86,9 +87,9 @@ def test_no_family_is_left_without_anybody_who_feeds_it(script: Script) -> None:
         script.process(name).api.metrics.exposition()
     unfed = {
         family.name
-        for family in script.process(N1).api.metrics._families
+        for family in script.process(N1).api.metrics.families
         if not any(is_fed(cell) for process in script.cluster.processes.values()
-                   for other in process.api.metrics._families if other.name == family.name
+                   for other in process.api.metrics.families if other.name == family.name
                    for cell in other.cells.values())
     }  # fmt: skip
     assert unfed == set()

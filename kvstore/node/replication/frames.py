@@ -1,0 +1,81 @@
+"""Packs outgoing peer messages into frames, and passes the messages of incoming frames to their handlers."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from kvstore.node.features import Features
+from kvstore.runtime.protocols import Lane, Transport
+from kvstore.types import NodeId
+from kvstore.wire import peer
+
+log = logging.getLogger(__name__)
+
+Handlers = Mapping[type, Callable[[NodeId, Any], None]]
+"""For each type of message, a function that takes the sender and the message."""
+
+
+class Frames:
+    def __init__(self, transport: Transport, features: Features) -> None:
+        self._transport = transport
+        self._features = features
+        self.handlers: Handlers = {}
+        self.outbox: dict[tuple[NodeId, Lane], list[peer.PeerMessage]] = {}
+        self._warnings: set[str] = set()
+
+    def register(self, handlers: Handlers) -> None:
+        taken = handlers.keys() & self.handlers.keys()
+        assert not taken, f"these messages already have a handler: {taken}"
+        self.handlers = {**self.handlers, **handlers}
+
+    def receive(self, node: NodeId, frame: bytes) -> None:
+        for message in peer.decode(frame, self._on_unknown):
+            handler = self.handlers.get(type(message))
+            if handler is not None:
+                handler(node, message)
+
+    def add(self, node: NodeId, lane: Lane, message: peer.PeerMessage) -> bool:
+        """Queue a message until `flush`. False if it is dropped because the feature level is too low."""
+        if type(message) in self._features.messages:
+            self.warn_barred(message)
+            return False
+        self.outbox.setdefault((node, lane), []).append(message)
+        return True
+
+    def flush(self) -> None:
+        """Send the queued messages, in one frame for each peer and lane."""
+        outbox, self.outbox = self.outbox, {}
+        for (node, lane), messages in outbox.items():
+            self.send(node, lane, messages)
+
+    def send(self, node: NodeId, lane: Lane, messages: list[peer.PeerMessage]) -> None:
+        """Send messages at once. They are split into several frames if one would be too large."""
+        try:
+            frame = peer.encode(messages)
+        except peer.PeerProtocolError:
+            for part in _halves(messages):
+                self.send(node, lane, part)
+        else:
+            self._transport.send(node, lane, frame)
+
+    def warn_barred(self, message: object) -> None:
+        self._warn_once(f"{type(message).__name__} is not sent: its feature level is not in force")
+
+    def _on_unknown(self, kind: str) -> None:
+        self._warn_once(f"{kind} is left out: a later release must have sent it")
+
+    def _warn_once(self, warning: str) -> None:
+        if warning not in self._warnings:
+            self._warnings.add(warning)
+            log.warning("%s", warning)
+
+
+def _halves(messages: list[peer.PeerMessage]) -> list[list[peer.PeerMessage]]:
+    """Split messages that are too large for one frame. A single such message is dropped."""
+    if len(messages) > 1:
+        middle = len(messages) // 2
+        return [messages[:middle], messages[middle:]]
+    log.error("a %s is too large for any frame and was dropped", type(messages[0]).__name__)
+    return []

@@ -1,0 +1,45 @@
+"""The schedule of the replica host's ticks. An overdue tick also reveals that the process has stalled."""
+
+from __future__ import annotations
+
+from kvstore.runtime.measures import Peak
+
+BACKLOG_S = 0.1
+"""A tick that is overdue by more than this indicates a stall. For the same time after a stall, incoming
+frames are assumed to be the backlog from it."""
+
+
+class Ticks:
+    def __init__(self, tick_s: float) -> None:
+        self._tick_s = tick_s
+        self.count = 0
+        self.delay = Peak()
+        """Seconds by which recent ticks were late."""
+        self._due_at = self._stalled_at = self._backlog_until = 0.0
+
+    def start(self, now: float) -> None:
+        self._due_at = now + self._tick_s
+
+    def begin(self, now: float) -> None:
+        """Record how late the tick is that runs now."""
+        self.delay.note(now - self._due_at, now)
+        if now - self._due_at > BACKLOG_S:
+            self._note_stall(now)
+
+    def plan_next(self, now: float) -> float:
+        """Return the delay until the next tick. Ticks missed in a stall are dropped, because a burst of
+        them would make followers start elections."""
+        self._due_at = max(self._due_at + self._tick_s, now + self._tick_s / 2)
+        return self._due_at - now
+
+    def received_at(self, now: float) -> float:
+        """The time at which a frame that is read `now` counts as received. Frames that may have waited in
+        their sockets during a stall are dated to its start, so that they make no replica look fresh."""
+        if now - self._due_at > BACKLOG_S:
+            self._note_stall(now)
+        return self._stalled_at if now < self._backlog_until else now
+
+    def _note_stall(self, now: float) -> None:
+        if now >= self._backlog_until:
+            self._stalled_at = self._due_at - self._tick_s
+        self._backlog_until = now + BACKLOG_S
