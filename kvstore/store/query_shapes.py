@@ -90,6 +90,10 @@ class Leases(_Shape, tag="leases"):
     lease_ids: list[bytes]
 
 
+class LeaseOwners(Leases, tag="lease_owners"):
+    pass
+
+
 class LeaseList(_Shape, tag="lease_list"):
     after: bytes
     limit: Count
@@ -149,6 +153,7 @@ Query = (
     | Holder
     | Lease
     | Leases
+    | LeaseOwners
     | LeaseList
     | LeaseShards
     | LeaseKeys

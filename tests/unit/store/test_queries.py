@@ -2,12 +2,13 @@
 
 from typing import Any
 
+import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.errors import Compacted, InvalidArgument, RevisionInFuture
-from kvstore.store import StoreLimits, commands, queries
+from kvstore.store import StoreLimits, commands, queries, query_shapes
 from tests.support.tablets import MakeTablet, Tablet
 
 
@@ -210,3 +211,8 @@ def test_scans_agree_with_a_model_of_every_revision(
     assert [(entry[0], entry[1]) for entry in found[0]] == [(k, states[revision][k]) for k in expected]
     for k, value in states[revision].items():
         assert tablet.value(k, revision) == value
+
+
+def test_another_node_may_ask_for_the_owners_of_leases() -> None:
+    query = ["lease_owners", [b"a"]]
+    assert query_shapes.decode(msgspec.msgpack.encode(query)) == query
