@@ -16,13 +16,8 @@ from typing import Final, NamedTuple
 from kvstore import __version__
 from kvstore.errors import Unsupported
 from kvstore.raft import messages as raft
-from kvstore.store import commands
-from kvstore.store.counters import ops as counter_commands
-from kvstore.store.leases import ops as lease_commands
-from kvstore.store.locks import ops as lock_commands
-from kvstore.store.majority_loss import ops as recovery_commands
-from kvstore.store.restore import ops as backup_commands
-from kvstore.store.txn import ops as txn_commands
+from kvstore.reserved import RESERVED
+from kvstore.store import commands, queries
 from kvstore.wal import record as wal
 from kvstore.wire import boot_messages, peer, snapshot_messages
 
@@ -94,58 +89,8 @@ LEVELS: Final = (
             raft.SnapshotOffer,
             raft.TimeoutNow,
         ),
-        ops=(
-            txn_commands.GET,
-            commands.PUT,
-            commands.DELETE,
-            commands.INCR,
-            commands.DELETE_RANGE,
-            commands.LIMITS,
-            commands.EXPIRE,
-            lease_commands.GRANT,
-            lease_commands.RENEW,
-            lease_commands.REVOKE,
-            lease_commands.ATTACH,
-            lease_commands.ENDED,
-            lease_commands.SHARD_DONE,
-            txn_commands.TXN,
-            txn_commands.PREPARE,
-            txn_commands.DECIDE,
-            txn_commands.ASK,
-            txn_commands.FINISH,
-            lock_commands.ENTER,
-            lock_commands.LEAVE,
-            lock_commands.RENEW,
-            "content_type",
-            "if_revision",
-            "if_absent",
-            "if_present",
-            "prev",
-            "limit",
-            "ttl_ms",
-            "lease",
-            "lease_generation",
-            "lease_until_ms",
-        ),
-        queries=(
-            "get",
-            "wait",
-            "revision",
-            "gets",
-            "scan",
-            "count",
-            "changes",
-            "claim",
-            "holder",
-            "lease",
-            "leases",
-            "lease_list",
-            "lease_shards",
-            "lease_keys",
-            "lease_ends",
-            "clock",
-            "info",
-        ),
+        ops=commands.parts_of_level(0),
+        queries=queries.names_of_level(0),
         records=(
             wal.Entries,
             wal.HardStateRecord,
@@ -172,25 +117,10 @@ LEVELS: Final = (
             peer.CopyTaken,
             peer.ForwardCached,
         ),
-        ops=(
-            counter_commands.CHARGE,
-            counter_commands.GIVE_BACK,
-            counter_commands.RESET,
-            counter_commands.TAKE,
-            lease_commands.GRANT_TO,
-            lease_commands.OWN,
-            txn_commands.PAUSE,
-            backup_commands.BEGIN_RESTORE,
-            backup_commands.RESTORE,
-            backup_commands.END_RESTORE,
-            backup_commands.PIN_HISTORY,
-            recovery_commands.BEGIN_RECOVERY,
-            recovery_commands.SETTLE,
-            recovery_commands.END_RECOVERY,
-        ),
-        queries=("counters", "lease_owners", "restore", "txns", "written"),
+        ops=commands.parts_of_level(1),
+        queries=queries.names_of_level(1),
         meta_keys=(NODE_PREFIX, PLACEMENT_PREFIX, SETTINGS_KEY, ACCESS_KEY),
-        reserved=(b"_cached/", b"_caches/", b"_experiments/", b"_gateway/", b"_limits/"),
+        reserved=tuple(prefix for prefix, reservation in RESERVED.items() if reservation.level == 1),
     ),
 )
 SUPPORTED: Final = len(LEVELS) - 1

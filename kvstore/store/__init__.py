@@ -1,20 +1,19 @@
-"""The state of one replica: an MVCC store in a tablet, driven by committed log entries.
+"""The state machine of one replica: an MVCC store in a tablet, driven by committed log entries.
 
-Reading order: `commands` and `ops` (what an entry may say) and `results` (what comes back); `machine`
-(apply, query, flush, checkpoint); `apply`, `mvcc`, `sessions` and `compaction` (what entries do);
-`write_batch` (their writes before they are in the engine); `queries` (reads); `keys` and `records` (bytes);
-`engine` with `rocks` and `memory` (what keeps them).
+Start with `machine`, the interface to the replica host. `commands`, `ops`, `results` and `queries` define
+what goes in and comes out. `apply`, `sessions`, `expiry` and `write_batch` execute entries. `format/` has the
+bytes of a tablet and `engine/` the databases that store them. Every other folder is one subject: `ops.py`
+declares its ops and results, `queries.py` its reads, and the remaining files implement the ops.
 
 Invariants, each with tests in `tests/unit/store`:
-- the tablet is always as it was after some entry, and its meta record says after which one;
-- the same entries give the same tablet, results and state hash, however they were batched, flushed, copied
-  or replayed, on either engine;
-- every op of a session's request is executed at most once;
-- at and above the compaction point every read is exact; below it every read says so.
-
-Caveats: `flush` and `checkpoint` block; a scan's iterator ends with the next write; results that carry large
-previous values lose them in replayed answers; nothing here checks sizes, `commands.check` and the API do.
+- A tablet always holds the state after some entry, and its meta record names that entry.
+- The same entries give the same tablet, results and state hash, however they are batched, flushed, copied or
+  replayed, and on either engine.
+- Each op of a request that has an identity is executed at most once.
+- Reads at or above the compaction point are exact. Reads below it fail.
 """
+
+from importlib import import_module
 
 from kvstore.store.engine.interface import Engine, Engines
 from kvstore.store.engine.memory import MemoryEngines
@@ -22,6 +21,15 @@ from kvstore.store.engine.rocks import RocksEngines
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.store.machine import Machine, read_snapshot_meta
 from kvstore.store.results import CommandResult
+
+# Importing these modules registers their ops in `ops.OPS` and their queries in `queries.QUERIES`.
+for _module in (
+    *("kv.mvcc", "kv.queries", "txn.apply", "expiry"),
+    *("leases.apply", "leases.ends", "leases.queries", "locks.queue", "locks.queries"),
+    *("counters.apply", "counters.queries", "restore.apply", "restore.queries"),
+    *("majority_loss.apply", "majority_loss.queries"),
+):
+    import_module(f"{__name__}.{_module}")
 
 __all__ = [
     "CommandResult",

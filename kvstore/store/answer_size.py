@@ -7,8 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from kvstore.errors import TooLarge
-from kvstore.store.kv.ops import DELETE, INCR, PUT
-from kvstore.store.ops import Packed
+from kvstore.store.ops import KEY_CODES, Packed
 from kvstore.store.txn.ops import transaction_of
 
 SHARD_ANSWER_BYTES_MAX: Final = 8 << 20
@@ -18,8 +17,6 @@ MANY_KEYS: Final = 64
 """Keys of one look-up in the engine: few at first, and many while their records turn out small."""
 SMALL_BYTES: Final = 1 << 20
 SAMPLE_EVERY: Final = 32
-
-_WRITES: Final = (PUT, DELETE, INCR)
 
 LookUp = Callable[[list[bytes]], list[bytes | None]]
 
@@ -58,13 +55,13 @@ def check_replaced(look_up: LookUp, ops: Sequence[Packed]) -> None:
     Looking every key up would slow bulk loads down, so a sample decides whether to do that.
 
     Raises: as `check_prev`."""
-    sample = [op[1] for op in ops[SAMPLE_EVERY - 1 :: SAMPLE_EVERY] if op[0] in _WRITES]
+    sample = [op[1] for op in ops[SAMPLE_EVERY - 1 :: SAMPLE_EVERY] if op[0] in KEY_CODES]
     try:
         sample_bytes = sum(map(len, filter(None, read_heads(look_up, sample))))
     except TooLarge:
         sample_bytes = SHARD_ANSWER_BYTES_MAX
     if sample_bytes * SAMPLE_EVERY > SHARD_ANSWER_BYTES_MAX:
-        _check(look_up, [(place, op[1]) for place, op in enumerate(ops) if op[0] in _WRITES])
+        _check(look_up, [(place, op[1]) for place, op in enumerate(ops) if op[0] in KEY_CODES])
 
 
 def _check(look_up: LookUp, placed_keys: list[tuple[int, bytes]]) -> None:
@@ -80,7 +77,7 @@ def _asking_for_prev(ops: Sequence[Packed]) -> Iterator[tuple[int, bytes]]:
     for place, op in enumerate(ops):
         transaction = transaction_of(op)
         for each in (op,) if transaction is None else (*transaction.then, *transaction.otherwise):
-            if each[0] in _WRITES and isinstance(each[-1], dict) and each[-1].get("prev"):
+            if each[0] in KEY_CODES and isinstance(each[-1], dict) and each[-1].get("prev"):
                 yield place, each[1]
 
 

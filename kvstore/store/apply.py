@@ -5,37 +5,13 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, Final
 
-from kvstore.errors import Fatal
-from kvstore.store import expiry
-from kvstore.store.counters import apply as counters
 from kvstore.store.identity import Identity
-from kvstore.store.kv import compaction, mvcc
+from kvstore.store.kv import mvcc
 from kvstore.store.kv.ops import PUT
-from kvstore.store.leases import apply as leases
-from kvstore.store.leases import ends as lease_ends
-from kvstore.store.locks import queue as lock_queue
-from kvstore.store.majority_loss import apply as recovery
-from kvstore.store.ops import Kind, Packed
-from kvstore.store.restore import apply as restore
+from kvstore.store.ops import OPS, Packed, declared
 from kvstore.store.results import REFUSED, SESSION_CAP, SESSION_UNKNOWN, CommandResult, Result
 from kvstore.store.sessions import Earlier, Session, runs_of
-from kvstore.store.txn import apply as transactions
 from kvstore.store.write_batch import WriteBatch
-
-APPLY: Final[dict[int, Kind]] = {
-    **mvcc.APPLY,
-    **expiry.APPLY,
-    **leases.APPLY,
-    **lease_ends.APPLY,
-    **lock_queue.APPLY,
-    **transactions.APPLY,
-    **counters.APPLY,
-    **compaction.APPLY,
-    **restore.APPLY,
-    **recovery.APPLY,
-}
-"""By code."""
-
 
 NOWHERE: Final[deque[Result]] = deque(maxlen=0)
 """For results that nobody asks for."""
@@ -112,10 +88,7 @@ def run_ops(batch: WriteBatch, ops: list[Packed], results: list[Result] | deque[
         op = ops[position]
         if op[0] == PUT and len(op) == 3:
             position = mvcc.apply_plain_puts(batch, ops, position, results)
-            continue
-        kind = APPLY.get(op[0])
-        if kind is None:
-            raise Fatal(f"entry holds op {op[0]}, which this program does not know")
-        shape, carry_out = kind
-        results.append(carry_out(batch, shape(*op[1:])))
-        position += 1
+        else:
+            shape, apply = OPS.get(op[0]) or declared(op[0])
+            results.append(apply(batch, shape(*op[1:])))
+            position += 1

@@ -20,12 +20,11 @@ Apply trusts what is in an entry, so whoever takes bytes from outside must pass 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
 from kvstore.errors import InvalidArgument
-from kvstore.store.apply import APPLY
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.store.identity import PRINCIPAL_BYTES_MAX, Identity, check_identity
 from kvstore.store.kv.ops import (
@@ -34,6 +33,7 @@ from kvstore.store.kv.ops import (
     EXPIRE,
     INCR,
     LIMITS,
+    OPTION_LEVELS,
     PUT,
     Delete,
     DeleteOptions,
@@ -44,36 +44,13 @@ from kvstore.store.kv.ops import (
     PutOptions,
     SetLimits,
 )
-from kvstore.store.ops import Op, Packed, checked
-from kvstore.store.txn.ops import transaction_of
+from kvstore.store.ops import OPS, Op, Packed, Runs, checked
+from kvstore.store.txn.ops import GET, Get, transaction_of
 
-__all__ = [
-    "DELETE",
-    "DELETE_RANGE",
-    "EXPIRE",
-    "INCR",
-    "LIMITS",
-    "PRINCIPAL_BYTES_MAX",
-    "PUT",
-    "Identity",
-    "Op",
-    "Packed",
-    "check",
-    "clock_of",
-    "decode",
-    "delete",
-    "delete_range",
-    "encode",
-    "expire",
-    "grows",
-    "incr",
-    "parts_used",
-    "payload",
-    "put",
-    "set_limits",
-]
+# Re-exported, so that code which only builds commands needs no other import.
+__all__ = ["DELETE", "DELETE_RANGE", "EXPIRE", "INCR", "LIMITS", "PUT", "Identity", "Op", "Packed"]
+__all__ += ["PRINCIPAL_BYTES_MAX"]
 
-_SHRINKING: Final = frozenset(code for code, kind in APPLY.items() if kind.shape.SHRINKS)
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
 
@@ -148,7 +125,7 @@ def decode(command: bytes) -> tuple[Identity | None, list[Packed]]:
 def grows(command: bytes) -> bool:
     """Whether carrying out the command may need space that a nearly full disk must keep for deletes."""
     _identity, ops = decode(command)
-    return any(op[0] not in _SHRINKING for op in ops)
+    return any(Runs.ON_FULL_DISK not in OPS[op[0]].shape.SPEC.runs for op in ops)
 
 
 def payload(clock_ms: int, commands: Sequence[bytes]) -> bytes:
@@ -182,6 +159,13 @@ def parts_used(command: bytes) -> Iterator[int | str]:
             yield from op[-1]
 
 
+def parts_of_level(level: int) -> tuple[int | str, ...]:
+    """The op codes and option names that were introduced at a feature level."""
+    levels: dict[int | str, int] = {code: op.shape.SPEC.level for code, op in OPS.items()}
+    levels[GET] = Get.SPEC.level
+    return tuple(part for part, since in (levels | OPTION_LEVELS).items() if since == level)
+
+
 def check(command: bytes) -> list[Packed]:
     """Refuse a command that `Machine.apply` could not carry out; gives its ops.
 
@@ -209,9 +193,8 @@ def check(command: bytes) -> list[Packed]:
             continue
         if not isinstance(op, list) or not op or type(op[0]) is not int:
             raise InvalidArgument("an op is a list that begins with its code")
-        kind = APPLY.get(op[0])
-        if kind is None:
+        if op[0] not in OPS:
             raise InvalidArgument(f"unknown op {op[0]}")
-        checked(op, kind.shape)
+        checked(op, OPS[op[0]].shape)
     ops: list[Packed] = parts[1:]
     return ops

@@ -22,7 +22,7 @@ from kvstore.store.kv.ops import Expire
 from kvstore.store.leases import apply as leases
 from kvstore.store.leases import ends as lease_ends
 from kvstore.store.locks import queue as lock_queue
-from kvstore.store.ops import Kind, by_code
+from kvstore.store.ops import applies
 from kvstore.store.results import OK, Result
 from kvstore.store.txn import apply as transactions
 from kvstore.store.write_batch import WriteBatch
@@ -33,6 +33,7 @@ EXPIRED_MAX: Final = 1000
 Handler = Callable[[WriteBatch, int, bytes], bool]
 
 
+@applies(Expire)
 def apply_expire(batch: WriteBatch, op: Expire) -> Result:
     """-> `[OK, revision, carried out, more]`."""
     if op.term != batch.term:
@@ -76,5 +77,3 @@ _HANDLERS: Final[dict[int, Handler]] = {
     deadlines.TXN_MARK: transactions.expire_mark,
     deadlines.TXN_GROUP: transactions.expire_group,
 }
-
-APPLY: Final[dict[int, Kind]] = by_code({Expire: apply_expire})

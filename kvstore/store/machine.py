@@ -180,16 +180,8 @@ class Machine:
             payloads = [decode(entry.payload) if entry.kind == NORMAL else None for entry in entries]
             if heads.is_cold:
                 heads.fetch(mvcc.heads_of(payloads))
-            mirrors = (self._deadlines, self.intents, self._sessions, self._restoring)
-            batch = WriteBatch(
-                self._engine,
-                self._meta,
-                self.limits,
-                heads.young,
-                *mirrors,
-                heads.find,
-                self._ends,
-            )
+            mirrors = (self._deadlines, self.intents, self._sessions, self._restoring, self._ends)
+            batch = WriteBatch(self._engine, self._meta, self.limits, heads.young, *mirrors, heads.find)
             results, hashes = [], []
             for entry, payload in zip(entries, payloads, strict=True):
                 batch.term = entry.term
@@ -285,7 +277,7 @@ class Machine:
         if name == "gets":
             found = answer_size.read_heads(self._heads.get_all, query[1])
             return [None if head is None else records.item(head) for head in found]
-        return queries.run(self._engine, self._meta, query)
+        return queries.unpack(query).answer(self._engine, self._meta)
 
     def check_size(self, command: bytes, ops: Sequence[Packed]) -> None:
         """For a leader, before it proposes a command with its ops. Raises: TooLarge, see `answer_size`."""

@@ -1,26 +1,34 @@
-"""What every op is: a code and fields, in the log the list `[code, field, ...]`.
+"""How an op is declared, validated and dispatched.
 
-Each code has a struct, which names the fields and packs to that list. An op comes out of the log as the bare
-list (`Packed`), for hundreds may come with one entry and most are plain puts. `apply` makes it the struct
-when its turn comes, and looks at no type: whoever took the op has checked it. So what a struct calls a tuple
-may be a list, and is only ever unpacked.
+In the log an op is the list `[code, field, ...]`. Each code has a struct that names the fields and packs to
+that list. Ops are decoded as plain lists (`Packed`), because an entry may hold hundreds, mostly simple puts.
+`unpack` builds the struct without checking or converting types, since the leader has validated the op. So a
+field declared as a tuple or a struct may hold a list.
 
-To add an op: a struct with a new code in a `*_commands` module, a function that carries it out, and a row
-that joins them in a table `APPLY`. If it writes keys it has a row in `intents.TOUCHES` too.
+To add an op:
+1. In the `ops.py` of its subject, declare a struct with an unused code and a `SPEC`. Derive it from `KeyOp`
+   if it writes one key.
+2. Write the function that applies it, and decorate the function with `@applies(TheStruct)`.
 
-Codes and fields are disk and wire format: new fields come last and have a default, and no bound is narrowed.
+Codes and fields are disk and wire format: add fields only at the end and with a default, and never narrow a
+bound.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Annotated, Any, ClassVar, Final, NamedTuple, TypeVar
+import enum
+from collections.abc import Callable, Collection, Mapping
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import Meta
 
-from kvstore.errors import InvalidArgument
-from kvstore.store.results import Result
+from kvstore.errors import Fatal, InvalidArgument
+from kvstore.store.results import Ok, Result
+
+if TYPE_CHECKING:
+    from kvstore.store.txn.intents import Intents
+    from kvstore.store.write_batch import WriteBatch
 
 INT64_MIN: Final = -(1 << 63)
 INT64_MAX: Final = (1 << 63) - 1
@@ -33,57 +41,121 @@ Key = Annotated[bytes, Meta(min_length=1)]
 Packed = list[Any]
 
 
+class Runs(enum.Flag):
+    """The exceptional states of a shard in which an op is still accepted."""
+
+    NORMALLY = 0
+    ON_FULL_DISK = 1
+    """Required for every op that releases something, or that data could never be deleted."""
+    IN_RESTORE = 2
+    IN_RECOVERY = 4
+    """While transactions are settled after the loss of a majority."""
+    WHILE_CLOSED = IN_RESTORE | IN_RECOVERY
+    ALWAYS = ON_FULL_DISK | WHILE_CLOSED
+
+
+class Spec(NamedTuple):
+    level: int
+    """The feature level from which the op may be proposed."""
+    result: type[Ok]
+    runs: Runs = Runs.NORMALLY
+
+
 class Shape(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """An op with names for its fields; its tag is the code. Bounds are for `checked` alone."""
+    """An op or a query with named fields. The struct's tag is the first element of the list."""
 
-    SHRINKS: ClassVar[bool] = False
-    """Whether a nearly full disk still takes it. What lets go of something must be, or that can never be
-    deleted."""
-
-    def fault(self) -> str | None:
-        """What is wrong with it that the types of its fields do not say."""
+    def problem(self) -> str | None:
+        """Describes an invalid value that the types of the fields do not rule out."""
         return None
 
 
-Op = Shape | Packed
+class BaseOp(Shape, frozen=True):
+    SPEC: ClassVar[Spec]
+
+    def lock_sets(self) -> tuple[Collection[bytes], Collection[bytes]]:
+        """The keys that the op only reads, and the keys that it writes."""
+        return (), ()
+
+    def is_blocked(self, intents: Intents) -> bool:
+        """Whether the op's command must apply as LOCKED, because a prepared transaction holds a key."""
+        return intents.is_blocked(*self.lock_sets())
+
+
+class KeyOp(BaseOp, frozen=True):
+    """An op that writes exactly one key."""
+
+    key: Key
+
+    def lock_sets(self) -> tuple[Collection[bytes], Collection[bytes]]:
+        return (), (self.key,)
+
+
+Op = BaseOp | Packed
 """Both forms pack to the same bytes."""
 
+
+class DeclaredOp(NamedTuple):
+    shape: type[BaseOp]
+    apply: Callable[[WriteBatch, Any], Result]
+
+
+OPS: Final[dict[int, DeclaredOp]] = {}
+"""All ops by code. Filled by `applies` while `kvstore.store` is imported."""
+KEY_CODES: Final[set[int]] = set()
+"""The codes of all `KeyOp`s, for hot paths that take the key from the packed op."""
+
+_Op = TypeVar("_Op", bound=BaseOp)
 _Shape = TypeVar("_Shape", bound=Shape)
 
 
-class Kind(NamedTuple):
-    shape: type[Shape]
-    apply: Callable[..., Result]
-    """Takes the write batch and the op."""
+def applies(
+    shape: type[_Op],
+) -> Callable[[Callable[[WriteBatch, _Op], Result]], Callable[[WriteBatch, _Op], Result]]:
+    """Registers the decorated function as the implementation of an op."""
+
+    def register(apply: Callable[[WriteBatch, _Op], Result]) -> Callable[[WriteBatch, _Op], Result]:
+        code = shape.__struct_config__.tag
+        assert isinstance(code, int), f"{shape.__name__} has no code"
+        assert code not in OPS, f"two ops have code {code}"
+        OPS[code] = DeclaredOp(shape, apply)
+        if issubclass(shape, KeyOp):
+            KEY_CODES.add(code)
+        return apply
+
+    return register
 
 
-def by_code(rows: Mapping[type[Shape], Callable[..., Result]]) -> dict[int, Kind]:
-    return {code_of(shape): Kind(shape, apply) for shape, apply in rows.items()}
+def declared(code: int) -> DeclaredOp:
+    if code not in OPS:
+        raise Fatal(f"entry holds op {code}, which this program does not know")
+    return OPS[code]
 
 
-def code_of(shape: type[Shape]) -> int:
-    code = shape.__struct_config__.tag
-    assert isinstance(code, int), "an op's tag is its code"
-    return code
+def unpack(op: Packed) -> BaseOp:
+    return declared(op[0]).shape(*op[1:])
+
+
+def apply_op(batch: WriteBatch, op: Packed) -> Result:
+    shape, apply = declared(op[0])
+    return apply(batch, shape(*op[1:]))
 
 
 def checked_among(op: Any, shapes: Mapping[int, type[_Shape]]) -> _Shape | None:
-    """`checked` for an op inside another. None: it has none of these codes."""
+    """Validates an op that is nested in another. Returns None if its code is not in `shapes`."""
     shape = shapes.get(op[0]) if isinstance(op, list) and op and type(op[0]) is int else None
     return None if shape is None else checked(op, shape)
 
 
-def checked(op: Packed, shape: type[_Shape]) -> _Shape:
-    """The op, if it can be carried out.
-
-    Raises: InvalidArgument."""
+def checked(packed: Packed, shape: type[_Shape], noun: str = "op") -> _Shape:
+    """Validates an op or a query and returns its struct. Raises: InvalidArgument."""
     try:
-        found = msgspec.convert(op, shape, builtin_types=(bytes,))
+        found = msgspec.convert(packed, shape, builtin_types=(bytes,))
     except msgspec.ValidationError as error:
-        raise InvalidArgument(f"op {op[0]}: {error}") from None
-    # A map's unknown names are left out by the conversion.
-    unknown = op[-1].keys() - getattr(found, "options", {}).keys() if isinstance(op[-1], dict) else None
-    fault = f"unknown option {min(unknown)!r}" if unknown else found.fault()
-    if fault is not None:
-        raise InvalidArgument(f"op {op[0]}: {fault}")
+        raise InvalidArgument(f"{noun} {packed[0]}: {error}") from None
+    # The conversion silently drops unknown options.
+    last = packed[-1]
+    unknown = last.keys() - getattr(found, "options", {}).keys() if isinstance(last, dict) else None
+    problem = f"unknown option {min(unknown)!r}" if unknown else found.problem()
+    if problem is not None:
+        raise InvalidArgument(f"{noun} {packed[0]}: {problem}")
     return found

@@ -20,13 +20,13 @@ from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.store.format.records import CHANGE_FIELDS, INLINE_BYTES_MAX, SAME_REVISION, Logged, Meta
-from kvstore.store.leases.hints import Ends
-from kvstore.store.txn.intents import Intents
 
 # Ops reach what mirrors the tablet through the write batch, and the mirrors write into it.
 if TYPE_CHECKING:
+    from kvstore.store.leases.hints import Ends
     from kvstore.store.restore.apply import Restoring
     from kvstore.store.sessions import Sessions
+    from kvstore.store.txn.intents import Intents
 
 _STAND: Final = struct.Struct(">8Q")
 _REMOVED: Final = b"\x00removed"
@@ -73,8 +73,8 @@ class WriteBatch:
         intents: Intents,
         sessions: Sessions,
         restoring: Restoring,
-        find_head: Callable[[bytes], bytes | None] | None = None,
-        ends: Ends | None = None,
+        ends: Ends,
+        find_head: Callable[[bytes], bytes | None],
     ) -> None:
         self.engine = engine
         self._find_head = find_head
@@ -82,7 +82,7 @@ class WriteBatch:
         self.deadlines = deadlines
         self.intents = intents
         self.sessions = sessions
-        self.ends = Ends(engine) if ends is None else ends
+        self.ends = ends
         self.restoring = restoring
         self.has_refused = False
         """An op answered REFUSED: its result must not be kept."""
@@ -123,8 +123,7 @@ class WriteBatch:
         try:
             return self.heads[record_key]
         except KeyError:
-            find = self._find_head or self.engine.get
-            found = self.heads[record_key] = find(record_key)
+            found = self.heads[record_key] = self._find_head(record_key)
             return found
 
     def keep_old(self, key: bytes, old: bytes, revision: int, is_marked: bool) -> bytes | bool:

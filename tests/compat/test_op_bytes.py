@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from kvstore.limiter.limit import Algorithm, Limit
-from kvstore.store import MemoryEngines, StoreLimits, apply, commands
+from kvstore.store import MemoryEngines, StoreLimits, commands, ops
 from kvstore.store.counters import ops as counter_commands
 from kvstore.store.kv.ops import PutOptions, RangeOptions
 from kvstore.store.leases import ops as lease_commands
@@ -137,7 +137,7 @@ def test_the_sample_holds_every_op() -> None:
     packed = (bytes.fromhex(line.partition(":")[0]) for line in golden().values())
     used = {part for command in packed for part in commands.parts_used(command)}
     assert used >= {
-        *apply.APPLY,
+        *ops.OPS,
         txn_commands.GET,
         *PutOptions.__annotations__,
         *RangeOptions.__annotations__,

@@ -13,12 +13,11 @@ from kvstore.extensions.limits.service import Limits, Run
 from kvstore.limiter import algorithms
 from kvstore.limiter.limit import Limit
 from kvstore.node.replication.calls import Shortcut
-from kvstore.store import apply
 from kvstore.store.counters import apply as counters
 from kvstore.store.counters import ops as counter_commands
 from kvstore.store.counters.ops import Charge, GiveBack
 from kvstore.store.identity import Identity
-from kvstore.store.ops import Kind
+from kvstore.store.ops import OPS, DeclaredOp
 from kvstore.store.results import Result
 from tests.sim.plant import planted
 
@@ -94,5 +93,5 @@ def judged_by_own_clock() -> Iterator[None]:
         finally:
             batch.clock_ms = clock_ms
 
-    with patch.dict(apply.APPLY, {counter_commands.CHARGE: Kind(Charge, by_own_clock)}):
+    with patch.dict(OPS, {counter_commands.CHARGE: DeclaredOp(Charge, by_own_clock)}):
         yield

@@ -11,11 +11,11 @@ from kvstore.node.replication import replica
 from kvstore.node.replication.replica import Replica
 from kvstore.node.watch import positions
 from kvstore.node.watch.feed import Feed, Run
-from kvstore.store import apply, commands, expiry
+from kvstore.store import commands, expiry
+from kvstore.store.kv import attachments
 from kvstore.store.kv.ops import Expire
-from kvstore.store.leases import apply as leases
 from kvstore.store.leases import ops as lease_commands
-from kvstore.store.ops import Kind
+from kvstore.store.ops import OPS, DeclaredOp
 from kvstore.store.results import Result
 from tests.sim.plant import planted
 
@@ -33,7 +33,7 @@ def expires_early() -> Iterator[None]:
         finally:
             batch.clock_ms -= AHEAD_MS
 
-    with patch.dict(apply.APPLY, {commands.EXPIRE: Kind(Expire, early)}):
+    with patch.dict(OPS, {commands.EXPIRE: DeclaredOp(Expire, early)}):
         yield
 
 
@@ -60,10 +60,10 @@ def quick_crystal_believed() -> Iterator[None]:
 @planted(43, "a lease that is kept alive dies by the deadline of its grant")
 def renewals_forgotten() -> Iterator[None]:
     def renew(batch: Any, op: lease_commands.Renew) -> Result:
-        found = [leases.find(batch, lease_id) for lease_id in op.lease_ids]
+        found = [attachments.find_lease(batch, lease_id) for lease_id in op.lease_ids]
         return [0, [None if lease is None else [lease.ttl_ms, lease.ttl_ms] for lease in found]]
 
-    with patch.dict(apply.APPLY, {lease_commands.RENEW: Kind(lease_commands.Renew, renew)}):
+    with patch.dict(OPS, {lease_commands.RENEW: DeclaredOp(lease_commands.Renew, renew)}):
         yield
 
 

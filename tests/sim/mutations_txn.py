@@ -11,8 +11,8 @@ import msgspec
 from kvstore.node.txn import coordinator as transactions
 from kvstore.node.txn import resolver as recovery
 from kvstore.node.txn.coordinator import Vote
-from kvstore.store.apply import APPLY
 from kvstore.store.kv import compaction, mvcc
+from kvstore.store.ops import OPS
 from kvstore.store.txn import apply as store_transactions
 from kvstore.store.txn.apply import YES
 from kvstore.store.txn.intents import Intents
@@ -63,8 +63,8 @@ def backup_without_pause() -> Iterator[None]:
     def pause(batch: Any, op: Any) -> list[Any]:
         return [0, op.length_ms > 0, batch.revision, 0]
 
-    kind = APPLY[PAUSE]
-    with patch.dict(APPLY, {PAUSE: kind._replace(apply=pause)}):
+    kind = OPS[PAUSE]
+    with patch.dict(OPS, {PAUSE: kind._replace(apply=pause)}):
         yield
 
 

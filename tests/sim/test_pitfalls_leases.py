@@ -13,12 +13,12 @@ import pytest
 
 from kvstore.http.messages import Response
 from kvstore.node.leases.ends import LeaseEnds
-from kvstore.store import apply, commands
+from kvstore.store import commands
 from kvstore.store.format import keys
-from kvstore.store.leases import apply as leases
+from kvstore.store.kv import attachments
 from kvstore.store.leases import ends as lease_ends
 from kvstore.store.leases import ops as lease_commands
-from kvstore.store.ops import Kind
+from kvstore.store.ops import OPS, DeclaredOp
 from kvstore.store.write_batch import WriteBatch
 from kvstore.types import NodeId
 from kvstore.wire import peer
@@ -176,7 +176,7 @@ def _decide_without_home(patch: pytest.MonkeyPatch) -> None:
         options["ttl_ms"] = 2_000
         return keys.number(options.get("lease_generation") or 1) + options["lease"], None
 
-    patch.setattr(leases, "claim", claim)
+    patch.setattr(attachments, "claim", claim)
 
 
 def _leave_no_marks(patch: pytest.MonkeyPatch) -> None:
@@ -197,7 +197,7 @@ def _end_by_id(patch: pytest.MonkeyPatch) -> None:
                     )
         return lease_ends.apply_ended(batch, lease_commands.Ended(grants, op.limit))
 
-    patch.setitem(apply.APPLY, lease_commands.ENDED, Kind(lease_commands.Ended, apply_ended))
+    patch.setitem(OPS, lease_commands.ENDED, DeclaredOp(lease_commands.Ended, apply_ended))
     patch.setattr(lease_ends, "_mark", lambda batch, lease_id, generation: None)
 
 

@@ -16,10 +16,11 @@ from kvstore.node.replication.calls import Call, ReadAnswer
 from kvstore.node.replication.replica import Replica
 from kvstore.ports.http.locks import Taking
 from kvstore.raft.messages import AppendRequest
-from kvstore.store import apply, commands
+from kvstore.store import commands
 from kvstore.store.locks import ops as lock_commands
 from kvstore.store.locks import queue as lock_queue
 from kvstore.store.locks.queue import Queue
+from kvstore.store.ops import OPS
 from kvstore.store.write_batch import WriteBatch
 from kvstore.types import NodeId
 from kvstore.wire import peer
@@ -120,12 +121,12 @@ def _keep_no_marks(patch: pytest.MonkeyPatch) -> None:
 
 def _forget_not_after(patch: pytest.MonkeyPatch) -> None:
     """Marks are kept as long as they should be, and a late ENTER is taken for a new one."""
-    enter = apply.APPLY[lock_commands.ENTER]
+    enter = OPS[lock_commands.ENTER]
 
     def late_is_fine(batch: WriteBatch, op: lock_commands.Enter) -> Any:
         return enter.apply(batch, replace(op, not_after_ms=max(op.not_after_ms, batch.clock_ms)))
 
-    patch.setitem(apply.APPLY, lock_commands.ENTER, enter._replace(apply=late_is_fine))
+    patch.setitem(OPS, lock_commands.ENTER, enter._replace(apply=late_is_fine))
 
 
 # --- 44: the caller hangs up
@@ -215,12 +216,12 @@ def a_request_comes_again_elsewhere_and_the_first_try_is_given_up() -> None:
 
 
 def _let_any_attempt_give_up(patch: pytest.MonkeyPatch) -> None:
-    leave = apply.APPLY[lock_commands.LEAVE]
+    leave = OPS[lock_commands.LEAVE]
 
     def whose_ever(batch: WriteBatch, op: lock_commands.Leave) -> Any:
         return leave.apply(batch, replace(op, not_after_ms=None))
 
-    patch.setitem(apply.APPLY, lock_commands.LEAVE, leave._replace(apply=whose_ever))
+    patch.setitem(OPS, lock_commands.LEAVE, leave._replace(apply=whose_ever))
 
 
 SCHEDULES: dict[str, tuple[Callable[[], None], tuple[Remove, ...]]] = {

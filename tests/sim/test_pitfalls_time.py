@@ -15,10 +15,10 @@ from kvstore.node.replication.calls import Call, ReadAnswer
 from kvstore.node.replication.replica import FOLLOWED_PACE, Replica
 from kvstore.node.replication.shard_clocks import ShardClocks
 from kvstore.raft.messages import AppendRequest
-from kvstore.store import apply, commands, deadlines, expiry
+from kvstore.store import commands, deadlines, expiry
 from kvstore.store.format import keys
 from kvstore.store.kv.ops import Expire
-from kvstore.store.ops import Kind
+from kvstore.store.ops import OPS, DeclaredOp
 from kvstore.store.write_batch import WriteBatch
 from kvstore.types import Term
 from tests.sim.guards import Remove
@@ -298,7 +298,7 @@ def _expire_by_the_proposer_s_opinion(patch: pytest.MonkeyPatch) -> None:
             expiry._expire_key(batch, *deadlines.parts(record_key)[::2])
         return [0, batch.revision, 1, False]
 
-    patch.setitem(apply.APPLY, commands.EXPIRE, Kind(Expire, apply_expire))
+    patch.setitem(OPS, commands.EXPIRE, DeclaredOp(Expire, apply_expire))
     patch.setattr(node_expiry, "Call", lambda *args, is_forwarded: Call(*args, identified=True))
 
 

@@ -14,6 +14,7 @@ from kvstore.node.replication.replica import Replica
 from kvstore.node.txn import coordinator
 from kvstore.node.txn import resolver as recovery
 from kvstore.store import apply, commands, deadlines, expiry
+from kvstore.store.ops import OPS
 from kvstore.store.results import LOCKED, CommandResult
 from kvstore.store.txn import apply as transactions
 from kvstore.store.txn import ops as txn_commands
@@ -220,14 +221,14 @@ def forced_no_is_forgotten_before_the_prepare_arrives() -> None:
 
 
 def _prepare_at_any_time(patch: pytest.MonkeyPatch) -> None:
-    prepare = apply.APPLY[txn_commands.PREPARE]
+    prepare = OPS[txn_commands.PREPARE]
 
     def at_any_time(batch: WriteBatch, op: txn_commands.Prepare) -> Any:
         limit = batch.clock_ms + 5_000
         shards = [(shard, limit) for shard, _ in op.participants]
         return prepare.apply(batch, msgspec.structs.replace(op, not_after_ms=limit, participants=shards))
 
-    patch.setitem(apply.APPLY, txn_commands.PREPARE, prepare._replace(apply=at_any_time))
+    patch.setitem(OPS, txn_commands.PREPARE, prepare._replace(apply=at_any_time))
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,7 @@ from kvstore.node.watch.watcher import Watcher
 from kvstore.ports.http import ranges
 from kvstore.ports.http import watch as watch_api
 from kvstore.raft.messages import AppendRequest
-from kvstore.store import queries
+from kvstore.store.kv.queries import Changes
 from kvstore.types import NodeId
 from tests.sim.guards import Remove
 from tests.sim.script import N1, N2, N3, Script
@@ -145,18 +145,15 @@ def _go_on_behind_the_gap(patch: pytest.MonkeyPatch) -> None:
 
 def _read_what_is_left(patch: pytest.MonkeyPatch) -> None:
     """The change log begins where it begins, whatever was asked for."""
-    changes = queries._changes
+    answer = Changes.answer
 
-    def read(engine: Any, meta: Any, revision: int, options: Any) -> Any:
+    def read(query: Changes, engine: Any, meta: Any) -> Any:
         try:
-            return changes(engine, meta, revision, options)
+            return answer(query, engine, meta)
         except Compacted:
-            return changes(engine, meta, meta.compacted, options)
+            return answer(Changes(meta.compacted, query.options), engine, meta)
 
-    patch.setitem(queries._QUERIES, "changes", read)
-
-
-# --- 24: a snapshot takes the place of the history
+    patch.setattr(Changes, "answer", read)
 
 
 def a_snapshot_takes_the_place_of_the_history() -> None:

@@ -43,17 +43,12 @@ from kvstore.service.cluster_state import (
     ShardRow,
     TornRow,
 )
-from kvstore.store import StoreLimits, commands
+from kvstore.store import StoreLimits, commands, queries
 from kvstore.store.engine.memory import MemoryEngines
-from kvstore.store.kv import compaction
-from kvstore.store.leases import apply as leases
-from kvstore.store.leases import ends as lease_ends
 from kvstore.store.leases import ops as lease_commands
-from kvstore.store.locks import queue as lock_queue
 from kvstore.store.machine import Machine
-from kvstore.store.restore import apply as restore
+from kvstore.store.ops import OPS
 from kvstore.store.txn import ops as txn_commands
-from kvstore.store.waits import WAITS
 from kvstore.types import META_SHARD, LogIndex, NodeId, ReplicaId, ShardId, Term
 from kvstore.wire.bodies import RecoverBody
 from kvstore.wire.node_bodies import NodeBody
@@ -199,7 +194,7 @@ class InstantRouter:
             self.waiting.remove(call)
             call.fail(error)
             return
-        if is_over or WAITS[call.payload[0]].is_met(call.payload, answer.value):
+        if is_over or queries.waiting(call.payload).is_met(answer.value):
             self.waiting.remove(call)
             call.finish(answer)
 
@@ -391,13 +386,12 @@ def _known(value: Any) -> Promise[Any]:
 
 def _is_repeatable(op: commands.Op) -> bool:
     """Whether the op does the same however often it is applied, by an id of its own or doing nothing."""
+    subject = OPS[op[0]].shape.__module__
     if op[0] == txn_commands.TXN:
         return all(each[0] == txn_commands.GET for branch in op[2:] for each in branch)
-    if op[0] in leases.APPLY or op[0] in lease_ends.APPLY:
+    if subject == "kvstore.store.leases.ops":
         return op[0] not in (lease_commands.GRANT, lease_commands.GRANT_TO)
-    return (
-        op[0] in lock_queue.APPLY or op[0] in restore.APPLY | compaction.APPLY or op[0] in REPEATABLE_TXN_OPS
-    )
+    return subject in ("kvstore.store.locks.ops", "kvstore.store.restore.ops") or op[0] in REPEATABLE_TXN_OPS
 
 
 class PaperRuntime:

@@ -23,9 +23,9 @@ from kvstore.runtime.protocols import Runtime
 from kvstore.runtime.scatter import Scatter
 from kvstore.store import commands
 from kvstore.store.format import keys
+from kvstore.store.kv.attachments import LeaseRecord
 from kvstore.store.kv.ops import PutOptions, attached, lease_of
 from kvstore.store.leases import ops as lease_commands
-from kvstore.store.leases.apply import Lease
 from kvstore.store.leases.ops import EndedGrant
 from kvstore.store.results import OK
 from kvstore.types import ShardId
@@ -161,7 +161,7 @@ class Leases:
             if row is None:
                 known[lease_id] = None
                 continue
-            lease = Lease(row[0], row[1], row[2], is_home_used=False, shard_count=0)
+            lease = LeaseRecord(row[0], row[1], row[2], is_home_used=False, shard_count=0)
             if lease.is_worth_renewing(clock_ms):
                 to_renew.append(lease_id)
             else:

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from kvstore.node.replication.calls import Call
-from kvstore.store.waits import WAITS
+from kvstore.store import queries
 
 _STALE_ENDS = 64
 
@@ -36,11 +36,11 @@ class ReadWaiters:
 
     def park(self, call: Call, answer: Any) -> bool:
         """Keep the call, if `answer` is not what it waits for."""
-        wait = WAITS[call.payload[0]]
-        if wait.is_met(call.payload, answer):
+        wait = queries.waiting(call.payload)
+        if wait.is_met(answer):
             return False
         assert call.wait_until is not None, "a read that does not wait"
-        topics = self._topics[call] = wait.topics(call.payload)
+        topics = self._topics[call] = wait.topics()
         for topic in topics:
             self._by_topic.setdefault(topic, {})[call] = None
         self._count += 1

@@ -38,10 +38,9 @@ from kvstore.node.replication.waves import Waves
 from kvstore.placement import ShardMap
 from kvstore.runtime.promises import Promise
 from kvstore.runtime.protocols import Lane, Transport
-from kvstore.store import commands, query_shapes
+from kvstore.store import commands, queries
 from kvstore.store.ops import Packed
 from kvstore.store.results import CommandResult
-from kvstore.store.waits import WAITS
 from kvstore.types import NodeId, ShardId, Term, node_of
 from kvstore.wire import peer
 
@@ -520,7 +519,7 @@ class Router:
         query = self._query_of(message.query, done)
         if query is None:
             return
-        if query[0] not in WAITS:
+        if not queries.may_wait(query):
             done(None, InvalidArgument(f"{self._host.me} cannot wait for the answer of {query[0]!r}"))
             return
         wait_until, deadline = now + message.wait_ms / 1000, now + message.timeout_ms / 1000
@@ -529,7 +528,7 @@ class Router:
     def _query_of(self, packed: bytes, done: Done) -> list[Any] | None:
         """What another node wants to read; None: it was answered that this one cannot."""
         try:
-            return query_shapes.decode(packed)
+            return queries.decode(packed)
         except InvalidArgument as error:
             done(None, InvalidArgument(f"{self._host.me} refuses it: {error.detail}"))
             return None
@@ -587,7 +586,7 @@ class Router:
             return
         if call.wait_until is not None and self._now() < call.wait_until - WAIT_SLACK_S:
             query = list(call.payload)
-            if call.done is not None and not WAITS[query[0]].is_met(query, reply.value):
+            if call.done is not None and not queries.waiting(query).is_met(reply.value):
                 self.dispatch(call)
                 return
         call.finish(ReadAnswer(call.shard, reply.value, reply.clock_ms, reply.staleness_s))

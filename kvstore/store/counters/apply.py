@@ -26,7 +26,7 @@ from kvstore.limiter.limit import HEAD_BYTES, Limit
 from kvstore.store import deadlines
 from kvstore.store.counters.ops import CHARGE, Charge, GiveBack, Reset, Take, limit_of
 from kvstore.store.format import keys
-from kvstore.store.ops import Kind, Packed, by_code
+from kvstore.store.ops import Packed, applies
 from kvstore.store.results import OK, Result
 from kvstore.store.write_batch import WriteBatch
 
@@ -40,6 +40,7 @@ VERDICT_FIELDS: Final = 6
 _DUE_BYTES: Final = 8
 
 
+@applies(Charge)
 def apply_charge(batch: WriteBatch, op: Charge) -> Result:
     """-> `[OK, clock, place, verdict fields of each counter, one after the other]`."""
     now_ms = batch.clock_ms
@@ -103,7 +104,7 @@ def refusals(
         charge = Charge(*op[1:])
         if charge.is_kept and is_identified:
             return None
-        states = [_state_in(find(_key(group, subject))) for group, subject, _ in charge.counters]
+        states = [state_in(find(counter_key(group, subject))) for group, subject, _ in charge.counters]
         result, charged = _judge(states, charge, now_ms)
         if charged is not None:
             return None
@@ -111,6 +112,7 @@ def refusals(
     return results
 
 
+@applies(GiveBack)
 def apply_give_back(batch: WriteBatch, op: GiveBack) -> Result:
     """-> `[OK, clock]`."""
     for group, subject, packed in op.counters:
@@ -121,6 +123,7 @@ def apply_give_back(batch: WriteBatch, op: GiveBack) -> Result:
     return [OK, batch.clock_ms]
 
 
+@applies(Reset)
 def apply_reset(batch: WriteBatch, op: Reset) -> Result:
     """-> `[OK, clock, whether there was a counter]`."""
     counter = _Counter(batch, op.group, op.subject)
@@ -129,6 +132,7 @@ def apply_reset(batch: WriteBatch, op: Reset) -> Result:
     return [OK, batch.clock_ms, was_there]
 
 
+@applies(Take)
 def apply_take(batch: WriteBatch, op: Take) -> Result:
     """-> `[OK, clock, granted, for how long (ms)]`."""
     group, subject, packed = op.counter
@@ -161,16 +165,11 @@ def expire(batch: WriteBatch, due_ms: int, subject: bytes) -> bool:
     return True
 
 
-def find_states(get_many: Callable[[list[bytes]], Sequence[bytes | None]], named: Any) -> list[bytes | None]:
-    """The states of counters, each named by group and subject."""
-    return [_state_in(record) for record in get_many([_key(group, subject) for group, subject in named])]
-
-
-def _key(group: bytes, subject: bytes) -> bytes:
+def counter_key(group: bytes, subject: bytes) -> bytes:
     return keys.counters_of(group) + subject
 
 
-def _state_in(record: bytes | None) -> bytes | None:
+def state_in(record: bytes | None) -> bytes | None:
     return None if record is None else record[_DUE_BYTES:]
 
 
@@ -183,9 +182,9 @@ class _Counter:
         self._batch = batch
         self._group = group
         self._subject = subject
-        self.key = _key(group, subject)
+        self.key = counter_key(group, subject)
         record = batch.head(self.key)
-        self.state = _state_in(record)
+        self.state = state_in(record)
         self.due_ms = 0 if record is None else int.from_bytes(record[:_DUE_BYTES], "big")
 
     def keep(self, state: bytes | None, room_bytes: int) -> None:
@@ -268,8 +267,3 @@ class _Room:
         if len(found) < LOOKED_AT:
             found += islice(self._batch.scan(prefix, start), LOOKED_AT - len(found))
         return [(key[len(prefix) :], record[_DUE_BYTES:]) for key, record in found]
-
-
-APPLY: Final[dict[int, Kind]] = by_code(
-    {Charge: apply_charge, GiveBack: apply_give_back, Reset: apply_reset, Take: apply_take}
-)

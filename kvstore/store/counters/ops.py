@@ -15,7 +15,7 @@ from msgspec import Meta
 
 from kvstore.errors import Corrupt
 from kvstore.limiter.limit import HEAD_BYTES, RATE_MAX, Limit, unpack_limit
-from kvstore.store.ops import Count, Shape
+from kvstore.store.ops import BaseOp, Count, Runs, Spec
 from kvstore.store.results import Fields, Ok, Result
 
 CHARGE: Final = 32
@@ -66,9 +66,10 @@ class ChargeResult(ClockResult):
         return cls(code, clock_ms, position, verdicts)
 
 
-class Charge(Shape, frozen=True, tag=CHARGE):
+class Charge(BaseOp, frozen=True, tag=CHARGE):
     """Charge all of the counters or, if one refuses, none."""
 
+    SPEC = Spec(level=1, result=ChargeResult, runs=Runs.WHILE_CLOSED)
     cost: Cost
     room_bytes: Count
     """What the counters of each group may take in this tablet."""
@@ -79,30 +80,30 @@ class Charge(Shape, frozen=True, tag=CHARGE):
     """A refusal is logged too, if the command has an identity, for whoever carries out another copy of it:
     one is on its way, or other shards judge the same check and give back what this one refuses."""
 
-    def fault(self) -> str | None:
-        return _fault(self.counters)
+    def problem(self) -> str | None:
+        return _problem(self.counters)
 
 
-class GiveBack(Shape, frozen=True, tag=GIVE_BACK):
+class GiveBack(BaseOp, frozen=True, tag=GIVE_BACK):
     """Undo a charge that was made at `charged_ms`. To be applied once: its command has an identity."""
 
-    SHRINKS = True
+    SPEC = Spec(level=1, result=ClockResult, runs=Runs.ALWAYS)
     cost: Cost
     charged_ms: Count
     counters: Counters
 
-    def fault(self) -> str | None:
-        return _fault(self.counters)
+    def problem(self) -> str | None:
+        return _problem(self.counters)
 
 
 class ResetResult(ClockResult):
     existed: bool
 
 
-class Reset(Shape, frozen=True, tag=RESET):
+class Reset(BaseOp, frozen=True, tag=RESET):
     """Forget what a subject has spent."""
 
-    SHRINKS = True
+    SPEC = Spec(level=1, result=ResetResult, runs=Runs.ALWAYS)
     group: Group
     subject: Subject
 
@@ -113,16 +114,17 @@ class TakeResult(ClockResult):
     """How long the process may spend what was granted."""
 
 
-class Take(Shape, frozen=True, tag=TAKE):
+class Take(BaseOp, frozen=True, tag=TAKE):
     """Charge up to `wanted` at once, for a process to spend (`limiter.allowance`)."""
 
+    SPEC = Spec(level=1, result=TakeResult, runs=Runs.WHILE_CLOSED)
     wanted: Cost
     prefetch: Annotated[float, Meta(ge=0, le=1)]
     room_bytes: Count
     counter: Counted
 
-    def fault(self) -> str | None:
-        return _fault((self.counter,))
+    def problem(self) -> str | None:
+        return _problem((self.counter,))
 
 
 @lru_cache(maxsize=4096)
@@ -130,7 +132,7 @@ def limit_of(packed: bytes) -> Limit:
     return unpack_limit(packed)
 
 
-def _fault(counters: Sequence[Counted]) -> str | None:
+def _problem(counters: Sequence[Counted]) -> str | None:
     if len(counters) > 1 and len({(group, subject) for group, subject, _ in counters}) < len(counters):
         return "a counter is named twice"
     for _, _, packed in counters:

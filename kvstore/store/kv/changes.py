@@ -7,22 +7,31 @@ changes looked at or `bytes` of values found, at the next border between revisio
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import Any, Final, TypedDict
 
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import Change
+from kvstore.store.queries import Unsigned
 
 LIMIT_MAX: Final = 1_000
 BYTES_MAX: Final = 4 << 20
-_NO_KEYS: Final = frozenset[bytes]()
 
 RecordAt = Callable[[bytes, int], bytes | None]
 """The record of a key as of a revision."""
 
 
+class ChangeOptions(TypedDict, total=False):
+    keys: list[bytes] | None
+    prefixes: list[bytes] | None
+    """If `keys` or `prefixes` is present, only the changes that match one of them are returned."""
+    prev: bool
+    limit: Unsigned | None
+    bytes: Unsigned | None
+
+
 def read(
-    engine: Engine, newest: int, from_revision: int, options: dict[str, Any], record_at: RecordAt
+    engine: Engine, newest: int, from_revision: int, options: ChangeOptions, record_at: RecordAt
 ) -> list[Any]:
     """`[events, next revision]`, see `queries`; `newest` is the tablet's revision."""
     if from_revision > newest:
@@ -79,11 +88,11 @@ def _log(engine: Engine, from_revision: int) -> Iterator[Change]:
                 yield change
 
 
-def _chosen(changes: list[Change], options: dict[str, Any]) -> list[int]:
+def _chosen(changes: list[Change], options: ChangeOptions) -> list[int]:
     """Positions of the changes of the wanted keys: all, or those of `keys` and below `prefixes`."""
     if "keys" not in options and "prefixes" not in options:
         return list(range(len(changes)))
-    exact = frozenset(options.get("keys") or _NO_KEYS)
+    exact = frozenset(options.get("keys") or ())
     prefixes = tuple(options.get("prefixes") or ())
     return [at for at, change in enumerate(changes) if change.key in exact or change.key.startswith(prefixes)]
 

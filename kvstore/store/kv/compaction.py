@@ -23,9 +23,6 @@ import msgspec
 
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import ChangeHead, Logged
-from kvstore.store.ops import Kind, by_code
-from kvstore.store.restore.ops import PinHistory
-from kvstore.store.results import OK, Result
 from kvstore.store.write_batch import WriteBatch
 
 CHANGES_PER_ENTRY: Final = 64
@@ -113,18 +110,12 @@ def _pins_in_force(batch: WriteBatch) -> Pins:
     return {revision: until_ms for revision, until_ms in pins.items() if batch.clock_ms < until_ms}
 
 
-def _apply_pin(batch: WriteBatch, op: PinHistory) -> Result:
-    """`[OK, first revision that can be read, present revision]`. One outside of these is not pinned."""
-    revision = batch.revision if op.revision is None else op.revision
-    if batch.compacted <= revision <= batch.revision:
-        pins = _pins_in_force(batch)
-        pins[revision] = max(pins.get(revision, 0), batch.clock_ms + op.length_ms)
-        if len(pins) > PINS_MAX:
-            # A pin keeps all later revisions too, so it can stand in for the next one.
-            lower, highest = sorted(pins)[-2:]
-            pins[lower] = max(pins[lower], pins.pop(highest))
-        batch.writes[keys.PINS] = msgspec.msgpack.encode(dict(sorted(pins.items())))
-    return [OK, batch.compacted, batch.revision]
-
-
-APPLY: Final[dict[int, Kind]] = by_code({PinHistory: _apply_pin})
+def pin(batch: WriteBatch, revision: int, length_ms: int) -> None:
+    """Keeps `revision` readable for at least `length_ms`."""
+    pins = _pins_in_force(batch)
+    pins[revision] = max(pins.get(revision, 0), batch.clock_ms + length_ms)
+    if len(pins) > PINS_MAX:
+        # A pin also keeps all later revisions, so the two highest pins can be merged into the lower.
+        lower, highest = sorted(pins)[-2:]
+        pins[lower] = max(pins[lower], pins.pop(highest))
+    batch.writes[keys.PINS] = msgspec.msgpack.encode(dict(sorted(pins.items())))

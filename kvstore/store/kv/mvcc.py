@@ -29,9 +29,9 @@ from kvstore.store.format.records import (
     pack_plain_head,
     unpack_head,
 )
-from kvstore.store.kv.ops import DELETE, INCR, PUT, Delete, DeleteRange, Incr, Put, SetLimits
-from kvstore.store.leases import apply as leases
-from kvstore.store.ops import INT64_MAX, INT64_MIN, Kind, Packed, by_code
+from kvstore.store.kv import attachments
+from kvstore.store.kv.ops import Delete, DeleteRange, Incr, Put, SetLimits
+from kvstore.store.ops import INT64_MAX, INT64_MIN, KEY_CODES, Packed, applies
 from kvstore.store.results import NOT_A_NUMBER, OK, OUT_OF_RANGE, PRECONDITION_FAILED, Result
 from kvstore.store.write_batch import WriteBatch
 
@@ -41,7 +41,6 @@ RANGE_BYTES_MAX: Final = 8 << 20
 
 _NO_OPTIONS: Final[Mapping[str, Any]] = {}
 _UNKNOWN: Final = object()
-_KEYED: Final = frozenset((PUT, DELETE, INCR))
 
 
 def heads_of(payloads: list[list[Any] | None]) -> list[bytes]:
@@ -52,7 +51,7 @@ def heads_of(payloads: list[list[Any] | None]) -> list[bytes]:
         if payload is not None
         for command in payload[1:]
         for op in command[1:]
-        if op[0] in _KEYED
+        if op[0] in KEY_CODES
     ]
 
 
@@ -117,7 +116,7 @@ def detach(batch: WriteBatch, key: bytes, old: bytes) -> None:
     if attributes.deadline_ms is not None:
         batch.remove_deadline(attributes.deadline_ms, deadlines.KEY, key)
     if attributes.lease is not None:
-        leases.detach(batch, attributes.lease, key)
+        attachments.detach(batch, attributes.lease, key)
 
 
 def write_head(
@@ -141,11 +140,12 @@ def write_head(
     if attributes.deadline_ms is not None:
         batch.set_deadline(attributes.deadline_ms, deadlines.KEY, key)
     if attributes.lease is not None:
-        leases.attach(batch, attributes.lease, key)
+        attachments.attach(batch, attributes.lease, key)
     batch.changes.extend((key, replaced, CHANGE_PUT | flag, kept))
     return revision, version
 
 
+@applies(Put)
 def _apply_put(batch: WriteBatch, op: Put) -> Result:
     key = op.key
     options: Mapping[str, Any] = op.options or _NO_OPTIONS
@@ -153,9 +153,9 @@ def _apply_put(batch: WriteBatch, op: Put) -> Result:
     refusal = _refusal(old, options) if options else None
     if refusal is not None:
         return refusal
-    lease: bytes | None = options.get(leases.ATTACHED)
+    lease: bytes | None = options.get(attachments.ATTACHED)
     if "lease" in options:
-        lease, refusal = leases.claim(batch, options)
+        lease, refusal = attachments.claim(batch, options)
         if refusal is not None:
             return refusal
     attributes = _attributes_of(batch, options, lease)
@@ -172,6 +172,7 @@ def _attributes_of(batch: WriteBatch, options: Mapping[str, Any], lease: bytes |
     return Attributes(options.get("content_type") or None, lease, deadline_ms)
 
 
+@applies(Delete)
 def _apply_delete(batch: WriteBatch, op: Delete) -> Result:
     key = op.key
     options: Mapping[str, Any] = op.options or _NO_OPTIONS
@@ -204,6 +205,7 @@ def _remove(batch: WriteBatch, key: bytes, old: bytes, kind: int) -> None:
     batch.changes.extend((key, replaced, kind, kept))
 
 
+@applies(Incr)
 def _apply_incr(batch: WriteBatch, op: Incr) -> Result:
     refusal = incr_refusal(batch, op)
     if refusal is not None:
@@ -241,6 +243,7 @@ def decimal(value: bytes) -> int | None:
     return parsed
 
 
+@applies(DeleteRange)
 def _apply_delete_range(batch: WriteBatch, op: DeleteRange) -> Result:
     end = keys.HEAD_END if op.end is None else b"h" + op.end
     limit = min((op.options or _NO_OPTIONS).get("limit", RANGE_KEYS_MAX), RANGE_KEYS_MAX)
@@ -261,18 +264,8 @@ def _apply_delete_range(batch: WriteBatch, op: DeleteRange) -> Result:
     return [OK, batch.revision, len(found), has_more]
 
 
+@applies(SetLimits)
 def _apply_limits(batch: WriteBatch, op: SetLimits) -> Result:
     batch.limits = msgspec.convert(op.limits, StoreLimits)
     batch.writes[keys.LIMITS] = records.pack_limits(batch.limits)
     return [OK, batch.revision]
-
-
-APPLY: Final[dict[int, Kind]] = by_code(
-    {
-        Put: _apply_put,
-        Delete: _apply_delete,
-        Incr: _apply_incr,
-        DeleteRange: _apply_delete_range,
-        SetLimits: _apply_limits,
-    }
-)

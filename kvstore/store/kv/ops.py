@@ -5,13 +5,16 @@ Where an op may have options and has none, it is packed without them: `commands.
 
 from __future__ import annotations
 
-from typing import Annotated, Final, TypedDict
+from typing import TYPE_CHECKING, Annotated, Final, TypedDict
 
 from msgspec import Meta
 
 from kvstore.store.format.bounds import StoreLimits
-from kvstore.store.ops import Count, Int64, Key, Op, Packed, Positive, Shape
+from kvstore.store.ops import BaseOp, Count, Int64, KeyOp, Op, Packed, Positive, Runs, Spec
 from kvstore.store.results import Fields, RevisionResult
+
+if TYPE_CHECKING:
+    from kvstore.store.txn.intents import Intents
 
 PUT: Final = 1
 DELETE: Final = 2
@@ -63,6 +66,13 @@ class RangeOptions(TypedDict, total=False):
     """Most keys to delete, in key order."""
 
 
+OPTION_LEVELS: Final = {
+    **dict.fromkeys(("if_revision", "if_present", "if_absent", "prev", "content_type", "limit"), 0),
+    **dict.fromkeys(("ttl_ms", "lease", "lease_generation", "lease_until_ms"), 0),
+}
+"""The feature level from which each option may be used."""
+
+
 class PutResult(RevisionResult):
     version: int
     created: bool
@@ -70,12 +80,12 @@ class PutResult(RevisionResult):
     """The replaced `Item`, if the option `prev` is set."""
 
 
-class Put(Shape, frozen=True, tag=PUT):
-    key: Key
+class Put(KeyOp, frozen=True, tag=PUT):
+    SPEC = Spec(level=0, result=PutResult)
     value: bytes
     options: PutOptions | None = None
 
-    def fault(self) -> str | None:
+    def problem(self) -> str | None:
         options = self.options or {}
         if "lease" not in options:
             is_odd = "lease_generation" in options or "lease_until_ms" in options
@@ -103,9 +113,8 @@ class DeleteResult(RevisionResult):
     """The deleted `Item`, if the option `prev` is set."""
 
 
-class Delete(Shape, frozen=True, tag=DELETE):
-    SHRINKS = True
-    key: Key
+class Delete(KeyOp, frozen=True, tag=DELETE):
+    SPEC = Spec(level=0, result=DeleteResult, runs=Runs.ON_FULL_DISK)
     options: DeleteOptions | None = None
 
 
@@ -113,8 +122,8 @@ class IncrResult(RevisionResult):
     value: int
 
 
-class Incr(Shape, frozen=True, tag=INCR):
-    key: Key
+class Incr(KeyOp, frozen=True, tag=INCR):
+    SPEC = Spec(level=0, result=IncrResult)
     by: Int64
     low: Int64 | None
     high: Int64 | None
@@ -126,16 +135,20 @@ class DeleteRangeResult(RevisionResult):
     """The op reached a limit and left keys in the range."""
 
 
-class DeleteRange(Shape, frozen=True, tag=DELETE_RANGE):
+class DeleteRange(BaseOp, frozen=True, tag=DELETE_RANGE):
     """Delete the keys in [start, end); `end` None: to the last key."""
 
-    SHRINKS = True
+    SPEC = Spec(level=0, result=DeleteRangeResult, runs=Runs.ON_FULL_DISK)
     start: bytes
     end: bytes | None
     options: RangeOptions | None = None
 
+    def is_blocked(self, intents: Intents) -> bool:
+        return any(self.start <= key and (self.end is None or key < self.end) for key in intents.locks)
 
-class SetLimits(Shape, frozen=True, tag=LIMITS):
+
+class SetLimits(BaseOp, frozen=True, tag=LIMITS):
+    SPEC = Spec(level=0, result=RevisionResult, runs=Runs.WHILE_CLOSED)
     limits: StoreLimits
 
 
@@ -144,9 +157,9 @@ class ExpireResult(RevisionResult):
     has_more: bool
 
 
-class Expire(Shape, frozen=True, tag=EXPIRE):
+class Expire(BaseOp, frozen=True, tag=EXPIRE):
     """Carry out at most `limit` deadlines that have come. Void in an entry of another term."""
 
-    SHRINKS = True
+    SPEC = Spec(level=0, result=ExpireResult, runs=Runs.ALWAYS)
     term: Positive
     limit: Positive

@@ -1,15 +1,145 @@
-"""Queries of keys, ranges and the change log."""
+"""Queries of keys, ranges and the change log.
+
+A query at an explicit revision raises Compacted below the tablet's compaction point, and RevisionInFuture
+above its newest revision.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable, Iterator
+from functools import partial
+from typing import Final, TypedDict
+
+from kvstore.store.engine.interface import Engine
+from kvstore.store.format import keys, records
+from kvstore.store.format.records import HEAD_BYTES, Meta
+from kvstore.store.kv import changes, history
+from kvstore.store.kv.ops import Item
 from kvstore.store.ops import Packed
+from kvstore.store.queries import Query, Unsigned, WaitingQuery, since_level
 from kvstore.store.results import Fields
+
+KEYS_MAX: Final = 10_000
+BYTES_MAX: Final = 16 << 20
+"""Bounds of one page of a scan."""
+COUNT_KEYS_MAX: Final = 100_000
+
+
+@since_level(0)
+class Get(Query, frozen=True, tag="get"):
+    """Answers with the key's `Item`, or None."""
+
+    READS_KEYS = True
+    key: bytes
+    revision: Unsigned | None = None
+
+    def answer(self, engine: Engine, meta: Meta) -> Packed | None:
+        record = history.record_at(engine, self.key, history.readable(meta, self.revision))
+        return None if record is None else records.item(record)
+
+    def conflicting_keys(self, locked: Collection[bytes]) -> Iterable[bytes]:
+        return (self.key,) if self.revision is None else ()
+
+
+@since_level(0)
+class Wait(WaitingQuery, frozen=True, tag="wait"):
+    """Like `Get`, but waits while the key has `known_revision` (0: absent; None: any revision)."""
+
+    READS_KEYS = True
+    key: bytes
+    known_revision: Unsigned | None
+
+    def answer(self, engine: Engine, meta: Meta) -> Packed | None:
+        return Get(self.key).answer(engine, meta)
+
+    def conflicting_keys(self, locked: Collection[bytes]) -> Iterable[bytes]:
+        return (self.key,)
+
+    def topics(self) -> tuple[bytes, ...]:
+        return (keys.HEAD + self.key,)
+
+    def is_met(self, answer: Packed | None) -> bool:
+        if self.known_revision is None:
+            return answer is None
+        return self.known_revision != (0 if answer is None else Item(*answer).revision)
+
+
+@since_level(0)
+class Gets(Query, frozen=True, tag="gets"):
+    """Answers with the newest `Item`, or None, for each key."""
+
+    READS_KEYS = True
+    keys: list[bytes]
+
+    def answer(self, engine: Engine, meta: Meta) -> list[Packed | None]:
+        found = engine.get_many([keys.HEAD + key for key in self.keys])
+        return [None if record is None else records.item(record) for record in found]
+
+    def conflicting_keys(self, locked: Collection[bytes]) -> Iterable[bytes]:
+        return self.keys
 
 
 class Revisions(Fields):
     newest: int
     compacted: int
     """The oldest readable revision."""
+
+
+@since_level(0)
+class Revision(Query, frozen=True, tag="revision"):
+    READS_KEYS = True
+
+    def answer(self, engine: Engine, meta: Meta) -> Packed:
+        return Revisions(meta.revision, meta.compacted).as_list()
+
+
+@since_level(0)
+class Clock(Query, frozen=True, tag="clock"):
+    """Answers None. It is sent to learn the shard clock, which accompanies every answer."""
+
+    def answer(self, engine: Engine, meta: Meta) -> None:
+        return None
+
+
+@since_level(0)
+class Info(Query, frozen=True, tag="info"):
+    def answer(self, engine: Engine, meta: Meta) -> dict[str, int]:
+        return {**meta._asdict(), "bytes": engine.byte_count()}
+
+
+class ScanOptions(TypedDict, total=False):
+    revision: Unsigned | None
+    """The default is the newest revision."""
+    after: bytes | None
+    """Continue after this key."""
+    limit: Unsigned | None
+    reverse: bool
+    keys_only: bool
+    bytes: Unsigned | None
+    """Bounds the keys and values of the page. The first row is returned whatever its size."""
+
+
+class RangeQuery(Query, frozen=True):
+    """Reads the keys in [start, end), in byte order. An `end` of None means no upper bound."""
+
+    READS_KEYS = True
+    start: bytes
+    end: bytes | None
+    options: ScanOptions
+
+    def conflicting_keys(self, locked: Collection[bytes]) -> Iterable[bytes]:
+        if self.options.get("revision") is not None:
+            return ()
+        return [key for key in locked if self.start <= key and (self.end is None or key < self.end)]
+
+    def visible(self, engine: Engine, meta: Meta, revision: int) -> Iterator[tuple[bytes, bytes]]:
+        start, end = self.start, self.end
+        after, reverse = self.options.get("after"), bool(self.options.get("reverse"))
+        if after is not None and reverse:
+            end = after if end is None else min(after, end)
+        elif after is not None:
+            start = max(start, after + b"\x00")
+        return history.visible(engine, meta, start, end, revision, reverse)
 
 
 class Row(Fields):
@@ -34,6 +164,25 @@ class ScanPage(Fields):
     last_key: bytes | None
 
 
+@since_level(0)
+class Scan(RangeQuery, frozen=True, tag="scan"):
+    def answer(self, engine: Engine, meta: Meta) -> Packed:
+        revision = history.readable(meta, self.options.get("revision"))
+        limit = min(self.options.get("limit") or KEYS_MAX, KEYS_MAX)
+        bytes_left = min(self.options.get("bytes") or BYTES_MAX, BYTES_MAX)
+        keys_only = self.options.get("keys_only", False)
+        rows: list[Packed] = []
+        last: bytes | None = None
+        for key, record in self.visible(engine, meta, revision):
+            if len(rows) >= limit or (bytes_left <= 0 and rows):
+                return ScanPage(rows, True, revision, last).as_list()
+            last = key
+            item = records.item(record)
+            rows.append([key, None, *item[1:]] if keys_only else [key, *item])
+            bytes_left -= len(key) if keys_only else len(key) + len(record) - HEAD_BYTES
+        return ScanPage(rows, False, revision, last).as_list()
+
+
 class CountPage(Fields):
     """Like `ScanPage`, with the number of rows instead of the rows."""
 
@@ -41,6 +190,20 @@ class CountPage(Fields):
     has_more: bool
     revision: int
     last_key: bytes | None
+
+
+@since_level(0)
+class CountKeys(RangeQuery, frozen=True, tag="count"):
+    def answer(self, engine: Engine, meta: Meta) -> Packed:
+        revision = history.readable(meta, self.options.get("revision"))
+        limit = min(self.options.get("limit") or COUNT_KEYS_MAX, COUNT_KEYS_MAX)
+        count = 0
+        last: bytes | None = None
+        for key, _ in self.visible(engine, meta, revision):
+            if count >= limit:
+                return CountPage(count, True, revision, last).as_list()
+            count, last = count + 1, key
+        return CountPage(count, False, revision, last).as_list()
 
 
 class ChangeRow(Fields):
@@ -61,3 +224,25 @@ class ChangePage(Fields):
     rows: list[Packed]
     """Each is a `ChangeRow`."""
     next_revision: int
+
+
+@since_level(0)
+class Changes(WaitingQuery, frozen=True, tag="changes"):
+    """Answers with a `ChangePage`. Waits while no key has changed at or after `from_revision`."""
+
+    READS_KEYS = True
+    from_revision: Unsigned
+    options: changes.ChangeOptions
+
+    def answer(self, engine: Engine, meta: Meta) -> Packed:
+        if self.from_revision < meta.compacted:
+            history.readable(meta, self.from_revision)
+        record_at = partial(history.record_at, engine)
+        return changes.read(engine, meta.revision, self.from_revision, self.options, record_at)
+
+    def topics(self) -> tuple[bytes, ...]:
+        # Every apply writes the meta record. Waking on it is cheaper than matching changes to waiters.
+        return (keys.META,)
+
+    def is_met(self, answer: Packed) -> bool:
+        return ChangePage(*answer).next_revision > self.from_revision

@@ -17,7 +17,7 @@ from kvstore.store.format.records import CHANGE_DELETE, CHANGE_EXPIRE
 from kvstore.store.kv import mvcc
 from kvstore.store.leases.apply import EXPIRED
 from kvstore.store.leases.ops import Ended
-from kvstore.store.ops import Kind, by_code
+from kvstore.store.ops import applies
 from kvstore.store.results import OK, Result
 from kvstore.store.write_batch import WriteBatch
 
@@ -30,6 +30,7 @@ KEYS_MAX: Final = 1000
 Written = dict[bytes, bytes | None]
 
 
+@applies(Ended)
 def apply_ended(batch: WriteBatch, op: Ended) -> Result:
     """-> `[OK, revision, deleted, [is finished, ...]]`."""
     limit = room = min(op.limit, KEYS_MAX)
@@ -97,6 +98,3 @@ def _keys_of(batch: WriteBatch, written: Written, lease_id: bytes, generation: i
         # An op may name a grant twice.
         if batch.writes.get(record_key, b"") is not None:
             yield record_key[len(prefix) :]
-
-
-APPLY: Final[dict[int, Kind]] = by_code({Ended: apply_ended})

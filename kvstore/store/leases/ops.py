@@ -7,7 +7,7 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 from kvstore.store.kv.ops import LEASE_ID_BYTES_MAX
-from kvstore.store.ops import Count, Packed, Positive, Shape
+from kvstore.store.ops import BaseOp, Count, Packed, Positive, Runs, Spec
 from kvstore.store.results import Fields, Ok, RevisionResult
 
 GRANT: Final = 7
@@ -34,16 +34,18 @@ class GenerationResult(Ok):
     generation: int
 
 
-class Grant(Shape, frozen=True, tag=GRANT):
+class Grant(BaseOp, frozen=True, tag=GRANT):
     """Begin a lease at its home."""
 
+    SPEC = Spec(level=0, result=GenerationResult)
     lease_id: LeaseId
     ttl_ms: Positive
 
 
-class GrantTo(Shape, frozen=True, tag=GRANT_TO):
+class GrantTo(BaseOp, frozen=True, tag=GRANT_TO):
     """Begin a lease that is somebody's."""
 
+    SPEC = Spec(level=1, result=GenerationResult, runs=Runs.WHILE_CLOSED)
     lease_id: LeaseId
     ttl_ms: Positive
     owner: Owner
@@ -54,10 +56,10 @@ class OwnResult(Ok):
     """The owner of each lease after the op; None if the lease does not exist."""
 
 
-class Own(Shape, frozen=True, tag=OWN):
+class Own(BaseOp, frozen=True, tag=OWN):
     """Those of these leases that are nobody's become the owner's."""
 
-    SHRINKS = True
+    SPEC = Spec(level=1, result=OwnResult, runs=Runs.ALWAYS)
     lease_ids: list[LeaseId]
     owner: Owner
 
@@ -72,22 +74,22 @@ class RenewResult(Ok):
     """A `Renewal` for each lease; None if the lease does not exist."""
 
 
-class Renew(Shape, frozen=True, tag=RENEW):
-    SHRINKS = True
-    """Or a nearly full disk would end leases that are kept alive."""
+class Renew(BaseOp, frozen=True, tag=RENEW):
+    SPEC = Spec(level=0, result=RenewResult, runs=Runs.ALWAYS)
     lease_ids: list[LeaseId]
 
 
-class Revoke(Shape, frozen=True, tag=REVOKE):
-    SHRINKS = True
+class Revoke(BaseOp, frozen=True, tag=REVOKE):
+    SPEC = Spec(level=0, result=GenerationResult, runs=Runs.ON_FULL_DISK)
     lease_id: LeaseId
     generation: Count
     """0: the caller found no such lease."""
 
 
-class Attach(Shape, frozen=True, tag=ATTACH):
+class Attach(BaseOp, frozen=True, tag=ATTACH):
     """At home: keys of the grant may lie on that shard."""
 
+    SPEC = Spec(level=0, result=GenerationResult, runs=Runs.WHILE_CLOSED)
     lease_id: LeaseId
     generation: Positive
     shard: Shard
@@ -99,17 +101,17 @@ class EndedResult(RevisionResult):
     """For each generation, whether the shard has no keys of it left."""
 
 
-class Ended(Shape, frozen=True, tag=ENDED):
+class Ended(BaseOp, frozen=True, tag=ENDED):
     """At a key's shard: these grants have ended, delete at most `limit` of their keys."""
 
-    SHRINKS = True
+    SPEC = Spec(level=0, result=EndedResult, runs=Runs.ALWAYS)
     grants: list[EndedGrant]
     limit: Positive
 
 
-class ShardDone(Shape, frozen=True, tag=SHARD_DONE):
+class ShardDone(BaseOp, frozen=True, tag=SHARD_DONE):
     """At home: shards that have no keys of a grant any more."""
 
-    SHRINKS = True
+    SPEC = Spec(level=0, result=Ok, runs=Runs.ALWAYS)
     done: list[tuple[Positive, Shard]]
     """Generation and shard."""

@@ -1,15 +1,16 @@
-"""Reads of leases: what `queries` answers about them. Shapes are in its table."""
+"""Queries of leases. All but `LeaseKeys` are sent to the home shard."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta
-from kvstore.store.leases.apply import RESERVED, Lease, unpack_ended
+from kvstore.store.kv.attachments import RESERVED, LeaseRecord
+from kvstore.store.leases.apply import unpack_ended
 from kvstore.store.ops import Packed
+from kvstore.store.queries import Query, Unsigned, since_level
 from kvstore.store.results import Fields
 
 LIST_MAX: Final = 10_000
@@ -23,24 +24,47 @@ class LeaseAnswer(Fields):
     """The shard named in the query is registered for this generation. Absent in the answer to `leases`."""
 
 
-def _lease(engine: Engine, _meta: Meta, lease_id: bytes, shard: int | None) -> list[Any] | None:
-    record = engine.get(keys.lease(lease_id))
-    if record is None:
-        return None
-    lease = Lease.unpack(record)
-    is_registered = shard is not None and engine.get(keys.lease_shard(lease.generation, shard)) is not None
-    return [lease.generation, lease.ttl_ms, lease.deadline_ms, is_registered]
+@since_level(0)
+class FindLease(Query, frozen=True, tag="lease"):
+    """Answers None if the lease does not exist."""
+
+    lease_id: bytes
+    shard: Unsigned | None
+
+    def answer(self, engine: Engine, meta: Meta) -> Packed | None:
+        record = engine.get(keys.lease(self.lease_id))
+        if record is None:
+            return None
+        lease = LeaseRecord.unpack(record)
+        registration = (
+            None if self.shard is None else engine.get(keys.lease_shard(lease.generation, self.shard))
+        )
+        return LeaseAnswer(
+            lease.generation, lease.ttl_ms, lease.deadline_ms, registration is not None
+        ).as_list()
 
 
-def _leases(engine: Engine, _meta: Meta, lease_ids: list[bytes]) -> list[Any]:
-    found = engine.get_many([keys.LEASE + lease_id for lease_id in lease_ids])
-    return [None if record is None else list(Lease.unpack(record)[:3]) for record in found]
+@since_level(0)
+class FindLeases(Query, frozen=True, tag="leases"):
+    """Answers with a `LeaseAnswer`, or None, for each id."""
+
+    lease_ids: list[bytes]
+
+    def answer(self, engine: Engine, meta: Meta) -> list[Packed | None]:
+        found = engine.get_many([keys.LEASE + lease_id for lease_id in self.lease_ids])
+        return [None if record is None else list(LeaseRecord.unpack(record)[:3]) for record in found]
 
 
-def _owners(engine: Engine, _meta: Meta, lease_ids: list[bytes]) -> list[Any]:
-    living = engine.get_many([keys.LEASE + lease_id for lease_id in lease_ids])
-    owners = engine.get_many([keys.LEASE_OWNER + lease_id for lease_id in lease_ids])
-    return [None if lease is None else owner or b"" for lease, owner in zip(living, owners, strict=True)]
+@since_level(1)
+class LeaseOwners(Query, frozen=True, tag="lease_owners"):
+    """Answers with the owner of each lease: empty if it has none, and None if the lease does not exist."""
+
+    lease_ids: list[bytes]
+
+    def answer(self, engine: Engine, meta: Meta) -> list[bytes | None]:
+        leases = engine.get_many([keys.LEASE + lease_id for lease_id in self.lease_ids])
+        owners = engine.get_many([keys.LEASE_OWNER + lease_id for lease_id in self.lease_ids])
+        return [None if lease is None else owner or b"" for lease, owner in zip(leases, owners, strict=True)]
 
 
 class LeaseRow(Fields):
@@ -55,20 +79,30 @@ class LeasePage(Fields):
     has_more: bool
 
 
-def _list(engine: Engine, _meta: Meta, after: bytes, limit: int) -> list[Any]:
-    limit = min(limit, LIST_MAX)
-    rows: list[Any] = []
-    for key, record in engine.scan(keys.LEASE + after + b"\x00" * bool(after), keys.LEASE_END):
-        if len(rows) >= limit:
-            return [rows, True]
-        lease = Lease.unpack(record)
-        rows.append([key[len(keys.LEASE) :], lease.ttl_ms, lease.deadline_ms])
-    return [rows, False]
+@since_level(0)
+class LeaseList(Query, frozen=True, tag="lease_list"):
+    after: bytes
+    limit: Unsigned
+
+    def answer(self, engine: Engine, meta: Meta) -> Packed:
+        rows: list[Packed] = []
+        for key, record in engine.scan(keys.LEASE + self.after + b"\x00" * bool(self.after), keys.LEASE_END):
+            if len(rows) >= min(self.limit, LIST_MAX):
+                return LeasePage(rows, True).as_list()
+            lease = LeaseRecord.unpack(record)
+            rows.append(LeaseRow(key[len(keys.LEASE) :], lease.ttl_ms, lease.deadline_ms).as_list())
+        return LeasePage(rows, False).as_list()
 
 
-def _shards(engine: Engine, _meta: Meta, generation: int) -> list[int]:
-    start, end = keys.lease_shards_of(generation), keys.lease_shards_of(generation + 1)
-    return [int.from_bytes(key[-4:], "big") for key, _ in engine.scan(start, end)]
+@since_level(0)
+class LeaseShards(Query, frozen=True, tag="lease_shards"):
+    """Answers with the shards that are registered for a generation."""
+
+    generation: Unsigned
+
+    def answer(self, engine: Engine, meta: Meta) -> list[int]:
+        start, end = keys.lease_shards_of(self.generation), keys.lease_shards_of(self.generation + 1)
+        return [int.from_bytes(key[-4:], "big") for key, _ in engine.scan(start, end)]
 
 
 class LeaseKeysPage(Fields):
@@ -76,20 +110,26 @@ class LeaseKeysPage(Fields):
     has_more: bool
 
 
-def _keys(
-    engine: Engine, _meta: Meta, lease_id: bytes, generation: int, after: bytes, limit: int
-) -> list[Any]:
-    limit = min(limit, LIST_MAX)
-    prefix = keys.leased_keys_of(lease_id, generation)
-    found: list[bytes] = []
-    start = prefix + after + b"\x00" * bool(after)
-    for key, record in engine.scan(start, keys.leased_keys_of(lease_id, generation + 1)):
-        if record == RESERVED:
-            continue
-        if len(found) >= limit:
-            return [found, True]
-        found.append(key[len(prefix) :])
-    return [found, False]
+@since_level(0)
+class LeaseKeys(Query, frozen=True, tag="lease_keys"):
+    """Lists the shard's keys that are attached to one generation of a lease."""
+
+    lease_id: bytes
+    generation: Unsigned
+    after: bytes
+    limit: Unsigned
+
+    def answer(self, engine: Engine, meta: Meta) -> Packed:
+        prefix = keys.leased_keys_of(self.lease_id, self.generation)
+        found: list[bytes] = []
+        start = prefix + self.after + b"\x00" * bool(self.after)
+        for key, record in engine.scan(start, keys.leased_keys_of(self.lease_id, self.generation + 1)):
+            if record == RESERVED:
+                continue
+            if len(found) >= min(self.limit, LIST_MAX):
+                return LeaseKeysPage(found, True).as_list()
+            found.append(key[len(prefix) :])
+        return LeaseKeysPage(found, False).as_list()
 
 
 class EndedRow(Fields):
@@ -100,28 +140,20 @@ class EndedRow(Fields):
     """The shards that may still have keys of this generation."""
 
 
-def _ends(engine: Engine, meta: Meta, after: int, limit: int) -> list[Any]:
-    rows: list[Any] = []
-    for key, record in engine.scan(keys.ended_grant(after + 1), keys.ENDED_GRANT_END):
-        if len(rows) >= min(limit, LIST_MAX):
-            break
-        lease_id, kind, _count = unpack_ended(record)
-        generation = int.from_bytes(key[len(keys.ENDED_GRANT) :], "big")
-        rows.append([generation, lease_id, kind, _shards(engine, meta, generation)])
-    return rows
+@since_level(0)
+class EndedLeases(Query, frozen=True, tag="lease_ends"):
+    """Answers with an `EndedRow` for each ended generation above `after` that may still have keys."""
 
+    after: Unsigned
+    limit: Unsigned
 
-def _clock(_engine: Engine, _meta: Meta) -> None:
-    return None
-
-
-QUERIES: Final[dict[str, Callable[..., Any]]] = {
-    "lease": _lease,
-    "leases": _leases,
-    "lease_owners": _owners,
-    "lease_list": _list,
-    "lease_shards": _shards,
-    "lease_keys": _keys,
-    "lease_ends": _ends,
-    "clock": _clock,
-}
+    def answer(self, engine: Engine, meta: Meta) -> list[Packed]:
+        rows: list[Packed] = []
+        for key, record in engine.scan(keys.ended_grant(self.after + 1), keys.ENDED_GRANT_END):
+            if len(rows) >= min(self.limit, LIST_MAX):
+                break
+            lease_id, kind, _count = unpack_ended(record)
+            generation = int.from_bytes(key[len(keys.ENDED_GRANT) :], "big")
+            shards = LeaseShards(generation).answer(engine, meta)
+            rows.append(EndedRow(generation, lease_id, kind, shards).as_list())
+        return rows

@@ -8,12 +8,15 @@ random number. All three ops may be applied any number of times, late or out of 
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 from msgspec import Meta
 
-from kvstore.store.ops import Count, Shape
+from kvstore.store.ops import BaseOp, Count, Runs, Spec
 from kvstore.store.results import Fields, Ok
+
+if TYPE_CHECKING:
+    from kvstore.store.txn.intents import Intents
 
 ENTER: Final = 24
 LEAVE: Final = 25
@@ -48,9 +51,10 @@ class EnterRefused(Fields):
     """The next attempt needs a `not_after_ms` above this."""
 
 
-class Enter(Shape, frozen=True, tag=ENTER):
+class Enter(BaseOp, frozen=True, tag=ENTER):
     """Take the name, or a place in its queue if `wait_ms` is not 0."""
 
+    SPEC = Spec(level=0, result=LockResult)
     name: Name
     claim: Claim
     attempt: Count
@@ -60,25 +64,31 @@ class Enter(Shape, frozen=True, tag=ENTER):
     """It is refused when the shard clock has passed this."""
     value: Annotated[bytes, Meta(max_length=VALUE_BYTES_MAX)]
 
+    def is_blocked(self, intents: Intents) -> bool:
+        return self.name in intents.locks
+
 
 class LeaveResult(LockResult):
     ended: bool
     """This op, or an earlier release, removed the claim from the queue."""
 
 
-class Leave(Shape, frozen=True, tag=LEAVE):
+class Leave(BaseOp, frozen=True, tag=LEAVE):
     """See `give_up` and `release`."""
 
-    SHRINKS = True
+    SPEC = Spec(level=0, result=LeaveResult, runs=Runs.ALWAYS)
     name: Name
     claim: Claim
     attempt: Count
     not_after_ms: Count | None
     keeps_grant: bool
 
+    def is_blocked(self, intents: Intents) -> bool:
+        return self.name in intents.locks
 
-class Renew(Shape, frozen=True, tag=RENEW):
-    SHRINKS = True
+
+class Renew(BaseOp, frozen=True, tag=RENEW):
+    SPEC = Spec(level=0, result=LockResult, runs=Runs.ALWAYS)
     name: Name
     claim: Claim
 

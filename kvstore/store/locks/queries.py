@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+from kvstore.store.engine.interface import Engine
+from kvstore.store.format import keys
+from kvstore.store.format.records import Meta
+from kvstore.store.locks.queue import decode_entry, decode_head, decode_mark
+from kvstore.store.ops import Packed
+from kvstore.store.queries import Query, WaitingQuery, since_level
 from kvstore.store.results import Fields
 
 
@@ -10,8 +16,47 @@ class ClaimAnswer(Fields):
     """0 while the claim waits in the queue."""
 
 
+@since_level(0)
+class FindClaim(WaitingQuery, frozen=True, tag="claim"):
+    """Answers None if the claim is not in the queue. Waits while the claim is queued behind the holder."""
+
+    READS_KEYS = True
+    name: bytes
+    claim: bytes
+
+    def answer(self, engine: Engine, meta: Meta) -> Packed | None:
+        record = engine.get(keys.claim_mark(self.name, self.claim))
+        mark = None if record is None else decode_mark(record)
+        return None if mark is None or not mark.order else ClaimAnswer(mark.fence).as_list()
+
+    def topics(self) -> tuple[bytes, ...]:
+        return (keys.claim_mark(self.name, self.claim),)
+
+    def is_met(self, answer: Packed | None) -> bool:
+        return answer is None or ClaimAnswer(*answer).fence > 0
+
+
 class HolderAnswer(Fields):
     value: bytes
     fence: int
     due_ms: int
     waiting_count: int
+
+
+@since_level(0)
+class FindHolder(Query, frozen=True, tag="holder"):
+    """Answers None if the lock is free."""
+
+    READS_KEYS = True
+    name: bytes
+
+    def answer(self, engine: Engine, meta: Meta) -> Packed | None:
+        head = engine.get(keys.queue(self.name))
+        if head is None:
+            return None
+        holder, _, count = decode_head(head)
+        record = engine.get(keys.queue(self.name) + keys.number(holder))
+        if record is None:
+            return None
+        entry = decode_entry(record)
+        return HolderAnswer(entry.value, entry.fence, entry.due_ms, count - 1).as_list()

@@ -28,17 +28,16 @@ sets that anew. All of it counts in the shard clock and is carried out by EXPIRE
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from kvstore.store import deadlines
-from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import CHANGE_DELETE, CHANGE_EXPIRE
 from kvstore.store.kv import mvcc
 from kvstore.store.locks.ops import Enter, Leave, Renew
-from kvstore.store.ops import Kind, by_code
+from kvstore.store.ops import applies
 from kvstore.store.results import IDENTITY_MISMATCH, LOCK_LOST, OK, QUEUE_FULL, REFUSED, Result
 from kvstore.store.write_batch import WriteBatch
 
@@ -94,9 +93,9 @@ class Mark(msgspec.Struct, array_like=True):
     """Of the entry, once it holds: whoever waits for the grant waits for this record to be written."""
 
 
-_decode_head = msgspec.msgpack.Decoder(tuple[int, int, int]).decode
-_decode_entry = msgspec.msgpack.Decoder(Entry).decode
-_decode_mark = msgspec.msgpack.Decoder(Mark).decode
+decode_head = msgspec.msgpack.Decoder(tuple[int, int, int]).decode
+decode_entry = msgspec.msgpack.Decoder(Entry).decode
+decode_mark = msgspec.msgpack.Decoder(Mark).decode
 
 
 class Queue:
@@ -107,17 +106,17 @@ class Queue:
         self.name = name
         self._prefix = keys.queue(name)
         record = batch.get(self._prefix)
-        self.holder, self._last, self.count = (0, 0, 0) if record is None else _decode_head(record)
+        self.holder, self._last, self.count = (0, 0, 0) if record is None else decode_head(record)
 
     # ---- records ---------------------------------------------------------------------------------
 
     def entry(self, order: int) -> Entry | None:
         record = self.batch.get(self._prefix + keys.number(order))
-        return None if record is None else _decode_entry(record)
+        return None if record is None else decode_entry(record)
 
     def mark(self, claim: bytes) -> Mark | None:
         record = self.batch.get(keys.claim_mark(self.name, claim))
-        return None if record is None else _decode_mark(record)
+        return None if record is None else decode_mark(record)
 
     def claimed(self, claim: bytes) -> tuple[Mark | None, Entry | None]:
         """A claim's mark, and the entry that it leads to."""
@@ -208,7 +207,7 @@ class Queue:
         # Not from the first order on: there lies what was deleted, which costs a step each.
         start = self._prefix + keys.number(after + 1)
         for record_key, record in self.batch.scan(start, self._prefix + b"\xff" * 9):
-            return int.from_bytes(record_key[-8:], "big"), _decode_entry(record)
+            return int.from_bytes(record_key[-8:], "big"), decode_entry(record)
         raise AssertionError(f"the queue of {self.name!r} counts {self.count} entries and has none")
 
     # ---- answers ---------------------------------------------------------------------------------
@@ -228,6 +227,7 @@ class Queue:
         return 0 if holder is None else holder.fence
 
 
+@applies(Enter)
 def _enter(batch: WriteBatch, op: Enter) -> Result:
     """-> `[OK, holds, fence of the holder, ms left of this entry]`; see `results` for refusals."""
     claim, attempt, wait_ms, not_after_ms = op.claim, op.attempt, op.wait_ms, op.not_after_ms
@@ -261,6 +261,7 @@ def _enter(batch: WriteBatch, op: Enter) -> Result:
     return queue.stand(queue.add(entry, wait_ms), entry)
 
 
+@applies(Leave)
 def _leave(batch: WriteBatch, op: Leave) -> Result:
     """-> `[OK, holds, fence of the holder, ms left, ended]`; `holds`: the grant was kept; `ended`: an entry
     was taken out by this, or by an earlier release."""
@@ -289,6 +290,7 @@ def _leave(batch: WriteBatch, op: Leave) -> Result:
     return [OK, False, queue.fence(), 0, mark is not None and mark.over == RELEASED]
 
 
+@applies(Renew)
 def _renew(batch: WriteBatch, op: Renew) -> Result:
     """-> `[OK, True, fence, ms left]` or `[LOCK_LOST]`."""
     queue = Queue(batch, op.name)
@@ -320,30 +322,3 @@ def expire_mark(batch: WriteBatch, due_ms: int, subject: bytes) -> bool:
     if mark is not None and mark.due_ms == due_ms:
         queue.write_mark(claim, mark, None)
     return True
-
-
-APPLY: Final[dict[int, Kind]] = by_code({Enter: _enter, Leave: _leave, Renew: _renew})
-
-
-# ---- reads ---------------------------------------------------------------------------------------
-
-
-def find_claim(engine: Engine, name: bytes, claim: bytes) -> list[Any] | None:
-    """`[fence or 0 while it waits]`, None: the claim has no entry."""
-    record = engine.get(keys.claim_mark(name, claim))
-    mark = None if record is None else _decode_mark(record)
-    return None if mark is None or not mark.order else [mark.fence]
-
-
-def find_holder(engine: Engine, name: bytes) -> list[Any] | None:
-    """`[value, fence, due_ms, how many wait]`, None: nobody holds the name."""
-    prefix = keys.queue(name)
-    head = engine.get(prefix)
-    if head is None:
-        return None
-    holder, _, count = _decode_head(head)
-    record = engine.get(prefix + keys.number(holder))
-    if record is None:
-        return None
-    entry = _decode_entry(record)
-    return [entry.value, entry.fence, entry.due_ms, count - 1]

@@ -7,7 +7,8 @@ from typing import Annotated, Any, Final
 
 from msgspec import Meta
 
-from kvstore.store.ops import Count, Shape, checked_among
+from kvstore.store.ops import BaseOp, Count, Runs, Spec, checked_among
+from kvstore.store.restore.ops import StateResult
 from kvstore.store.results import Ok
 from kvstore.store.txn.ops import ASK, DECIDE, Ask, Decide
 
@@ -15,15 +16,15 @@ BEGIN_RECOVERY: Final = 40
 SETTLE: Final = 41
 END_RECOVERY: Final = 42
 
-_SETTLING: Final[dict[int, type[Shape]]] = {DECIDE: Decide, ASK: Ask}
+_SETTLING: Final[dict[int, type[BaseOp]]] = {DECIDE: Decide, ASK: Ask}
 
 RecoveryId = Annotated[bytes, Meta(min_length=1, max_length=256)]
 
 
-class BeginRecovery(Shape, frozen=True, tag=BEGIN_RECOVERY):
+class BeginRecovery(BaseOp, frozen=True, tag=BEGIN_RECOVERY):
     """Close the shard, also to whoever carries or ends transactions."""
 
-    SHRINKS = True
+    SPEC = Spec(level=1, result=StateResult, runs=Runs.ALWAYS)
     recovery_id: RecoveryId
 
 
@@ -32,24 +33,24 @@ class SettleResult(Ok):
     """The `TxnStatus.state` of each transaction."""
 
 
-class Settle(Shape, frozen=True, tag=SETTLE):
+class Settle(BaseOp, frozen=True, tag=SETTLE):
     """Decide transactions in a shard that this recovery has closed."""
 
-    SHRINKS = True
+    SPEC = Spec(level=1, result=SettleResult, runs=Runs.ALWAYS)
     recovery_id: RecoveryId
     ops: list[Any]
     """Each a `Decide`, or an `Ask` that refuses what is not there."""
 
-    def fault(self) -> str | None:
+    def problem(self) -> str | None:
         if any(checked_among(op, _SETTLING) is None for op in self.ops):
             return "transactions are settled by decisions and questions"
         return None
 
 
-class EndRecovery(Shape, frozen=True, tag=END_RECOVERY):
+class EndRecovery(BaseOp, frozen=True, tag=END_RECOVERY):
     """Open the shard."""
 
-    SHRINKS = True
+    SPEC = Spec(level=1, result=StateResult, runs=Runs.ALWAYS)
     recovery_id: RecoveryId
     revision: Count
     """The shard goes on from there, if it is lower."""

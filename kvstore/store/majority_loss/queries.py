@@ -2,16 +2,28 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
+from kvstore.store.engine.interface import Engine
+from kvstore.store.format import keys
+from kvstore.store.format.records import Meta
+from kvstore.store.kv import changes
+from kvstore.store.kv.queries import ChangePage, ChangeRow
 from kvstore.store.ops import Packed
+from kvstore.store.queries import Query, Unsigned, since_level
+from kvstore.store.restore.apply import SETTLING, state_of
 from kvstore.store.results import Fields
+from kvstore.store.txn.apply import COMMITTED, NO, YES
+from kvstore.store.txn.intents import Committed, Prepared, decode_record
+from kvstore.store.txn.ops import TxnResult
+
+ROWS_MAX: Final = 2_000
 
 
 class TxnRow(Fields):
     txid: bytes
     state: int
-    participants: list[list[int]]
+    participants: list[tuple[int, int]]
     """Pairs of shard and `not_after_ms`; empty in state NO."""
     detail: Any
     """The `Vote` in state YES, `[branch, revision]` in state COMMITTED, else None."""
@@ -23,3 +35,43 @@ class TxnPage(Fields):
     rows: list[Packed]
     """Each is a `TxnRow`."""
     has_more: bool
+
+
+@since_level(1)
+class Txns(Query, frozen=True, tag="txns"):
+    """Lists the transactions that the shard has a record of, ordered by id."""
+
+    after: bytes
+    limit: Unsigned
+
+    def answer(self, engine: Engine, meta: Meta) -> Packed:
+        restore = state_of(engine)
+        page = TxnPage(restore.clock_ms if restore.state == SETTLING else None, [], False)
+        for key, packed in engine.scan(keys.TXN + self.after + b"\0", keys.TXN_END):
+            if len(page.rows) == min(self.limit, ROWS_MAX):
+                page.has_more = True
+                break
+            page.rows.append(_row(key[1:], packed).as_list())
+        return page.as_list()
+
+
+def _row(txid: bytes, packed: bytes) -> TxnRow:
+    record = decode_record(packed)
+    if isinstance(record, Prepared):
+        return TxnRow(txid, YES, record.participants, record.vote)
+    if isinstance(record, Committed):
+        result = TxnResult(*record.result)
+        return TxnRow(txid, COMMITTED, record.participants, [result.succeeded, result.revision])
+    return TxnRow(txid, NO, [], None)
+
+
+@since_level(1)
+class Written(Query, frozen=True, tag="written"):
+    """Answers with the keys that were written at a revision, or with none if the revision is compacted."""
+
+    revision: Unsigned
+
+    def answer(self, engine: Engine, meta: Meta) -> list[bytes]:
+        page = changes.read(engine, meta.revision, self.revision, {"limit": 1}, lambda key, at: None)
+        rows = (ChangeRow(*row) for row in ChangePage(*page).rows)
+        return [row.key for row in rows if row.revision == self.revision]

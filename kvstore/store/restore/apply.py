@@ -18,15 +18,12 @@ import msgspec
 
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
-from kvstore.store.kv import mvcc
-from kvstore.store.kv.ops import DELETE, DELETE_RANGE, INCR, PUT, DeleteRange
-from kvstore.store.leases import apply as leases
-from kvstore.store.leases.ops import GRANT, REVOKE
-from kvstore.store.locks.ops import ENTER
-from kvstore.store.ops import Kind, Packed, by_code
-from kvstore.store.restore.ops import BeginRestore, EndRestore, Restore
-from kvstore.store.results import CLOSED, OK, Result, error_of
-from kvstore.store.txn.ops import ASK, DECIDE, FINISH, PREPARE, TXN
+from kvstore.store.kv import compaction
+from kvstore.store.kv.ops import DELETE_RANGE, PUT, DeleteRangeResult
+from kvstore.store.ops import Packed, Runs, applies, apply_op, declared
+from kvstore.store.queries import QUERIES
+from kvstore.store.restore.ops import BeginRestore, EndRestore, PinHistory, Restore
+from kvstore.store.results import CLOSED, OK, Result, require_ok
 from kvstore.store.write_batch import WriteBatch
 
 OPEN: Final = 0
@@ -39,14 +36,6 @@ EMPTYING: Final = 3
 SETTLING: Final = 4
 """No restore: the shard was recovered from one copy, and is closed until transactions are settled
 (`recovery`)."""
-
-_OF_CLIENTS: Final = frozenset((PUT, DELETE, INCR, DELETE_RANGE, TXN, PREPARE, GRANT, REVOKE, ENTER))
-"""What must not happen meanwhile. Others only keep or end what is there."""
-_OF_TRANSACTIONS: Final = frozenset((DECIDE, ASK, FINISH))
-"""Nor these while transactions are settled."""
-_READS_OF_KEYS: Final = frozenset(
-    ("get", "gets", "wait", "scan", "count", "revision", "changes", "claim", "holder")
-)
 
 
 class RestoreState(msgspec.Struct, frozen=True, array_like=True):
@@ -92,10 +81,8 @@ class Restoring:
         return self.stand.state == SETTLING and self.stand.restore_id == recovery_id
 
     def refuses(self, ops: list[Packed]) -> bool:
-        is_settling = self.stand.state == SETTLING
-        return self.is_closed and any(
-            op[0] in _OF_CLIENTS or (is_settling and op[0] in _OF_TRANSACTIONS) for op in ops
-        )
+        needed = Runs.IN_RECOVERY if self.stand.state == SETTLING else Runs.IN_RESTORE
+        return self.is_closed and any(needed not in declared(op[0]).shape.SPEC.runs for op in ops)
 
     def refusal(self) -> Result:
         """What a command of a client is answered: nothing of it happened."""
@@ -103,12 +90,19 @@ class Restoring:
 
     def check_query(self, name: str) -> None:
         """Raises: NotReady."""
-        if self.is_closed and name in _READS_OF_KEYS:
-            refusal = error_of(self.refusal())
-            assert refusal is not None, "closed is no refusal"
-            raise refusal
+        if self.is_closed and name in QUERIES and QUERIES[name].READS_KEYS:
+            require_ok(self.refusal())
 
 
+@applies(PinHistory)
+def _apply_pin(batch: WriteBatch, op: PinHistory) -> Result:
+    revision = batch.revision if op.revision is None else op.revision
+    if batch.compacted <= revision <= batch.revision:
+        compaction.pin(batch, revision, op.length_ms)
+    return [OK, batch.compacted, batch.revision]
+
+
+@applies(BeginRestore)
 def _apply_begin(batch: WriteBatch, op: BeginRestore) -> Result:
     """`[OK, state, id of the restore that it is in, keys]`."""
     restoring = batch.restoring
@@ -123,6 +117,7 @@ def _apply_begin(batch: WriteBatch, op: BeginRestore) -> Result:
     return [OK, stand.state, stand.restore_id, batch.key_count]
 
 
+@applies(Restore)
 def _apply_restore(batch: WriteBatch, op: Restore) -> Result:
     """`[OK, [result of each op, None for a put of a key that exists]]`."""
     if not batch.restoring.is_filled_by(op.restore_id):
@@ -131,15 +126,12 @@ def _apply_restore(batch: WriteBatch, op: Restore) -> Result:
     for packed in op.ops:
         if packed[0] == PUT and batch.head(b"h" + packed[1]) is not None:
             results.append(None)
-            continue
-        shape, carry_out = _APPLY[packed[0]]
-        results.append(carry_out(batch, shape(*packed[1:])))
+        else:
+            results.append(apply_op(batch, packed))
     return [OK, results]
 
 
-_APPLY: Final[dict[int, Kind]] = {**mvcc.APPLY, **leases.APPLY}
-
-
+@applies(EndRestore)
 def _apply_end(batch: WriteBatch, op: EndRestore) -> Result:
     """`[OK, state]`. A restore that is given up is repeated until the shard is empty, and so open."""
     restoring = batch.restoring
@@ -147,15 +139,6 @@ def _apply_end(batch: WriteBatch, op: EndRestore) -> Result:
         if restoring.is_filled_by(op.restore_id):
             restoring.write(batch, op.restore_id, WHOLE)
     elif restoring.is_closed and restoring.stand.restore_id == op.restore_id:
-        has_more = mvcc.APPLY[DELETE_RANGE].apply(batch, DeleteRange(b"", None))[3]
+        has_more = DeleteRangeResult(*apply_op(batch, [DELETE_RANGE, b"", None])).has_more
         restoring.write(batch, op.restore_id, EMPTYING if has_more else OPEN)
     return [OK, restoring.stand.state]
-
-
-APPLY: Final[dict[int, Kind]] = by_code(
-    {
-        BeginRestore: _apply_begin,
-        Restore: _apply_restore,
-        EndRestore: _apply_end,
-    }
-)

@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from kvstore.store.kv.ops import PUT, Put
 from kvstore.store.leases.ops import GRANT, RENEW, Grant, Renew
-from kvstore.store.ops import Count, Shape, checked_among
+from kvstore.store.ops import BaseOp, Count, Runs, Spec, checked_among
 from kvstore.store.results import Ok, Result
 
 BEGIN_RESTORE: Final = 28
@@ -18,7 +18,7 @@ PIN_HISTORY: Final = 31
 
 RestoreId = Annotated[bytes, Meta(min_length=1, max_length=64)]
 
-_RESTORING: Final[dict[int, type[Shape]]] = {
+_RESTORING: Final[dict[int, type[BaseOp]]] = {
     PUT: Put,
     GRANT: Grant,
     RENEW: Renew,
@@ -32,10 +32,10 @@ class PinResult(Ok):
     newest: int
 
 
-class PinHistory(Shape, frozen=True, tag=PIN_HISTORY):
+class PinHistory(BaseOp, frozen=True, tag=PIN_HISTORY):
     """Keep a revision readable for a time, whatever the limits of the history say."""
 
-    SHRINKS = True  # a store with a full disk needs its backup most
+    SPEC = Spec(level=1, result=PinResult, runs=Runs.ALWAYS)
     revision: Count | None
     """None: the present one."""
     length_ms: Annotated[int, Meta(ge=1, le=3_600_000)]
@@ -52,9 +52,10 @@ class BeginRestoreResult(StateResult):
     key_count: int
 
 
-class BeginRestore(Shape, frozen=True, tag=BEGIN_RESTORE):
+class BeginRestore(BaseOp, frozen=True, tag=BEGIN_RESTORE):
     """Close the shard to everybody else, if it holds no key."""
 
+    SPEC = Spec(level=1, result=BeginRestoreResult, runs=Runs.WHILE_CLOSED)
     restore_id: RestoreId
     revision: Count
     """The shard goes on from there, if it is lower."""
@@ -67,22 +68,23 @@ class RestoreResult(Ok):
     """One for each op; None for a put whose key exists."""
 
 
-class Restore(Shape, frozen=True, tag=RESTORE):
+class Restore(BaseOp, frozen=True, tag=RESTORE):
     """Carry out ops in a shard that this restore has closed. Keys that exist are not put again."""
 
+    SPEC = Spec(level=1, result=RestoreResult, runs=Runs.WHILE_CLOSED)
     restore_id: RestoreId
     ops: list[Any]
 
-    def fault(self) -> str | None:
+    def problem(self) -> str | None:
         if any(checked_among(op, _RESTORING) is None for op in self.ops):
             return "a restore consists of puts, grants and renewals"
         return None
 
 
-class EndRestore(Shape, frozen=True, tag=END_RESTORE):
+class EndRestore(BaseOp, frozen=True, tag=END_RESTORE):
     """Open the shard again."""
 
-    SHRINKS = True
+    SPEC = Spec(level=1, result=StateResult, runs=Runs.ALWAYS)
     restore_id: RestoreId
     is_whole: bool
     """False: it is given up. Each such op deletes some keys, and the last one opens the shard."""

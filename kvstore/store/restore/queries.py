@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from kvstore.store.engine.interface import Engine
+from kvstore.store.format.records import Meta
+from kvstore.store.ops import Packed
+from kvstore.store.queries import Query, since_level
+from kvstore.store.restore.apply import state_of
 from kvstore.store.results import Fields
 
 
@@ -9,3 +14,10 @@ class RestoreAnswer(Fields):
     restore_id: bytes
     state: int
     key_count: int
+
+
+@since_level(1)
+class FindRestore(Query, frozen=True, tag="restore"):
+    def answer(self, engine: Engine, meta: Meta) -> Packed:
+        record = state_of(engine)
+        return RestoreAnswer(record.restore_id, record.state, meta.key_count).as_list()

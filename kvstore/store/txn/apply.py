@@ -34,10 +34,9 @@ import msgspec
 from kvstore.store import deadlines
 from kvstore.store.format import records
 from kvstore.store.identity import TxnIdentity
-from kvstore.store.kv import mvcc
+from kvstore.store.kv import attachments, mvcc
 from kvstore.store.kv.ops import PUT, Incr, Put
-from kvstore.store.leases import apply as leases
-from kvstore.store.ops import Kind, Packed, by_code
+from kvstore.store.ops import OPS, Packed, applies
 from kvstore.store.results import (
     IDENTITY_MISMATCH,
     OK,
@@ -51,7 +50,7 @@ from kvstore.store.results import (
 )
 from kvstore.store.sessions import Earlier
 from kvstore.store.txn import compares
-from kvstore.store.txn.intents import Committed, Prepared, Record, Refused, lock_sets
+from kvstore.store.txn.intents import Committed, Prepared, Record, Refused
 from kvstore.store.txn.ops import AHEAD_MS_MAX, Ask, Decide, Finish, Get, Pause, Prepare, Txn, branch_op
 from kvstore.store.write_batch import WriteBatch
 
@@ -99,6 +98,7 @@ def outcome_of(votes: Sequence[list[Any]]) -> Outcome:
 # ---- one shard ------------------------------------------------------------------------------------
 
 
+@applies(Txn)
 def _apply_txn(batch: WriteBatch, op: Txn) -> Result:
     branch = compares.hold(batch, op.compares)
     ops = op.then if branch else op.otherwise
@@ -122,7 +122,7 @@ def _fault_of(batch: WriteBatch, ops: Iterable[Packed]) -> list[Any] | None:
             if refusal is not None:
                 return [index, refusal]
         elif isinstance(op, Put) and op.options and "lease" in op.options:
-            refusal = leases.refusal_of(batch, op.options)
+            refusal = attachments.refusal_of(batch, op.options)
             if refusal is not None:
                 return [index, refusal]
     return None
@@ -143,7 +143,7 @@ def _carry_out(batch: WriteBatch, ops: Iterable[Packed], branch: bool) -> Result
             head = batch.head(b"h" + op.key)
             results.append([OK, None if head is None else records.item(head)])
         else:
-            results.append(mvcc.APPLY[packed[0]].apply(batch, op))
+            results.append(OPS[packed[0]].apply(batch, op))
     batch.share_revision(False)
     assert all(result[0] == OK for result in results), "an op of a transaction failed behind its check"
     return [OK, batch.revision, results, branch]
@@ -164,6 +164,7 @@ def _state(record: Record | None) -> Result:
             return [OK, NO]
 
 
+@applies(Prepare)
 def _apply_prepare(batch: WriteBatch, op: Prepare) -> Result:
     txid, not_after_ms, intents = op.txid, op.not_after_ms, batch.intents
     whose = op.whose and msgspec.convert(op.whose, TxnIdentity, builtin_types=(bytes,))
@@ -186,7 +187,7 @@ def _apply_prepare(batch: WriteBatch, op: Prepare) -> Result:
         if intents.is_under_way(whose):
             _refuse(batch, txid, not_after_ms)
             return [OK, UNDER_WAY]
-    shared, exclusive = lock_sets(op)
+    shared, exclusive = op.lock_sets()
     is_paused = intents.is_paused(batch.clock_ms)
     if is_paused or intents.is_blocked(shared, exclusive) or intents.prepared_count >= PREPARED_MAX:
         if op.waits and not is_paused:
@@ -232,7 +233,7 @@ def _with_leases_reserved(batch: WriteBatch, ops: list[Packed]) -> list[Packed]:
     for packed in ops:
         op = branch_op(packed)
         if isinstance(op, Put) and op.options and "lease" in op.options:
-            packed = [PUT, op.key, op.value, leases.reserve(batch, op.key, op.options)]
+            packed = [PUT, op.key, op.value, attachments.reserve(batch, op.key, op.options)]
         reserved.append(packed)
     return reserved
 
@@ -240,8 +241,8 @@ def _with_leases_reserved(batch: WriteBatch, ops: list[Packed]) -> list[Packed]:
 def _let_leases_go(batch: WriteBatch, record: Prepared) -> None:
     for op in map(branch_op, (*record.then, *record.otherwise)):
         options: Mapping[str, Any] = (op.options or {}) if isinstance(op, Put) else {}
-        if leases.ATTACHED in options:
-            leases.let_go(batch, op.key, options[leases.ATTACHED])
+        if attachments.ATTACHED in options:
+            attachments.let_go(batch, op.key, options[attachments.ATTACHED])
 
 
 def _refuse(batch: WriteBatch, txid: bytes, not_after_ms: int) -> None:
@@ -258,6 +259,7 @@ def _on_grid(until_ms: int) -> int:
     return -(-until_ms // MARK_GRID_MS) * MARK_GRID_MS
 
 
+@applies(Decide)
 def _apply_decide(batch: WriteBatch, op: Decide) -> Result:
     txid, branch = op.txid, op.branch
     record = batch.intents.record(batch, txid)
@@ -284,6 +286,7 @@ def _bounded(result: Result) -> Result:
     return result if byte_count <= RESULT_BYTES_MAX else records.without_values(result)
 
 
+@applies(Ask)
 def _apply_ask(batch: WriteBatch, op: Ask) -> Result:
     record = batch.intents.record(batch, op.txid)
     if record is None:
@@ -295,6 +298,7 @@ def _apply_ask(batch: WriteBatch, op: Ask) -> Result:
     return _state(record)
 
 
+@applies(Finish)
 def _apply_finish(batch: WriteBatch, op: Finish) -> Result:
     over = [txid for txid in dict.fromkeys(op.txids) if batch.intents.is_committed(txid)]
     for first in range(0, len(over), GROUP_MAX):
@@ -312,6 +316,7 @@ def _finish(batch: WriteBatch, txids: list[bytes]) -> None:
     batch.set_deadline(_on_grid(until_ms), deadlines.TXN_GROUP, txids[0])
 
 
+@applies(Pause)
 def _apply_pause(batch: WriteBatch, op: Pause) -> Result:
     """`[OK, this pause is in force, revision, prepared transactions]`. May be applied any number of times: a
     pause that is over does not begin again."""
@@ -342,15 +347,3 @@ def expire_group(batch: WriteBatch, due_ms: int, first: bytes) -> bool:
     batch.remove_deadline(due_ms, deadlines.TXN_GROUP, first)
     batch.intents.forget_group(batch, first)
     return True
-
-
-APPLY: Final[dict[int, Kind]] = by_code(
-    {
-        Txn: _apply_txn,
-        Prepare: _apply_prepare,
-        Decide: _apply_decide,
-        Ask: _apply_ask,
-        Finish: _apply_finish,
-        Pause: _apply_pause,
-    }
-)

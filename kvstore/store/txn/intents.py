@@ -19,20 +19,17 @@ dict for each command. They are built from the tablet and built anew when a writ
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence, Sized
+from collections.abc import Iterable, Sequence, Sized
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
+from kvstore.store import queries
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.identity import TxnIdentity
-from kvstore.store.kv.ops import DELETE, DELETE_RANGE, INCR, PUT
-from kvstore.store.locks.ops import ENTER, LEAVE
-from kvstore.store.ops import Packed
+from kvstore.store.ops import KEY_CODES, Packed, unpack
 from kvstore.store.results import LOCKED, CommandResult
-from kvstore.store.txn import ops as txn_commands
-from kvstore.store.txn.ops import Prepare, Txn
 
 if TYPE_CHECKING:
     from kvstore.store.write_batch import WriteBatch
@@ -253,17 +250,11 @@ class Intents:
 
     def meets(self, ops: Iterable[Packed]) -> bool:
         """Whether one of the ops would touch a held key."""
-        for op in ops:
-            touches = TOUCHES.get(op[0])
-            if touches is not None and touches(self, op):
-                return True
-        return False
+        return any(op[1] in self.locks if op[0] in KEY_CODES else unpack(op).is_blocked(self) for op in ops)
 
     def holds_up(self, ops: Sequence[Packed]) -> bool:
         """Whether a leader that keeps the command back must go on doing so; also for a prepare that waits."""
-        return self.meets(ops) or any(
-            op[0] == txn_commands.PREPARE and self.is_blocked(*lock_sets(Prepare(*op[1:]))) for op in ops
-        )
+        return self.meets(ops) or self.is_blocked(*keys_of(ops))
 
     def locked(self, ops: Sized) -> CommandResult:
         """The answer to a command that meets a held key: nothing of it happened."""
@@ -272,27 +263,12 @@ class Intents:
 
     # ---- reads -----------------------------------------------------------------------------------
 
-    def writers_met(self, query: Collection[Any]) -> frozenset[bytes]:
+    def writers_met(self, query: Sequence[Any]) -> frozenset[bytes]:
         """Transactions whose decision a read of the newest state has to wait for."""
-        if not self.exclusive_count:
+        if not self.exclusive_count or query[0] not in queries.QUERIES:
             return frozenset()
-        name, *arguments = query
-        if name == "wait":
-            return self._writers_of((arguments[0],))
-        if name == "get":
-            if len(arguments) > 1 and arguments[1] is not None:
-                return frozenset()
-            return self._writers_of((arguments[0],))
-        if name == "gets":
-            return self._writers_of(arguments[0])
-        if name in ("scan", "count"):
-            start, end, options = arguments
-            if options.get("revision") is not None:
-                return frozenset()
-            return self._writers_of(
-                [key for key in self.locks if start <= key and (end is None or key < end)]
-            )
-        return frozenset()
+        held = (self.locks.get(key) for key in queries.unpack(query).conflicting_keys(self.locks))
+        return frozenset(lock.holders[0] for lock in held if lock is not None and lock.is_exclusive)
 
     def oldest_s(self, clock_ms: int) -> float:
         """Age in seconds of the oldest transaction that is prepared and not decided, 0 if there is none."""
@@ -303,58 +279,13 @@ class Intents:
         pending = self.pending.get(txid)
         return pending is not None and not pending.is_committed
 
-    def _writers_of(self, wanted: Iterable[bytes]) -> frozenset[bytes]:
-        held = (self.locks.get(key) for key in wanted)
-        return frozenset(lock.holders[0] for lock in held if lock is not None and lock.is_exclusive)
-
 
 def keys_of(ops: Iterable[Packed]) -> tuple[set[bytes], set[bytes]]:
-    """Keys that a command would hold together with others, and alone, as far as its ops name them."""
+    """The keys that the ops read and the keys that they write, as far as they name single keys."""
     shared: set[bytes] = set()
     exclusive: set[bytes] = set()
     for op in ops:
-        transaction = txn_commands.transaction_of(op)
-        if transaction is not None:
-            read, written = lock_sets(transaction)
-            shared.update(read)
-            exclusive.update(written)
-        elif op[0] in (PUT, DELETE, INCR):
-            _, key, *_ = op
-            exclusive.add(key)
+        read, written = unpack(op).lock_sets()
+        shared.update(read)
+        exclusive.update(written)
     return shared, exclusive
-
-
-def lock_sets(transaction: Txn | Prepare) -> tuple[list[bytes], list[bytes]]:
-    """Keys that a transaction must hold together with others, and alone; both sorted."""
-    read = {key for key, *_ in transaction.compares}
-    written: set[bytes] = set()
-    for code, key, *_ in (*transaction.then, *transaction.otherwise):
-        (read if code == txn_commands.GET else written).add(key)
-    return sorted(read - written), sorted(written)
-
-
-def _key_is_held(intents: Intents, op: Packed) -> bool:
-    _, key, *_ = op
-    return key in intents.locks
-
-
-def _range_is_held(intents: Intents, op: Packed) -> bool:
-    _, start, end, *_ = op
-    return any(start <= key and (end is None or key < end) for key in intents.locks)
-
-
-def _txn_is_held(intents: Intents, op: Packed) -> bool:
-    return intents.is_blocked(*lock_sets(Txn(*op[1:])))
-
-
-TOUCHES: Final[dict[int, Callable[[Intents, Packed], bool]]] = {
-    PUT: _key_is_held,
-    DELETE: _key_is_held,
-    INCR: _key_is_held,
-    DELETE_RANGE: _range_is_held,
-    txn_commands.TXN: _txn_is_held,
-    ENTER: _key_is_held,
-    LEAVE: _key_is_held,
-}
-"""Whether an op touches a held key, by code. Every op that writes keys must be in here, but for the two that
-look for themselves: a prepare votes no, and a decision lets its keys go first."""

@@ -5,15 +5,28 @@ A branch holds puts, deletes and incrs without conditions of their own, and gets
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 
 from msgspec import Meta
 from msgspec.structs import astuple
 
 from kvstore.store.identity import TxnIdentity, check_identity
 from kvstore.store.kv.ops import DELETE, INCR, PUT, Delete, Incr, Put
-from kvstore.store.ops import INT64_MAX, Count, Key, Op, Packed, Shape, checked_among
+from kvstore.store.ops import (
+    INT64_MAX,
+    BaseOp,
+    Count,
+    Key,
+    Op,
+    Packed,
+    Runs,
+    Spec,
+    checked_among,
+)
 from kvstore.store.results import Fields, Ok, Result, RevisionResult
+
+if TYPE_CHECKING:
+    from kvstore.store.txn.intents import Intents
 
 TXN: Final = 16
 PREPARE: Final = 17
@@ -68,7 +81,8 @@ class GetResult(Ok):
     """The `Item`, or None if the key is absent."""
 
 
-class Get(Shape, frozen=True, tag=GET):
+class Get(BaseOp, frozen=True, tag=GET):
+    SPEC = Spec(level=0, result=GetResult)
     key: Key
 
 
@@ -79,15 +93,19 @@ class TxnResult(RevisionResult):
     """The compares held, so the then-branch ran."""
 
 
-class Txn(Shape, frozen=True, tag=TXN):
+class Txn(BaseOp, frozen=True, tag=TXN):
     """A transaction over keys of one shard."""
 
+    SPEC = Spec(level=0, result=TxnResult)
     compares: list[Compare]
     then: list[Any]
     otherwise: list[Any]
 
-    def fault(self) -> str | None:
-        return _parts_fault(self)
+    def lock_sets(self) -> tuple[list[bytes], list[bytes]]:
+        return _lock_sets(self)
+
+    def problem(self) -> str | None:
+        return _parts_problem(self)
 
 
 class BranchFailure(Fields):
@@ -118,9 +136,10 @@ class TxnStatus(Ok):
     """The `Vote` in state YES, the `TxnResult` in states COMMITTED and EARLIER. Absent in other states."""
 
 
-class Prepare(Shape, frozen=True, tag=PREPARE):
+class Prepare(BaseOp, frozen=True, tag=PREPARE):
     """Lock one shard's part of a transaction and vote."""
 
+    SPEC = Spec(level=0, result=TxnStatus)
     txid: Txid
     not_after_ms: Count
     participants: list[Participant]
@@ -132,37 +151,44 @@ class Prepare(Shape, frozen=True, tag=PREPARE):
     waits: bool
     """Where another transaction holds a key, answer LOCKED and leave no trace, instead of a no."""
 
-    def fault(self) -> str | None:
+    def lock_sets(self) -> tuple[list[bytes], list[bytes]]:
+        return _lock_sets(self)
+
+    def is_blocked(self, intents: Intents) -> bool:
+        """A prepare handles a locked key itself, depending on `waits`."""
+        return False
+
+    def problem(self) -> str | None:
         if self.whose is not None:
             session, sequence, *rest = astuple(self.whose)
             check_identity([session, sequence, 0, *rest])
-        return _parts_fault(self)
+        return _parts_problem(self)
 
 
-class Decide(Shape, frozen=True, tag=DECIDE):
+class Decide(BaseOp, frozen=True, tag=DECIDE):
     """Carry out, or drop, what was prepared."""
 
-    SHRINKS = True
+    SPEC = Spec(level=0, result=TxnStatus, runs=Runs.ON_FULL_DISK | Runs.IN_RESTORE)
     txid: Txid
     commit: bool
     branch: bool
     """Whether the compares of all shards held."""
 
 
-class Ask(Shape, frozen=True, tag=ASK):
+class Ask(BaseOp, frozen=True, tag=ASK):
     """What became of the transaction in this shard."""
 
-    SHRINKS = True
+    SPEC = Spec(level=0, result=TxnStatus, runs=Runs.ON_FULL_DISK | Runs.IN_RESTORE)
     txid: Txid
     not_after_ms: Count
     force: bool
     """Where it is unknown it is refused for good."""
 
 
-class Finish(Shape, frozen=True, tag=FINISH):
+class Finish(BaseOp, frozen=True, tag=FINISH):
     """All participants of these committed transactions have carried them out."""
 
-    SHRINKS = True
+    SPEC = Spec(level=0, result=RevisionResult, runs=Runs.ON_FULL_DISK | Runs.IN_RESTORE)
     txids: list[Txid]
 
 
@@ -173,10 +199,10 @@ class PauseResult(Ok):
     prepared_count: int
 
 
-class Pause(Shape, frozen=True, tag=PAUSE):
+class Pause(BaseOp, frozen=True, tag=PAUSE):
     """Let no transaction over several shards begin here for so long, for a backup. 0 ends the pause."""
 
-    SHRINKS = True
+    SPEC = Spec(level=1, result=PauseResult, runs=Runs.ALWAYS)
     pause_id: Txid
     length_ms: Annotated[int, Meta(ge=0, le=PAUSE_MS_MAX)]
 
@@ -196,12 +222,23 @@ def transaction_of(op: Packed) -> Txn | Prepare | None:
     return Prepare(*op[1:]) if op[0] == PREPARE else None
 
 
-def _parts_fault(parts: Txn | Prepare) -> str | None:
-    faults = map(_compare_fault, parts.compares)
-    return next(filter(None, faults), None) or _branch_fault(parts.then) or _branch_fault(parts.otherwise)
+def _lock_sets(transaction: Txn | Prepare) -> tuple[list[bytes], list[bytes]]:
+    """Both lists are sorted, because a prepare stores them."""
+    read = {key for key, *_ in transaction.compares}
+    written: set[bytes] = set()
+    for code, key, *_ in (*transaction.then, *transaction.otherwise):
+        (read if code == GET else written).add(key)
+    return sorted(read - written), sorted(written)
 
 
-def _compare_fault(compare: Compare) -> str | None:
+def _parts_problem(parts: Txn | Prepare) -> str | None:
+    problems = map(_compare_problem, parts.compares)
+    return (
+        next(filter(None, problems), None) or _branch_problem(parts.then) or _branch_problem(parts.otherwise)
+    )
+
+
+def _compare_problem(compare: Compare) -> str | None:
     operand = compare.operand
     if compare.field == LEASE:
         fits = operand is None or isinstance(operand, bytes)
@@ -212,7 +249,7 @@ def _compare_fault(compare: Compare) -> str | None:
     return None if fits else "a compare's operand has the wrong type"
 
 
-def _branch_fault(ops: list[Any]) -> str | None:
+def _branch_problem(ops: list[Any]) -> str | None:
     written = set()
     for op in ops:
         found = checked_among(op, _BRANCH)

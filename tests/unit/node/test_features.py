@@ -13,8 +13,8 @@ from kvstore.node import features
 from kvstore.node.features import LEVELS, NODE_PREFIX, SUPPORTED, Features
 from kvstore.raft.messages import Message
 from kvstore.store import commands, queries
-from kvstore.store.apply import APPLY
 from kvstore.store.kv.ops import PutOptions, RangeOptions
+from kvstore.store.ops import OPS
 from kvstore.store.txn import ops as txn_commands
 from kvstore.wal import Record
 from kvstore.wire.peer import PeerMessage
@@ -28,8 +28,8 @@ def rows(part: str) -> list[Any]:
     ("part", "known"),
     [
         ("messages", (*get_args(PeerMessage), *get_args(Message))),
-        ("ops", (*APPLY, txn_commands.GET, *PutOptions.__annotations__, *RangeOptions.__annotations__)),
-        ("queries", queries._QUERIES),
+        ("ops", (*OPS, txn_commands.GET, *PutOptions.__annotations__, *RangeOptions.__annotations__)),
+        ("queries", queries.QUERIES),
         ("records", get_args(Record)),
     ],
 )

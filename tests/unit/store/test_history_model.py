@@ -12,7 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.errors import Compacted, Corrupt, RevisionInFuture
-from kvstore.store import StoreLimits, commands, queries
+from kvstore.store import StoreLimits, commands
+from kvstore.store.kv import history
 from kvstore.store.kv.compaction import Compaction
 from kvstore.store.write_batch import WriteBatch
 from tests.support.tablets import MakeTablet, Tablet, make_engines
@@ -134,9 +135,7 @@ def test_a_watcher_that_reads_now_and_then_misses_nothing_or_is_told(seed: int) 
 
 def _refuse_nothing(patch: pytest.MonkeyPatch) -> None:
     """Reads below the compaction point answer with what is left."""
-    patch.setattr(
-        queries, "_readable", lambda meta, revision: meta.revision if revision is None else revision
-    )
+    patch.setattr(history, "readable", lambda meta, revision: meta.revision if revision is None else revision)
 
 
 def _say_too_little_is_gone(patch: pytest.MonkeyPatch) -> None:

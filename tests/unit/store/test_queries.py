@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.errors import Compacted, InvalidArgument, RevisionInFuture
-from kvstore.store import StoreLimits, commands, queries, query_shapes
+from kvstore.store import StoreLimits, commands, queries
 from tests.support.tablets import MakeTablet, Tablet
 
 
@@ -118,8 +118,8 @@ def test_gets_answers_in_order_with_gaps_and_repeats(tablet: Tablet) -> None:
     fill(tablet, "ab")
     answers = tablet.machine.query(["gets", [b"b", b"x", b"a", b"b"]])
     assert [one and one[0] for one in answers] == [b"bb", None, b"aa", b"bb"]
-    assert answers == queries.run(
-        tablet.machine._engine, tablet.machine._meta, ["gets", [b"b", b"x", b"a", b"b"]]
+    assert answers == queries.unpack(["gets", [b"b", b"x", b"a", b"b"]]).answer(
+        tablet.machine._engine, tablet.machine._meta
     )
     assert tablet.machine.query(["gets", []]) == []
 
@@ -215,4 +215,4 @@ def test_scans_agree_with_a_model_of_every_revision(
 
 def test_another_node_may_ask_for_the_owners_of_leases() -> None:
     query = ["lease_owners", [b"a"]]
-    assert query_shapes.decode(msgspec.msgpack.encode(query)) == query
+    assert queries.decode(msgspec.msgpack.encode(query)) == query

@@ -10,9 +10,10 @@ import pytest
 from kvstore.errors import InvalidArgument
 from kvstore.raft.messages import NORMAL, Configuration, Entry
 from kvstore.store import Engines, commands
-from kvstore.store.leases import apply as leases
+from kvstore.store.kv import attachments
+from kvstore.store.kv.attachments import AHEAD_MS_MAX, ATTACHED
 from kvstore.store.leases import ops as lease_commands
-from kvstore.store.leases.apply import AHEAD_MS_MAX, ATTACHED, EXPIRED, REVOKED
+from kvstore.store.leases.apply import EXPIRED, REVOKED
 from kvstore.store.leases.ends import MARK_MS
 from kvstore.store.machine import Machine
 from kvstore.store.results import LEASE_NOT_FOUND, PRECONDITION_FAILED, REFUSED, TXN_FAILED
@@ -401,9 +402,9 @@ def test_an_end_passes_a_prepared_put_by_without_the_reservation(
     other: Tablet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def reserve_nothing(batch: Any, key: bytes, options: Any) -> dict[str, Any]:
-        return {ATTACHED: leases._attach(batch, options)}
+        return {ATTACHED: attachments._attach(batch, options)}
 
-    monkeypatch.setattr(leases, "reserve", reserve_nothing)
+    monkeypatch.setattr(attachments, "reserve", reserve_nothing)
     prepare(other, T, [put(b"a", generation=7)])
     assert other.one(T, ended(7))[2:] == [0, [True]], "home hears that all keys are gone"
     decide(other, T)

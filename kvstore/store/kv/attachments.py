@@ -1,0 +1,110 @@
+"""Attaches keys to leases. `leases/apply.py` describes the protocol and the records."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+from kvstore.store.format import keys
+from kvstore.store.results import LEASE_NOT_FOUND, REFUSED, Result
+from kvstore.store.write_batch import WriteBatch
+
+AHEAD_MS_MAX: Final = 60_000
+"""A not-after further ahead comes from a node whose idea of the clock is wrong."""
+RESERVED: Final = b"\x01"
+ATTACHED: Final = "tied"
+"""Option of a put in a prepared transaction: what `claim` has said. Never in an entry."""
+RENEWAL_SHARE: Final = 4
+"""A renewal that moves the deadline by less than one part in so many of the TTL is not worth a write."""
+
+_LEASE: Final = struct.Struct(">QQQBI")
+
+
+class LeaseRecord(NamedTuple):
+    generation: int
+    ttl_ms: int
+    deadline_ms: int
+    is_home_used: bool
+    """Keys may be attached on the home shard itself."""
+    shard_count: int
+    """Other shards that are registered."""
+
+    def pack(self) -> bytes:
+        return _LEASE.pack(*self)
+
+    @classmethod
+    def unpack(cls, record: bytes) -> LeaseRecord:
+        return cls(*_LEASE.unpack(record))
+
+    def is_worth_renewing(self, clock_ms: int) -> bool:
+        return (clock_ms + self.ttl_ms - self.deadline_ms) * RENEWAL_SHARE >= self.ttl_ms
+
+
+def find_lease(batch: WriteBatch, lease_id: bytes) -> LeaseRecord | None:
+    record = batch.get(keys.lease(lease_id))
+    return None if record is None else LeaseRecord.unpack(record)
+
+
+def write_lease(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord) -> None:
+    batch.writes[keys.lease(lease_id)] = lease.pack()
+
+
+def refusal_of(batch: WriteBatch, options: Mapping[str, Any]) -> Result | None:
+    """Why a put with these options can not be tied to the lease that they name, else None."""
+    generation = options.get("lease_generation")
+    if generation is None:
+        return [LEASE_NOT_FOUND] if find_lease(batch, options["lease"]) is None else None
+    if not generation:
+        return [LEASE_NOT_FOUND]
+    not_after_ms = options["lease_until_ms"]
+    is_in_time = batch.clock_ms <= not_after_ms <= batch.clock_ms + AHEAD_MS_MAX
+    if not is_in_time or batch.get(keys.lease_mark(options["lease"], generation)) is not None:
+        batch.has_refused = True
+        return [REFUSED]
+    return None
+
+
+def claim(batch: WriteBatch, options: Mapping[str, Any]) -> tuple[bytes | None, Result | None]:
+    """What ties a put to the lease that its options name, as kept in the key's head; or why it can't be."""
+    refusal = refusal_of(batch, options)
+    return (None, refusal) if refusal is not None else (_attach(batch, options), None)
+
+
+def _attach(batch: WriteBatch, options: Mapping[str, Any]) -> bytes:
+    lease_id: bytes = options["lease"]
+    generation = options.get("lease_generation")
+    if generation is None:
+        lease = find_lease(batch, lease_id)
+        assert lease is not None, "a tie to no lease"
+        generation = lease.generation
+        if not lease.is_home_used:
+            batch.writes[keys.lease_shard(generation, keys.HOME_SHARD)] = b""
+            write_lease(batch, lease_id, lease._replace(is_home_used=True))
+    return keys.number(generation) + lease_id
+
+
+def reserve(batch: WriteBatch, key: bytes, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Have the end of a put's lease wait for the transaction that will, or will not, put the key. The options
+    with which the put is carried out, whatever has become of the lease by then."""
+    packed = _attach(batch, options)
+    record_key = keys.leased_key(packed[8:], packed[:8], key)
+    if batch.get(record_key) is None:
+        batch.writes[record_key] = RESERVED
+    kept = {name: value for name, value in options.items() if not name.startswith("lease")}
+    return kept | {ATTACHED: packed}
+
+
+def let_go(batch: WriteBatch, key: bytes, packed: bytes) -> None:
+    """The transaction is decided: a key that is tied only if its put is carried out is not tied now."""
+    record_key = keys.leased_key(packed[8:], packed[:8], key)
+    if batch.get(record_key) == RESERVED:
+        batch.writes[record_key] = None
+
+
+def attach(batch: WriteBatch, packed: bytes, key: bytes) -> None:
+    batch.writes[keys.leased_key(packed[8:], packed[:8], key)] = b""
+
+
+def detach(batch: WriteBatch, packed: bytes, key: bytes) -> None:
+    batch.writes[keys.leased_key(packed[8:], packed[:8], key)] = None
