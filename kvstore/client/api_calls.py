@@ -130,7 +130,8 @@ def wait_for(key: str | bytes, revision: int, wait_s: float) -> ApiCall[Item | N
         return codec.query(codec.key_path(encoded), wait=codec.milliseconds(left_s)), b""
 
     def decode(reply: Reply) -> Item | None:
-        if reply.status == 304:
+        # A key that stays absent is answered with 404, not 304.
+        if reply.status == 304 or (reply.status == 404 and known == 0):
             raise ReadTimeout(f"the key has not changed within {wait_s:g} s")
         return None if reply.status == 404 else codec.item_from_headers(encoded, reply)
 
