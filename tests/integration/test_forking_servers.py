@@ -19,7 +19,7 @@ import pytest
 from kvstore.client import Client
 from kvstore.tls.certificates import Certificate
 from tests.support.certificates import Certificates
-from tests.support.fake_cluster import FakeCluster
+from tests.support.live_cluster import LiveCluster
 from tests.support.local_cluster import served_cluster
 from tests.support.processes import until
 
@@ -133,10 +133,10 @@ NEWER = {("newer", "newer")}
 def test_a_tls_context_from_before_gevents_patch_blocks_no_worker(tmp_path):
     made = Certificates(tmp_path / "certs")
     with (
-        FakeCluster(1, Certificate(made.node("n1")).accepting()) as cluster,
+        LiveCluster(1, Certificate(made.node("n1")).accepting()) as cluster,
         Client(*cluster.endpoints, tls=made.ca) as kv,
     ):
-        kv.put("_experiments/e", json.dumps({"variants": {"a": 1}}))
+        kv.fetch("PUT", "/v1/experiments/e", {"variants": {"a": 1}})
         kv.put("cfg/colour", "red")
         variables = {"STORE": cluster.endpoints[0], "CA": made.ca, "USER_NAME": "ann"}
         with served(tmp_path, GEVENT, APP, **variables) as get:

@@ -24,9 +24,9 @@ from msgspec.structs import replace
 
 from kvstore.client import Item
 from kvstore.http.messages import Request, Response
-from kvstore.http.server import HttpServer, TlsPort
+from kvstore.http.server import HttpLimits, HttpServer, TlsPort
 from kvstore.placement import ShardMap
-from kvstore.ports.http import Api
+from kvstore.ports.http.dispatch import Api
 from kvstore.store import commands
 from kvstore.types import META_SHARD, NodeId, ShardId
 from tests.sim.cluster import SimCluster
@@ -114,26 +114,32 @@ class LiveCluster(Interceptor):
             page = self.ask("GET", f"{target}&cursor={page['next']}")
         return {row["key"]: _item_of(**row) for row in rows}
 
+    @property
+    def limit_requests(self) -> list[Seen]:
+        return self.requests("POST", "/v1/limits/")
+
     def key_of_shard(self, shard: int, name: str = "key") -> bytes:
         keys = (f"{name}{number}".encode() for number in range(1000))
         return next(key for key in keys if self.map.shard_of(key) == shard)
 
     # ---- acting ----------------------------------------------------------------------------------
 
-    def ask(self, method: str, target: str, content: Any = None) -> Any:
-        """Return the content of a successful answer. The request passes no hook and is not recorded."""
-        headers = {"Accept": "application/msgpack", "Content-Type": "application/json"}
-        body = b"" if content is None else json.dumps(content).encode()
+    def exchange(self, node: str, method: str, target: str, headers: dict[str, str], body: bytes) -> Response:
+        """Ask a node without a socket. The request passes no hook and is not recorded."""
 
         def exchange() -> Response:
             responses: list[Any] = []
-            self._sim.request(
-                next(iter(self._sim.processes)), method, target, headers, body, responses.append
-            )
+            self._sim.request(NodeId(node), method, target, headers, body, responses.append)
             self._run_until(lambda: responses)
             return responses[0]
 
-        response = self._call(exchange)
+        return self._call(exchange)
+
+    def ask(self, method: str, target: str, content: Any = None) -> Any:
+        """Return the content of the successful answer to an `exchange` with the first running node."""
+        headers = {"Accept": "application/msgpack", "Content-Type": "application/json"}
+        body = b"" if content is None else json.dumps(content).encode()
+        response = self.exchange(next(iter(self._servers)), method, target, headers, body)
         assert response.status < 300, response
         is_packed = "msgpack" in response.headers["Content-Type"]
         return (msgpack.unpackb if is_packed else json.loads)(response.body)
@@ -152,6 +158,9 @@ class LiveCluster(Interceptor):
 
         for shard in self.map.shards:
             self._call(partial(write, shard))
+
+    def put_policy(self, name: str, policy: dict[str, Any]) -> None:
+        self.ask("PUT", f"/v1/limits/policies/{name}", policy)
 
     def transfer(self, shard: int, to: str) -> None:
         """Return when all nodes know that `to` leads the shard."""
@@ -268,6 +277,7 @@ class LiveCluster(Interceptor):
 
         server = self._servers[name] = HttpServer(
             partial(self._receive, name),
+            HttpLimits(close_wait_s=0),
             body_limit=lambda *asked: api().body_limit(*asked),
             refusal=lambda *refused: api().refusal(*refused),
         )

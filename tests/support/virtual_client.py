@@ -1,4 +1,4 @@
-"""An asyncio client against a fake cluster without sockets, in virtual time: what it waits for is exact, and
+"""An asyncio client against a `LiveCluster` without sockets, in virtual time: what it waits for is exact, and
 costs no time."""
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import msgpack
 
 from kvstore.client import AsyncClient
 from kvstore.client.exchange import Failure, Fault, Open, Reply, Request, Send
-from tests.support.fake_cluster import FakeCluster, Seen, payload_of
+from tests.support.live_cluster import LiveCluster
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
@@ -37,11 +37,11 @@ class VirtualConnections:
     """In place of a client's own. `hangs(node, keys)` says which requests are never answered."""
 
     def __init__(
-        self, cluster: FakeCluster, answer_s: Callable[[], float], hangs: Callable[[str, list[bytes]], bool]
+        self, cluster: LiveCluster, answer_s: Callable[[], float], hangs: Callable[[str, list[bytes]], bool]
     ) -> None:
         self.is_closed = False
         self._cluster, self._answer_s, self._hangs = cluster, answer_s, hangs
-        self._nodes = {server.address: server.name for server in cluster.servers}
+        self._nodes = {address: name for name, address in cluster.addresses.items()}
         self._tasks: set[asyncio.Task[None]] = set()
 
     @classmethod
@@ -82,11 +82,10 @@ class VirtualConnections:
         if self._hangs(node, _keys_of(request)):
             await asyncio.Event().wait()
         await asyncio.sleep(self._answer_s())
-        headers = {name.lower(): value for name, value in request.headers.items()}
-        answer = self._cluster.handle(Seen(node, request.method, request.target, headers, request.body))
-        payload, kind = payload_of(answer, headers)
-        named = {name.lower(): value for name, value in answer.headers.items()}
-        return Reply(answer.status, named | {"content-type": kind}, payload)
+        answer = self._cluster.exchange(node, request.method, request.target, request.headers, request.body)
+        return Reply(
+            answer.status, {name.lower(): value for name, value in answer.headers.items()}, answer.body
+        )
 
 
 class _Stream:

@@ -1,11 +1,10 @@
 """Whatever belongs to a process is judged by the pid, whether the fork runs Python's hooks or not.
 
-Each story runs in a process of its own, away from the threads of the fake cluster."""
+Each story runs in a process of its own, away from the threads of the cluster."""
 
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import subprocess
 import sys
@@ -26,16 +25,14 @@ from kvstore.apps import (
     experiments,
 )
 from kvstore.client import AsyncClient, Client, LeaseNotFound, Unavailable
-from tests.support.fake_cluster import FakeCluster, problem
-from tests.support.fake_limits import FakeLimits
 from tests.support.forks import fork_without_hooks, in_child
+from tests.support.live_cluster import LiveCluster, problem
 from tests.support.processes import until
 
 
 @pytest.fixture
 def cluster():
-    with FakeCluster(2) as made:
-        made.limits = FakeLimits(made)
+    with LiveCluster() as made:
         yield made
 
 
@@ -48,8 +45,8 @@ def sessions(cluster):
     return [seen.headers["kv-session"] for seen in cluster.requests("PUT")]
 
 
-def only(name):
-    return json.dumps({"variants": {name: 1}})
+def put_experiment(kv, variant):
+    kv.fetch("PUT", "/v1/experiments/e", {"variants": {variant: 1}})
 
 
 def test_each_worker_writes_under_a_session_of_its_own(cluster, worker):
@@ -160,12 +157,12 @@ def test_a_worker_does_not_wait_for_the_lock_of_a_cache(worker):
 def test_a_worker_does_not_wait_for_the_lock_of_a_limiter(worker, monkeypatch):
     monkeypatch.setattr("kvstore.apps.limiter.HELD_S_MAX", 0.01, raising=False)
     limiter = Limiter("1/minute")
-    limiter._counters._alone.acquire()
+    limiter._counters._lock.acquire()
     assert in_child(lambda: worker(lambda: [limiter.allow("ann"), limiter.allow("ann")])) == [True, False]
 
 
 def test_workers_share_a_limit(cluster, worker):
-    cluster.limits.put("all", {"by": "all", "rate": "3/minute"})
+    cluster.put_policy("all", {"by": "all", "rate": "3/minute"})
 
     def master():
         limiter = Limiter(Client(*cluster.endpoints))
@@ -177,7 +174,7 @@ def test_workers_share_a_limit(cluster, worker):
 
 def test_a_worker_learns_of_a_policy_that_is_newer_than_its_masters_copy(cluster, worker):
     def add_policy(kv):
-        kv.put("_limits/all", json.dumps({"by": "all", "rate": 1, "period": "minute"}))
+        kv.fetch("PUT", "/v1/limits/policies/all", {"by": "all", "rate": 1, "period": "minute"})
 
     def master():
         kv, other = Client(*cluster.endpoints), AsyncClient(*cluster.endpoints)
@@ -190,20 +187,20 @@ def test_a_worker_learns_of_a_policy_that_is_newer_than_its_masters_copy(cluster
         )
 
     in_child(master)
-    bodies = b"".join(seen.body for seen in cluster.limits.requests)
+    bodies = b"".join(seen.body for seen in cluster.limit_requests)
     assert b"ann" in bodies
     assert b"bob" in bodies
 
 
 def test_a_worker_answers_from_no_copy_of_its_master(cluster, worker):
     def work(kv, flags, near):
-        kv.put("_experiments/e", only("new"))
+        put_experiment(kv, "new")
         kv.put("cfg/a", "new")
         return flags.variant("e", user="ann").name, near.get("cfg/a")
 
     def master():
         kv = Client(*cluster.endpoints)
-        kv.put("_experiments/e", only("old"))
+        put_experiment(kv, "old")
         kv.put("cfg/a", "old")
         flags, near = Experiments(kv), NearCache(kv, prefix="cfg/")
         flags.ready()
@@ -222,7 +219,7 @@ def test_nor_does_a_worker_with_an_async_client(cluster, worker):
 
     def write(value):
         with Client(*cluster.endpoints) as kv:
-            kv.put("_experiments/e", only(value))
+            put_experiment(kv, value)
             kv.put("cfg/a", value)
 
     def work(flags, near):
@@ -251,7 +248,7 @@ def test_a_worker_that_starts_in_an_outage_goes_on_with_its_masters_experiments(
         return flags.variant("e", user="ann").name
 
     with Client(*cluster.endpoints) as kv, Experiments(kv) as flags:
-        kv.put("_experiments/e", only("old"))
+        put_experiment(kv, "old")
         flags.ready()
         cluster.before = lambda seen: problem(503, "unavailable")
         assert in_child(lambda: work(flags)) == "old"

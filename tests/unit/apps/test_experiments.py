@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import time
 
 import pytest
 
 from kvstore.apps import AsyncExperiments, Experiments
 from kvstore.client import AsyncClient, Client, Denied, InvalidArgument, Unavailable
-from tests.support.fake_cluster import FakeCluster, problem
+from tests.support.live_cluster import LiveCluster, problem
 from tests.support.processes import until
 
 ALL_NEW = {"variants": {"old": 0, "new": {"weight": 1, "value": 7}}, "target": {"country": {"eq": "de"}}}
@@ -18,7 +17,7 @@ ALL_NEW = {"variants": {"old": 0, "new": {"weight": 1, "value": 7}}, "target": {
 
 @pytest.fixture
 def cluster():
-    with FakeCluster(2) as made:
+    with LiveCluster() as made:
         yield made
 
 
@@ -29,7 +28,7 @@ def kv(cluster):
 
 
 def write(kv, name, document):
-    kv.put(f"_experiments/{name}", json.dumps(document))
+    kv.fetch("PUT", f"/v1/experiments/{name}", document)
 
 
 def test_it_follows_what_the_cluster_has(kv):
@@ -40,7 +39,7 @@ def test_it_follows_what_the_cluster_has(kv):
         assert experiments.variant("page", user="ann") == ("", None, "unknown")
         write(kv, "page", ALL_NEW | {"traffic": 0})
         until(lambda: experiments.variant("page", user="ann", country="de") == ("old", "old", "traffic"))
-        kv.delete("_experiments/page")
+        kv.fetch("DELETE", "/v1/experiments/page")
         until(lambda: experiments.variant("page", user="ann").reason == "unknown")
 
 
@@ -52,7 +51,7 @@ async def test_the_same_for_asyncio(cluster, kv):
             early.variant("button", user="ann")
         async with AsyncExperiments(client) as experiments:
             assert experiments.variant("button", user="ann", country="de").name == "new"
-            kv.delete("_experiments/button")
+            kv.fetch("DELETE", "/v1/experiments/button")
             async with asyncio.timeout(10):
                 while experiments.variant("button", user="ann", country="de").name == "new":
                     await asyncio.sleep(0.002)
@@ -68,17 +67,17 @@ def test_exposures_are_told_of_those_who_take_part(kv):
 
 
 @pytest.mark.parametrize("bad", [b"{", b"\xff", b'{"variants": 7}', b'{"variants": {"a": 1}, "later": 1}'])
-def test_a_document_that_cannot_be_read_leaves_the_experiment_as_it_was(kv, caplog, bad):
+def test_a_document_that_cannot_be_read_leaves_the_experiment_as_it_was(cluster, kv, caplog, bad):
     write(kv, "button", ALL_NEW)
     with Experiments(kv) as experiments:
         experiments.ready()
-        kv.put("_experiments/button", bad)
+        cluster.fill({b"_experiments/button": bad})
         until(lambda: "experiment button cannot be read" in caplog.text)
         assert experiments.variant("button", user="ann", country="de").name == "new"
 
 
 def test_without_a_store_it_says_so(cluster):
-    cluster.coordination.cut = lambda _: True
+    cluster.cuts_watch = lambda _: True
     cluster.before = lambda seen: time.sleep(0.5)
     told = "the experiments could not be read in time"
     with Client(*cluster.endpoints, timeout=0.1) as kv, pytest.raises(Unavailable, match=told):

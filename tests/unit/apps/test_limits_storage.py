@@ -16,16 +16,14 @@ from limits.strategies import STRATEGIES
 
 import kvstore.apps.limits_storage  # noqa: F401 - registers the schemes
 from kvstore.errors import InvalidArgument
-from tests.support.fake_cluster import FakeCluster, problem
-from tests.support.fake_limits import FakeLimits
+from tests.support.live_cluster import LiveCluster, problem
 
 FIVE = RateLimitItemPerMinute(5)
 
 
 @pytest.fixture
 def cluster():
-    with FakeCluster(2) as cluster:
-        cluster.limits = FakeLimits(cluster)
+    with LiveCluster() as cluster:
         yield cluster
 
 
@@ -84,12 +82,15 @@ def test_of_many_threads_exactly_as_many_pass_as_the_limit_says(cluster):
     limiter = STRATEGIES["moving-window"](storage_from_string(uri_of(cluster)))
     passed = []
     threads = [threading.Thread(target=lambda: passed.append(limiter.hit(FIVE, "ann"))) for _ in range(15)]
+    are_started = threading.Event()
+    cluster.before = lambda seen: are_started.wait(5) and None
     for thread in threads:
         thread.start()
+    are_started.set()
     for thread in threads:
         thread.join()
     assert sorted(passed) == [False] * 10 + [True] * 5
-    assert len(cluster.limits.requests) < 15
+    assert len(cluster.limit_requests) < 15
 
 
 def test_what_a_moving_window_cannot_hold_is_told(cluster):
@@ -153,17 +154,16 @@ def test_a_rate_or_a_cost_of_zero_does_what_it_does_in_memory(limiter_of, strate
 @pytest.mark.parametrize("rate", [1, 10])
 @pytest.mark.parametrize("hours", [0, 0.5, 1.2])
 def test_the_reset_time_is_when_the_next_hit_passes(cluster, limiter_of, strategy, rate, hours):
-    call, item, now_ms = limiter_of(strategy), parse(f"{rate}/hour"), 0
-    cluster.limits.clock_ms = lambda: now_ms
+    call, item = limiter_of(strategy), parse(f"{rate}/hour")
     call("hit", item, "ann", cost=rate)
-    now_ms += int(hours * 3_600_000)
+    cluster.advance(hours * 3600)
     while call("hit", item, "ann"):
         pass
     stats = call("get_window_stats", item, "ann")
     assert stats.remaining == 0
-    now_ms += int((stats.reset_time - time.time() - 30) * 1000)
+    cluster.advance(stats.reset_time - time.time() - 30)
     assert not call("test", item, "ann")
-    now_ms += 60_000
+    cluster.advance(60)
     assert call("hit", item, "ann")
 
 

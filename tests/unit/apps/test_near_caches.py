@@ -11,13 +11,13 @@ import pytest
 
 from kvstore.apps import AsyncNearCache, NearCache, near_caches
 from kvstore.client import AsyncClient, Client, InvalidArgument, Progress, Unavailable
-from tests.support.fake_cluster import FakeCluster, problem
+from tests.support.live_cluster import LiveCluster, problem
 from tests.support.processes import until
 
 
 @pytest.fixture
 def cluster():
-    with FakeCluster(2) as made:
+    with LiveCluster() as made:
         yield made
 
 
@@ -104,7 +104,6 @@ def test_what_was_read_comes_from_memory_until_it_changes(make, cluster, other):
 def test_own_writes_are_seen_at_once(make, cluster):
     near = make()
     near.begin()
-    cluster.coordination.cut = lambda _: False
     for number in range(30):
         near.put("cfg/a", str(number), ttl=60)
         assert near.get("cfg/a") == str(number).encode()
@@ -126,7 +125,7 @@ def test_a_watch_that_was_cut_goes_on_without_a_loss(make, cluster, other):
     near.begin()
     for number in range(10):
         is_cut = [True]
-        cluster.coordination.cut = lambda _, is_cut=is_cut: bool(is_cut and is_cut.pop())
+        cluster.cuts_watch = lambda _, is_cut=is_cut: bool(is_cut and is_cut.pop())
         other.put("cfg/a", str(number))
         near.until(lambda number=number: near.get("cfg/a") == str(number).encode())
 
@@ -136,7 +135,7 @@ def test_nothing_is_shown_when_the_watch_has_been_silent_for_long(make, cluster,
     near = make()
     near.begin()
     assert near.get("cfg/a") == b"1"
-    cluster.coordination.cut = lambda _: True
+    cluster.cuts_watch = lambda _: True
     other.put("cfg/a", "2")
     assert near.get("cfg/a") == b"1"
     clock[0] += near_caches.SILENCE_S_MAX
@@ -161,7 +160,7 @@ def test_in_an_outage_it_shows_what_it_has(make, cluster, other, clock):
         each.begin()
         assert each.get("cfg/a") == b"1"
     cluster.before = lambda seen: problem(503, "unavailable")
-    cluster.coordination.cut = lambda _: True
+    cluster.cuts_watch = lambda _: True
     clock[0] += near_caches.SILENCE_S_MAX
     assert near.get("cfg/a") == b"1"
     asked = reads(cluster)
@@ -181,7 +180,7 @@ def test_after_an_answer_an_outage_brings_nothing_older_back(make, cluster, othe
     near.begin()
     assert near.get("cfg/a") == b"1"
     cluster.before = lambda seen: problem(503, "unavailable") if "watch" in seen.target else None
-    cluster.coordination.cut = lambda _: True
+    cluster.cuts_watch = lambda _: True
     other.delete("cfg/a")
     clock[0] += near_caches.SILENCE_S_MAX
     assert near.get("cfg/a") is None

@@ -16,15 +16,13 @@ import pytest
 from kvstore.apps import AsyncSharedCache, SharedCache
 from kvstore.client import AsyncClient, Client, InvalidArgument
 from kvstore.errors import NotFound
-from kvstore.types import Term
-from tests.support.cached import serve_caches
-from tests.support.fake_cluster import Drop, FakeCluster
+from tests.support.live_cluster import Drop, LiveCluster
 from tests.support.processes import until
 
 
 @pytest.fixture
 def cluster():
-    with FakeCluster(2) as made:
+    with LiveCluster(2) as made:
         yield made
 
 
@@ -93,27 +91,23 @@ async def test_the_same_for_asyncio(cluster):
 
 
 class TestInMemory:
-    """Over the API of real nodes."""
+    @pytest.fixture(autouse=True)
+    def _pages(self, cluster):
+        cluster.ask("PUT", "/v1/caches/pages", {"capacity": "64KiB", "ttl": "10m"})
 
-    @pytest.fixture
-    def node(self, cluster):
-        node = serve_caches(cluster)
-        assert node.ask_json("PUT", "/v1/caches/pages", {"capacity": "64KiB", "ttl": "10m"}).status == 200
-        return node
-
-    def test_entries_are_in_the_nodes(self, node, kv):
+    def test_entries_are_in_the_nodes(self, cluster, kv):
         pages = SharedCache(kv, "pages")
         pages.put("/home", "html")
         pages.put(b"\xff", b"\x00", ttl=1.5)
         assert [pages.get(key) for key in ("/home", b"\xff", "none")] == [b"html", b"\x00", None]
         assert pages.get("none", 7) == 7
         assert [pages.delete("/home"), pages.delete("/home")] == [True, False]
-        node.runtime.run(2)
+        cluster.advance(2)
         assert pages.get(b"\xff") is None
         with pytest.raises(NotFound, match="there is no cache 'others'"):
             SharedCache(kv, "others").get("k")
 
-    def test_many_at_a_time_share_requests(self, cluster, node):
+    def test_many_at_a_time_share_requests(self, cluster):
         async def all_at_once():
             async with AsyncClient(*cluster.endpoints) as kv:
                 pages = AsyncSharedCache(kv, "pages")
@@ -127,26 +121,27 @@ class TestInMemory:
         assert len(cluster.requests("POST", "/v1/caches/pages")) <= 8
 
     @pytest.mark.parametrize("is_lost", [False, True])
-    def test_a_put_goes_on_when_the_leader_changes(self, cluster, node, kv, is_lost):
+    def test_a_put_goes_on_when_the_leader_changes(self, cluster, kv, is_lost):
         """As new if none of its copies came before. Else what is there goes, for it may be older."""
-        pages, serve, expected = SharedCache(kv, "pages"), cluster.before, None if is_lost else b"3"
+        pages, expected = SharedCache(kv, "pages"), None if is_lost else b"3"
         pages.put("k", "1")
-        node.router.terms = {shard: Term(2) for shard in node.router.terms}
-        node.ask("PUT", "/v1/caches/pages/k", b"2")
+        # Back at the same node, the put reaches a leader of a later term without a wrong route.
+        for shard, leader in enumerate(cluster.leaders):
+            cluster.transfer(shard, "n2" if leader == "n1" else "n1")
+            cluster.transfer(shard, leader)
+        assert cluster.exchange("n1", "PUT", "/v1/caches/pages/k", {}, b"2").status < 300
 
         def lose_first(seen):
             nonlocal is_lost
-            answer = serve(seen)
             if seen.method == "PUT" and is_lost:
                 is_lost = False
                 raise Drop
-            return answer
 
-        cluster.before = lose_first
+        cluster.after = lose_first
         pages.put("k", "3")
         assert pages.get("k") == expected
 
-    def test_get_or_load_loads_what_is_missing_and_keeps_it_for_all(self, node, kv):
+    def test_get_or_load_loads_what_is_missing_and_keeps_it_for_all(self, kv):
         pages, calls = SharedCache(kv, "pages"), []
 
         def load(key):
@@ -165,7 +160,7 @@ class TestInMemory:
         assert pages.get("/b") == b"newer"
         assert pages.get_or_load("/large", lambda _: "x" * 100_000) == b"x" * 100_000
 
-    def test_decorated_functions(self, node, kv):
+    def test_decorated_functions(self, kv):
         pages, calls = SharedCache(kv, "pages"), []
 
         @pages.cached
@@ -183,7 +178,7 @@ class TestInMemory:
         with pytest.raises(TypeError, match="load_user must be what JSON knows"):
             load_user(object())
 
-    async def test_decorated_coroutines(self, cluster, node):
+    async def test_decorated_coroutines(self, cluster):
         async with AsyncClient(*cluster.endpoints) as kv:
             pages, calls = AsyncSharedCache(kv, "pages"), []
 

@@ -7,21 +7,20 @@ import os
 import threading
 from multiprocessing import get_context
 
+import msgpack
 import pytest
 
 from kvstore.apps import AsyncLimiter, Limiter, contact
 from kvstore.apps.shared_limits import Recent
 from kvstore.client import AsyncClient, Client
 from kvstore.errors import InvalidArgument, Unavailable
-from tests.support.fake_cluster import Drop, FakeCluster, problem
-from tests.support.fake_limits import FakeLimits
+from tests.support.live_cluster import Drop, LiveCluster, problem
 from tests.support.processes import until
 
 
 @pytest.fixture
 def cluster():
-    with FakeCluster(2) as cluster:
-        cluster.limits = FakeLimits(cluster)
+    with LiveCluster() as cluster:
         yield cluster
 
 
@@ -40,8 +39,37 @@ def shared(cluster, request):
         runner.run(kv.close())
 
 
+def deny_all_but_limits(seen):
+    return None if seen.target.startswith("/v1/limits/") else problem(403, "denied")
+
+
+def charged(cluster):
+    """The number of allowed checks, and of units that the nodes have granted in advance."""
+    answers = [msgpack.unpackb(seen.response.body) for seen in cluster.limit_requests if seen.response]
+    checks = [result for answer in answers for result in answer.get("results", ())]
+    return sum(each["allowed"] for each in checks) + sum(each.get("granted", 0) for each in answers)
+
+
+def given_back(cluster):
+    return sum(msgpack.unpackb(seen.body).get("unused", 0) for seen in cluster.limit_requests)
+
+
+def share_clock(cluster, limiter):
+    """Stop the clocks of the nodes and of the limiter. Returns a function that advances both."""
+    now_s = 100.0
+
+    def advance(seconds):
+        nonlocal now_s
+        cluster.advance(seconds)
+        now_s += seconds
+
+    cluster.stop_clock()
+    limiter._limits._clock_s = lambda: now_s
+    return advance
+
+
 def test_a_verdict_says_what_an_answer_needs(cluster, shared):
-    cluster.limits.put("api-minute", {"by": "user", "rate": "3/minute", "endpoints": ["POST /api/*"]})
+    cluster.put_policy("api-minute", {"by": "user", "rate": "3/minute", "endpoints": ["POST /api/*"]})
     verdict = shared(user="ann", endpoint="POST /api/x", cost=2)
     assert verdict.allowed
     assert verdict.headers == {
@@ -58,41 +86,39 @@ def test_a_verdict_says_what_an_answer_needs(cluster, shared):
 
 
 def test_what_no_policy_counts_is_not_asked_for(cluster, shared):
-    cluster.limits.put("writes", {"by": "user", "rate": "1/minute", "endpoints": ["POST /*"]})
+    cluster.put_policy("writes", {"by": "user", "rate": "1/minute", "endpoints": ["POST /*"]})
     assert all(shared(user="ann", endpoint="GET /x").allowed for _ in range(3))
-    assert not cluster.limits.requests
+    assert not cluster.limit_requests
 
 
 def test_a_changed_policy_holds_without_a_restart(cluster, shared):
-    cluster.limits.put("all", {"by": "all", "rate": "1/minute"})
+    cluster.put_policy("all", {"by": "all", "rate": "1/minute"})
     assert [shared().allowed for _ in range(2)] == [True, False]
-    cluster.limits.put("all", {"by": "all", "rate": "5/minute"})
+    cluster.put_policy("all", {"by": "all", "rate": "5/minute"})
     assert shared().headers["RateLimit-Policy"] == '"all";q=5;w=60'
-    cluster.limits.delete("all")
+    cluster.ask("DELETE", "/v1/limits/policies/all")
     until(lambda: shared().headers == {})
 
 
 def test_a_key_leaves_the_process_as_a_hash(cluster, shared):
-    cluster.limits.put("keys", {"by": "key", "rate": "1/minute"})
+    cluster.put_policy("keys", {"by": "key", "rate": "1/minute"})
     assert [shared(key="secret").allowed for _ in range(2)] == [True, False]
-    assert not any(b"secret" in seen.body for seen in cluster.limits.requests)
+    assert not any(b"secret" in seen.body for seen in cluster.limit_requests)
 
 
 def test_a_lost_answer_charges_nothing_twice(cluster, shared):
-    cluster.limits.put("all", {"by": "all", "rate": "5/minute"})
+    cluster.put_policy("all", {"by": "all", "rate": "5/minute"})
     lost = []
 
     def lose_one(seen):
-        answer = cluster.limits.answer(seen)
-        if answer is not None and not lost:
+        if seen.target.startswith("/v1/limits/") and not lost:
             lost.append(seen)
             raise Drop
-        return answer
 
-    cluster.before = lose_one
+    cluster.after = lose_one
     assert shared().headers["RateLimit"].startswith('"all";r=4;')
     assert lost
-    assert cluster.limits.charged == 1
+    assert cluster.ask("POST", "/v1/limits/peek", {})["limits"][0]["remaining"] == 4
 
 
 @pytest.mark.parametrize(
@@ -105,28 +131,26 @@ def test_a_lost_answer_charges_nothing_twice(cluster, shared):
         ({"cost": 2**70}, InvalidArgument, "cost must be a whole number from 1 on"),
         ({"user": 7}, TypeError, "user must be text, not int"),
         ({"user": "\ud800"}, InvalidArgument, "user holds half of a surrogate pair"),
-        ({"cost": 6}, InvalidArgument, "cost must be at most 5"),
+        ({"cost": 6}, InvalidArgument, "a cost of 6 could never pass"),
     ],
 )
 def test_bad_arguments_are_named(cluster, shared, arguments, error, says):
-    cluster.limits.put("all", {"by": "all", "rate": "5/minute"})
+    cluster.put_policy("all", {"by": "all", "rate": "5/minute"})
     with pytest.raises(error, match=says):
         shared(**arguments)
     assert shared().allowed
 
 
 def test_without_leave_to_read_the_policies_the_cluster_judges_each_check(cluster, shared):
-    cluster.limits.put("all", {"by": "all", "rate": "2/minute"})
-    cluster.before = lambda seen: (
-        cluster.limits.answer(seen) if seen.target.startswith("/v1/limits/") else problem(403, "denied")
-    )
+    cluster.put_policy("all", {"by": "all", "rate": "2/minute"})
+    cluster.before = deny_all_but_limits
     assert [shared().allowed for _ in range(3)] == [True, True, False]
-    assert len(cluster.limits.requests) == 3
+    assert len(cluster.limit_requests) == 3
 
 
 def test_a_forked_process_goes_on_by_itself(cluster):
     """As servers do that load an application before they fork."""
-    cluster.limits.put("all", {"by": "all", "rate": "2/minute"})
+    cluster.put_policy("all", {"by": "all", "rate": "2/minute"})
     with Client(*cluster.endpoints) as kv:
         limiter = Limiter(kv)
         assert limiter.check().allowed
@@ -142,22 +166,22 @@ def test_a_forked_process_goes_on_by_itself(cluster):
 
 
 async def test_checks_of_the_same_time_share_requests(cluster):
-    cluster.limits.put("users", {"by": "user", "rate": "5/minute"})
+    cluster.put_policy("users", {"by": "user", "rate": "5/minute"})
     async with AsyncClient(*cluster.endpoints) as kv, AsyncLimiter(kv) as limiter:
         verdicts = await asyncio.gather(*(limiter.check(user=f"u{n % 4}") for n in range(64)))
         assert sum(verdict.allowed for verdict in verdicts) == 20
-    assert len(cluster.limits.requests) < 5
+    assert len(cluster.limit_requests) < 5
 
 
 def test_checks_of_threads_share_requests(cluster):
-    cluster.limits.put("users", {"by": "user", "rate": "5/minute"})
+    cluster.put_policy("users", {"by": "user", "rate": "5/minute"})
     passed = []
     with Client(*cluster.endpoints) as kv:
         limiter = Limiter(kv)
         limiter.check(user="first")
         cluster.seen.clear()
         held = threading.Event()
-        cluster.before = lambda seen: held.wait(5) and None or cluster.limits.answer(seen)
+        cluster.before = lambda seen: held.wait(5) and None
         threads = [
             threading.Thread(target=lambda n=n: passed.append(limiter.check(user=f"u{n % 4}").allowed))
             for n in range(32)
@@ -168,11 +192,11 @@ def test_checks_of_threads_share_requests(cluster):
         for thread in threads:
             thread.join()
     assert sum(passed) == 20
-    assert len(cluster.limits.requests) < 32
+    assert len(cluster.limit_requests) < 32
 
 
 async def test_a_wrong_check_is_no_fault_of_the_others(cluster):
-    cluster.limits.put("users", {"by": "user", "rate": "5/minute"})
+    cluster.put_policy("users", {"by": "user", "rate": "5/minute"})
     async with AsyncClient(*cluster.endpoints) as kv, AsyncLimiter(kv) as limiter:
         found = await asyncio.gather(
             *(limiter.check(user="ann", cost=cost) for cost in (1, 9, 1)), return_exceptions=True
@@ -186,63 +210,57 @@ async def test_a_wrong_check_is_no_fault_of_the_others(cluster):
 
 
 async def test_frequent_requests_are_paid_for_in_advance(cluster):
-    cluster.limits.put("users", {"by": "user", "rate": 1500, "period": "10s", "prefetch": 0.5})
+    cluster.put_policy("users", {"by": "user", "rate": 1500, "period": "10s", "prefetch": 0.5})
     async with AsyncClient(*cluster.endpoints) as kv, AsyncLimiter(kv) as limiter:
-        clock = [100.0]
-        limiter._limits._clock_s = lambda: clock[0]
-        cluster.limits.clock_ms = lambda: int(clock[0] * 1000)
+        advance = share_clock(cluster, limiter)
         admitted = 0
         for _ in range(150):
-            clock[0] += 0.02
+            advance(0.02)
             admitted += sum([(await limiter.check(user="ann")).allowed for _ in range(10)])
-        asked = len(cluster.limits.requests)
+        asked = len(cluster.limit_requests)
     assert admitted == 1500
     assert asked < 700, "only those of the first second are asked for one by one"
-    assert cluster.limits.charged >= admitted
+    assert charged(cluster) >= admitted
 
 
 async def test_the_next_allowance_is_there_before_the_last_one_ends(cluster):
-    cluster.limits.put("users", {"by": "user", "rate": 10_000, "period": "10s", "prefetch": 0.5})
+    cluster.put_policy("users", {"by": "user", "rate": 10_000, "period": "10s", "prefetch": 0.5})
     async with AsyncClient(*cluster.endpoints) as kv, AsyncLimiter(kv) as limiter:
-        clock = [100.0]
-        limiter._limits._clock_s = lambda: clock[0]
-        cluster.limits.clock_ms = lambda: int(clock[0] * 1000)
+        advance = share_clock(cluster, limiter)
         for _ in range(250):
             await limiter.check(user="ann")
-            clock[0] += 0.005
-        exact = [seen for seen in cluster.limits.requests if seen.target.endswith("check")]
+            advance(0.005)
+        exact = [seen for seen in cluster.limit_requests if seen.target.endswith("check")]
         for _ in range(1000):
             assert (await limiter.check(user="ann")).allowed
             [holding] = limiter._limits.kind_of(("ann", None, None, None, None)).prefetches
             while holding.is_asking:  # the clock stands still
                 await asyncio.sleep(0)
-            clock[0] += 0.005
-    asked = [seen for seen in cluster.limits.requests if seen.target.endswith("check")]
+            advance(0.005)
+    asked = [seen for seen in cluster.limit_requests if seen.target.endswith("check")]
     assert len(asked) == len(exact)
 
 
 async def test_what_is_left_is_given_back(cluster):
-    cluster.limits.put("users", {"by": "user", "rate": 1500, "period": "10s", "prefetch": 0.5})
+    cluster.put_policy("users", {"by": "user", "rate": 1500, "period": "10s", "prefetch": 0.5})
     async with AsyncClient(*cluster.endpoints) as kv, AsyncLimiter(kv) as limiter:
-        clock = [100.0]
-        limiter._limits._clock_s = lambda: clock[0]
-        cluster.limits.clock_ms = lambda: int(clock[0] * 1000)
+        advance = share_clock(cluster, limiter)
         admitted = 0
         for count in (50, 10, 0, 1, 0, 1):
             for _ in range(count):
                 admitted += (await limiter.check(user="ann")).allowed
-            clock[0] += 1.0
+            advance(1.0)
     assert admitted == 62
-    assert cluster.limits.given_back > 0
-    assert cluster.limits.charged - cluster.limits.given_back == admitted
+    assert given_back(cluster) > 0
+    assert charged(cluster) - given_back(cluster) == admitted
 
 
 async def test_rare_requests_are_judged_exactly(cluster):
-    cluster.limits.put("users", {"by": "user", "rate": 1000, "period": "10s", "prefetch": 0.5})
+    cluster.put_policy("users", {"by": "user", "rate": 1000, "period": "10s", "prefetch": 0.5})
     async with AsyncClient(*cluster.endpoints) as kv, AsyncLimiter(kv) as limiter:
         for number in range(20):
             await limiter.check(user=f"u{number}")
-    assert {seen.target for seen in cluster.limits.requests} == {"/v1/limits/check"}
+    assert {seen.target for seen in cluster.limit_requests} == {"/v1/limits/check"}
 
 
 def test_what_is_remembered_is_bounded():
@@ -267,7 +285,6 @@ def outage(monkeypatch, cluster):
     def answer(seen):
         if is_cut and seen.target.startswith("/v1/limits"):
             raise Drop
-        return cluster.limits.answer(seen)
 
     cluster.before = answer
     return lambda: is_cut.clear() if is_cut else is_cut.append(True)
@@ -278,7 +295,7 @@ def outage(monkeypatch, cluster):
     [("open", [True] * 8), ("closed", [False] * 8), ("local", [True] * 5 + [False] * 3)],
 )
 def test_in_an_outage_a_policy_does_what_it_says(cluster, shared, outage, on_outage, expected):
-    cluster.limits.put("all", {"by": "all", "rate": "5/minute", "on_outage": on_outage})
+    cluster.put_policy("all", {"by": "all", "rate": "5/minute", "on_outage": on_outage})
     shared(cost=5)
     outage()
     verdicts = [shared() for _ in range(8)]
@@ -286,26 +303,26 @@ def test_in_an_outage_a_policy_does_what_it_says(cluster, shared, outage, on_out
     assert {verdict.status for verdict in verdicts if not verdict.allowed} <= {
         503 if on_outage == "closed" else 429
     }
-    asked = len(cluster.limits.requests)
+    asked = len(cluster.limit_requests)
     assert asked < 60, "an outage is not asked all the time"
 
 
 def test_what_passed_in_an_outage_counts_for_a_period_after_it(cluster, shared, outage):
-    cluster.limits.put("users", {"by": "user", "rate": "5/minute"})
+    cluster.put_policy("users", {"by": "user", "rate": "5/minute"})
     shared(user="ann")
     outage()
     assert [shared(user="ann").allowed for _ in range(6)] == [True] * 5 + [False]
     outage()
     names = (f"u{number}" for number in range(1 << 30))
-    until(lambda: shared(user=next(names)) and cluster.limits.charged > 1)
-    charged = cluster.limits.charged
+    until(lambda: shared(user=next(names)) and charged(cluster) > 1)
+    before = charged(cluster)
     assert not any(shared(user="ann").allowed for _ in range(3))
-    assert cluster.limits.charged == charged, "the cluster was charged for what this process refused"
+    assert charged(cluster) == before, "the cluster was charged for what this process refused"
 
 
 def test_in_an_outage_a_refused_request_is_charged_to_no_other_policy(cluster, shared, outage):
-    cluster.limits.put("posts", {"by": "user", "rate": "2/hour", "endpoints": ["POST /*"]})
-    cluster.limits.put("daily", {"by": "user", "rate": "5/day"})
+    cluster.put_policy("posts", {"by": "user", "rate": "2/hour", "endpoints": ["POST /*"]})
+    cluster.put_policy("daily", {"by": "user", "rate": "5/day"})
     shared(user="warm-up")
     outage()
     verdicts = [shared(user="ann", endpoint="POST /x") for _ in range(20)]
@@ -315,7 +332,7 @@ def test_in_an_outage_a_refused_request_is_charged_to_no_other_policy(cluster, s
 
 
 def test_a_second_event_loop_is_no_outage(cluster):
-    cluster.limits.put("all", {"by": "all", "rate": "1/minute"})
+    cluster.put_policy("all", {"by": "all", "rate": "1/minute"})
     limiter = AsyncLimiter(AsyncClient(*cluster.endpoints))
     assert asyncio.run(limiter.check()).allowed
     with pytest.raises(RuntimeError, match="belongs to the event loop of its first call"):
@@ -324,21 +341,17 @@ def test_a_second_event_loop_is_no_outage(cluster):
 
 def test_when_the_policies_can_be_followed_no_more_the_cluster_judges(cluster, shared):
     shared()
-    cluster.before = lambda seen: (
-        cluster.limits.answer(seen) if seen.target.startswith("/v1/limits/") else problem(403, "denied")
-    )
-    cluster.coordination.cut = lambda _: True
-    cluster.limits.put("users", {"by": "user", "rate": "1/minute"})
-    cluster.limits.put("all", {"by": "all", "rate": "1/minute"})
+    cluster.before = deny_all_but_limits
+    cluster.cuts_watch = lambda _: True
+    cluster.put_policy("users", {"by": "user", "rate": "1/minute"})
+    cluster.put_policy("all", {"by": "all", "rate": "1/minute"})
     until(lambda: not shared().allowed)
 
 
 async def test_what_passed_in_an_outage_counts_for_allowances_too(cluster, outage):
-    cluster.limits.put("all", {"by": "all", "rate": 100, "period": "hour", "prefetch": 1})
+    cluster.put_policy("all", {"by": "all", "rate": 100, "period": "hour", "prefetch": 1})
     async with AsyncClient(*cluster.endpoints) as kv, AsyncLimiter(kv) as limiter:
-        clock = [100.0]
-        limiter._limits._clock_s = lambda: clock[0]
-        cluster.limits.clock_ms = lambda: int(clock[0] * 1000)
+        advance = share_clock(cluster, limiter)
         await limiter.check()
         outage()
         assert sum([(await limiter.check()).allowed for _ in range(90)]) == 90
@@ -346,7 +359,7 @@ async def test_what_passed_in_an_outage_counts_for_allowances_too(cluster, outag
         await asyncio.sleep(0.1)
         admitted = 0
         for _ in range(5):
-            clock[0] += 0.6
+            advance(0.6)
             admitted += sum([(await limiter.check()).allowed for _ in range(30)])
     assert admitted == 10
 

@@ -15,7 +15,7 @@ from kvstore.client.results import DeleteResult, IncrResult, PutResult
 from kvstore.client.routes import Routes
 from kvstore.errors import Conflict, InvalidArgument, NoLeader, OutcomeUnknown, TooLarge
 from tests.support.client_script import ENDPOINTS, Script, known_core, routes_document
-from tests.support.fake_cluster import Answer, FakeCluster, Seen, problem
+from tests.support.live_cluster import Answer, LiveCluster, Seen, problem
 
 PUT = {"status": 201, "revision": 3, "version": 1, "created": True}
 NO_LEADER = {"status": 503, "code": "no-leader", "detail": "d"}
@@ -243,7 +243,7 @@ def test_an_empty_key_is_refused_when_it_is_added() -> None:
 # Of both clients, on real sockets.
 
 
-def send_with(kind: str, cluster: FakeCluster, fill: Callable[[Batch], None], **options: Any) -> Batch:
+def send_with(kind: str, cluster: LiveCluster, fill: Callable[[Batch], None], **options: Any) -> Batch:
     if kind == "blocking":
         with Client(*cluster.endpoints, timeout=10.0) as client, client.batch(**options) as batch:
             fill(batch)
@@ -266,7 +266,7 @@ def test_a_batch_is_one_request_for_each_node(kind: str) -> None:
         for number in range(60):
             batch.incr(f"k{number % 20}")
 
-    with FakeCluster(2) as cluster:
+    with LiveCluster(2) as cluster:
         batch = send_with(kind, cluster, fill)
         assert sorted(seen.node for seen in cluster.requests("POST", "/v1/requests")) == ["n1", "n2"]
         values = [operation.pending.result().value for operation in batch.operations]
@@ -279,12 +279,12 @@ def test_a_large_batch_is_sent_in_several_requests(kind: str) -> None:
         for number in range(2 * BATCH_OPS_MAX):
             batch.put(f"k{number}", "v")
 
-    with FakeCluster(1) as cluster:
+    with LiveCluster(1) as cluster:
         batch = send_with(kind, cluster, fill)
         assert {operation.pending.result().created for operation in batch.operations} == {True}
-        # The fake node sees the parts of a shared request too, each by itself.
+        # The parts of a shared request are recorded too, each by itself.
         # A part whose answer takes a second is sent again, and counts once.
-        bodies = {seen.body for seen in cluster.requests("POST", "/v1/batch")}
+        bodies = {seen.body for seen in cluster.requests("POST", "/v1/batch") if b"shards" not in seen.body}
         parts = [len(msgpack.unpackb(body)["ops"]) for body in bodies]
         shared = [msgpack.unpackb(seen.body)["requests"] for seen in cluster.requests("POST", "/v1/requests")]
         sent = [sum(len(msgpack.unpackb(each["body"])["ops"]) for each in together) for together in shared]
@@ -303,7 +303,7 @@ def test_parts_that_need_another_attempt_are_waited_for(kind: str) -> None:
         for number in range(40):
             batch.incr(f"k{number}")
 
-    with FakeCluster(2) as cluster:
+    with LiveCluster(2) as cluster:
         cluster.before = before
         batch = send_with(kind, cluster, fill)
         assert [operation.pending.result().value for operation in batch.operations] == [1] * 40
@@ -315,7 +315,7 @@ def test_operations_without_an_answer_say_so_at_the_deadline(kind: str) -> None:
         for number in range(10):
             batch.incr(f"k{number}")
 
-    with FakeCluster(1) as cluster:
+    with LiveCluster(1) as cluster:
         cluster.before = lambda seen: problem(503, "no-leader") if seen.target == "/v1/batch" else None
         batch = send_with(kind, cluster, fill, check=False, timeout=0.4)
         assert {type(operation.pending.error) for operation in batch.operations} == {NoLeader}

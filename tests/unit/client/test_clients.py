@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import faulthandler
+import json
 import os
 import signal
 import subprocess
@@ -29,7 +30,8 @@ from kvstore.client import (
 )
 from kvstore.client.op import Operation
 from kvstore.client.plan import _Execution
-from tests.support.fake_cluster import Answer, Drop, FakeCluster, Seen, problem
+from tests.support.first_release import refuse_newer_requests
+from tests.support.live_cluster import Answer, Drop, LiveCluster, Seen, problem
 
 
 class Blocking:
@@ -71,13 +73,13 @@ class Plain:
 
 
 @pytest.fixture
-def cluster() -> Iterator[FakeCluster]:
-    with FakeCluster(3) as made:
+def cluster() -> Iterator[LiveCluster]:
+    with LiveCluster(3) as made:
         yield made
 
 
 @pytest.fixture(params=["blocking", "asyncio"])
-def kv(request: pytest.FixtureRequest, cluster: FakeCluster) -> Iterator[Any]:
+def kv(request: pytest.FixtureRequest, cluster: LiveCluster) -> Iterator[Any]:
     if request.param == "blocking":
         with Client(*cluster.endpoints, timeout=5.0) as client:
             yield Plain(client)
@@ -130,12 +132,13 @@ def test_counters_count_and_refuse(kv: Any) -> None:
         kv.incr("text")
 
 
-def test_scans_page_through_all_keys_in_order(kv: Any, cluster: FakeCluster) -> None:
-    for number in range(1203):
-        cluster.keys[b"p/%04d" % number] = _stored(number)
-    cluster.keys[b"q"] = _stored(0)
+MANY = {b"p/%04d" % number: b"%d" % number for number in range(1203)}
+
+
+def test_scans_page_through_all_keys_in_order(kv: Any, cluster: LiveCluster) -> None:
+    cluster.fill(MANY | {b"q": b"0"})
     found = [item.key for item in kv.scan(prefix="p/")]
-    assert found == sorted(key for key in cluster.keys if key.startswith(b"p/"))
+    assert found == sorted(MANY)
     assert [item.key for item in kv.scan(prefix="p/", reverse=True, limit=2)] == [b"p/1202", b"p/1201"]
     assert [item.value for item in kv.scan(start="p/0001", end="p/0003", keys_only=True)] == [b"", b""]
     assert kv.count(prefix="p/") == 1203
@@ -143,16 +146,27 @@ def test_scans_page_through_all_keys_in_order(kv: Any, cluster: FakeCluster) -> 
     assert kv.count() == 1
 
 
-def test_a_count_goes_on_where_a_node_has_stopped(kv: Any, cluster: FakeCluster) -> None:
-    for number in range(1203):
-        cluster.keys[b"p/%04d" % number] = _stored(number)
-    cluster.keys[b"q"] = _stored(0)
+@pytest.fixture
+def short_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node stops counting after 100 keys of each shard."""
+    monkeypatch.setattr("kvstore.ports.http.ranges.COUNT_SLICE_S", 0.0)
+    monkeypatch.setattr("kvstore.ports.http.ranges._COUNT_STEP", 100)
+
+
+def cursors_of(cluster: LiveCluster) -> list[str]:
+    return [seen.target.partition("cursor=")[2] for seen in cluster.requests("GET")]
+
+
+@pytest.mark.usefixtures("short_slices")
+def test_a_count_goes_on_where_a_node_has_stopped(kv: Any, cluster: LiveCluster) -> None:
+    cluster.fill(MANY | {b"q": b"0"})
     assert kv.count(prefix="p/") == 1203
-    cursors = [seen.target.partition("cursor=")[2] for seen in cluster.requests("GET")]
-    assert cursors == ["", "500", "1000"]
+    *given, last = [json.loads(seen.response.body)["next"] for seen in cluster.requests("GET")]
+    assert (len(given) > 1, last) == (True, None)
+    assert cursors_of(cluster) == ["", *given]
 
 
-def test_a_count_takes_any_time_unless_it_has_a_deadline(kv: Any, cluster: FakeCluster) -> None:
+def test_a_count_takes_any_time_unless_it_has_a_deadline(kv: Any, cluster: LiveCluster) -> None:
     def endless(seen: Seen) -> Answer | None:
         if "count_only=1" not in seen.target:
             return None
@@ -167,27 +181,18 @@ def test_a_count_takes_any_time_unless_it_has_a_deadline(kv: Any, cluster: FakeC
         kv.count(timeout=0.3)
 
 
-def test_a_node_that_counts_only_whole_is_asked_so(kv: Any, cluster: FakeCluster) -> None:
-    for number in range(1203):
-        cluster.keys[b"p/%04d" % number] = _stored(number)
-
-    def renewed_in_part(seen: Seen) -> None:
-        # The first slice comes from a renewed node, the rest is asked of one that is not.
-        cluster.is_released = "cursor=500" in seen.target or "cursor" not in seen.target
-
-    cluster.is_released = True
+@pytest.mark.usefixtures("short_slices")
+def test_a_node_that_counts_only_whole_is_asked_so(kv: Any, cluster: LiveCluster) -> None:
+    cluster.fill(MANY)
+    cluster.before = refuse_newer_requests
     assert kv.count(prefix="p/") == 1203
-    cluster.is_released, cluster.before = False, renewed_in_part
+    # The first slice comes from an upgraded node, the rest is asked of a node that is not.
+    cluster.before = lambda seen: None if seen.target.endswith("cursor=") else refuse_newer_requests(seen)
     assert kv.count(prefix="p/") == 1203
+    assert any(cursors_of(cluster))
 
 
-def _stored(number: int) -> Any:
-    from tests.support.fake_cluster import Stored
-
-    return Stored(str(number).encode(), number + 1, 1, 1)
-
-
-def test_a_batch_goes_to_the_leaders_and_answers_each_operation(kv: Any, cluster: FakeCluster) -> None:
+def test_a_batch_goes_to_the_leaders_and_answers_each_operation(kv: Any, cluster: LiveCluster) -> None:
     kv.put("there", "1")
     pending = kv.in_batch(
         lambda batch: (
@@ -221,7 +226,7 @@ def test_an_unchecked_batch_leaves_errors_to_the_results(kv: Any) -> None:
         pending.result()
 
 
-def test_a_batch_whose_block_fails_is_not_sent(kv: Any, cluster: FakeCluster) -> None:
+def test_a_batch_whose_block_fails_is_not_sent(kv: Any, cluster: LiveCluster) -> None:
     def fill(batch: Any) -> None:
         batch.put("k", "1")
         raise ZeroDivisionError
@@ -231,7 +236,7 @@ def test_a_batch_whose_block_fails_is_not_sent(kv: Any, cluster: FakeCluster) ->
     assert b"k" not in cluster.keys
 
 
-def test_requests_go_straight_to_the_leader(kv: Any, cluster: FakeCluster) -> None:
+def test_requests_go_straight_to_the_leader(kv: Any, cluster: LiveCluster) -> None:
     for shard in range(4):
         key = cluster.key_of_shard(shard)
         kv.put(key, "1")
@@ -240,27 +245,25 @@ def test_requests_go_straight_to_the_leader(kv: Any, cluster: FakeCluster) -> No
     assert len(cluster.requests(path="/v1/routes")) == 1
 
 
-def test_a_new_leader_is_found_by_one_wrong_route(kv: Any, cluster: FakeCluster) -> None:
+def test_a_new_leader_is_found_by_one_wrong_route(kv: Any, cluster: LiveCluster) -> None:
     key = cluster.key_of_shard(0)
     kv.put(key, "1")
-    cluster.leaders[0] = "n3"
+    cluster.transfer(0, "n3")
     kv.put(key, "2")
     kv.put(key, "3")
     assert [seen.node for seen in cluster.requests("PUT")] == ["n1", "n1", "n3", "n3"]
 
 
-def test_calls_go_on_when_the_leader_is_gone(kv: Any, cluster: FakeCluster) -> None:
+def test_calls_go_on_when_the_leader_is_gone(kv: Any, cluster: LiveCluster) -> None:
     key = cluster.key_of_shard(0)
     kv.put(key, "1")
-    cluster.server("n1").stop()
-    cluster.leaders[0] = "n2"
-    begun = time.monotonic()
+    cluster.stop("n1")
+    cluster.advance(5)
     kv.put(key, "2")
     assert kv.get(key).value == b"2"
-    assert time.monotonic() - begun < 4.0
 
 
-def test_pitfall_23_a_write_whose_answer_is_lost_is_applied_once(kv: Any, cluster: FakeCluster) -> None:
+def test_pitfall_23_a_write_whose_answer_is_lost_is_applied_once(kv: Any, cluster: LiveCluster) -> None:
     """Answers are dropped at random; counters must still be exact (etcd #14890, Jepsen jetcd)."""
     count = iter(range(1000))
 
@@ -276,21 +279,24 @@ def test_pitfall_23_a_write_whose_answer_is_lost_is_applied_once(kv: Any, cluste
     assert len(cluster.requests("POST")) >= 20
 
 
+IDENTITY = ("KV-Session", "KV-Sequence", "KV-Acked-Below", "KV-Since")
+
+
 def test_pitfall_23_guard_taken_away_without_identity_writes_are_doubled(
-    kv: Any, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    kv: Any, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     original = _Execution.request
 
     def anonymous(self: Any, is_direct: bool, attempt_s: float) -> Any:
         request = original(self, is_direct, attempt_s)
-        headers = {name: value for name, value in request.headers.items() if name != "KV-Session"}
+        headers = {name: value for name, value in request.headers.items() if name not in IDENTITY}
         return request._replace(headers=headers)
 
     monkeypatch.setattr(_Execution, "request", anonymous)
-    drops = iter([True, False])
+    drops = iter([True])
 
     def drop_first(seen: Seen) -> Answer | None:
-        if seen.method == "POST" and next(drops):
+        if seen.method == "POST" and next(drops, False):
             raise Drop
         return None
 
@@ -298,7 +304,7 @@ def test_pitfall_23_guard_taken_away_without_identity_writes_are_doubled(
     assert kv.incr("n").value == 2, "one call, counted twice"
 
 
-def test_batches_whose_answers_are_lost_are_applied_once(kv: Any, cluster: FakeCluster) -> None:
+def test_batches_whose_answers_are_lost_are_applied_once(kv: Any, cluster: LiveCluster) -> None:
     count = iter(range(1000))
 
     def drop_some(seen: Seen) -> Answer | None:
@@ -313,7 +319,7 @@ def test_batches_whose_answers_are_lost_are_applied_once(kv: Any, cluster: FakeC
 
 
 def test_a_write_that_is_never_answered_ends_unknown_within_its_deadline(
-    kv: Any, cluster: FakeCluster
+    kv: Any, cluster: LiveCluster
 ) -> None:
     def drop(seen: Seen) -> Answer | None:
         if seen.method == "PUT":
@@ -328,7 +334,7 @@ def test_a_write_that_is_never_answered_ends_unknown_within_its_deadline(
     assert cluster.keys[b"k"].value == b"1"
 
 
-def test_a_write_that_is_lost_with_a_kept_connection_may_have_happened(kv: Any, cluster: FakeCluster) -> None:
+def test_a_write_that_is_lost_with_a_kept_connection_may_have_happened(kv: Any, cluster: LiveCluster) -> None:
     """Whatever the nodes say of the copies that follow."""
     kv.put("k", "1")
 
@@ -342,7 +348,7 @@ def test_a_write_that_is_lost_with_a_kept_connection_may_have_happened(kv: Any, 
     assert cluster.keys[b"k"].value == b"2"
 
 
-def test_a_node_that_hangs_costs_an_attempt(kv: Any, cluster: FakeCluster) -> None:
+def test_a_node_that_hangs_costs_an_attempt(kv: Any, cluster: LiveCluster) -> None:
     release = threading.Event()
 
     def hang(seen: Seen) -> Answer | None:
@@ -358,7 +364,7 @@ def test_a_node_that_hangs_costs_an_attempt(kv: Any, cluster: FakeCluster) -> No
     assert time.monotonic() - begun > 0.9
 
 
-def test_no_leader_is_waited_out(kv: Any, cluster: FakeCluster) -> None:
+def test_no_leader_is_waited_out(kv: Any, cluster: LiveCluster) -> None:
     answers = iter([problem(503, "no-leader", headers={"Retry-After": "30"})] * 3)
     cluster.before = lambda seen: next(answers, None) if seen.method == "PUT" else None
     begun = time.monotonic()
@@ -366,9 +372,8 @@ def test_no_leader_is_waited_out(kv: Any, cluster: FakeCluster) -> None:
     assert time.monotonic() - begun < 15.0, "only an overloaded shard says how long to stay away"
 
 
-def test_nobody_there_names_every_endpoint(kv: Any, cluster: FakeCluster) -> None:
-    for server in cluster.servers:
-        server.stop()
+def test_nobody_there_names_every_endpoint(kv: Any, cluster: LiveCluster) -> None:
+    cluster.stop()
     with pytest.raises(Unavailable) as caught:
         kv.get("k", timeout=0.3)
     assert set(dict(caught.value.fields["tried"])) == set(cluster.endpoints)
@@ -377,12 +382,12 @@ def test_nobody_there_names_every_endpoint(kv: Any, cluster: FakeCluster) -> Non
 
 
 def test_documents_of_the_cluster_can_be_fetched(kv: Any) -> None:
-    assert kv.fetch("GET", "/v1/cluster")["name"] == "fake"
+    assert kv.fetch("GET", "/v1/cluster")["name"] == "sim"
     assert kv.explain("k")["shard"] in range(4)
     assert kv.fetch("POST", "/v1/shards/1/transfer", {"to": "n3"})["to"] == "n3"
 
 
-def test_wrong_arguments_are_refused_before_anything_is_sent(kv: Any, cluster: FakeCluster) -> None:
+def test_wrong_arguments_are_refused_before_anything_is_sent(kv: Any, cluster: LiveCluster) -> None:
     for wrong in (
         lambda: kv.put("", "1"),
         lambda: kv.get("k", consistency="eventual"),
@@ -393,17 +398,17 @@ def test_wrong_arguments_are_refused_before_anything_is_sent(kv: Any, cluster: F
     assert not cluster.seen
 
 
-def test_errors_carry_the_request_id(kv: Any, cluster: FakeCluster) -> None:
+def test_errors_carry_the_request_id(kv: Any, cluster: LiveCluster) -> None:
     kv.put("k", "1")
     with pytest.raises(KvError) as caught:
         kv.put("k", "1", if_absent=True)
-    assert caught.value.request_id == "r-1"
+    assert caught.value.request_id == cluster.seen[-1].response.headers["KV-Request-Id"]
 
 
 # What only one of them has to do.
 
 
-def test_threads_share_one_client(cluster: FakeCluster) -> None:
+def test_threads_share_one_client(cluster: LiveCluster) -> None:
     with Client(*cluster.endpoints) as client:
 
         def count() -> None:
@@ -421,7 +426,7 @@ def test_threads_share_one_client(cluster: FakeCluster) -> None:
     assert len(identities) == len(writes)
 
 
-def test_a_forked_child_takes_a_session_of_its_own(cluster: FakeCluster) -> None:
+def test_a_forked_child_takes_a_session_of_its_own(cluster: LiveCluster) -> None:
     with Client(*cluster.endpoints) as client:
         client.put("a", "1")
         child = os.fork()
@@ -440,7 +445,7 @@ def test_a_forked_child_takes_a_session_of_its_own(cluster: FakeCluster) -> None
 
 
 def test_a_signals_handler_may_use_the_client_that_it_interrupts(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also where it strikes while the client thinks. In a child, which may hang for ever."""
     child = os.fork()
@@ -464,16 +469,15 @@ def test_a_signals_handler_may_use_the_client_that_it_interrupts(
     assert {b"main", b"handler"} <= cluster.keys.keys()
 
 
-def test_an_idle_connection_that_the_server_closed_is_not_an_error(cluster: FakeCluster) -> None:
+def test_an_idle_connection_that_the_server_closed_is_not_an_error(cluster: LiveCluster) -> None:
     with Client(cluster.endpoints[0], direct=False) as client:
         client.put("a", "1")
-        for connection in cluster.servers[0].connections:
-            connection.shutdown(2)
+        cluster.close_connections()
         assert client.put("a", "2").version == 2
         assert len(cluster.requests("PUT")) == 2
 
 
-async def test_a_cancelled_call_drops_its_connection(cluster: FakeCluster) -> None:
+async def test_a_cancelled_call_drops_its_connection(cluster: LiveCluster) -> None:
     """A connection with an answer on its way must never serve another caller (redis-py #2665)."""
     release, arrived = threading.Event(), threading.Event()
 
@@ -495,14 +499,14 @@ async def test_a_cancelled_call_drops_its_connection(cluster: FakeCluster) -> No
         assert (await client.get("fast")).value == b"value"  # type: ignore[union-attr]
 
 
-async def test_concurrent_calls_of_one_client_have_identities_of_their_own(cluster: FakeCluster) -> None:
+async def test_concurrent_calls_of_one_client_have_identities_of_their_own(cluster: LiveCluster) -> None:
     async with AsyncClient(*cluster.endpoints) as client, asyncio.TaskGroup() as tasks:
         for _ in range(50):
             tasks.create_task(client.incr("n"))
     assert cluster.keys[b"n"].value == b"50"
 
 
-async def test_a_closed_client_refuses(cluster: FakeCluster) -> None:
+async def test_a_closed_client_refuses(cluster: LiveCluster) -> None:
     client = AsyncClient(*cluster.endpoints)
     await client.put("k", "1")
     await client.close()

@@ -28,19 +28,20 @@ from kvstore.client.coalesce import (
 from kvstore.client.exchange import Event, Failure, Reply, Send
 from kvstore.client.results import IncrResult
 from tests.support.client_script import Script, known_core
-from tests.support.fake_cluster import Answer, FakeCluster, Seen, problem
+from tests.support.first_release import omit_ttls
+from tests.support.live_cluster import Answer, LiveCluster, Seen, problem
 
 
 @pytest.fixture
-def cluster() -> Iterator[FakeCluster]:
-    with FakeCluster(3) as made:
+def cluster() -> Iterator[LiveCluster]:
+    with LiveCluster(3) as made:
         yield made
 
 
 Calls = list[tuple[str, tuple[Any, ...], dict[str, Any]]]
 
 
-def together(kind: str, cluster: FakeCluster, calls: Calls, timeout: float = 10.0) -> list[Any]:
+def together(kind: str, cluster: LiveCluster, calls: Calls, timeout: float = 10.0) -> list[Any]:
     """Outcomes of calls by method, arguments and options, made at the same moment by one client that has
     fetched its routes."""
     if kind == "blocking":
@@ -61,7 +62,7 @@ def together(kind: str, cluster: FakeCluster, calls: Calls, timeout: float = 10.
     return asyncio.run(run())
 
 
-def hold_first(cluster: FakeCluster, method: str, seconds: float = 0.2) -> None:
+def hold_first(cluster: LiveCluster, method: str, seconds: float = 0.2) -> None:
     """The first request to a key takes its time, so that others gather behind it."""
     first = threading.Event()
 
@@ -81,7 +82,7 @@ BOTH = pytest.mark.parametrize("kind", ["blocking", "asyncio"])
 
 @BOTH
 def test_calls_to_one_shard_share_requests_and_have_their_own_results(
-    kind: str, cluster: FakeCluster
+    kind: str, cluster: LiveCluster
 ) -> None:
     hold_first(cluster, "POST")
     outcomes = together(kind, cluster, [("incr", ("one",), {})] * 40)
@@ -91,7 +92,7 @@ def test_calls_to_one_shard_share_requests_and_have_their_own_results(
 
 
 @BOTH
-def test_error_of_one_call_is_not_that_of_others(kind: str, cluster: FakeCluster) -> None:
+def test_error_of_one_call_is_not_that_of_others(kind: str, cluster: LiveCluster) -> None:
     hold_first(cluster, "PUT")
     calls: Calls = [("put", ("one", "v"), {})] * 4
     calls += [("put", ("one", "v"), {"if_revision": 999}), ("put", ("one", "v"), {})]
@@ -102,7 +103,7 @@ def test_error_of_one_call_is_not_that_of_others(kind: str, cluster: FakeCluster
 
 @BOTH
 async def test_calls_do_not_wait_for_a_slow_answer(
-    kind: str, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    kind: str, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Else they would also get their turn when the slow attempt is given up.
     for module in ("plan", "coalesce"):
@@ -136,7 +137,7 @@ async def test_calls_do_not_wait_for_a_slow_answer(
 
 
 @BOTH
-def test_request_that_is_refused_as_a_whole_is_taken_apart(kind: str, cluster: FakeCluster) -> None:
+def test_request_that_is_refused_as_a_whole_is_taken_apart(kind: str, cluster: LiveCluster) -> None:
     hold_first(cluster, "PUT")
     held = cluster.before
     assert held is not None
@@ -152,7 +153,7 @@ def test_request_that_is_refused_as_a_whole_is_taken_apart(kind: str, cluster: F
 
 
 @BOTH
-def test_calls_whose_request_fails_all_fail_with_errors_of_their_own(kind: str, cluster: FakeCluster) -> None:
+def test_calls_whose_request_fails_all_fail_with_errors_of_their_own(kind: str, cluster: LiveCluster) -> None:
     def before(seen: Seen) -> Answer | None:
         return problem(503, "no-leader") if "/v1/routes" not in seen.target and "one" in str(seen) else None
 
@@ -163,7 +164,7 @@ def test_calls_whose_request_fails_all_fail_with_errors_of_their_own(kind: str, 
 
 
 @BOTH
-def test_calls_to_different_shards_do_not_wait_for_each_other(kind: str, cluster: FakeCluster) -> None:
+def test_calls_to_different_shards_do_not_wait_for_each_other(kind: str, cluster: LiveCluster) -> None:
     keys = [cluster.key_of_shard(shard) for shard in range(4)]
     together(kind, cluster, [("put", (key, "v"), {}) for key in keys])
     assert len(cluster.requests("PUT")) == 4
@@ -175,7 +176,7 @@ def test_calls_to_different_shards_do_not_wait_for_each_other(kind: str, cluster
     "bad", [("incr", ("one", 2**70), {}), ("put", ("one", "v"), {"lease": "\ud800"})], ids=["number", "text"]
 )
 def test_an_argument_that_cannot_be_sent_is_refused_before_it_joins_others(
-    kind: str, cluster: FakeCluster, bad: Any
+    kind: str, cluster: LiveCluster, bad: Any
 ) -> None:
     hold_first(cluster, "POST")
     outcomes = together(kind, cluster, [("incr", ("one",), {})] * 5 + [bad])
@@ -184,7 +185,7 @@ def test_an_argument_that_cannot_be_sent_is_refused_before_it_joins_others(
 
 
 def test_what_strikes_the_thread_that_sends_for_all_is_not_theirs(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hold_first(cluster, "POST")
     strikes = iter([KeyboardInterrupt])
@@ -204,7 +205,7 @@ def test_what_strikes_the_thread_that_sends_for_all_is_not_theirs(
     assert cluster.keys[b"one"].value == b"8", "each was applied once"
 
 
-def test_the_thread_that_signals_interrupt_sends_for_nobody_else(cluster: FakeCluster) -> None:
+def test_the_thread_that_signals_interrupt_sends_for_nobody_else(cluster: LiveCluster) -> None:
     hold_first(cluster, "PUT")
     with Client(*cluster.endpoints, timeout=10.0) as client, ThreadPoolExecutor(1) as threads:
         client.get("routes")
@@ -216,7 +217,7 @@ def test_the_thread_that_signals_interrupt_sends_for_nobody_else(cluster: FakeCl
     assert len(cluster.requests("PUT", "/v1/kv/one")) == 2
 
 
-def alone_and_together(kind: str, cluster: FakeCluster, *call: Any, **options: Any) -> tuple[Any, Any]:
+def alone_and_together(kind: str, cluster: LiveCluster, *call: Any, **options: Any) -> tuple[Any, Any]:
     """What a call comes to by itself, and behind another to the same shard."""
     name, *args = call
     [alone] = together(kind, cluster, [(name, tuple(args), options)])
@@ -230,9 +231,9 @@ def alone_and_together(kind: str, cluster: FakeCluster, *call: Any, **options: A
 @BOTH
 @pytest.mark.parametrize("is_released", [False, True], ids=["", "node of the first release"])
 def test_a_read_says_the_same_alone_and_with_others(
-    kind: str, cluster: FakeCluster, is_released: bool
+    kind: str, cluster: LiveCluster, is_released: bool
 ) -> None:
-    cluster.is_released = is_released
+    cluster.after = omit_ttls if is_released else None
     for options in ({"ttl": 60, "content_type": "text/plain"}, {}):
         with Client(*cluster.endpoints) as client:
             client.put("{one}two", "v", **options)  # type: ignore[arg-type]
@@ -241,7 +242,7 @@ def test_a_read_says_the_same_alone_and_with_others(
         assert replace(alone, ttl_s=None) == replace(shared, ttl_s=None)
 
 
-async def test_cancelled_call_takes_none_with_it(cluster: FakeCluster) -> None:
+async def test_cancelled_call_takes_none_with_it(cluster: LiveCluster) -> None:
     is_cancelled = threading.Event()
     cluster.before = lambda seen: (
         None if seen.method == "GET" or is_cancelled.wait(5) else problem(500, "late")
@@ -261,7 +262,7 @@ async def test_cancelled_call_takes_none_with_it(cluster: FakeCluster) -> None:
 
 
 def test_calls_that_go_in_a_batch_build_no_request_of_their_own(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     built: list[bytes] = []
     as_call = op.Operation.as_call
@@ -276,7 +277,7 @@ def test_calls_that_go_in_a_batch_build_no_request_of_their_own(
     assert built == [b"routes"]
 
 
-async def test_program_of_a_call_or_two_sends_each_alone(cluster: FakeCluster) -> None:
+async def test_program_of_a_call_or_two_sends_each_alone(cluster: LiveCluster) -> None:
     hold_first(cluster, "PUT")
     async with AsyncClient(*cluster.endpoints, timeout=10.0, direct=False) as client:
         await asyncio.gather(*(client.put("one", "v") for _ in range(5)))

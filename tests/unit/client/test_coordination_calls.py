@@ -35,23 +35,23 @@ from kvstore.client import (
 )
 from kvstore.client.blocking import txn
 from kvstore.client.blocking.coordination import Held
-from tests.support.fake_cluster import Answer, Drop, FakeCluster, Seen, problem
+from tests.support.live_cluster import Answer, Drop, LiveCluster, Seen, problem
 from tests.support.processes import until
 
 
 @pytest.fixture
-def cluster() -> Iterator[FakeCluster]:
-    with FakeCluster(3) as made:
+def cluster() -> Iterator[LiveCluster]:
+    with LiveCluster(3) as made:
         yield made
 
 
 @pytest.fixture
-def kv(cluster: FakeCluster) -> Iterator[Client]:
+def kv(cluster: LiveCluster) -> Iterator[Client]:
     with Client(*cluster.endpoints, timeout=10.0) as client:
         yield client
 
 
-def cut_off(cluster: FakeCluster) -> None:
+def cut_off(cluster: LiveCluster) -> None:
     """From now on no renewal arrives."""
 
     def refuse(seen: Seen) -> Answer | None:
@@ -65,8 +65,15 @@ def cut_off(cluster: FakeCluster) -> None:
 # Watches.
 
 
-async def test_a_watch_tells_every_change_over_cut_streams(cluster: FakeCluster) -> None:
-    cluster.coordination.cut = lambda line: line % 5 == 4
+def assert_all_in_order(cluster: LiveCluster, changes: list[Any]) -> None:
+    """Of the puts to w/0 … w/19. A watch keeps the order within each shard, not between shards."""
+    watched = [change.key for change in changes if isinstance(change, Put)]
+    written = [b"w/%d" % number for number in range(20)]
+    assert sorted(watched, key=cluster.map.shard_of) == sorted(written, key=cluster.map.shard_of)
+
+
+async def test_a_watch_tells_every_change_over_cut_streams(cluster: LiveCluster) -> None:
+    cluster.cuts_watch = lambda line: line % 5 == 4
     async with (
         AsyncClient(*cluster.endpoints, timeout=10.0) as kv,
         kv.watch(prefix="w/", timeout=10.0) as watch,
@@ -75,30 +82,26 @@ async def test_a_watch_tells_every_change_over_cut_streams(cluster: FakeCluster)
             await kv.put(f"w/{number}", str(number))
             await kv.put("other", "x")
         seen = [await anext(watch) for _ in range(20)]
-        assert [change.key for change in seen if isinstance(change, Put)] == [
-            f"w/{number}".encode() for number in range(20)
-        ]
+        assert_all_in_order(cluster, seen)
         assert watch.pos == seen[-1].pos
         assert await watch.next(timeout=0.05) is None
 
 
-def test_a_blocking_watch_tells_every_change_over_cut_streams(kv: Client, cluster: FakeCluster) -> None:
-    cluster.coordination.cut = lambda line: line % 5 == 4
+def test_a_blocking_watch_tells_every_change_over_cut_streams(kv: Client, cluster: LiveCluster) -> None:
+    cluster.cuts_watch = lambda line: line % 5 == 4
     with kv.watch(prefix="w/", timeout=10.0) as watch:
         for number in range(20):
             kv.put(f"w/{number}", str(number))
             kv.put("other", "x")
         seen = [next(watch) for _ in range(20)]
-        assert [change.key for change in seen if isinstance(change, Put)] == [
-            f"w/{number}".encode() for number in range(20)
-        ]
+        assert_all_in_order(cluster, seen)
         assert watch.pos == seen[-1].pos
         begun = time.monotonic()
         assert watch.next(timeout=0.05) is None
         assert time.monotonic() - begun < 3.0
 
 
-async def test_a_wait_that_was_cancelled_loses_nothing(cluster: FakeCluster) -> None:
+async def test_a_wait_that_was_cancelled_loses_nothing(cluster: LiveCluster) -> None:
     async with AsyncClient(*cluster.endpoints) as kv, kv.watch(key="k") as watch:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.05):
@@ -124,15 +127,16 @@ def test_a_list_and_a_watch_from_its_position_miss_nothing(kv: Client) -> None:
     assert second.prev.value == b"1"
 
 
-def test_a_watch_resyncs_where_history_is_gone(kv: Client, cluster: FakeCluster) -> None:
+def test_a_watch_resyncs_where_history_is_gone(kv: Client, cluster: LiveCluster) -> None:
     kv.put("cfg/a", "1")
     with kv.watch(prefix="cfg/", snapshot=True, timeout=10.0) as watch:
         first = next(watch)
         assert isinstance(first, Resynced)
         assert [item.value for item in first.items] == [b"1"]
         old = watch.pos
-    kv.put("cfg/a", "2")
-    cluster.coordination.compacted_below = len(cluster.coordination.log)
+    for _ in range(3):
+        kv.put("cfg/a", "2")
+        cluster.advance(3600)
     with kv.watch(prefix="cfg/", from_=old, timeout=10.0) as watch:
         again = next(watch)
         assert isinstance(again, Resynced)
@@ -157,7 +161,7 @@ def test_a_watch_ends_when_its_client_is_closed(kv: Client) -> None:
     assert time.monotonic() - begun < 10.0
 
 
-async def test_a_watch_that_is_left_closes_its_connection(cluster: FakeCluster) -> None:
+async def test_a_watch_that_is_left_closes_its_connection(cluster: LiveCluster) -> None:
     async with AsyncClient(*cluster.endpoints) as kv:
         await kv.put("a", "1")
         watch = kv.watch(prefix="", snapshot=True)
@@ -170,11 +174,11 @@ async def test_a_watch_that_is_left_closes_its_connection(cluster: FakeCluster) 
         await kv.watch(prefix="").begin()
 
 
-def test_a_watch_can_show_that_it_lives(kv: Client, cluster: FakeCluster) -> None:
-    cluster.coordination.progress_s = 0.05
+def test_a_watch_can_show_that_it_lives(kv: Client, cluster: LiveCluster) -> None:
     with kv.watch(prefix="quiet/", progress=True, timeout=10.0) as watch:
-        assert isinstance(next(watch), Progress)
-        assert isinstance(next(watch), Progress)
+        for _ in range(2):
+            cluster.advance(11)
+            assert isinstance(next(watch), Progress)
 
 
 @pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
@@ -190,9 +194,10 @@ def test_a_watch_of_nobody_fails_in_time() -> None:
         next(kv.watch(prefix=""))
 
 
-def test_keys_expire_where_a_watch_sees_it(kv: Client) -> None:
+def test_keys_expire_where_a_watch_sees_it(kv: Client, cluster: LiveCluster) -> None:
     with kv.watch(key="t", timeout=10.0) as watch:
-        kv.put("t", "1", ttl=0.2)
+        kv.put("t", "1", ttl=1)
+        cluster.advance(1)
         put, expire = next(watch), next(watch)
     assert isinstance(put, Put)
     assert isinstance(expire, Expire)
@@ -228,7 +233,7 @@ def test_keys_live_as_long_as_the_block_of_their_lease(kv: Client) -> None:
         kv.put("worker", "gone", lease=lease.id)
 
 
-async def test_a_lease_that_is_lost_is_noticed(cluster: FakeCluster) -> None:
+async def test_a_lease_that_is_lost_is_noticed(cluster: LiveCluster) -> None:
     async with AsyncClient(*cluster.endpoints, timeout=10.0) as kv:
         lease = await kv.grant(1.0)
         with pytest.raises(LeaseNotFound):
@@ -252,7 +257,7 @@ def test_the_end_of_a_block_leaves_a_later_lease_of_the_same_id_alone(kv: Client
     assert kv.lease_info("other").ttl_s == 40
 
 
-async def test_an_async_block_leaves_a_later_lease_of_the_same_id_alone(cluster: FakeCluster) -> None:
+async def test_an_async_block_leaves_a_later_lease_of_the_same_id_alone(cluster: LiveCluster) -> None:
     async with AsyncClient(*cluster.endpoints, timeout=10.0) as kv:
         with pytest.raises(LeaseNotFound):
             async with await kv.grant(0.3, "worker") as lease:
@@ -273,7 +278,7 @@ def test_a_lease_can_be_kept_by_hand(kv: Client) -> None:
 # Locks and elections.
 
 
-async def test_a_lock_is_held_by_one_at_a_time_in_the_order_of_coming(cluster: FakeCluster) -> None:
+async def test_a_lock_is_held_by_one_at_a_time_in_the_order_of_coming(cluster: LiveCluster) -> None:
     fences: list[int] = []
     async with AsyncClient(*cluster.endpoints, timeout=10.0) as kv:
         inside = 0
@@ -303,7 +308,7 @@ def test_a_lock_that_is_held_elsewhere_is_not_taken(kv: Client) -> None:
     assert kv.get("_locks/jobs") is None
 
 
-def test_a_lock_is_renewed_while_its_block_runs(kv: Client, cluster: FakeCluster) -> None:
+def test_a_lock_is_renewed_while_its_block_runs(kv: Client, cluster: LiveCluster) -> None:
     with kv.lock("jobs", ttl=3) as held:
         time.sleep(0.1)
         remaining = held.remaining
@@ -313,8 +318,8 @@ def test_a_lock_is_renewed_while_its_block_runs(kv: Client, cluster: FakeCluster
     assert cluster.requests("PUT", "/v1/locks/")
 
 
-def test_a_lock_whose_renewals_fail_is_lost_before_others_get_it(kv: Client, cluster: FakeCluster) -> None:
-    with pytest.raises(LockLost), kv.lock("jobs", ttl=0.5) as held:
+def test_a_lock_whose_renewals_fail_is_lost_before_others_get_it(kv: Client, cluster: LiveCluster) -> None:
+    with pytest.raises(LockLost), kv.lock("jobs", ttl=1) as held:
         cut_off(cluster)
         assert held.lost.wait(20.0)
         assert not held.is_held
@@ -330,7 +335,7 @@ async def cancel_at(moment: asyncio.Event, work: Coroutine[Any, Any, None]) -> N
         await task
 
 
-async def test_a_lock_call_that_is_cancelled_gives_back_what_it_was_granted(cluster: FakeCluster) -> None:
+async def test_a_lock_call_that_is_cancelled_gives_back_what_it_was_granted(cluster: LiveCluster) -> None:
     granted = asyncio.Event()
     loop = asyncio.get_running_loop()
     answers = []
@@ -355,7 +360,7 @@ async def test_a_lock_call_that_is_cancelled_gives_back_what_it_was_granted(clus
 
 
 async def test_a_block_that_is_cancelled_while_it_gives_back_gives_back_all_the_same(
-    cluster: FakeCluster,
+    cluster: LiveCluster,
 ) -> None:
     leaving = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -383,12 +388,12 @@ def blocks(kv: Any) -> list[Callable[[], Any]]:
     return [lambda: kv.lock("jobs", ttl=60), lambda: kv.elect("svc", "me", ttl=60), lambda: kv.grant(60)]
 
 
-def given_back(cluster: FakeCluster) -> int:
+def given_back(cluster: LiveCluster) -> int:
     return len([seen for seen in cluster.seen if seen.method == "DELETE"])
 
 
 async def test_a_task_that_is_cancelled_as_it_leaves_a_block_gives_back_and_ends_as_cancelled(
-    cluster: FakeCluster,
+    cluster: LiveCluster,
 ) -> None:
     loop = asyncio.get_running_loop()
     async with AsyncClient(*cluster.endpoints, timeout=10.0) as kv:
@@ -406,7 +411,7 @@ async def test_a_task_that_is_cancelled_as_it_leaves_a_block_gives_back_and_ends
 
 
 def test_a_thread_that_is_interrupted_as_it_leaves_a_block_gives_back(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     join = threading.Thread.join
     strikes: list[type[BaseException]] = []
@@ -425,7 +430,7 @@ def test_a_thread_that_is_interrupted_as_it_leaves_a_block_gives_back(
 
 
 def test_a_lock_whose_holder_never_gets_to_leave_its_block_is_given_back(
-    kv: Client, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    kv: Client, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An exception of a signal's handler may strike before the first step of the block's end."""
 
@@ -440,14 +445,14 @@ def test_a_lock_whose_holder_never_gets_to_leave_its_block_is_given_back(
         assert given_back(cluster) == 1
 
 
-def test_closing_a_client_gives_back_what_it_holds(kv: Client, cluster: FakeCluster) -> None:
+def test_closing_a_client_gives_back_what_it_holds(kv: Client, cluster: LiveCluster) -> None:
     with pytest.raises(LockLost, match="closed"), kv.lock("jobs", ttl=60) as held:
         kv.close()
         assert given_back(cluster) == 1
         assert not held.is_held
 
 
-async def test_closing_an_async_client_gives_back_what_it_holds(cluster: FakeCluster) -> None:
+async def test_closing_an_async_client_gives_back_what_it_holds(cluster: LiveCluster) -> None:
     kv = AsyncClient(*cluster.endpoints, timeout=10.0)
     with pytest.raises(LockLost, match="closed"):
         async with kv.lock("jobs", ttl=60) as held:
@@ -457,7 +462,7 @@ async def test_closing_an_async_client_gives_back_what_it_holds(cluster: FakeClu
     assert given_back(cluster) == 1
 
 
-def test_a_lock_whose_first_renewal_fails_is_given_back(kv: Client, cluster: FakeCluster) -> None:
+def test_a_lock_whose_first_renewal_fails_is_given_back(kv: Client, cluster: LiveCluster) -> None:
     first = threading.Event()
 
     def hold_back(seen: Seen) -> Answer | None:
@@ -475,25 +480,25 @@ def test_a_lock_whose_first_renewal_fails_is_given_back(kv: Client, cluster: Fak
         assert cluster.requests("DELETE", "/v1/locks/jobs/"), "it was left to expire"
 
 
-async def test_a_lost_lock_does_not_hide_the_blocks_own_error(cluster: FakeCluster) -> None:
+async def test_a_lost_lock_does_not_hide_the_blocks_own_error(cluster: LiveCluster) -> None:
     async with AsyncClient(*cluster.endpoints, timeout=10.0) as kv:
         with pytest.raises(ZeroDivisionError):
-            async with kv.lock("jobs", ttl=0.2) as held:
+            async with kv.lock("jobs", ttl=1) as held:
                 cut_off(cluster)
                 async with asyncio.timeout(20.0):
                     await held.lost.wait()
                 raise ZeroDivisionError
 
 
-async def test_a_blocked_loop_cannot_hide_that_the_lock_is_lost(cluster: FakeCluster) -> None:
+async def test_a_blocked_loop_cannot_hide_that_the_lock_is_lost(cluster: LiveCluster) -> None:
     async with AsyncClient(*cluster.endpoints, timeout=10.0) as kv:
         with pytest.raises(LockLost):
-            async with kv.lock("jobs", ttl=0.2) as held:
-                time.sleep(0.3)  # noqa: ASYNC251 - this is the point
+            async with kv.lock("jobs", ttl=1) as held:
+                time.sleep(1.0)  # noqa: ASYNC251 - this is the point
                 assert not held.is_held, "by the clock, before the task that renews has run"
 
 
-async def test_one_leads_and_all_can_see_who(cluster: FakeCluster) -> None:
+async def test_one_leads_and_all_can_see_who(cluster: LiveCluster) -> None:
     async with AsyncClient(*cluster.endpoints, timeout=10.0) as kv, kv.observe("svc", timeout=10.0) as seen:
         assert await anext(seen) is None
         async with kv.elect("svc", "me", ttl=5) as office:
@@ -533,7 +538,7 @@ def test_a_commit_takes_one_branch(kv: Client) -> None:
     assert done.results[0].value == b"1"
 
 
-async def test_transactions_that_meet_are_run_again_until_all_are_in(cluster: FakeCluster) -> None:
+async def test_transactions_that_meet_are_run_again_until_all_are_in(cluster: LiveCluster) -> None:
     async with AsyncClient(*cluster.endpoints, timeout=20.0) as kv:
 
         async def add(t: object) -> int:
@@ -556,7 +561,7 @@ def test_a_transaction_that_was_overtaken_writes_nothing(kv: Client) -> None:
     assert kv.get("b") is None
 
 
-def test_a_transaction_whose_block_fails_writes_nothing(kv: Client, cluster: FakeCluster) -> None:
+def test_a_transaction_whose_block_fails_writes_nothing(kv: Client, cluster: LiveCluster) -> None:
     with pytest.raises(ZeroDivisionError), kv.txn() as t:
         t.put("a", "1")
         raise ZeroDivisionError
@@ -596,7 +601,7 @@ def test_several_keys_are_read_at_one_moment(kv: Client) -> None:
     assert kv.get("b").value == b"2"  # type: ignore[union-attr]
 
 
-def test_a_refused_renewal_is_not_taken_for_a_loss(kv: Client, cluster: FakeCluster) -> None:
+def test_a_refused_renewal_is_not_taken_for_a_loss(kv: Client, cluster: LiveCluster) -> None:
     refusals = iter([problem(503, "no-leader")] * 2)
     cluster.before = lambda seen: next(refusals, None) if "keepalive" in seen.target else None
     with kv.lock("jobs", ttl=3) as held:

@@ -12,17 +12,17 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from kvstore.client import AsyncClient, Client, LockLost, Put, Unavailable
-from tests.support.fake_cluster import FakeCluster
+from tests.support.live_cluster import LiveCluster
 
 
 @pytest.fixture
-def cluster() -> Iterator[FakeCluster]:
-    with FakeCluster(3) as made:
+def cluster() -> Iterator[LiveCluster]:
+    with LiveCluster(3) as made:
         yield made
 
 
 @pytest.fixture
-def kv(cluster: FakeCluster) -> Iterator[Client]:
+def kv(cluster: LiveCluster) -> Iterator[Client]:
     with Client(*cluster.endpoints, timeout=10.0) as client:
         yield client
 
@@ -43,12 +43,12 @@ def in_child(work: Callable[[], bool]) -> bool:
         os._exit(not is_true)
 
 
-def given_back(cluster: FakeCluster) -> list[str]:
+def given_back(cluster: LiveCluster) -> list[str]:
     return [seen.target for seen in cluster.seen if seen.method == "DELETE"]
 
 
 def test_a_child_that_leaves_the_blocks_of_its_parent_gives_nothing_back(
-    kv: Client, cluster: FakeCluster
+    kv: Client, cluster: LiveCluster
 ) -> None:
     parent = os.getpid()
     child = believes_to_hold = 0
@@ -70,7 +70,7 @@ def test_a_child_that_leaves_the_blocks_of_its_parent_gives_nothing_back(
     assert len(given_back(cluster)) == 3
 
 
-async def test_a_child_of_an_async_program_gives_nothing_back(cluster: FakeCluster) -> None:
+async def test_a_child_of_an_async_program_gives_nothing_back(cluster: LiveCluster) -> None:
     parent = os.getpid()
     async with AsyncClient(*cluster.endpoints, timeout=10.0) as kv:
         try:
@@ -101,7 +101,7 @@ def test_a_child_that_leaves_a_lock_without_an_error_of_its_own_is_told(kv: Clie
     assert status_of(child) == 0
 
 
-def test_a_child_may_close_a_watch_of_its_parents(kv: Client, cluster: FakeCluster) -> None:
+def test_a_child_may_close_a_watch_of_its_parents(kv: Client, cluster: LiveCluster) -> None:
     with kv.watch(prefix="w/", timeout=10.0) as watch:
 
         def leave() -> bool:
@@ -115,7 +115,7 @@ def test_a_child_may_close_a_watch_of_its_parents(kv: Client, cluster: FakeClust
     assert len(cluster.requests("GET", "/v1/watch")) == 1, "its stream was not cut"
 
 
-def test_a_child_goes_on_with_a_watch_by_a_stream_of_its_own(kv: Client, cluster: FakeCluster) -> None:
+def test_a_child_goes_on_with_a_watch_by_a_stream_of_its_own(kv: Client, cluster: LiveCluster) -> None:
     with kv.watch(prefix="w/", timeout=10.0) as watch:
 
         def follow() -> bool:
@@ -129,7 +129,7 @@ def test_a_child_goes_on_with_a_watch_by_a_stream_of_its_own(kv: Client, cluster
 
 
 def test_a_child_works_whatever_the_threads_of_its_parent_were_doing(
-    kv: Client, cluster: FakeCluster
+    kv: Client, cluster: LiveCluster
 ) -> None:
     """A lock that another thread held at the fork is never released in the child."""
     is_over = threading.Event()
@@ -165,13 +165,13 @@ def test_a_client_that_was_closed_is_closed_in_the_child(kv: Client) -> None:
     assert in_child(put)
 
 
-def test_a_client_can_not_be_sent_to_another_process(cluster: FakeCluster) -> None:
+def test_a_client_can_not_be_sent_to_another_process(cluster: LiveCluster) -> None:
     for client in (Client(*cluster.endpoints), AsyncClient(*cluster.endpoints)):
         with pytest.raises(TypeError, match="make one there"):
             pickle.dumps(client)
 
 
-def test_an_async_client_belongs_to_one_loop(cluster: FakeCluster) -> None:
+def test_an_async_client_belongs_to_one_loop(cluster: LiveCluster) -> None:
     kv = AsyncClient(*cluster.endpoints)
 
     async def put(key: str) -> None:

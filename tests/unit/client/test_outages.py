@@ -10,7 +10,7 @@ from contextlib import suppress
 import pytest
 
 from kvstore.client import AsyncClient, KvError
-from tests.support.fake_cluster import SHARDS, FakeCluster
+from tests.support.live_cluster import SHARDS, LiveCluster
 from tests.support.virtual_client import VirtualConnections, VirtualLoop
 
 ANSWER_S = 0.001
@@ -19,14 +19,14 @@ ANSWER_S = 0.001
 @pytest.mark.parametrize("outage", ["shard", "node"])
 @pytest.mark.parametrize(("callers", "pause_s"), [(2, 0.001), (8, 0.003)])
 def test_calls_to_others_keep_their_times(outage: str, callers: int, pause_s: float) -> None:
-    with FakeCluster(2) as cluster, asyncio.Runner(loop_factory=VirtualLoop) as runner:
+    with LiveCluster(2) as cluster, asyncio.Runner(loop_factory=VirtualLoop) as runner:
         before, during = runner.run(times(cluster, outage, callers, pause_s))
     assert len(during) > len(before) / 2
     assert percentile(during, 99) < 2 * percentile(before, 99)
 
 
 async def times(
-    cluster: FakeCluster, outage: str, callers: int, pause_s: float
+    cluster: LiveCluster, outage: str, callers: int, pause_s: float
 ) -> tuple[list[float], list[float]]:
     """How long calls to shards in order took, before and while shard 0, or the node that leads half of the
     shards, answers nobody. As many others call that."""

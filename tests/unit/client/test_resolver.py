@@ -13,7 +13,7 @@ import pytest
 from kvstore.client import AsyncClient, Client, Unavailable
 from kvstore.client.blocking import http as sync_http
 from kvstore.client.resolver import Resolver
-from tests.support.fake_cluster import FakeCluster
+from tests.support.live_cluster import LiveCluster
 
 
 class SlowNames:
@@ -64,7 +64,7 @@ def test_a_node_whose_name_is_not_answered_does_not_keep_a_call_from_the_others(
     names: SlowNames, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sync_http, "CONNECT_S_MAX", 0.05)
-    with FakeCluster(1) as cluster:
+    with LiveCluster(1) as cluster:
         address = cluster.endpoints[0]
         with Client("node.test:7401", address, timeout=20.0, direct=False) as kv:
             assert kv.put("k", "v").created

@@ -13,7 +13,7 @@ from kvstore.client.plan import ClientCore
 from kvstore.client.session_end import SESSION_END_S, end_session
 from kvstore.errors import Conflict
 from tests.support.client_script import ENDPOINTS, Script, known_core
-from tests.support.fake_cluster import Answer, FakeCluster, Seen
+from tests.support.live_cluster import Answer, LiveCluster, Seen
 
 WRITTEN = {"revision": 7, "version": 1, "created": True}
 
@@ -92,12 +92,12 @@ def test_it_is_said_once() -> None:
 # On sockets.
 
 
-def acknowledged(cluster: FakeCluster) -> list[Seen]:
+def acknowledged(cluster: LiveCluster) -> list[Seen]:
     return [seen for seen in cluster.requests("POST", "/v1/batch") if b"shards" in seen.body]
 
 
 def test_closing_a_client_acknowledges_its_last_writes() -> None:
-    with FakeCluster(2) as cluster:
+    with LiveCluster(2) as cluster:
         with Client(*cluster.endpoints) as kv:
             for number in range(10):
                 kv.put(f"key{number}", b"v")
@@ -112,7 +112,7 @@ def test_closing_a_client_acknowledges_its_last_writes() -> None:
 
 
 async def test_closing_an_async_client_acknowledges_its_last_writes() -> None:
-    with FakeCluster(2) as cluster:
+    with LiveCluster(2) as cluster:
         async with AsyncClient(*cluster.endpoints) as kv:
             await kv.put("key", b"v")
         await kv.close()
@@ -121,7 +121,7 @@ async def test_closing_an_async_client_acknowledges_its_last_writes() -> None:
 
 async def test_an_async_client_whose_end_is_cancelled_says_it_all_the_same() -> None:
     loop = asyncio.get_running_loop()
-    with FakeCluster(1) as cluster:
+    with LiveCluster(1) as cluster:
         kv = AsyncClient(*cluster.endpoints)
 
         async def work() -> None:
@@ -139,12 +139,12 @@ async def test_an_async_client_whose_end_is_cancelled_says_it_all_the_same() -> 
 
 def test_a_session_end_that_is_refused_or_lost_is_no_error() -> None:
     for answer in (Answer(500, {}), None):
-        with FakeCluster(1) as cluster, Client(*cluster.endpoints) as kv:
+        with LiveCluster(1) as cluster, Client(*cluster.endpoints) as kv:
             kv.put("key", b"v")
             if answer is not None:
                 cluster.before = lambda seen, answer=answer: answer
             else:
-                cluster.servers[0].stop()
+                cluster.stop()
 
 
 def test_a_reply_without_a_shard_is_not_remembered() -> None:

@@ -25,20 +25,21 @@ from kvstore.client import (
     op,
 )
 from kvstore.client.coalesce import OPS_MAX
-from tests.support.fake_cluster import SHARDS, Answer, Drop, FakeCluster, Seen, problem
+from tests.support.first_release import refuse_newer_requests
+from tests.support.live_cluster import SHARDS, Answer, Drop, LiveCluster, Seen, problem
 
 BOTH = pytest.mark.parametrize("kind", ["blocking", "asyncio"])
 Calls = list[tuple[str, tuple[Any, ...], dict[str, Any]]]
 
 
 @pytest.fixture
-def cluster() -> Iterator[FakeCluster]:
+def cluster() -> Iterator[LiveCluster]:
     """One node leads all shards."""
-    with FakeCluster(1) as made:
+    with LiveCluster(1) as made:
         yield made
 
 
-def together(kind: str, cluster: FakeCluster, calls: Calls, timeout: float = 10.0) -> list[Any]:
+def together(kind: str, cluster: LiveCluster, calls: Calls, timeout: float = 10.0) -> list[Any]:
     """Outcomes of calls made at the same moment. For threads another call goes first, which they wait for."""
     if kind == "asyncio":
 
@@ -65,18 +66,18 @@ def together(kind: str, cluster: FakeCluster, calls: Calls, timeout: float = 10.
         return [each.exception() or each.result() for each in made]
 
 
-def keys_of(cluster: FakeCluster) -> list[str]:
+def keys_of(cluster: LiveCluster) -> list[str]:
     """One of each shard."""
     return [cluster.key_of_shard(shard).decode() for shard in range(SHARDS)]
 
 
-def shared(cluster: FakeCluster) -> list[list[dict[str, Any]]]:
+def shared(cluster: LiveCluster) -> list[list[dict[str, Any]]]:
     """What was asked in each shared request."""
     return [msgpack.unpackb(seen.body)["requests"] for seen in cluster.requests("POST", "/v1/requests")]
 
 
 def test_calls_of_one_moment_leave_in_one_request_for_each_node_that_leads() -> None:
-    with FakeCluster(2) as cluster:
+    with LiveCluster(2) as cluster:
         calls: Calls = [("incr", (key,), {}) for key in keys_of(cluster) * 5]
         outcomes = together("asyncio", cluster, calls)
         assert sorted(result.value for result in outcomes) == sorted([1, 2, 3, 4, 5] * SHARDS)
@@ -86,7 +87,7 @@ def test_calls_of_one_moment_leave_in_one_request_for_each_node_that_leads() -> 
 
 @BOTH
 def test_each_call_has_the_result_of_its_own_and_an_identity_for_its_shard(
-    kind: str, cluster: FakeCluster
+    kind: str, cluster: LiveCluster
 ) -> None:
     keys = keys_of(cluster)
     calls: Calls = [("put", (key, key), {}) for key in keys] + [("get", ("absent",), {})]
@@ -106,7 +107,7 @@ def test_each_call_has_the_result_of_its_own_and_an_identity_for_its_shard(
 
 
 @BOTH
-def test_a_slow_shard_holds_up_no_other(kind: str, cluster: FakeCluster) -> None:
+def test_a_slow_shard_holds_up_no_other(kind: str, cluster: LiveCluster) -> None:
     slow, *others = keys_of(cluster)
     are_done = threading.Event()
 
@@ -149,7 +150,7 @@ def test_a_slow_shard_holds_up_no_other(kind: str, cluster: FakeCluster) -> None
 
 
 @BOTH
-def test_a_stream_cut_in_the_middle_applies_nothing_twice(kind: str, cluster: FakeCluster) -> None:
+def test_a_stream_cut_in_the_middle_applies_nothing_twice(kind: str, cluster: LiveCluster) -> None:
     lost, *others = keys_of(cluster)
     cuts = iter([True])
 
@@ -170,12 +171,12 @@ def test_a_stream_cut_in_the_middle_applies_nothing_twice(kind: str, cluster: Fa
 
 @BOTH
 def test_one_shard_that_has_moved_is_asked_for_where_it_is(kind: str) -> None:
-    with FakeCluster(2) as cluster:
+    with LiveCluster(2) as cluster:
         keys = keys_of(cluster)
 
         def before(seen: Seen) -> Answer | None:
             if "routes" not in seen.target:
-                cluster.leaders[0] = "n2"
+                cluster.transfer(0, "n2")
             return None
 
         cluster.before = before
@@ -184,7 +185,7 @@ def test_one_shard_that_has_moved_is_asked_for_where_it_is(kind: str) -> None:
 
 
 @BOTH
-def test_one_call_that_is_refused_takes_no_other_with_it(kind: str, cluster: FakeCluster) -> None:
+def test_one_call_that_is_refused_takes_no_other_with_it(kind: str, cluster: LiveCluster) -> None:
     first, *others = keys_of(cluster)
     calls: Calls = [("put", (key, "v"), {}) for key in others]
     refused, *done = together(kind, cluster, [("put", (first, "v"), {"if_revision": 99}), *calls])
@@ -193,7 +194,7 @@ def test_one_call_that_is_refused_takes_no_other_with_it(kind: str, cluster: Fak
 
 
 @BOTH
-def test_each_call_keeps_its_own_deadline(kind: str, cluster: FakeCluster) -> None:
+def test_each_call_keeps_its_own_deadline(kind: str, cluster: LiveCluster) -> None:
     slow, other, *_ = keys_of(cluster)
     is_late = threading.Event()
 
@@ -211,7 +212,7 @@ def test_each_call_keeps_its_own_deadline(kind: str, cluster: FakeCluster) -> No
     assert quick.value == 1
 
 
-async def test_cancelled_call_takes_none_of_other_shards_with_it(cluster: FakeCluster) -> None:
+async def test_cancelled_call_takes_none_of_other_shards_with_it(cluster: LiveCluster) -> None:
     is_cancelled = threading.Event()
     cluster.before = lambda seen: (
         None if seen.method == "GET" or is_cancelled.wait(5) else problem(500, "late")
@@ -231,7 +232,7 @@ async def test_cancelled_call_takes_none_of_other_shards_with_it(cluster: FakeCl
 
 
 async def test_the_caller_that_comes_first_can_be_cancelled_before_anything_is_sent(
-    cluster: FakeCluster,
+    cluster: LiveCluster,
 ) -> None:
     async with AsyncClient(*cluster.endpoints, timeout=10.0) as client:
         await client.get("routes")
@@ -242,7 +243,7 @@ async def test_the_caller_that_comes_first_can_be_cancelled_before_anything_is_s
         assert (await client.incr(keys_of(cluster)[0])).value == 1
 
 
-def test_too_many_calls_for_one_request_are_sent_in_several(cluster: FakeCluster) -> None:
+def test_too_many_calls_for_one_request_are_sent_in_several(cluster: LiveCluster) -> None:
     keys = keys_of(cluster)
     outcomes = together("asyncio", cluster, [("incr", (key,), {}) for key in keys * OPS_MAX])
     assert not [each for each in outcomes if isinstance(each, BaseException)]
@@ -251,7 +252,7 @@ def test_too_many_calls_for_one_request_are_sent_in_several(cluster: FakeCluster
     assert max(counts) == OPS_MAX
 
 
-def test_large_values_are_sent_in_several_requests(cluster: FakeCluster) -> None:
+def test_large_values_are_sent_in_several_requests(cluster: LiveCluster) -> None:
     value = "x" * (200 << 10)
     keys = keys_of(cluster) * 3
     outcomes = together("asyncio", cluster, [("put", (key, value), {}) for key in keys])
@@ -262,8 +263,8 @@ def test_large_values_are_sent_in_several_requests(cluster: FakeCluster) -> None
 
 
 @BOTH
-def test_a_node_of_the_first_release_is_asked_one_by_one(kind: str, cluster: FakeCluster) -> None:
-    cluster.is_released = True
+def test_a_node_of_the_first_release_is_asked_one_by_one(kind: str, cluster: LiveCluster) -> None:
+    cluster.before = refuse_newer_requests
     for count in range(1, 3):
         outcomes = together(kind, cluster, [("incr", (key,), {}) for key in keys_of(cluster) * 4])
         assert sorted(each.value for each in outcomes) == sorted(
@@ -271,8 +272,8 @@ def test_a_node_of_the_first_release_is_asked_one_by_one(kind: str, cluster: Fak
         )
 
 
-async def test_a_node_that_knows_no_shared_requests_is_not_asked_again(cluster: FakeCluster) -> None:
-    cluster.is_released = True
+async def test_a_node_that_knows_no_shared_requests_is_not_asked_again(cluster: LiveCluster) -> None:
+    cluster.before = refuse_newer_requests
     async with AsyncClient(*cluster.endpoints, timeout=10.0) as client:
         await client.get("routes")
         for _ in range(3):
@@ -281,7 +282,7 @@ async def test_a_node_that_knows_no_shared_requests_is_not_asked_again(cluster: 
 
 
 @BOTH
-def test_transactions_of_one_moment_share_a_request(kind: str, cluster: FakeCluster) -> None:
+def test_transactions_of_one_moment_share_a_request(kind: str, cluster: LiveCluster) -> None:
     keys = keys_of(cluster)
     calls: Calls = [("commit", ([], [op.incr(key)]), {}) for key in keys * 3]
     outcomes = together(kind, cluster, calls)
@@ -291,12 +292,12 @@ def test_transactions_of_one_moment_share_a_request(kind: str, cluster: FakeClus
 
 
 @BOTH
-def test_an_answer_that_nobody_understands_is_asked_for_again(kind: str, cluster: FakeCluster) -> None:
+def test_an_answer_that_nobody_understands_is_asked_for_again(kind: str, cluster: LiveCluster) -> None:
     nonsense = iter([b"\xc1", msgpack.packb([0, "200", b"", b""]), msgpack.packb([99, 200, b"", b"{}"])])
 
     def before(seen: Seen) -> Answer | None:
         if seen.target == "/v1/requests" and (piece := next(nonsense, None)) is not None:
-            return Answer(200, stream=iter([piece]), is_whole=True)
+            return Answer(200, headers={"Content-Type": "application/msgpack"}, raw=piece)
         return None
 
     cluster.before = before
@@ -306,7 +307,7 @@ def test_an_answer_that_nobody_understands_is_asked_for_again(kind: str, cluster
 
 @BOTH
 def test_a_node_that_refuses_all_of_them_is_not_taken_for_their_fault(
-    kind: str, cluster: FakeCluster
+    kind: str, cluster: LiveCluster
 ) -> None:
     refusals = iter([problem(503, "not-ready"), problem(400, "invalid-argument"), problem(413, "too-large")])
 
@@ -319,7 +320,7 @@ def test_a_node_that_refuses_all_of_them_is_not_taken_for_their_fault(
         assert [each.value for each in outcomes] == [count] * SHARDS
 
 
-def test_items_read_together_are_those_read_alone(cluster: FakeCluster) -> None:
+def test_items_read_together_are_those_read_alone(cluster: LiveCluster) -> None:
     with Client(*cluster.endpoints) as client:
         for key in keys_of(cluster):
             client.put(key, json.dumps(key), content_type="application/json")

@@ -18,9 +18,9 @@ from kvstore.client.routes import Routes
 from kvstore.http.server import TlsPort
 from kvstore.tls.certificates import Certificate, client_context
 from tests.support.certificates import Certificates
-from tests.support.fake_cluster import SHARDS, FakeCluster
 from tests.support.http_socket import serving
 from tests.support.kvctl import run_kvctl
+from tests.support.live_cluster import SHARDS, LiveCluster
 
 VALUE = b"x" * 300_000
 
@@ -31,12 +31,12 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
 
 
 @pytest.fixture
-def cluster(made: Certificates) -> Iterator[FakeCluster]:
-    with FakeCluster(3, Certificate(made.node("n1")).accepting()) as cluster:
+def cluster(made: Certificates) -> Iterator[LiveCluster]:
+    with LiveCluster(3, Certificate(made.node("n1")).accepting()) as cluster:
         yield cluster
 
 
-def test_a_blocking_client_reads_and_writes(cluster: FakeCluster, made: Certificates) -> None:
+def test_a_blocking_client_reads_and_writes(cluster: LiveCluster, made: Certificates) -> None:
     with Client(*cluster.endpoints, tls=made.ca) as client:
         for number in range(20):
             client.put(f"key/{number}", VALUE)
@@ -47,7 +47,7 @@ def test_a_blocking_client_reads_and_writes(cluster: FakeCluster, made: Certific
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
-def test_an_asyncio_client_reads_and_writes(run: object, cluster: FakeCluster, made: Certificates) -> None:
+def test_an_asyncio_client_reads_and_writes(run: object, cluster: LiveCluster, made: Certificates) -> None:
     async def work() -> bytes:
         async with AsyncClient(*cluster.endpoints, tls=made.ca) as client:
             await asyncio.gather(*(client.put(f"key/{number}", VALUE) for number in range(5)))
@@ -57,7 +57,7 @@ def test_an_asyncio_client_reads_and_writes(run: object, cluster: FakeCluster, m
     assert run(work()) == VALUE  # type: ignore[operator]
 
 
-def test_threads_share_a_client(cluster: FakeCluster, made: Certificates) -> None:
+def test_threads_share_a_client(cluster: LiveCluster, made: Certificates) -> None:
     with Client(*cluster.endpoints, tls=made.ca) as client:
         threads = [
             threading.Thread(target=lambda n=n: [client.put(f"{n}/{i}", "v") for i in range(20)])
@@ -70,7 +70,7 @@ def test_threads_share_a_client(cluster: FakeCluster, made: Certificates) -> Non
         assert client.get("7/19") is not None
 
 
-def test_nodes_of_another_authority_are_not_believed(cluster: FakeCluster, tmp_path: Path) -> None:
+def test_nodes_of_another_authority_are_not_believed(cluster: LiveCluster, tmp_path: Path) -> None:
     strange = Certificates(tmp_path)
     with (
         Client(*cluster.endpoints, tls=strange.ca, timeout=0.5) as client,
@@ -80,7 +80,7 @@ def test_nodes_of_another_authority_are_not_believed(cluster: FakeCluster, tmp_p
     assert cluster.seen == []
 
 
-def test_a_name_that_the_certificate_lacks_is_not_believed(cluster: FakeCluster, made: Certificates) -> None:
+def test_a_name_that_the_certificate_lacks_is_not_believed(cluster: LiveCluster, made: Certificates) -> None:
     port = cluster.endpoints[0].rpartition(":")[2]
     with (
         Client(f"https://127.0.0.2:{port}", tls=made.ca, timeout=0.5) as client,
@@ -89,10 +89,12 @@ def test_a_name_that_the_certificate_lacks_is_not_believed(cluster: FakeCluster,
         client.get("a")
 
 
-def test_what_asks_for_tls_never_goes_in_plain(cluster: FakeCluster, made: Certificates) -> None:
+def test_what_asks_for_tls_never_goes_in_plain(made: Certificates) -> None:
     """Keys that a plain node leads are reached through the others."""
-    cluster.plain.add("n2")
-    with Client(cluster.endpoints[0], tls=made.ca) as client:
+    with (
+        LiveCluster(3, Certificate(made.node("n1")).accepting(), plain=["n2"]) as cluster,
+        Client(cluster.endpoints[0], tls=made.ca) as client,
+    ):
         for shard in range(SHARDS):
             client.put(cluster.key_of_shard(shard), "v")
     assert "n2" not in {seen.node for seen in cluster.seen}
@@ -118,7 +120,7 @@ def test_mixed_or_useless_settings_are_refused(made: Certificates) -> None:
                 kind(*endpoints, tls=tls)
 
 
-def test_a_context_of_the_callers_own_is_used(cluster: FakeCluster, made: Certificates) -> None:
+def test_a_context_of_the_callers_own_is_used(cluster: LiveCluster, made: Certificates) -> None:
     own = made.client("ann")
     context = client_context(made.ca, own.certificate, own.key)
     with Client(*cluster.endpoints, tls=context) as client:
@@ -132,7 +134,7 @@ def test_plain_clients_do_not_load_what_tls_needs() -> None:
 
 
 def test_kvctl_takes_files_from_options_and_variables(
-    cluster: FakeCluster, made: Certificates, monkeypatch: pytest.MonkeyPatch
+    cluster: LiveCluster, made: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     own = made.client("ann")
     endpoints = ("--endpoints", ",".join(cluster.endpoints))
@@ -147,7 +149,7 @@ def test_kvctl_takes_files_from_options_and_variables(
 
 
 def test_a_command_of_watch_does_not_take_the_changed_key_for_a_file(
-    cluster: FakeCluster, made: Certificates, monkeypatch: pytest.MonkeyPatch
+    cluster: LiveCluster, made: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     own = made.client("ann")
     both = Path(own.certificate).with_name("both.pem")

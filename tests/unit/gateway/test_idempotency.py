@@ -13,9 +13,9 @@ from kvstore.gateway.call import Principal
 from kvstore.gateway.steps.body import HELD_BYTES_MAX
 from kvstore.gateway.store import Store
 from kvstore.gateway.tokens import parse_record
-from tests.support.fake_cluster import FakeCluster, problem
 from tests.support.gateway import OK, backend, gateway
 from tests.support.http_socket import problem_of, status_of
+from tests.support.live_cluster import LiveCluster, problem
 
 SECRETS = ("kvg_0123456789abcdef", "kvg_fedcba9876543210")
 CREATED = b"HTTP/1.1 201 Created\r\nContent-Length: 5\r\nX-Place: 7\r\n\r\nfirst"
@@ -23,11 +23,11 @@ CREATED = b"HTTP/1.1 201 Created\r\nContent-Length: 5\r\nX-Place: 7\r\n\r\nfirst
 
 @pytest.fixture
 def cluster():
-    with FakeCluster(1) as made:
+    with LiveCluster(1) as made:
         for secret in SECRETS:
             record = parse_record({"api_key": secret, "allowed_routes": ["/*"]})
             document = {name: getattr(record, name) for name in record.__struct_fields__}
-            made._put(record.key.encode(), json.dumps(document).encode())
+            made.fill({record.key.encode(): json.dumps(document).encode()})
         yield made
 
 

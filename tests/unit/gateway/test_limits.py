@@ -11,18 +11,16 @@ import pytest
 from kvstore.gateway.call import Principal
 from kvstore.gateway.store import Store
 from kvstore.gateway.tokens import hash_of, parse_record
-from tests.support.fake_cluster import FakeCluster, problem
-from tests.support.fake_limits import FakeLimits
 from tests.support.gateway import backend, gateway, to
 from tests.support.http_socket import problem_of, status_of, until
+from tests.support.live_cluster import LiveCluster, problem
 
 SECRET = "kvg_0123456789abcdef"
 
 
 @pytest.fixture
 def cluster():
-    with FakeCluster(1) as made:
-        made.limits = FakeLimits(made)
+    with LiveCluster(1) as made:
         yield made
 
 
@@ -43,7 +41,7 @@ async def limited(cluster, auth="token"):
 def put_token(cluster, **fields):
     made = parse_record({"api_key": SECRET, "allowed_routes": ["/*"], **fields})
     document = {name: getattr(made, name) for name in made.__struct_fields__}
-    cluster._put(made.key.encode(), json.dumps(document).encode())
+    cluster.fill({made.key.encode(): json.dumps(document).encode()})
 
 
 async def ask(running, line="POST /api/x"):
@@ -65,7 +63,7 @@ async def test_gateways_share_the_limit_of_a_token_exactly(cluster):
 
 async def test_policies_and_token_are_charged_together_or_not_at_all(cluster):
     put_token(cluster, rate_limit=3, period="hour")
-    cluster.limits.put("writes", {"by": "key", "rate": "1/hour", "endpoints": ["POST /*"]})
+    cluster.put_policy("writes", {"by": "key", "rate": "1/hour", "endpoints": ["POST /*"]})
     async with limited(cluster) as running:
         assert [status_of(await ask(running)) for _ in range(3)] == [200, 429, 429]
         answered = await ask(running, "HEAD /")
@@ -77,7 +75,7 @@ async def test_what_no_policy_counts_asks_the_cluster_for_nothing(cluster):
     put_token(cluster)
     async with limited(cluster) as running:
         assert [status_of(await ask(running)) for _ in range(3)] == [200] * 3
-        assert not cluster.limits.requests
+        assert not cluster.limit_requests
 
 
 async def test_in_an_outage_the_limit_of_a_token_is_judged_here(cluster, caplog, monkeypatch):
@@ -106,11 +104,11 @@ async def test_the_log_says_why_a_token_cannot_be_looked_up(cluster, caplog):
 async def test_the_log_says_when_an_outage_begins_and_ends_without_any_request(cluster, caplog, monkeypatch):
     monkeypatch.setattr("kvstore.gateway.store.HEALTH_S", 0.2)
     caplog.set_level("INFO")
-    before, cluster.before = cluster.before, lambda seen: problem(503, "unavailable")
+    cluster.before = lambda seen: problem(503, "unavailable")
     async with limited(cluster) as running:
         watching = asyncio.ensure_future(running.store.watch_health())
         await until(lambda: "the store cannot be asked: " in caplog.text)
-        cluster.before = before
+        cluster.before = None
         await until(lambda: "the store answers again" in caplog.text)
         watching.cancel()
 
@@ -120,7 +118,7 @@ async def test_a_claim_with_half_of_a_surrogate_pair_is_served_and_counted(clust
         def verify(self, token, now_s):
             return Principal("ann \ud83d", "jwt", tier="\ud83d", country="\ud83d")
 
-    cluster.limits.put("users", {"by": "user", "rate": "1/hour"})
+    cluster.put_policy("users", {"by": "user", "rate": "1/hour"})
     store = Store(cluster.endpoints)
     async with backend() as behind:
         config = to(behind.url).replace("auth: none", "auth: jwt") + "jwt: {keys: keys.json}\n"
@@ -131,7 +129,7 @@ async def test_a_claim_with_half_of_a_surrogate_pair_is_served_and_counted(clust
 
 
 async def test_policies_that_are_closed_in_an_outage_refuse(cluster):
-    cluster.limits.put("all", {"by": "all", "rate": "100/hour", "on_outage": "closed"})
+    cluster.put_policy("all", {"by": "all", "rate": "100/hour", "on_outage": "closed"})
     async with limited(cluster, "none") as running:
         assert status_of(await ask(running)) == 200
         cluster.before = lambda seen: problem(503, "unavailable")

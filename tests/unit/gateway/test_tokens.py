@@ -12,9 +12,9 @@ from kvstore.apps import near_caches
 from kvstore.errors import InvalidArgument
 from kvstore.gateway.store import Store
 from kvstore.gateway.tokens import hash_of, parse_record, read_token
-from tests.support.fake_cluster import FakeCluster, problem
 from tests.support.gateway import backend, gateway, to
 from tests.support.http_socket import problem_of, status_of
+from tests.support.live_cluster import LiveCluster, problem
 
 SECRET = "kvg_0123456789abcdef"
 NOW = 1_800_000_000.0
@@ -96,7 +96,7 @@ def test_what_somebody_else_wrote_is_refused():
 
 @pytest.fixture
 def cluster():
-    with FakeCluster(1) as made:
+    with LiveCluster(1) as made:
         yield made
 
 
@@ -238,7 +238,7 @@ async def test_in_an_outage_known_tokens_go_on_for_ten_minutes(cluster, monkeypa
         await until(lambda: asyncio.sleep(0, store.tokens.peek(parse_record(record()).key)[1]))
         await ask(running)
         cluster.before = lambda seen: problem(503, "unavailable")
-        cluster.coordination.cut = lambda _: True
+        cluster.cuts_watch = lambda _: True
         for seconds in (0, 60, 500):
             late[0] = seconds
             assert [status_of(await ask(running)) for _ in range(15)] == [200] * 15

@@ -8,17 +8,16 @@ from pathlib import Path
 import pytest
 
 from kvstore.server import main as command
-from tests.support.fake_cluster import Answer, FakeCluster
+from tests.support.live_cluster import Answer, LiveCluster
 
 
 @pytest.fixture
-def node() -> Iterator[FakeCluster]:
-    with FakeCluster() as made:
-        made.before = lambda seen: Answer(200 if seen.target == "/readyz" else 404)
+def node() -> Iterator[LiveCluster]:
+    with LiveCluster() as made:
         yield made
 
 
-def probe(directory: Path, node: FakeCluster, announced: str = "", bind: str = "") -> int:
+def probe(directory: Path, node: LiveCluster, announced: str = "", bind: str = "") -> int:
     """Its exit code, for a node that announces and listens on these hosts."""
     host, _, port = node.endpoints[0].partition(":")
     config = directory / "cluster.yaml"
@@ -31,19 +30,19 @@ def probe(directory: Path, node: FakeCluster, announced: str = "", bind: str = "
 
 
 def test_a_ready_node_is_healthy_whatever_proxy_the_environment_names(
-    tmp_path: Path, node: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, node: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
     assert probe(tmp_path, node) == 0
 
 
-def test_the_node_is_asked_where_it_listens(tmp_path: Path, node: FakeCluster) -> None:
+def test_the_node_is_asked_where_it_listens(tmp_path: Path, node: LiveCluster) -> None:
     assert probe(tmp_path, node, announced="kv-1.invalid", bind="127.0.0.1") == 0
     assert probe(tmp_path, node, announced="kv-1.invalid", bind="0.0.0.0") == 0
 
 
 def test_a_node_that_is_not_ready_is_unhealthy_and_says_why(
-    tmp_path: Path, node: FakeCluster, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, node: LiveCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     node.before = lambda seen: Answer(503, raw=b"log_disk: slow")
     assert probe(tmp_path, node) == command.FAILURE
@@ -51,8 +50,8 @@ def test_a_node_that_is_not_ready_is_unhealthy_and_says_why(
 
 
 def test_a_node_that_does_not_run_is_unhealthy(
-    tmp_path: Path, node: FakeCluster, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, node: LiveCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    node.server("n1").stop()
+    node.stop("n1")
     assert probe(tmp_path, node) == command.FAILURE
     assert "does not answer" in capsys.readouterr().err
