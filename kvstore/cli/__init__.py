@@ -1,6 +1,6 @@
-"""kvctl: everything people do with a cluster from a shell.
+"""kvctl, the command-line tool.
 
-`main` holds the command table and loads a command's module when it is called, so that a one-shot command
-starts in well under 150 ms. stdout carries data only; hints and errors go to stderr. Exit codes are in
-`exit_codes`, forms of output in `output`.
+This folder has the entry point and what all commands share; each subfolder has the commands of one subject.
+`main` imports a command's module only when the command is called, and no `__init__.py` imports anything, so a
+short command starts in well under 150 ms. stdout carries only data; hints and errors go to stderr.
 """

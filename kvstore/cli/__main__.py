@@ -1,4 +1,4 @@
-"""`python -m kvstore.cli`: kvctl where no script is installed."""
+"""`python -m kvstore.cli` runs kvctl without the installed script."""
 
 from kvstore.cli.main import main
 

@@ -1,4 +1,4 @@
-"""Which words of a command line are options, and which are keys and values that only begin with a dash."""
+"""Separates the options of a command line from keys and values that merely begin with a dash."""
 
 from __future__ import annotations
 
@@ -8,13 +8,14 @@ from collections.abc import Iterable, Sequence
 import click
 
 _OPTION = re.compile(r"--[A-Za-z][\w-]*(=.*)?|-[A-Za-z][A-Za-z-]*(=.*)?", re.DOTALL)
-"""What can be an option, known or misspelt. A number, a PEM block, YAML or "-Xmx2g -Xms1g" can't."""
+"""Matches a word that looks like an option, even a misspelt one. Negative numbers, PEM blocks and YAML do not
+match."""
 
 
 def options_first(arguments: Sequence[str], parameters: Iterable[click.Parameter]) -> list[str]:
-    """Return the arguments in an order that leaves nothing to guess: options, "--", and the rest as it was.
+    """Reorders the arguments unambiguously: the options, then "--", then the other words in their order.
 
-    Where the last option lacks its value they come back as they are, for click to say so.
+    If the last option lacks its value, the arguments are returned unchanged so that click reports the error.
     """
     options = _by_name(parameters)
     first, rest = list[str](), list[str]()
@@ -26,7 +27,7 @@ def options_first(arguments: Sequence[str], parameters: Iterable[click.Parameter
             rest.append(word)
         else:
             first.append(word)
-            if _awaits_value(word, options):
+            if _consumes_next_word(word, options):
                 value = next(words, None)
                 if value is None:
                     return list(arguments)
@@ -35,9 +36,9 @@ def options_first(arguments: Sequence[str], parameters: Iterable[click.Parameter
 
 
 def repeated(arguments: Sequence[str], parameters: Iterable[click.Parameter]) -> list[click.Option]:
-    """The options that take one value and were given different ones; click would keep only the last.
+    """Returns the single-valued options that were given different values; click would keep only the last.
 
-    Only the options before the first other word are looked at."""
+    The search stops at the first word that is not an option."""
     options = _by_name(parameters)
     values: dict[click.Option, set[str]] = {}
     words = iter(arguments)
@@ -47,17 +48,17 @@ def repeated(arguments: Sequence[str], parameters: Iterable[click.Parameter]) ->
         if word.startswith("--"):
             name, _, value = word.partition("=")
         else:
-            at = _taking_letter(word, options) or len(word) - 1
+            at = _letter_with_value(word, options) or len(word) - 1
             name, value = f"-{word[at]}", word[at + 1 :]
         if _takes_value(options.get(name)):
             values.setdefault(options[name], set()).add(
-                next(words, "") if _awaits_value(word, options) else value
+                next(words, "") if _consumes_next_word(word, options) else value
             )
     return [option for option, given in values.items() if len(given) > 1 and not option.multiple]
 
 
-def doubt_about_command(arguments: Sequence[str], parameters: Sequence[click.Parameter]) -> str | None:
-    """For a command that ends with the words of a CMD: how these may have been misread."""
+def misplaced_command_warning(arguments: Sequence[str], parameters: Sequence[click.Parameter]) -> str | None:
+    """For a command like `lock NAME -- CMD...`: returns a warning if the words of CMD look misplaced."""
     leading = [each for each in parameters if isinstance(each, click.Argument)]
     if not leading or leading.pop().type is not click.UNPROCESSED:
         return None
@@ -65,7 +66,7 @@ def doubt_about_command(arguments: Sequence[str], parameters: Sequence[click.Par
     words = iter(arguments)
     for word in words:
         if word == "--":
-            # A name or value that begins with a dash has to stand behind it.
+            # No warning if the next word begins with a dash: such a name or value has to follow "--".
             if 0 < count < len(leading) and not next(words, "-").startswith("-"):
                 return f"the first word after -- is taken as {leading[count].human_readable_name}, not as CMD"
             return None
@@ -73,7 +74,7 @@ def doubt_about_command(arguments: Sequence[str], parameters: Sequence[click.Par
             count += 1
         elif count > len(leading):
             return f"{word.partition('=')[0]} is taken as an option of kvctl, not of CMD: put -- before CMD"
-        elif _awaits_value(word, options):
+        elif _consumes_next_word(word, options):
             next(words, None)
     return None
 
@@ -83,20 +84,20 @@ def _by_name(parameters: Iterable[click.Parameter]) -> dict[str, click.Option]:
 
 
 def _is_option(word: str, options: dict[str, click.Option]) -> bool:
-    """`-n5` is one too, where -n takes a value."""
+    """An option with an attached value, like `-n5`, counts too."""
     has_value = _takes_value(options.get(word[:2])) and len(word.split()) == 1
     return has_value or _OPTION.fullmatch(word) is not None
 
 
-def _awaits_value(word: str, options: dict[str, click.Option]) -> bool:
+def _consumes_next_word(word: str, options: dict[str, click.Option]) -> bool:
     """Whether the next word is the option's value."""
     if word.startswith("--"):
         return _takes_value(options.get(word))
-    return _taking_letter(word, options) == len(word) - 1
+    return _letter_with_value(word, options) == len(word) - 1
 
 
-def _taking_letter(word: str, options: dict[str, click.Option]) -> int | None:
-    """Of letters that share a dash the first that takes a value takes what follows it, or the next word."""
+def _letter_with_value(word: str, options: dict[str, click.Option]) -> int | None:
+    """In short options like `-abc`, returns the index of the first letter that takes a value."""
     return next((at for at, letter in enumerate(word) if _takes_value(options.get(f"-{letter}"))), None)
 
 

@@ -1,4 +1,4 @@
-"""kvctl's own kind of command and group: global options in any place, lazy loading, errors to exit codes."""
+"""Subclasses of click's command and group: global options anywhere, lazy loading, errors as exit codes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import click
 from click.core import ParameterSource
 
 from kvstore.cli import exit_codes, failures, output
-from kvstore.cli.arguments import doubt_about_command, options_first, repeated
+from kvstore.cli.arguments import misplaced_command_warning, options_first, repeated
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.output import FORMS
 from kvstore.errors import KvError
@@ -20,70 +20,72 @@ from kvstore.errors import KvError
 _VALUE_NAMES = ("endpoints", "timeout_s", "output", "context", "ca_file", "cert_file", "key_file")
 _GLOBAL_NAMES = (*_VALUE_NAMES, "is_quiet", "is_plain")
 
-_TLS_FILES = {
-    "ca": "With https: the authority whose certificates the nodes show; default the system's.",
-    "cert": "With https: a certificate to show.",
-    "key": "The certificate's key, where it is not in the same file.",
-}
+_TLS_FILES = (
+    ("ca", "KVCTL_CA", "With https: CA certificate to verify the nodes with; default: the system's CAs."),
+    ("cert", "KVCTL_CERT", "With https: client certificate."),
+    ("key", "KVCTL_KEY", "Private key of the client certificate, if it is in a separate file."),
+)
 
 
 def global_options(*, is_hidden: bool = False) -> list[click.Parameter]:
-    """The options that every command takes, before or after its name."""
+    """Returns the options that every command accepts. Hidden ones do not read the environment again."""
+
+    def option(*names: str, variable: str, **more: Any) -> click.Option:
+        return _GlobalOption(names, envvar=None if is_hidden else variable, hidden=is_hidden, **more)
+
+    def flag(*names: str, help: str) -> click.Option:
+        return click.Option(names, is_flag=True, help=help, hidden=is_hidden)
+
     return [
-        _Option(
-            ["--endpoints"],
+        option(
+            "--endpoints",
+            variable="KVCTL_ENDPOINTS",
             metavar="[https://]HOST:PORT,…",
-            envvar=None if is_hidden else "KVCTL_ENDPOINTS",
-            help="Nodes to ask; any will do.  [env KVCTL_ENDPOINTS; default 127.0.0.1:7401]",
-            hidden=is_hidden,
+            help="Nodes to connect to; one is enough.  [env KVCTL_ENDPOINTS; default 127.0.0.1:7401]",
         ),
-        _Option(
-            ["--timeout", "timeout_s"],
+        option(
+            "--timeout",
+            "timeout_s",
+            variable="KVCTL_TIMEOUT",
             type=DURATION,
-            metavar="DURATION",
-            envvar=None if is_hidden else "KVCTL_TIMEOUT",
             help="Deadline of the command, retries included.  [env KVCTL_TIMEOUT; default 5s]",
-            hidden=is_hidden,
         ),
-        _Option(
-            ["-o", "--output"],
+        option(
+            "-o",
+            "--output",
+            variable="KVCTL_OUTPUT",
             type=click.Choice(FORMS),
-            envvar=None if is_hidden else "KVCTL_OUTPUT",
-            help="Form of the data on stdout; the default depends on the command.",
-            hidden=is_hidden,
+            help="Output format; the default depends on the command.",
         ),
-        _Option(
-            ["--context"],
+        option(
+            "--context",
+            variable="KVCTL_CONTEXT",
             metavar="NAME",
-            envvar=None if is_hidden else "KVCTL_CONTEXT",
-            help="Take endpoints, token, timeout, TLS files from [NAME] in ~/.config/kvctl/contexts.toml.",
-            hidden=is_hidden,
+            help="Read endpoints, token, timeout, TLS files from [NAME] in ~/.config/kvctl/contexts.toml.",
         ),
         *(
-            _Option(
-                [f"--{name}", f"{name}_file"],
+            option(
+                f"--{name}",
+                f"{name}_file",
+                variable=variable,
                 metavar="FILE",
-                envvar=None if is_hidden else f"KVCTL_{name.upper()}",
-                help=f"{text}  [env KVCTL_{name.upper()}]",
-                hidden=is_hidden,
+                help=f"{text}  [env {variable}]",
             )
-            for name, text in _TLS_FILES.items()
+            for name, variable, text in _TLS_FILES
         ),
-        click.Option(
-            ["-q", "--quiet", "is_quiet"], is_flag=True, help="No hints on stderr.", hidden=is_hidden
-        ),
-        click.Option(["--no-color", "is_plain"], is_flag=True, help="No colours.", hidden=is_hidden),
+        flag("-q", "--quiet", "is_quiet", help="Print no hints on stderr."),
+        flag("--no-color", "is_plain", help="Use no colours."),
     ]
 
 
 def take_globals(context: click.Context) -> Settings:
-    """Move the global options out of a command's parameters into the settings of the run."""
+    """Moves the global options from a command's parameters into the `Settings` of this run."""
     settings = context.ensure_object(Settings)
     given = {name: context.params.pop(name, None) for name in _GLOBAL_NAMES}
     for name in _VALUE_NAMES:
         if given[name] is not None:
             setattr(settings, name, given[name])
-            settings.named_by[_spoken(name)] = _named_by(context, name)
+            settings.sources[_option_name(name)] = _source_of(context, name)
     settings.is_quiet = settings.is_quiet or bool(given["is_quiet"])
     settings.has_color = settings.has_color and not given["is_plain"] and "NO_COLOR" not in os.environ
     if not settings.has_color:
@@ -91,29 +93,29 @@ def take_globals(context: click.Context) -> Settings:
     return settings
 
 
-def _spoken(parameter: str) -> str:
-    """An option's name without its unit or kind, which tell its parameter from others such as a KEY."""
+def _option_name(parameter: str) -> str:
+    """Returns the option name of a parameter: `timeout_s` is "timeout", `key_file` is "key"."""
     return parameter.removesuffix("_s").removesuffix("_file")
 
 
-def _named_by(context: click.Context, parameter: str) -> str:
-    """How a user calls the place that a global option's value comes from."""
-    name = _spoken(parameter)
+def _source_of(context: click.Context, parameter: str) -> str:
+    """Returns the option or environment variable that supplied the parameter's value, for error messages."""
+    name = _option_name(parameter)
     is_variable = context.get_parameter_source(parameter) is ParameterSource.ENVIRONMENT
     return f"KVCTL_{name.upper()}" if is_variable else f"--{name}"
 
 
 def _check_repeats(context: click.Context, arguments: list[str]) -> None:
-    """A global option may come from an alias and be overridden, so a repeated one is only a warning."""
+    """Rejects repeated options. A repeated global option is only a warning: it may override a shell alias."""
     for option in () if context.resilient_parsing else repeated(arguments, context.command.params):
         name = max(option.opts, key=len)
-        if not isinstance(option, _Option):
+        if not isinstance(option, _GlobalOption):
             raise click.UsageError(f"{name} is given more than once, but takes only one value.", context)
         output.warn(f"{name} is given more than once: only the last value counts")
 
 
 def warn_unused(where: str, *parameters: str) -> None:
-    """Say that these options of the running command have no effect, if the user has typed them."""
+    """Warns that these options have no effect, if they were given on the command line."""
     context = click.get_current_context()
     typed = {
         max(each.opts, key=len): None
@@ -125,16 +127,18 @@ def warn_unused(where: str, *parameters: str) -> None:
         output.warn(f"{name} has no effect {where}")
 
 
-class _Option(click.Option):
+class _GlobalOption(click.Option):
     def get_error_hint(self, ctx: click.Context | None) -> str:
-        """Name the variable if that is where a wrong value is."""
+        """Names the environment variable instead of the option if the invalid value came from there."""
         if ctx is not None and self.envvar:
-            return _named_by(ctx, self.name)
+            return _source_of(ctx, self.name)
         return super().get_error_hint(ctx)
 
 
 class Command(click.Command):
-    """Takes the global options too, as users write them on either side of a command's name."""
+    """A command that also accepts the global options, so that they can follow the command's name.
+
+    With `is_write`, errors state whether the write may have happened."""
 
     def __init__(self, *arguments: Any, is_write: bool = False, **keywords: Any) -> None:
         super().__init__(*arguments, **keywords)
@@ -143,22 +147,22 @@ class Command(click.Command):
         self.params += [each for each in global_options(is_hidden=True) if not taken & set(each.opts)]
 
     def parse_args(self, context: click.Context, args: list[str]) -> list[str]:
-        """Whatever is wrong, no error repeats an argument that may be a value."""
-        # Else click would print the arguments that are too many.
+        """Parses the arguments without ever quoting a value in an error: values may be secrets."""
+        # Otherwise click would print the surplus arguments.
         context.allow_extra_args = True
         parameters = self.get_params(context)
         ordered = options_first(args, parameters)
         _check_repeats(context, ordered)
-        if not context.resilient_parsing and (doubt := doubt_about_command(args, parameters)):
-            output.warn(doubt)
+        if not context.resilient_parsing and (warning := misplaced_command_warning(args, parameters)):
+            output.warn(warning)
         try:
             rest = super().parse_args(context, ordered)
         except click.NoSuchOption as error:
-            dashes = "A key or value that begins with a dash goes behind --"
+            dashes = "A key or value that begins with a dash must come after --"
             raise click.UsageError(f"{error.format_message()} {dashes}.", context) from None
         if rest and not context.resilient_parsing:
             raise click.UsageError(
-                f"{len(rest)} argument(s) too many. A value with blanks needs quotes.", context
+                f"{len(rest)} argument(s) too many. A value with spaces needs quotes.", context
             )
         return rest
 
@@ -176,10 +180,9 @@ class Command(click.Command):
 
 
 class LazyGroup(click.Group):
-    """A group whose commands are named in a table and imported when they are called.
+    """A group that imports a command only when the command is called.
 
-    `table` maps a name to ("module:attribute", one line of help).
-    """
+    `table` maps a command's name to ("module:attribute", one-line help)."""
 
     command_class = Command
 
@@ -195,8 +198,10 @@ class LazyGroup(click.Group):
     def get_command(self, context: click.Context, name: str) -> click.Command | None:
         if name not in self._table:
             return super().get_command(context, name)
-        module, _, attribute = self._table[name][0].partition(":")
+        location, short_help = self._table[name]
+        module, _, attribute = location.partition(":")
         found: click.Command = getattr(importlib.import_module(module), attribute)
+        found.short_help = short_help
         return found
 
     def resolve_command(
@@ -212,7 +217,7 @@ class LazyGroup(click.Group):
             raise click.UsageError(text, context) from None
 
     def format_commands(self, context: click.Context, formatter: click.HelpFormatter) -> None:
-        """List the table without importing anything."""
+        """Lists the commands without importing them."""
         rows = [(name, line) for name, (_, line) in self._table.items()]
         for name, command in sorted(self.commands.items()):
             if not command.hidden:
@@ -222,7 +227,7 @@ class LazyGroup(click.Group):
 
 
 class Root(LazyGroup):
-    """The program: turns our errors into messages and exit codes."""
+    """The top-level group. Turns exceptions into messages and exit codes."""
 
     def parse_args(self, context: click.Context, args: list[str]) -> list[str]:
         _check_repeats(context, args)
@@ -243,18 +248,19 @@ class Root(LazyGroup):
         except KeyboardInterrupt:
             raise failures.Quiet(exit_codes.INTERRUPTED) from None
         except BrokenPipeError:
-            # Whoever read our output has seen enough.
+            # The reader of stdout has closed the pipe, as `head` does.
             output.abandon()
             raise failures.Quiet(exit_codes.OK) from None
         except OSError as error:
-            # A file, or where our output goes: what the network does to us is a KvError.
+            # The error is from a local file or from stdout: network errors are raised as KvError.
             output.abandon()
             raise failures.Failure(f"{error.filename or 'stdout'}: {error.strerror or error}") from error
 
 
 @contextmanager
 def _escaping_errors() -> Iterator[None]:
-    """click prints the errors of usage itself, and they may quote what the user gave."""
+    """Escapes control characters in usage errors, which click prints itself and which may quote user
+    input."""
     try:
         yield
     except click.UsageError as error:
@@ -265,5 +271,5 @@ def _escaping_errors() -> Iterator[None]:
 
 
 def pass_settings(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Hand the run's `Settings` to a command as its first argument."""
+    """Passes the run's `Settings` to a command as its first argument."""
     return click.make_pass_decorator(Settings, ensure=True)(function)

@@ -1,4 +1,4 @@
-"""completion: the script that lets a shell complete kvctl's commands and options."""
+"""`kvctl completion`: prints the shell completion script."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from click.shell_completion import get_completion_class
 from kvstore.cli.command import Command
 
 
-@click.command(cls=Command, short_help="Print the shell completion script.")
+@click.command(cls=Command)
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 @click.pass_context
 def completion(context: click.Context, shell: str) -> None:

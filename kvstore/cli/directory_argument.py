@@ -1,4 +1,4 @@
-"""The type of an argument that names a directory of this machine."""
+"""The click type of an argument that names a local directory."""
 
 from __future__ import annotations
 
@@ -8,21 +8,22 @@ from typing import Any
 
 import click
 
-_ELSEWHERE = re.compile(r"[A-Za-z][\w+.-]+:/|[\w.-]+@[\w.-]+:|~|-?\Z")
-"""A URL, a place as scp takes it, a home directory that no shell has expanded, a stream, or nothing."""
+_NOT_LOCAL = re.compile(r"[A-Za-z][\w+.-]+:/|[\w.-]+@[\w.-]+:|~|-?\Z")
+"""Matches a URL, an scp address, an unexpanded `~`, "-" and the empty string."""
 
 
 class LocalDirectory(click.Path):
-    """Refuses what other programs take for another place, and would silently become a directory here.
+    """Rejects names like `s3://bucket`, which would otherwise silently become a local directory.
 
-    With `is_written` false, a directory of such a name is accepted if it exists."""
+    If the directory is only read (`is_written` is false), such a name is accepted when the directory exists.
+    """
 
     def __init__(self, *, is_written: bool) -> None:
         super().__init__(file_okay=False, path_type=Path)
         self._is_written = is_written
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        if _ELSEWHERE.match(str(value)) and (self._is_written or not Path(value).is_dir()):
+        if _NOT_LOCAL.match(str(value)) and (self._is_written or not Path(value).is_dir()):
             self.fail(
                 "expected a local directory, not a URL, another host, an unexpanded ~, - or an empty name. "
                 "If a directory really has such a name, put ./ before it.",

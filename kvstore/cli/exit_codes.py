@@ -1,46 +1,38 @@
-"""What kvctl's exit codes mean. Scripts depend on them: they only grow."""
+"""kvctl's exit codes. Scripts depend on them: codes may be added, but never changed."""
 
-from kvstore.errors import (
-    AccessRefused,
-    Conflict,
-    Denied,
-    InvalidArgument,
-    KeyNotFound,
-    KvError,
-    LeaseNotFound,
-    Locked,
-    NodeRefused,
-    NotUpgradable,
-    OutcomeUnknown,
-    Overloaded,
-    ReadTimeout,
-    TxnConflict,
-    Unauthenticated,
-    Unavailable,
-)
+from kvstore import errors
 
 OK = 0
 FAILURE = 1
 USAGE = 2
 NOT_FOUND = 3
-"""No such key or lease; nobody is elected."""
+"""The key or lease does not exist, or an election has no leader."""
 PRECONDITION_FAILED = 4
-"""Or a lock that was not taken."""
+"""A condition did not hold, or a lock was not acquired."""
 DENIED = 5
 UNAVAILABLE = 6
-"""Nobody answered in time, or the outcome of a write is unknown."""
+"""No node answered in time, or the outcome of a write is unknown."""
 CHECK_FAILED = 7
 INTERRUPTED = 130
 
-_BY_CLASS: tuple[tuple[tuple[type[KvError], ...], int], ...] = (
-    ((KeyNotFound, LeaseNotFound), NOT_FOUND),
-    ((Conflict, Locked), PRECONDITION_FAILED),
-    ((Denied, Unauthenticated), DENIED),
-    ((Unavailable, OutcomeUnknown, ReadTimeout, Overloaded, TxnConflict), UNAVAILABLE),
-    ((InvalidArgument,), USAGE),
-    ((AccessRefused, NodeRefused, NotUpgradable), CHECK_FAILED),
+_BY_CLASS: tuple[tuple[tuple[type[errors.KvError], ...], int], ...] = (
+    ((errors.KeyNotFound, errors.LeaseNotFound), NOT_FOUND),
+    ((errors.Conflict, errors.Locked), PRECONDITION_FAILED),
+    ((errors.Denied, errors.Unauthenticated), DENIED),
+    (
+        (
+            errors.Unavailable,
+            errors.OutcomeUnknown,
+            errors.ReadTimeout,
+            errors.Overloaded,
+            errors.TxnConflict,
+        ),
+        UNAVAILABLE,
+    ),
+    ((errors.InvalidArgument,), USAGE),
+    ((errors.AccessRefused, errors.NodeRefused, errors.NotUpgradable), CHECK_FAILED),
 )
 
 
-def of_error(error: KvError) -> int:
+def of_error(error: errors.KvError) -> int:
     return next((code for classes, code in _BY_CLASS if isinstance(error, classes)), FAILURE)

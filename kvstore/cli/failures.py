@@ -1,4 +1,4 @@
-"""How kvctl says that something went wrong: what, what was tried where, and one next step."""
+"""kvctl's error messages: what failed, what each node answered, and one next step."""
 
 from __future__ import annotations
 
@@ -7,20 +7,21 @@ from typing import IO, Any
 
 import click
 
+from kvstore import errors
 from kvstore.cli import exit_codes, output
-from kvstore.errors import (
-    Conflict,
-    KvError,
-    NoLeader,
-    OutcomeUnknown,
-    Overloaded,
-    Unauthenticated,
-    Unavailable,
-    Unsupported,
-)
 
 _UNKNOWN = "may have happened"
 _CERTAIN = "nothing was changed"
+_NEXT_STEPS = {
+    errors.OutcomeUnknown: "read the key back: kvctl get KEY",
+    errors.Unauthenticated: "set KVCTL_TOKEN to a token: `kvctl user add NAME --role ROLE` creates one",
+    errors.NoLeader: "see which nodes are up: kvctl cluster status; kvctl shard ls",
+    errors.Overloaded: "try again with a longer --timeout",
+    errors.Unavailable: "check --endpoints (or KVCTL_ENDPOINTS) and that the nodes run: kvctl cluster status",
+    errors.Conflict: "read the key again and retry with its current revision",
+    errors.Unsupported: "see what this version supports: kvctl --help",
+}
+"""The first class that matches an error gives the advice."""
 
 
 class Failure(click.ClickException):
@@ -39,13 +40,13 @@ class Failure(click.ClickException):
         lines = [f"kvctl: {self.message}", *(f"  {address:<{width}}  {what}" for address, what in self.tried)]
         if self.next_step:
             lines.append(f"next: {self.next_step}")
-        # The exit code says it too, where stderr goes to a full disk.
+        # If stderr cannot be written (a full disk), the exit code still reports the failure.
         with suppress(OSError):
             click.echo(output.escaped("\n".join(lines)), file=file, err=True)
 
 
 class Quiet(click.ClickException):
-    """Ends a command with an exit code and no message: it was said already, or nobody listens."""
+    """Ends a command with an exit code and no message."""
 
     def __init__(self, exit_code: int) -> None:
         super().__init__("")
@@ -55,37 +56,23 @@ class Quiet(click.ClickException):
         pass
 
 
-def of_error(error: KvError, *, is_write: bool = False) -> Failure:
-    """What is known of a write is said in words that scripts may look for: both have the same exit code."""
+def of_error(error: errors.KvError, *, is_write: bool = False) -> Failure:
+    """Converts an error of the client into a `Failure`.
+
+    A write that failed and a write with an unknown outcome share exit code 6, so scripts may search the
+    message for `_CERTAIN` and `_UNKNOWN`. Do not reword those two."""
     tried = error.fields.get("tried")
     message = error.detail
     if tried:
         message = message.partition(" (")[0]
-    if isinstance(error, OutcomeUnknown) and _UNKNOWN not in message:
+    if isinstance(error, errors.OutcomeUnknown) and _UNKNOWN not in message:
         message = f"the write {_UNKNOWN}: {message}"
     elif is_write and exit_codes.of_error(error) == exit_codes.UNAVAILABLE:
         message = f"{message}; {_CERTAIN}"
     if error.request_id:
         message = f"{message} [request {error.request_id}]"
-    failure = Failure(message, exit_codes.of_error(error), _next_step(error))
+    next_step = next((step for kind, step in _NEXT_STEPS.items() if isinstance(error, kind)), None)
+    failure = Failure(message, exit_codes.of_error(error), next_step)
     if isinstance(tried, list):
         failure.tried = tried
     return failure
-
-
-def _next_step(error: KvError) -> str | None:
-    if isinstance(error, OutcomeUnknown):
-        return "read the key back: kvctl get KEY"
-    if isinstance(error, Unauthenticated):
-        return "put a token into KVCTL_TOKEN: `kvctl user add NAME --role ROLE` makes one"
-    if isinstance(error, NoLeader):
-        return "see which nodes are up: kvctl cluster status; kvctl shard ls"
-    if isinstance(error, Overloaded):
-        return "try again with a longer --timeout"
-    if isinstance(error, Unavailable):
-        return "check --endpoints (or KVCTL_ENDPOINTS) and that the nodes run: kvctl cluster status"
-    if isinstance(error, Conflict):
-        return "read the key again and repeat with its present revision"
-    if isinstance(error, Unsupported):
-        return "see what this version serves: kvctl --help"
-    return None

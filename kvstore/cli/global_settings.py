@@ -1,9 +1,13 @@
-"""Where a command gets its global settings: from the option, the context that --context names, the
-environment, the context that KVCTL_CONTEXT names, or the default, in this order."""
+"""The global settings of one kvctl run, and the clients built from them.
+
+A context is a named section of contexts.toml. A setting comes from the first of these that has it: the
+option, the context named by --context, the environment, the context named by KVCTL_CONTEXT, the default.
+"""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -12,6 +16,7 @@ import click
 
 from kvstore.cli import exit_codes
 from kvstore.cli.failures import Failure
+from kvstore.cli.output import hint, show
 from kvstore.errors import InvalidArgument
 from kvstore.units import seconds_of
 
@@ -24,13 +29,13 @@ if TYPE_CHECKING:
 DEFAULT_ENDPOINTS = "127.0.0.1:7401"
 DEFAULT_TIMEOUT_S = 5.0
 DURATION_S_MAX = 1e9
-"""Over 30 years, and within what the system's timers take."""
+"""About 30 years; the system's timers still accept this."""
 
 _Value = TypeVar("_Value")
 
 
 class Duration(click.ParamType):  # type: ignore[type-arg]  # generic from click 8.4 on
-    """Seconds, from "750ms", "5s", "1m" or a plain number of seconds."""
+    """Parses "750ms", "5s", "1m" or a plain number into seconds."""
 
     name = "duration"
 
@@ -54,7 +59,7 @@ DURATION_OR_ZERO = Duration(may_be_zero=True)
 
 @dataclass
 class Settings:
-    """The global options of one run. None means: not given."""
+    """The global options of one run. A field is None if its option was not given."""
 
     endpoints: str | None = None
     timeout_s: float | None = None
@@ -65,26 +70,41 @@ class Settings:
     key_file: str | None = None
     is_quiet: bool = False
     has_color: bool = True
-    named_by: dict[str, str] = field(default_factory=dict)
-    """Where a setting comes from, for errors."""
+    sources: dict[str, str] = field(default_factory=dict)
+    """The option or environment variable that supplied each setting, like "--timeout" or "KVCTL_TIMEOUT"."""
     _context: dict[str, Any] | None = field(default=None, repr=False)
 
     def form(self, default: str = "table") -> str:
         return self.output or default
 
+    def show(self, fields: Mapping[str, Any]) -> None:
+        """Prints a command's result in the chosen output format."""
+        show(self.form(), fields)
+
+    def show_on_request(self, fields: Mapping[str, Any]) -> None:
+        """Prints the result of a command that is silent unless an output format was chosen."""
+        if self.output is not None:
+            self.show(fields)
+
+    def hint(self, text: str) -> None:
+        """Prints a message for a person: on stderr, if that is a terminal and --quiet was not given."""
+        hint(text, is_quiet=self.is_quiet)
+
+    def fetch(self, method: str, path: str, body: Any = None) -> Any:
+        """Sends one request with a client of its own, and returns the decoded response."""
+        with self.client() as client:
+            return client.fetch(method, path, body)
+
     def endpoint_list(self) -> list[str]:
-        """HOST:PORT of each, with https:// in front where that is wanted. Raises UsageError that names where
-        a malformed one comes from."""
+        """Returns HOST:PORT or https://HOST:PORT of each endpoint. Raises UsageError for a malformed one."""
         from kvstore.client.routes import address_of, speaks_tls
 
-        found, named_by = (
-            self._given("endpoints", self.endpoints),
-            self.named_by.get("endpoints", "--endpoints"),
-        )
+        found = self._given("endpoints", self.endpoints)
+        sources = self.sources.get("endpoints", "--endpoints")
         if found is None:
             in_context = self._from_context().get("endpoints", DEFAULT_ENDPOINTS)
             found = ",".join(in_context) if isinstance(in_context, list) else in_context
-            named_by = f"endpoints of [{self.context}] in {contexts_file()}"
+            sources = f"endpoints of [{self.context}] in {contexts_file()}"
         try:
             addresses = [
                 ("https://" if speaks_tls(each) else "") + address_of(each)
@@ -92,25 +112,28 @@ class Settings:
                 if each.strip()
             ]
         except InvalidArgument as error:
-            raise click.UsageError(f"{named_by}: {error}") from error
+            raise click.UsageError(f"{sources}: {error}") from error
         if not addresses:
-            raise click.UsageError(f"{named_by}: expected HOST:PORT, with commas between several")
+            raise click.UsageError(f"{sources}: expected HOST:PORT, with commas between several")
         return addresses
 
     def timeout(self, default_s: float = DEFAULT_TIMEOUT_S) -> float:
         return self._given("timeout", self.timeout_s) or self._from_context().get("timeout") or default_s
 
     def timeout_if_given(self) -> float | None:
-        """For work that has no deadline by default. A context's timeout is for single requests."""
+        """For work without a default deadline. Ignores the context's timeout, which is meant for single
+        requests."""
         return self._given("timeout", self.timeout_s)
 
     def client(self, *, is_long: bool = False) -> Client:
-        """Return a client for a call or two: it asks any node and does not fetch routes. `is_long`: for a
-        command that stays; it learns all nodes, and goes on while they fail."""
+        """Returns a client. By default it is for a few calls: it uses any endpoint and fetches no routes.
+
+        `is_long` is for long-running commands: the client discovers all nodes and keeps retrying while they
+        fail."""
         return self._client(self.endpoint_list(), is_long=is_long)
 
     def client_of(self, address: str) -> Client:
-        """Return a client for a call to one node, which `/v1/routes` says is there."""
+        """Returns a client for one specific node, at the address that `/v1/routes` lists."""
         is_tls = self.endpoint_list()[0].startswith("https://")
         return self._client([f"https://{address}" if is_tls else address], is_long=False)
 
@@ -127,7 +150,7 @@ class Settings:
         )
 
     def driver(self, default_s: float, *, is_long: bool) -> Driver:
-        """As `client`, for calls that the client has no method for."""
+        """Like `client`, but returns the lower-level driver, for calls that `Client` has no method for."""
         from kvstore.client.blocking.driver import Driver
 
         endpoints = self.endpoint_list()
@@ -141,7 +164,7 @@ class Settings:
         )
 
     def token(self) -> str | None:
-        """What says who asks: never an option, for others see those."""
+        """Returns the authentication token. There is no option for it, because `ps` shows command lines."""
         exported = self._given("token", os.environ.get("KVCTL_TOKEN"))
         if self.endpoints is not None and self._given("endpoints", self.endpoints) is None:
             # The token was exported for the cluster of KVCTL_ENDPOINTS, which the context replaces.
@@ -150,10 +173,10 @@ class Settings:
         return None if found is None else found.strip()
 
     def tls(self, endpoints: list[str]) -> ssl.SSLContext | None:
-        """What a client needs for these endpoints; None if they are plain. Raises Failure."""
+        """Returns the TLS context for these endpoints, or None if none uses https. Raises Failure."""
         files = {name: self._file(name) for name in ("ca", "cert", "key")}
         if not any(each.startswith("https://") for each in endpoints):
-            if given := [f"--{name}" for name in files if self.named_by.get(name) == f"--{name}"]:
+            if given := [f"--{name}" for name in files if self.sources.get(name) == f"--{name}"]:
                 raise click.UsageError(f"{given[0]} is for endpoints that begin with https://")
             return None
         from kvstore.tls.certificates import CertificateError, client_context
@@ -165,17 +188,17 @@ class Settings:
 
     def _file(self, name: str) -> str | None:
         found: str | None = self._given(name, getattr(self, f"{name}_file"))
-        if name == "key" and self.named_by.get(name) == "KVCTL_KEY" and "KVCTL_EVENT" in os.environ:
-            found = None  # `watch --exec` has put the name of a changed key there
+        if name == "key" and self.sources.get(name) == "KVCTL_KEY" and "KVCTL_EVENT" in os.environ:
+            found = None  # under `watch --exec`, KVCTL_KEY is the changed key, not a file
         return self._from_context().get(name) if found is None else found
 
     def _given(self, name: str, value: _Value | None) -> _Value | None:
-        """The value of an option or variable; None for a variable that gives way to --context."""
-        if self.named_by.get(name) == f"--{name}" or self.named_by.get("context") != "--context":
+        """Returns `value`, or None if it came from an environment variable that --context overrides."""
+        if self.sources.get(name) == f"--{name}" or self.sources.get("context") != "--context":
             return value
         context = self._from_context()
-        # A key belongs to its certificate.
-        has_own_key = name == "key" and "cert" in context and self.named_by.get("cert") != "--cert"
+        # If the context supplies the certificate, a private key from the environment would not match it.
+        has_own_key = name == "key" and "cert" in context and self.sources.get("cert") != "--cert"
         return None if name in context or has_own_key else value
 
     def _from_context(self) -> dict[str, Any]:
@@ -185,7 +208,7 @@ class Settings:
 
 
 def text_of(content: bytes) -> str:
-    """The text of a file. Windows saves it as UTF-16, or with a mark in front. Raises ValueError."""
+    """Decodes a file. Windows programs may save UTF-16, or add a byte order mark. Raises ValueError."""
     encoding = "utf-16" if content[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
     try:
         return content.decode(encoding)
@@ -199,7 +222,7 @@ def contexts_file() -> Path:
 
 
 def read_context(name: str) -> dict[str, Any]:
-    """Read `[NAME]` of the contexts file. Raises Failure that says what was expected where."""
+    """Reads and validates the section `[name]` of the contexts file. Raises Failure."""
     import tomllib
 
     path = contexts_file()

@@ -14,59 +14,56 @@ _COMMANDS = {
     "del": ("kvstore.cli.keys.kv:delete", "Delete a key, or all keys with a prefix."),
     "ls": ("kvstore.cli.keys.kv:ls", "List keys in order."),
     "incr": ("kvstore.cli.keys.kv:incr", "Add to a counter and print it."),
-    "txn": ("kvstore.cli.keys.txn:txn", "Compare, then do one of two lists of operations."),
-    "watch": ("kvstore.cli.keys.watch:watch", "Follow changes."),
-    "lease": ("kvstore.cli.keys.lease:lease", "Make, renew, end and list leases."),
+    "txn": ("kvstore.cli.keys.txn:txn", "Run a transaction."),
+    "watch": ("kvstore.cli.keys.watch:watch", "Follow changes to keys."),
+    "lease": ("kvstore.cli.keys.lease:lease", "Grant, renew, revoke and list leases."),
     "lock": ("kvstore.cli.keys.lock:lock", "Run a command while holding a lock."),
-    "elect": ("kvstore.cli.keys.lock:elect", "Lead while a command runs, or see who leads."),
-    "limit": ("kvstore.cli.apps.rate_limit:limit", "Rate limits: policies and checks."),
-    "cache": ("kvstore.cli.apps.cache:cache", "Caches in the memory of the nodes."),
-    "experiment": ("kvstore.cli.apps.experiment:experiment", "Experiments and their variants."),
-    "gateway": ("kvstore.cli.apps.gateway:gateway", "The API gateway: its tokens."),
-    "export": ("kvstore.cli.keys.export:export", "Write keys as lines of JSON."),
-    "import": ("kvstore.cli.keys.export:import_", "Write what lines of JSON hold into the store."),
-    "backup": ("kvstore.cli.backup.commands:backup", "Keep a copy of the whole store in files."),
-    "demo": ("kvstore.cli.demo.command:demo", "Run a real cluster of processes in a temporary directory."),
+    "elect": ("kvstore.cli.keys.lock:elect", "Run a command as the elected leader, or show the leader."),
+    "limit": ("kvstore.cli.apps.rate_limit:limit", "Manage and check rate limits."),
+    "cache": ("kvstore.cli.apps.cache:cache", "Manage shared caches."),
+    "experiment": ("kvstore.cli.apps.experiment:experiment", "Manage experiments."),
+    "gateway": ("kvstore.cli.apps.gateway:gateway", "Manage the API gateway's tokens."),
+    "export": ("kvstore.cli.keys.export:export", "Export keys as JSON lines."),
+    "import": ("kvstore.cli.keys.export:import_", "Import keys from JSON lines."),
+    "backup": ("kvstore.cli.backup.commands:backup", "Create, verify and restore backups."),
+    "demo": ("kvstore.cli.demo.command:demo", "Run a temporary cluster on this machine."),
     "init": ("kvstore.cli.cluster.init:init", "Write a commented cluster.yaml."),
-    "cluster": ("kvstore.cli.cluster.commands:cluster", "The cluster as a whole."),
-    "node": ("kvstore.cli.cluster.node:node", "The nodes."),
-    "shard": ("kvstore.cli.cluster.shard:shard", "The shards and their leaders."),
-    "explain": ("kvstore.cli.cluster.commands:explain", "Where a key lives."),
-    "doctor": ("kvstore.cli.monitoring.doctor:doctor", "Check the cluster, and say what to do."),
-    "top": ("kvstore.cli.monitoring.top:top", "Follow what nodes and shards do."),
+    "cluster": ("kvstore.cli.cluster.commands:cluster", "Inspect, upgrade or recover the cluster."),
+    "node": ("kvstore.cli.cluster.node:node", "List, add, drain and remove nodes."),
+    "shard": ("kvstore.cli.cluster.shard:shard", "List shards; move replicas and leaders."),
+    "explain": ("kvstore.cli.cluster.commands:explain", "Show where a key is stored."),
+    "doctor": ("kvstore.cli.monitoring.doctor:doctor", "Check the cluster and suggest remedies."),
+    "top": ("kvstore.cli.monitoring.top:top", "Show the load on nodes and shards, live."),
     "bench": ("kvstore.cli.bench.command:bench", "Measure throughput and latency."),
-    "auth": ("kvstore.cli.security.access:auth", "Whether requests need a name."),
-    "user": ("kvstore.cli.security.access:user", "Users and their tokens."),
-    "role": ("kvstore.cli.security.access:role", "Roles: what their users may do."),
-    "cert": ("kvstore.cli.security.cert:cert", "Make certificates for TLS."),
-    "wal": ("kvstore.cli.cluster.wal:wal", "Look into a node's write-ahead log, offline."),
-    "quarantine": (
-        "kvstore.cli.cluster.quarantine:quarantine",
-        "Decide about a stopped node's replicas, offline.",
-    ),
+    "auth": ("kvstore.cli.security.access:auth", "Turn authentication on or off."),
+    "user": ("kvstore.cli.security.access:user", "Manage users and their tokens."),
+    "role": ("kvstore.cli.security.access:role", "Manage roles and their grants."),
+    "cert": ("kvstore.cli.security.cert:cert", "Create and inspect TLS certificates."),
+    "wal": ("kvstore.cli.cluster.wal:wal", "Inspect a node's write-ahead log, offline."),
+    "quarantine": ("kvstore.cli.cluster.quarantine:quarantine", "Handle quarantined replicas, offline."),
     "completion": ("kvstore.cli.completion:completion", "Print the shell completion script."),
 }
 
-_HELP = """Read, write and look after a kvstore cluster.
+_HELP = """Read, write and administer a kvstore cluster.
 
 \b
 Examples:
-  kvctl demo                         a cluster to try things on
+  kvctl demo                         start a cluster to try things on
   kvctl put user/1 ann               write a value
   kvctl get user/1                   print it
-  echo hello | kvctl put greeting -  write what stdin holds
+  echo hello | kvctl put greeting -  write a value from stdin
   kvctl ls user/ -o jsonl            list a prefix for a program
-  kvctl watch --prefix user/         follow what changes
+  kvctl watch --prefix user/         follow changes
   kvctl lock backup -- make-backup   run a command while holding a lock
-  kvctl cluster status               is everything well?
+  kvctl cluster status               check the cluster's health
 
-Options are read from the command line, then from KVCTL_* variables, then from the context; one that --context
-names goes before the variables. stdout carries data only. \
+Options are read from the command line, then from KVCTL_* variables, then from the context. A context
+named by --context goes before the variables. stdout carries only data. \
 """
 
 _EPILOG = """\b
 Exit codes:
-  0  ok                         4  precondition failed, lock not taken
+  0  ok                         4  precondition failed, lock not acquired
   1  failure                    5  denied
   2  wrong usage                6  unavailable, or outcome unknown
   3  key or lease not found     7  a check failed
@@ -75,19 +72,13 @@ Exit codes:
 cli = Root(
     "kvctl",
     table=_COMMANDS,
-    params=[*global_options(), click.Option(["--version"], is_flag=True, is_eager=True, expose_value=False,
-            callback=lambda context, _, value: _print_version(context, value), help="Print the version.")],
+    params=global_options(),
     help=_HELP,
     epilog=_EPILOG,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
     no_args_is_help=True,
-)  # fmt: skip
-
-
-def _print_version(context: click.Context, value: bool) -> None:
-    if value:
-        click.echo(f"kvctl {__version__}")
-        context.exit()
+)
+click.version_option(__version__, message="kvctl %(version)s", help="Print the version.")(cli)
 
 
 def main() -> None:

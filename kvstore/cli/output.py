@@ -1,7 +1,7 @@
-"""Forms of output: `table` for people, `json` and `jsonl` for programs, `raw` for bytes as they are.
+"""Output formats: `table` for people, `json` and `jsonl` for programs, `raw` for unchanged bytes.
 
-Users' text must not control a terminal, so tables and messages spell control characters out. A value that is
-printed bare is exact in a pipe; on a terminal it is exact only if the user has asked for `-o raw`.
+Stored text must not be able to control a terminal, so tables and messages escape control characters. A value
+printed on its own is exact in a pipe; on a terminal it is exact only with `-o raw`.
 """
 
 from __future__ import annotations
@@ -21,20 +21,19 @@ import click
 FORMS = ("table", "json", "jsonl", "raw")
 CELL_WIDTH_MAX = 60
 WIDTH_SAMPLE_ROWS = 500
-"""A table's columns are as wide as these many first rows need; longer cells later just stick out."""
+"""Column widths are computed from the first rows only. A longer cell in a later row sticks out."""
 _BEYOND_ASCII = r"\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff"
-"""Controls, what ends a line or turns its direction, and bytes of arguments that are not UTF-8."""
+"""Unsafe characters above printable ASCII: controls, line separators, bidirectional overrides, surrogates."""
 _UNSAFE_IN_CELL = re.compile(rf"[\x00-\x1f{_BEYOND_ASCII}]")
 _UNSAFE_IN_TEXT = re.compile(rf"[\x00-\x08\x0b\x0c\x0e-\x1f{_BEYOND_ASCII}]|\r(?!\n)")
 _UNSAFE_IN_JSON = re.compile(f"[{_BEYOND_ASCII}]")
 
 
 def prepare() -> None:
-    """Make the standard streams usable, whatever we were started with.
+    """Makes the standard streams safe to use.
 
-    A closed one fails when it is used, and its number goes to no socket. Text that the terminal's encoding
-    lacks is escaped.
-    """
+    A closed stream is reopened on /dev/null, so that no socket gets its descriptor; using stdin or stdout
+    then still fails. Characters that stdout's encoding lacks are escaped."""
     for name, other_way in (("stdin", os.O_WRONLY), ("stdout", os.O_RDONLY), ("stderr", os.O_WRONLY)):
         if getattr(sys, name) is None:
             setattr(sys, name, os.fdopen(os.open(os.devnull, other_way), "r" if name == "stdin" else "w"))
@@ -43,7 +42,8 @@ def prepare() -> None:
 
 
 def abandon() -> None:
-    """Give stdout up after a failed write, or Python would complain about it at exit."""
+    """Redirects stdout to /dev/null after a failed write, so that Python's flush at exit does not fail
+    again."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
@@ -51,19 +51,19 @@ def is_terminal() -> bool:
     return sys.stdout.isatty()
 
 
-def has_listener(*, is_quiet: bool) -> bool:
-    """Whether a person wants to hear what is not data."""
+def is_interactive(*, is_quiet: bool) -> bool:
+    """Whether to show hints and progress: stderr is a terminal, and --quiet was not given."""
     return not is_quiet and sys.stderr.isatty()
 
 
 def hint(text: str, *, is_quiet: bool) -> None:
-    """Say something that is not data: on stderr, and only to a person."""
-    if has_listener(is_quiet=is_quiet):
+    """Writes a message on stderr if stderr is a terminal."""
+    if is_interactive(is_quiet=is_quiet):
         say(text)
 
 
 def say(text: str) -> None:
-    """Write a message on stderr, whoever reads it."""
+    """Writes a message on stderr, even with --quiet or into a pipe."""
     click.echo(escaped(text), err=True)
 
 
@@ -72,17 +72,18 @@ def warn(text: str) -> None:
 
 
 def escaped(text: str) -> str:
-    """Spell out control characters, except for tabs and the ends of lines."""
-    return _UNSAFE_IN_TEXT.sub(_spelled, text)
+    """Escapes control characters, except tabs and line endings."""
+    return _UNSAFE_IN_TEXT.sub(_escape_sequence, text)
 
 
-def _spelled(found: re.Match[str]) -> str:
+def _escape_sequence(found: re.Match[str]) -> str:
     return ascii(found[0])[1:-1]
 
 
 def bare(value: bytes, form: str | None, *, is_line: bool = False) -> None:
-    """Write a key or value by itself. `form` is the one that the user has asked for, if any. On a terminal a
-    newline always follows, so that the prompt starts a line of its own."""
+    """Writes a key or value on its own. `form` is the value of -o, if given.
+
+    On a terminal a newline always follows, so that the prompt starts on a new line."""
     if not is_terminal():
         click.echo(value, nl=is_line)
     else:
@@ -90,7 +91,7 @@ def bare(value: bytes, form: str | None, *, is_line: bool = False) -> None:
 
 
 def is_binary(value: bytes) -> bool:
-    """Not for a terminal, which would take some of it for commands."""
+    """Whether the value is not UTF-8 or contains a NUL byte."""
     try:
         return "\0" in value.decode()
     except UnicodeDecodeError:
@@ -106,13 +107,13 @@ def line(content: Any) -> None:
 
 
 def json_bytes(content: Any, indent: int | None = None) -> bytes:
-    """JSON is UTF-8, whatever the terminal's encoding is."""
+    """Encodes JSON as UTF-8, regardless of the terminal's encoding."""
     text = json.dumps(content, indent=indent, ensure_ascii=False)
     return _UNSAFE_IN_JSON.sub(lambda found: f"\\u{ord(found[0]):04x}", text).encode()
 
 
 def named_bytes(name: str, value: bytes) -> dict[str, str]:
-    """Return a JSON member: text where the bytes are UTF-8, else base64 under `name_b64`."""
+    """Returns a JSON field: `name` with text if the bytes are UTF-8, else `name_b64` with base64."""
     try:
         return {name: value.decode()}
     except UnicodeDecodeError:
@@ -120,7 +121,7 @@ def named_bytes(name: str, value: bytes) -> dict[str, str]:
 
 
 def printable(value: bytes, width_max: int = CELL_WIDTH_MAX) -> str:
-    """Return bytes as one table cell: text, control characters escaped, cut with an ellipsis."""
+    """Returns bytes as one table cell, with control characters escaped and cut to `width_max`."""
     text = value[: 4 * width_max].decode("utf-8", "backslashreplace")
     if not text.isprintable():
         text = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
@@ -128,7 +129,7 @@ def printable(value: bytes, width_max: int = CELL_WIDTH_MAX) -> str:
 
 
 def cell(value: Any) -> str:
-    """Return any value as text for one line."""
+    """Formats any value as one line of text."""
     if value is None:
         return "-"
     if isinstance(value, bool):
@@ -136,17 +137,13 @@ def cell(value: Any) -> str:
     if isinstance(value, list | tuple):
         return ", ".join(cell(each) for each in value) or "-"
     if isinstance(value, Mapping):
-        return (
-            ", ".join(
-                f"{cell(name)}={'none' if each is None else cell(each)}" for name, each in value.items()
-            )
-            or "-"
-        )
-    return _UNSAFE_IN_CELL.sub(_spelled, str(value))
+        pairs = (f"{cell(name)}={'none' if each is None else cell(each)}" for name, each in value.items())
+        return ", ".join(pairs) or "-"
+    return _UNSAFE_IN_CELL.sub(_escape_sequence, str(value))
 
 
 def table(headers: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
-    """Write aligned columns, streaming: a million rows need no memory."""
+    """Writes aligned columns. Rows are streamed, so memory does not grow with their number."""
     lines = ([cell(each) for each in row] for row in rows)
     sample = list(islice(lines, WIDTH_SAMPLE_ROWS))
     widths = [max(len(each[at]) for each in [headers, *sample]) for at in range(len(headers))]
@@ -156,7 +153,7 @@ def table(headers: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
 
 
 def facts(content: Mapping[str, Any], colors: Mapping[str, str] | None = None) -> None:
-    """Write one thing as lines of name and value. `colors` are those of the values, by name."""
+    """Writes one line of name and value for each field. `colors` maps names to the colour of their value."""
     width = max((len(name) for name in content), default=0)
     for name, value in content.items():
         shown = click.style(cell(value), fg=colors[name]) if colors and name in colors else cell(value)
@@ -164,7 +161,7 @@ def facts(content: Mapping[str, Any], colors: Mapping[str, str] | None = None) -
 
 
 def show(form: str, content: Mapping[str, Any]) -> None:
-    """Write one document in the form asked for."""
+    """Writes one object in the given output format."""
     if form == "table":
         facts(content)
     elif form == "json":
@@ -174,7 +171,7 @@ def show(form: str, content: Mapping[str, Any]) -> None:
 
 
 def show_rows(form: str, name: str, rows: Iterable[Mapping[str, Any]], columns: Sequence[str]) -> None:
-    """Write many like things: a table of `columns` (those that any row has), or JSON."""
+    """Writes a list of objects as JSON, or as a table of those `columns` that occur in the rows."""
     if form == "json":
         document({name: list(rows)})
     elif form in ("jsonl", "raw"):

@@ -1,9 +1,8 @@
-"""How far a long command has come: one line on stderr, for a person who looks."""
+"""The progress line of long commands, shown on stderr if that is a terminal."""
 
 from __future__ import annotations
 
 import time
-from types import TracebackType
 
 import click
 
@@ -14,11 +13,11 @@ _CLEARED = "\r\x1b[K"
 
 
 class Progress:
-    """Counts keys and bytes. `with Progress(…) as progress:` leaves no half of a line behind."""
+    """Counts keys and bytes. As a context manager, it clears the progress line on exit."""
 
     def __init__(self, what: str, *, is_quiet: bool) -> None:
         self._what = what
-        self._is_shown = output.has_listener(is_quiet=is_quiet)
+        self._is_shown = output.is_interactive(is_quiet=is_quiet)
         self._began_at = self._shown_at = time.monotonic()
         self.keys = 0
         self.bytes = 0
@@ -26,9 +25,7 @@ class Progress:
     def __enter__(self) -> Progress:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._clear()
 
     def add(self, keys: int, size: int) -> None:
@@ -44,7 +41,7 @@ class Progress:
         return f"{self._what} {self.keys:,} keys, {self.bytes / 1e6:,.1f} MB, {rate:,.0f} keys/s"
 
     def say(self, text: str) -> None:
-        """Write a line of its own on stderr, whoever reads it."""
+        """Clears the progress line and writes a message on stderr, even with --quiet."""
         self._clear()
         output.say(text)
 

@@ -1,4 +1,4 @@
-"""Says to a person what a command waits for, as long as it waits."""
+"""Shows on the terminal what a blocked command is waiting for."""
 
 from __future__ import annotations
 
@@ -8,27 +8,27 @@ from contextlib import contextmanager
 
 from kvstore.cli import output
 
-LOOK_S = 1.0
-"""Who waits for less isn't told."""
+INTERVAL_S = 1.0
+"""Interval between status checks. A shorter wait prints nothing."""
 
 
 @contextmanager
-def told(look: Callable[[], str], *, is_quiet: bool) -> Iterator[None]:
-    """While the block runs, say what `look` finds, and again when it has changed. It runs in a thread."""
-    if not output.has_listener(is_quiet=is_quiet):
+def show_status(get_status: Callable[[], str], *, is_quiet: bool) -> Iterator[None]:
+    """While the block runs, calls `get_status` in a thread and prints its result whenever that changes."""
+    if not output.is_interactive(is_quiet=is_quiet):
         yield
         return
     is_over = threading.Event()
 
-    def tell() -> None:
-        said = None
-        while not is_over.wait(LOOK_S):
-            found = look()
-            if found != said and not is_over.is_set():
+    def report() -> None:
+        printed = None
+        while not is_over.wait(INTERVAL_S):
+            found = get_status()
+            if found != printed and not is_over.is_set():
                 output.hint(found, is_quiet=is_quiet)
-            said = found
+            printed = found
 
-    threading.Thread(target=tell, name="kvctl-waiting", daemon=True).start()
+    threading.Thread(target=report, name="kvctl-waiting", daemon=True).start()
     try:
         yield
     finally:

@@ -1,4 +1,4 @@
-"""cache create, apply, ls, get, rm."""
+"""`kvctl cache create`, `apply`, `ls`, `get` and `rm`."""
 
 from __future__ import annotations
 
@@ -7,23 +7,23 @@ from typing import Any
 
 import click
 
-from kvstore.cli import exit_codes, output
+from kvstore.cli import exit_codes
 from kvstore.cli.apps.document_commands import Document, Documents
-from kvstore.cli.command import Command, LazyGroup, pass_settings
+from kvstore.cli.command import LazyGroup, pass_settings
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 
-_HELP = """Caches in the memory of the nodes.
+_HELP = """Manage shared caches, which are kept in the nodes' memory.
 
 \b
 Examples:
   kvctl cache create pages --capacity 64MiB --policy lru --ttl 10m
-  kvctl cache get pages                        how full it is, and how well it does
-  kvctl cache apply caches.yaml --dry-run      what would change
+  kvctl cache get pages                        show its size and hit counts
+  kvctl cache apply caches.yaml --dry-run      show what would change
   kvctl cache rm pages
 """
 
-cache = LazyGroup("cache", help=_HELP, short_help="Caches in the memory of the nodes.", no_args_is_help=True)
+cache = LazyGroup("cache", help=_HELP, no_args_is_help=True)
 
 
 def _parse(tree: Any) -> Mapping[str, Document]:
@@ -37,22 +37,30 @@ def _parse(tree: Any) -> Mapping[str, Document]:
 
 
 _CACHES = Documents("/v1/caches", "cache", "caches", _parse)
+_CACHES.add_commands(
+    cache,
+    ("capacity", "policy", "ttl"),
+    "html: {capacity: 1MiB, policy: sieve, ttl: 10m}",
+    apply="A cache that changes is emptied.",
+    get="The numbers of entries, hits, misses and evictions cover all nodes.",
+    rm="Its entries are deleted too.",
+)
 
 
-@cache.command("create", cls=Command, is_write=True, short_help="Make a cache.")
+@cache.command("create", is_write=True, short_help="Create a cache.")
 @click.argument("name")
-@click.option("--capacity", default="64MiB", show_default=True, help="Memory that it may take on each node.")
+@click.option("--capacity", default="64MiB", show_default=True, help="Memory limit on each node.")
 @click.option(
     "--policy",
     default="lru",
     show_default=True,
     type=click.Choice(["fifo", "lfu", "lru", "sieve"]),
-    help="What goes first when it is full.",
+    help="Eviction policy.",
 )
-@click.option("--ttl", help="How long entries last that come without a time of their own.  [default: no end]")
+@click.option("--ttl", help="Time to live of entries that have none of their own.  [default: unlimited]")
 @pass_settings
 def create(settings: Settings, name: str, capacity: str, policy: str, ttl: str | None) -> None:
-    """Make the cache NAME. Exits 4 if there is one of that name.
+    """Create the cache NAME. Exits 4 if it exists already.
 
     \b
     Example:
@@ -65,59 +73,4 @@ def create(settings: Settings, name: str, capacity: str, policy: str, ttl: str |
             raise Failure(
                 f"there is a cache {name} already: change it with apply", exit_codes.PRECONDITION_FAILED
             )
-        output.show(settings.form(), client.fetch("PUT", _CACHES.path(name), document))
-
-
-@cache.command("apply", cls=Command, is_write=True, short_help="Write the caches of a YAML file.")
-@click.argument("file")
-@click.option("--dry-run", is_flag=True, help="Only show what would change.")
-@pass_settings
-def apply(settings: Settings, file: str, dry_run: bool) -> None:
-    """Write the caches of FILE (- is stdin), which has them by name, and show what changes. One that changes
-    begins empty. Others stay as they are.
-
-    \b
-    Examples:
-      echo 'html: {capacity: 1MiB, policy: sieve, ttl: 10m}' | kvctl cache apply - --dry-run
-      echo 'html: {capacity: 1MiB, policy: sieve, ttl: 10m}' | kvctl cache apply -
-    """
-    _CACHES.apply(settings, file, is_dry=dry_run)
-
-
-@cache.command("ls", cls=Command, short_help="List the caches.")
-@pass_settings
-def ls(settings: Settings) -> None:
-    """List the caches.
-
-    \b
-    Example:
-      kvctl cache ls
-    """
-    _CACHES.ls(settings, ("capacity", "policy", "ttl"))
-
-
-@cache.command("get", cls=Command, short_help="Show a cache, and how it does.")
-@click.argument("name")
-@pass_settings
-def get(settings: Settings, name: str) -> None:
-    """Show the cache NAME with its entries, hits, misses and evictions on all nodes. Exits 3 if there is
-    none.
-
-    \b
-    Example:
-      kvctl cache get pages -o json || true
-    """
-    _CACHES.get(settings, name)
-
-
-@cache.command("rm", cls=Command, is_write=True, short_help="Delete a cache with its entries.")
-@click.argument("name")
-@pass_settings
-def rm(settings: Settings, name: str) -> None:
-    """Delete the cache NAME with its entries. Exits 3 if there is none.
-
-    \b
-    Example:
-      kvctl cache rm pages || true
-    """
-    _CACHES.rm(settings, name)
+        settings.show(client.fetch("PUT", _CACHES.path(name), document))

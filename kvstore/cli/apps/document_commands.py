@@ -1,4 +1,7 @@
-"""apply, ls, get and rm, for `limit` and every other group of commands over documents by name."""
+"""The commands `apply`, `ls`, `get` and `rm` that `kvctl limit`, `cache` and `experiment` share.
+
+A document is a named definition stored in the cluster: a rate limit policy, a cache or an experiment.
+"""
 
 from __future__ import annotations
 
@@ -7,35 +10,93 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import quote
 
+import click
+
 from kvstore.cli import exit_codes, output
+from kvstore.cli.command import pass_settings
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.keys.kv import value_of
 from kvstore.errors import KvError, NotFound
 
 if TYPE_CHECKING:
-    from kvstore.client import Client
     from kvstore.config.yaml_scalars import Schema
 
 Document = Mapping[str, Any]
 
 
 class Documents(NamedTuple):
-    """`parse` takes documents by name as people write them, and gives them as they will be stored."""
+    """One kind of document."""
 
     route: str
     kind: str
-    """What one of them is called."""
+    """The singular noun for messages and tables, like "policy"."""
     kinds: str
-    """Names the list of them in answers."""
+    """The plural, which is also the field that lists the documents in the API's response."""
     parse: Callable[[Any], Mapping[str, Document]]
+    """Validates documents by name as written in YAML, and returns them in the form that is stored."""
     schema: Callable[[], Schema] = dict
-    """Says where one document has text."""
+    """Returns which fields of a document are text, so that YAML does not read `no` as false there."""
     ordered: tuple[str, ...] = ()
-    """Fields with names whose order matters."""
+    """The fields that are mappings in which the order of the keys matters."""
 
-    def apply(self, settings: Settings, file: str, *, is_dry: bool) -> None:
-        """Write all documents of a YAML file that differ from what is there, and show how."""
+    def add_commands(
+        self, group: click.Group, columns: tuple[str, ...], example: str, **remarks: str
+    ) -> None:
+        """Adds the four commands to `group`. `columns` are the fields that `ls` shows.
+
+        The help quotes `example`, one document in YAML. `remarks` adds a sentence to a command's help.
+        """
+        kind, kinds, name = self.kind, self.kinds, example.partition(":")[0]
+        program = f"kvctl {group.name}"
+
+        def command(verb: str, text: str, *examples: str) -> Callable[[Callable[..., None]], click.Command]:
+            shown = "\n  ".join(["Examples:", *examples])
+            return group.command(
+                verb,
+                is_write=verb in ("apply", "rm"),
+                help=f"{text} {remarks.get(verb, '')}\n\n\b\n{shown}",
+            )
+
+        @command(
+            "apply",
+            f"Create or update the {kinds} of a YAML file. FILE (- is stdin) maps names to {kinds}. "
+            f"The changes are shown; other {kinds} are kept.",
+            f"echo '{example}' | {program} apply - --dry-run",
+            f"echo '{example}' | {program} apply -",
+        )
+        @click.argument("file")
+        @click.option("--dry-run", is_flag=True, help="Only show what would change.")
+        @pass_settings
+        def apply(settings: Settings, file: str, dry_run: bool) -> None:
+            self._apply(settings, file, is_dry=dry_run)
+
+        @command("ls", f"List the {kinds}.", f"{program} ls")
+        @pass_settings
+        def ls(settings: Settings) -> None:
+            stored = settings.fetch("GET", self.route)[kinds]
+            rows = [{kind: name, **document} for name, document in stored.items()]
+            error_column = ["error"] if any("error" in row for row in rows) else []
+            output.show_rows(settings.form(), kinds, rows, (kind, *columns, *error_column))
+
+        exits = "Exits 3 if it does not exist."
+
+        @command("get", f"Show the {kind} NAME. {exits}", f"{program} get {name} -o json || true")
+        @click.argument("name")
+        @pass_settings
+        def get(settings: Settings, name: str) -> None:
+            settings.show(self.fetch(settings, name))
+
+        @command("rm", f"Delete the {kind} NAME. {exits}", f"{program} rm {name} || true")
+        @click.argument("name")
+        @pass_settings
+        def rm(settings: Settings, name: str) -> None:
+            if not settings.fetch("DELETE", self.path(name))["deleted"]:
+                raise self.not_found(name)
+            settings.hint("deleted")
+
+    def _apply(self, settings: Settings, file: str, *, is_dry: bool) -> None:
+        """Writes the documents of a YAML file that differ from the stored ones, and shows the differences."""
         from kvstore.config.errors import ConfigError
         from kvstore.config.yaml_text import read_yaml
 
@@ -46,9 +107,9 @@ class Documents(NamedTuple):
             raise Failure(str(error), exit_codes.USAGE) from error
         rows: list[dict[str, Any]] = []
         with settings.client() as client:
-            held = client.fetch("GET", self.route)[self.kinds]
+            stored = client.fetch("GET", self.route)[self.kinds]
             for name, document in wanted.items():
-                change, difference = self._compared(held.get(name), document)
+                change, difference = self._compared(stored.get(name), document)
                 if change != "same" and not is_dry:
                     try:
                         client.fetch("PUT", self.path(name), document)
@@ -60,16 +121,16 @@ class Documents(NamedTuple):
                 rows.append({self.kind: name, "change": change, "difference": difference})
         self._show_changes(settings, rows)
         if is_dry:
-            output.hint("nothing was written", is_quiet=settings.is_quiet)
+            settings.hint("nothing was written")
 
-    def _compared(self, held: Document | None, wanted: Document) -> tuple[str, dict[str, list[Any]]]:
-        """Whether a document is new, changed or the same, and its differing fields before and after."""
-        before, difference = held or {}, {}
+    def _compared(self, stored: Document | None, wanted: Document) -> tuple[str, dict[str, list[Any]]]:
+        """Returns "new", "changed" or "same", and `[before, after]` for each field that differs."""
+        before, difference = stored or {}, {}
         for name in {**before, **wanted}:
             was, will_be = before.get(name), wanted.get(name)
             if _exact(was) != _exact(will_be) or (name in self.ordered and _is_reordered(was, will_be)):
                 difference[name] = [was, will_be]
-        if held is None:
+        if stored is None:
             return "new", difference
         return "changed" if difference else "same", difference
 
@@ -88,35 +149,16 @@ class Documents(NamedTuple):
         if before is None:
             return f"{name}: {output.cell(after)}"
         was, will_be = output.cell(before), output.cell(after)
-        if was == will_be:  # as are those of 1 and "1"
+        if was == will_be:  # different values can print alike, such as 1 and "1"
             was, will_be = json.dumps(before), json.dumps(after)
         note = " (another order)" if name in self.ordered and _is_reordered(before, after) else ""
         return f"{name}: {was} → {will_be}{note}"
 
-    def ls(self, settings: Settings, columns: tuple[str, ...]) -> None:
-        with settings.client() as client:
-            held = client.fetch("GET", self.route)[self.kinds]
-        rows = [{self.kind: name, **document} for name, document in held.items()]
-        if any("error" in row for row in rows):
-            columns = (*columns, "error")
-        output.show_rows(settings.form(), self.kinds, rows, (self.kind, *columns))
-
-    def get(self, settings: Settings, name: str) -> None:
-        with settings.client() as client:
-            found = self.fetch(client, name)
-        output.show(settings.form(), found)
-
-    def fetch(self, client: Client, name: str) -> Any:
+    def fetch(self, settings: Settings, name: str) -> Any:
         try:
-            return client.fetch("GET", self.path(name))
+            return settings.fetch("GET", self.path(name))
         except NotFound as error:
             raise self.not_found(name) from error
-
-    def rm(self, settings: Settings, name: str) -> None:
-        with settings.client() as client:
-            if not client.fetch("DELETE", self.path(name))["deleted"]:
-                raise self.not_found(name)
-        output.hint("deleted", is_quiet=settings.is_quiet)
 
     def path(self, name: str) -> str:
         return f"{self.route}/{quote(name, safe='')}"
@@ -126,7 +168,7 @@ class Documents(NamedTuple):
 
 
 def _exact(value: Any) -> str:
-    """To compare by. For Python, 1, 1.0 and true are equal."""
+    """Returns a form for exact comparison: in Python, 1, 1.0 and True are all equal."""
     return json.dumps(value, sort_keys=True)
 
 

@@ -1,4 +1,4 @@
-"""gateway token create, ls, revoke, import."""
+"""`kvctl gateway token create`, `ls`, `revoke` and `import`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import Command, LazyGroup, pass_settings
+from kvstore.cli.command import LazyGroup, pass_settings
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.keys.kv import value_of
@@ -25,14 +25,14 @@ if TYPE_CHECKING:
     from kvstore.gateway.tokens import Record
 
 SECRET_PREFIX = "kvg_"
-"""By which programs that look for secrets in files can tell them."""
+"""Lets secret scanners recognize gateway tokens."""
 TOKENS_LEVEL = 1
-"""The feature level from which on the keys of tokens are no users' keys."""
+"""The feature level from which the key prefix of gateway tokens is reserved."""
 EXPIRES_MS_MAX = 100 * 365 * 86_400_000
 
-gateway = LazyGroup("gateway", short_help="The API gateway: its tokens.", no_args_is_help=True)
+gateway = LazyGroup("gateway", no_args_is_help=True)
 
-_HELP = """Tokens that the API gateway lets through.
+_HELP = """Manage the tokens that the API gateway accepts.
 
 \b
 Examples:
@@ -40,21 +40,19 @@ Examples:
   kvctl gateway token ls
 """
 
-token = LazyGroup("token", help=_HELP, short_help="Make, list and revoke tokens.", no_args_is_help=True)
+token = LazyGroup("token", help=_HELP, short_help="Create, list and revoke tokens.", no_args_is_help=True)
 gateway.add_command(token)
 
 
-@token.command("create", cls=Command, is_write=True, short_help="Make a token and print its secret.")
+@token.command("create", is_write=True, short_help="Create a token and print its secret.")
 @click.option(
-    "--routes", multiple=True, metavar="PATTERN", help="What it is for; may be repeated.  [default /*]"
+    "--routes", multiple=True, metavar="PATTERN", help="Allowed routes; may be repeated.  [default /*]"
 )
-@click.option("--rate", metavar="N/PERIOD", help="How many requests pass, over all gateways.  [default: any]")
-@click.option(
-    "--expires", metavar="DURATION", help="How long it is good, like 12h or 90d.  [default: always]"
-)
+@click.option("--rate", metavar="N/PERIOD", help="Rate limit across all gateways.  [default: none]")
+@click.option("--expires", metavar="DURATION", help="Lifetime, like 12h or 90d.  [default: unlimited]")
 @pass_settings
 def create(settings: Settings, routes: tuple[str, ...], rate: str | None, expires: str | None) -> None:
-    """Make a token and print its secret, this once: the store keeps only a hash.
+    """Create a token and print its secret. The secret is not shown again: only its hash is stored.
 
     \b
     Examples:
@@ -64,13 +62,13 @@ def create(settings: Settings, routes: tuple[str, ...], rate: str | None, expire
     with settings.client() as client:
         secret, record = new_token(client, routes or ("/*",), rate, expires)
     print_secret(settings, secret)
-    output.hint(f"token {record.id}: its secret is not shown again", is_quiet=settings.is_quiet)
+    settings.hint(f"token {record.id}: its secret is not shown again")
 
 
 def new_token(
     client: Client, routes: Sequence[str], rate: str | None, expires: str | None
 ) -> tuple[str, Record]:
-    """Write a token to the store; the secret is nowhere else. Raises as commands do."""
+    """Stores a new token, and returns its secret and its record. Only the secret's hash is stored."""
     secret = SECRET_PREFIX + secrets.token_urlsafe(32)
     count, _, period = (rate or "").partition("/")
     if rate is not None and not (_is_number(count.strip()) and period.strip()):
@@ -80,7 +78,7 @@ def new_token(
             "api_key": secret,
             "rate_limit": int(count) if count else None,
             "period": period.strip() or None,
-            "expires_at": None if expires is None else _end(expires),
+            "expires_at": None if expires is None else _expiry_time(expires),
             "allowed_routes": list(routes),
         }
     )
@@ -88,10 +86,10 @@ def new_token(
     return secret, record
 
 
-@token.command("ls", cls=Command, short_help="List the tokens.")
+@token.command("ls", short_help="List the tokens.")
 @pass_settings
 def ls(settings: Settings) -> None:
-    """List the tokens. `-o json` has what `import` takes.
+    """List the tokens. `import` accepts the output of `-o json`.
 
     \b
     Example:
@@ -108,11 +106,11 @@ def ls(settings: Settings) -> None:
     output.show_rows(settings.form(), "tokens", rows, columns)
 
 
-@token.command("revoke", cls=Command, is_write=True, short_help="End a token.")
+@token.command("revoke", is_write=True, short_help="Revoke a token.")
 @click.argument("id")
 @pass_settings
 def revoke(settings: Settings, id: str) -> None:
-    """End the token ID: gateways refuse it within a second. Exits 3 if there is none.
+    """Revoke the token ID. Gateways reject it within a second. Exits 3 if the token does not exist.
 
     \b
     Example:
@@ -128,12 +126,12 @@ def revoke(settings: Settings, id: str) -> None:
             raise Failure(f"token not found: {id}", exit_codes.NOT_FOUND)
 
 
-@token.command("import", cls=Command, is_write=True, short_help="Write tokens from a JSON file.")
+@token.command("import", is_write=True, short_help="Import tokens from a JSON file.")
 @click.argument("file")
 @pass_settings
 def import_(settings: Settings, file: str) -> None:
-    """Write the tokens of FILE (- is stdin): JSON, a list of records. `api_key` is a hash, or the key in
-    clear, of which only the hash is stored. A record takes the place of one with the same key.
+    """Import the tokens of FILE (- is stdin), a JSON list of records. `api_key` is a hash or a plaintext key;
+    only the hash is stored. A record replaces an existing one with the same key.
 
     \b
     Example:
@@ -143,24 +141,24 @@ def import_(settings: Settings, file: str) -> None:
         found = json.loads(value_of(file if file == "-" else f"@{file}"), object_pairs_hook=_object)
     except (ValueError, RecursionError) as error:
         raise Failure(
-            f"{file}: expected JSON, a list of tokens: {_mistake(error)}", exit_codes.USAGE
+            f"{file}: expected JSON, a list of tokens: {_describe_error(error)}", exit_codes.USAGE
         ) from None
     records = _records(found, file)
     with settings.client() as client:
         _write(client, records)
-    output.hint(f"{len(records)} tokens written", is_quiet=settings.is_quiet)
+    settings.hint(f"{len(records)} tokens written")
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Refuses a repeated field, of which `json` would silently take the last."""
+    """Builds a JSON object but rejects repeated fields; `json` would silently keep the last."""
     for name, count in Counter(name for name, _ in pairs).items():
         if count > 1:
             raise ValueError(f"the field {name!r:.80} is given twice")
     return dict(pairs)
 
 
-def _mistake(error: Exception) -> str:
-    """Where and what it is. The text around it is not shown, because it may be a key."""
+def _describe_error(error: Exception) -> str:
+    """Describes a parse error without quoting the input, which may contain API keys."""
     if isinstance(error, json.JSONDecodeError):
         return f"line {error.lineno}, column {error.colno}: {error.msg}"
     if isinstance(error, UnicodeDecodeError):
@@ -189,7 +187,7 @@ def _records(found: Any, file: str) -> list[Record]:
 
 
 def _new_record(document: Any, at: str = "") -> Record:
-    """Unlike a stored token, a new one may have no route that cannot match. Raises: InvalidArgument."""
+    """Parses a token's record. Raises InvalidArgument, also for a route that can never match."""
     from kvstore.gateway.steps.paths import flaw_of
     from kvstore.gateway.tokens import parse_record
     from kvstore.patterns import Pattern
@@ -208,14 +206,14 @@ def _write(client: Client, records: Iterable[Record]) -> None:
     if level < TOKENS_LEVEL:
         raise Failure(
             f"tokens need a later feature level than the cluster's, {level}",
-            next_step="once all nodes are renewed: kvctl cluster upgrade",
+            next_step="once all nodes are upgraded: kvctl cluster upgrade",
         )
     for record in records:
         client.put(record.key, msgspec.json.encode(record), content_type="application/json")
 
 
 def _fields(value: bytes) -> dict[str, Any]:
-    """Of a record, also of one that somebody else wrote."""
+    """Returns the fields of a stored record; empty if the value is not a JSON object."""
     try:
         found = json.loads(value)
     except (ValueError, RecursionError):
@@ -227,10 +225,10 @@ def _is_number(text: str) -> bool:
     return text.isdecimal() and len(text) < 20
 
 
-def _end(expires: str) -> str:
+def _expiry_time(expires: str) -> str:
     from kvstore.units import duration_ms
 
-    # The API knows no days.
+    # `duration_ms` has no unit for days.
     days = expires.removesuffix("d")
     text = f"{int(days) * 24}h" if expires.endswith("d") and _is_number(days) else expires
     end_s = time.time() + duration_ms(text, "--expires", 1000, EXPIRES_MS_MAX) / 1000  # noqa: TID251

@@ -1,4 +1,4 @@
-"""backup create, restore, verify, inspect."""
+"""`kvctl backup create`, `restore`, `verify` and `inspect`."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ from kvstore.backup.manifest import (
     ShardPart,
 )
 from kvstore.backup.pace import Pace
-from kvstore.cli import exit_codes, output
+from kvstore.cli import exit_codes
 from kvstore.cli.backup import files as backup_files
 from kvstore.cli.backup.files import PartFile
-from kvstore.cli.backup.requests import SENT_MAX, page, records, restore_step
+from kvstore.cli.backup.requests import IN_FLIGHT_MAX, page, records, restore_step
 from kvstore.cli.backup.restoring import Restorer
 from kvstore.cli.command import LazyGroup, pass_settings, warn_unused
 from kvstore.cli.directory_argument import LocalDirectory
@@ -43,10 +43,10 @@ from kvstore.client.plan import ApiCall, Kind
 from kvstore.errors import Compacted, Corrupt, OutcomeUnknown, Unsupported
 
 REQUEST_S = 30.0
-"""Of --timeout: a node that is renewed or a leader that moves ends no long run."""
+"""Default of --timeout: long enough that a node restart or a change of leader does not abort the run."""
 ABORT_S = 600.0
 KEEPALIVE_S = 30.0
-"""A quarter of the time for which shards keep a backup's revisions."""
+"""Interval between keepalives: a quarter of the time for which a shard retains a backup's revision."""
 RATE_MIN = 1e-6
 
 _Part = TypeVar("_Part", bound=Part)
@@ -60,12 +60,12 @@ def _checked_rate(context: click.Context, option: click.Parameter, rate: float |
     return rate
 
 
-_rate = click.option("--rate", type=float, callback=_checked_rate, metavar="MB", help="At most so many MB/s.")
+_rate = click.option("--rate", type=float, callback=_checked_rate, metavar="MB", help="Maximum rate in MB/s.")
 
 
-@click.group(cls=LazyGroup, short_help="Keep a copy of the whole store in files.")
+@click.group(cls=LazyGroup)
 def backup() -> None:
-    """Copy the whole store into a directory, and see whether such a copy is whole."""
+    """Back up the whole store to a directory, verify a backup, or restore one."""
 
 
 @backup.command("create")
@@ -73,11 +73,11 @@ def backup() -> None:
 @_rate
 @pass_settings
 def create(settings: Settings, directory: Path, rate: float | None) -> None:
-    """Copy all keys, with content type, what they have yet to live, and their leases, into DIRECTORY, which
-    is empty or does not exist. What one transaction wrote is in the copy whole or not at all, also over
-    shards. It rests whenever the store is busy with others.
+    """Copy all keys, with their content types, remaining times to live and leases, into DIRECTORY, which must
+    be empty or not exist. The backup contains each transaction completely or not at all, even across shards.
+    It slows down while the store is busy.
 
-    If it is interrupted, the same command goes on. Only a directory with a manifest.json is a backup.
+    If the command is interrupted, run it again to resume. A backup is complete once it has a manifest.json.
 
     \b
     Examples:
@@ -87,33 +87,30 @@ def create(settings: Settings, directory: Path, rate: float | None) -> None:
     directory.mkdir(mode=0o750, parents=True, exist_ok=True)
     if (directory / MANIFEST).exists():
         raise Failure(f"{directory} holds a backup already", exit_codes.USAGE, "name another directory")
-    begun = _whole(lambda: backup_files.read_unfinished(directory))
-    if begun is None and not backup_files.is_vacant(directory):
+    unfinished = _checked(lambda: backup_files.read_unfinished(directory))
+    if unfinished is None and not backup_files.is_vacant(directory):
         raise Failure(f"{directory} is not empty", exit_codes.USAGE, "name another directory")
     with _driver(settings) as driver, Progress("backed up", is_quiet=settings.is_quiet) as progress:
         pace = Pace(None if rate is None else rate * 1e6)
         copier = _Copier(driver, directory, pace, progress)
         cluster = driver.call(api_calls.fetch("GET", "/v1/cluster"), None)
-        if begun is not None and begun.cluster_id != cluster["id"]:
+        if unfinished is not None and unfinished.cluster_id != cluster["id"]:
             raise Failure(
-                f"{directory} has the beginning of a backup of another cluster, {begun.cluster}",
+                f"{directory} has an unfinished backup of another cluster, {unfinished.cluster}",
                 exit_codes.USAGE,
                 "name another directory",
             )
         try:
-            whole = copier.copy(begun or copier.begin(cluster))
+            manifest = copier.copy(unfinished or copier.begin(cluster))
         except Compacted:
-            if begun is None:
+            if unfinished is None:
                 raise
-            progress.say(
-                "kvctl: what the interrupted backup has begun with is no longer kept: beginning anew"
-            )
-            backup_files.drop_unfinished(directory, begun)
-            whole = copier.copy(copier.begin(cluster))
-        backup_files.write_manifest(directory, whole)
-    if settings.output is not None:
-        output.show(settings.form(), _facts(whole))
-    output.hint(progress.text(), is_quiet=settings.is_quiet)
+            progress.say("kvctl: the revisions of the interrupted backup were compacted: starting over")
+            backup_files.drop_unfinished(directory, unfinished)
+            manifest = copier.copy(copier.begin(cluster))
+        backup_files.write_manifest(directory, manifest)
+    settings.show_on_request(_facts(manifest))
+    settings.hint(progress.text())
 
 
 @contextmanager
@@ -122,11 +119,11 @@ def _driver(settings: Settings) -> Iterator[Driver]:
         try:
             yield driver
         except OutcomeUnknown as error:
-            # The usual advice, to read the key back, means nothing here: every step may be repeated.
+            # The usual advice, to read the key back, does not apply: every step is safe to repeat.
             raise Failure(
                 "the store did not answer in time: it is overloaded, or a shard lacks a majority",
                 exit_codes.of_error(error),
-                "see why with `kvctl doctor`; then the same command goes on",
+                "see why with `kvctl doctor`; then run the same command again to resume",
             ) from error
 
 
@@ -140,7 +137,7 @@ class _Copier:
         self._keepalive_at = 0.0
 
     def begin(self, cluster: dict[str, Any]) -> Manifest:
-        """Have the revisions named that all is read at."""
+        """Asks the cluster for a consistent revision of every shard, and writes the unfinished manifest."""
         cut = self._driver.call(api_calls.fetch("POST", "/v1/backup"), None)
         shards = [
             ShardPart(
@@ -149,27 +146,27 @@ class _Copier:
             for row in cut["shards"]
         ]
         now = datetime.now(UTC).isoformat(timespec="seconds")
-        begun = Manifest(
+        unfinished = Manifest(
             FORMAT, __version__, cluster["name"], cluster["id"], now, Part(LEASES), Part(RECORDS), shards
         )
-        backup_files.write_unfinished(self._directory, begun)
+        backup_files.write_unfinished(self._directory, unfinished)
         self._keepalive_at = time.monotonic() + KEEPALIVE_S
-        return begun
+        return unfinished
 
-    def copy(self, begun: Manifest) -> Manifest:
-        """Raises: Compacted, if a shard no longer keeps the history of its revision."""
-        self._unread = deque(begun.shards)
-        self._rest(0.0)
-        leases = self._copy_present(begun.leases, self._leases())
-        kept = self._copy_present(begun.records, records(self._driver))
+    def copy(self, unfinished: Manifest) -> Manifest:
+        """Copies all parts and returns the final manifest. Raises Compacted if a shard's revision is gone."""
+        self._unread = deque(unfinished.shards)
+        self._sleep(0.0)
+        leases = self._copy_current(unfinished.leases, self._leases())
+        kept = self._copy_current(unfinished.records, records(self._driver))
         shards = []
         while self._unread:
             shards.append(self._copy_shard(self._unread[0]))
             self._unread.popleft()
-        return replace(begun, leases=leases, records=kept, shards=shards)
+        return replace(unfinished, leases=leases, records=kept, shards=shards)
 
-    def _rest(self, seconds: float) -> None:
-        """Sleep, and keep the revisions of unread shards alive meanwhile."""
+    def _sleep(self, seconds: float) -> None:
+        """Sleeps, while keeping the revisions of the shards not yet copied from being compacted."""
         until = time.monotonic() + seconds
         while True:
             if time.monotonic() >= self._keepalive_at:
@@ -184,27 +181,28 @@ class _Copier:
 
         def renew(part: ShardPart) -> None:
             target = codec.query(f"/v1/backup/{part.shard}/keepalive", revision=part.revision)
-            # An earlier run may have finished this shard. If not, reading it fails.
+            # An earlier run may have finished this shard. Otherwise copying it raises Compacted later.
             with suppress(Compacted):
                 self._driver.call(ApiCall(Kind.REPEATABLE, "PUT", target, codec.content), None)
 
-        # One after the other, hundreds of busy shards would leave no time to read any.
-        with ThreadPoolExecutor(SENT_MAX, "kvctl-keepalive") as threads:
+        # In parallel: with hundreds of busy shards, sequential keepalives would leave no time to copy.
+        with ThreadPoolExecutor(IN_FLIGHT_MAX, "kvctl-keepalive") as threads:
             list(threads.map(renew, self._unread))
 
-    def _copy_present(self, part: Part, pages: Iterator[list[Any]]) -> Part:
-        """What is there now, and not at a revision: all of it by one run."""
+    def _copy_current(self, part: Part, pages: Iterator[list[Any]]) -> Part:
+        """Copies data that cannot be read at a revision. An unfinished file is therefore started over."""
         with closing(PartFile(self._directory / part.file)) as file:
             if not file.is_finished:
                 file.restart()
                 for rows in filter(None, pages):
                     file.add(rows)
-                    self._rest(0.0)
+                    self._sleep(0.0)
                 file.finish()
             return _summed(part, file)
 
     def _leases(self) -> Iterator[list[Any]]:
-        """A lease that has ended since the beginning takes its keys with it."""
+        """Yields pages of the current leases. The keys of a lease that has expired by now are not
+        restored."""
         cursor: str | None = None
         while True:
             found = self._driver.call(api_calls.fetch("GET", codec.query("/v1/leases", cursor=cursor)), None)
@@ -225,7 +223,7 @@ class _Copier:
                 self._progress.add(len(rows), size)
                 if after is None:
                     file.finish()
-                self._rest(self._pace.rest_s(took_s, len(rows), size))
+                self._sleep(self._pace.rest_s(took_s, len(rows), size))
             return _summed(part, file)
 
 
@@ -240,15 +238,15 @@ def _summed(part: _Part, file: PartFile) -> _Part:
 
 @backup.command("restore")
 @click.argument("directory", type=_DIRECTORY, required=False)
-@click.option("--abort", is_flag=True, help="Give up the restore that is under way, and empty the store.")
+@click.option("--abort", is_flag=True, help="Abort the restore that is under way, and empty the store.")
 @_rate
 @pass_settings
 def restore(settings: Settings, directory: Path | None, abort: bool, rate: float | None) -> None:
-    """Fill an empty cluster with the backup in DIRECTORY. It may have any number of nodes and shards. Until
-    all is there the cluster answers nobody else, whatever restarts.
+    """Restore the backup in DIRECTORY into an empty cluster, which may have any number of nodes and shards.
+    Until the restore is complete, the cluster refuses other requests, even after restarts.
 
-    If it is interrupted, the same command goes on, and --abort gives it up. A time to live counts from the
-    restore, leases have their full TTL, locks are free. Users and roles are added to the cluster's own.
+    If the command is interrupted, run it again to resume, or use --abort. Times to live count from the
+    restore, leases get their full TTL, and locks are free. Users and roles are added to the cluster's own.
 
     \b
     Examples:
@@ -262,14 +260,13 @@ def restore(settings: Settings, directory: Path | None, abort: bool, rate: float
             warn_unused("with --abort", "rate")
             driver.call(restore_step("abort"), ABORT_S)
             return
-        whole = _manifest(directory)
-        damaged = backup_files.damage(directory, whole, lambda rows, size: None)
+        manifest = _manifest(directory)
+        damaged = backup_files.damage(directory, manifest, lambda rows, size: None)
         if damaged:
             raise _damaged(damaged)
-        Restorer(driver, directory, whole, progress).run(_stored(settings), rate)
-    if settings.output is not None:
-        output.show(settings.form(), _facts(whole))
-    output.hint(progress.text(), is_quiet=settings.is_quiet)
+        Restorer(driver, directory, manifest, progress).run(_stored(settings), rate)
+    settings.show_on_request(_facts(manifest))
+    settings.hint(progress.text())
 
 
 def _stored(settings: Settings) -> Iterator[Item]:
@@ -281,21 +278,20 @@ def _stored(settings: Settings) -> Iterator[Item]:
 @click.argument("directory", type=_DIRECTORY)
 @pass_settings
 def verify(settings: Settings, directory: Path) -> None:
-    """Read the backup in DIRECTORY to the last byte. Exits 7 if anything is missing or was changed, and names
-    it. Needs no cluster.
+    """Read every byte of the backup in DIRECTORY. If a file is missing or damaged, it is named and the exit
+    code is 7. Needs no cluster.
 
     \b
     Example:
       kvctl backup verify /backups/monday
     """
-    whole = _manifest(directory)
+    manifest = _manifest(directory)
     with Progress("verified", is_quiet=settings.is_quiet) as progress:
-        damaged = backup_files.damage(directory, whole, progress.add)
-    if settings.output is not None:
-        output.show(settings.form(), {"whole": not damaged, "damaged": damaged})
+        damaged = backup_files.damage(directory, manifest, progress.add)
+    settings.show_on_request({"whole": not damaged, "damaged": damaged})
     if damaged:
         raise _damaged(damaged)
-    output.hint(f"whole: {progress.text()}", is_quiet=settings.is_quiet)
+    settings.hint(f"intact: {progress.text()}")
 
 
 def _damaged(found: list[str]) -> Failure:
@@ -306,32 +302,32 @@ def _damaged(found: list[str]) -> Failure:
 @click.argument("directory", type=_DIRECTORY)
 @pass_settings
 def inspect(settings: Settings, directory: Path) -> None:
-    """Say what the backup in DIRECTORY holds, by its manifest: `verify` reads the rest. Needs no cluster.
+    """Summarize the backup in DIRECTORY from its manifest, without verifying its data. Needs no cluster.
 
     \b
     Examples:
       kvctl backup inspect /backups/monday
       kvctl backup inspect /backups/monday -o json | jq .keys
     """
-    output.show(settings.form(), _facts(_manifest(directory)))
+    settings.show(_facts(_manifest(directory)))
 
 
-def _facts(whole: Manifest) -> dict[str, Any]:
+def _facts(manifest: Manifest) -> dict[str, Any]:
     return {
-        "cluster": whole.cluster,
-        "cluster_id": whole.cluster_id,
-        "created": whole.created,
-        "release": whole.release,
-        "shards": len(whole.shards),
-        "keys": whole.keys,
-        "leases": whole.leases.rows,
-        "bytes": whole.bytes,
+        "cluster": manifest.cluster,
+        "cluster_id": manifest.cluster_id,
+        "created": manifest.created,
+        "release": manifest.release,
+        "shards": len(manifest.shards),
+        "keys": manifest.keys,
+        "leases": manifest.leases.rows,
+        "bytes": manifest.bytes,
     }
 
 
 def _manifest(directory: Path) -> Manifest:
     try:
-        return _whole(lambda: backup_files.read_manifest(directory))
+        return _checked(lambda: backup_files.read_manifest(directory))
     except FileNotFoundError:
         step = f"finish it: kvctl backup create {directory}"
         is_begun = (directory / UNFINISHED).exists()
@@ -339,7 +335,7 @@ def _manifest(directory: Path) -> Manifest:
         raise Failure(f"{directory} {found}", exit_codes.CHECK_FAILED, step if is_begun else None) from None
 
 
-def _whole(read: Callable[[], _Read]) -> _Read:
+def _checked(read: Callable[[], _Read]) -> _Read:
     try:
         return read()
     except (Corrupt, Unsupported) as error:

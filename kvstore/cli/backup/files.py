@@ -1,4 +1,4 @@
-"""A backup's directory: writing it so that a later run can go on, and reading it to the last byte."""
+"""The files of a backup directory: resumable writing, reading and verification."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvstore.files import TEMPORARY, OsFiles
 
 
 class PartFile:
-    """A file that is being written. What an earlier run has left is kept up to its last whole block."""
+    """A backup file being written. Data from an interrupted run is kept up to its last complete block."""
 
     def __init__(self, path: Path) -> None:
         self.sum = Sum()
@@ -32,7 +32,7 @@ class PartFile:
         self._file.seek(self.sum.bytes)
 
     def add(self, rows: Sequence[Row]) -> int:
-        """Returns how many bytes they take."""
+        """Appends the rows as one block, and returns its size in bytes."""
         packed = blocks.pack(rows)
         self._file.write(packed)
         self.sum.add(packed, len(rows))
@@ -40,7 +40,7 @@ class PartFile:
         return len(packed)
 
     def restart(self) -> None:
-        """Forget what an earlier run has left."""
+        """Discards the data of an earlier run."""
         self.sum, self.last = Sum(), None
         self._file.truncate(0)
         self._file.seek(0)
@@ -57,17 +57,17 @@ class PartFile:
 
 
 def is_vacant(directory: Path) -> bool:
-    """Nothing is there but what a run that died in its first moment may have left."""
+    """Whether the directory is empty, apart from the temporary file of a run that crashed at its start."""
     return all(each.name == UNFINISHED + TEMPORARY for each in directory.iterdir())
 
 
 def read_manifest(directory: Path) -> Manifest:
-    """Raises: Corrupt; FileNotFoundError, if the backup was not finished or there is none."""
+    """Raises Corrupt, or FileNotFoundError if there is no finished backup."""
     return _read(directory / MANIFEST)
 
 
 def read_unfinished(directory: Path) -> Manifest | None:
-    """What an earlier run has begun. One that died before it had even written that has begun nothing."""
+    """Returns the manifest of an interrupted backup, or None if there is none."""
     try:
         return _read(directory / UNFINISHED)
     except FileNotFoundError:
@@ -82,29 +82,29 @@ def _read(path: Path) -> Manifest:
     raise Corrupt(f"{path.name}: created: expected a time in ISO 8601, with its zone")
 
 
-def write_unfinished(directory: Path, begun: Manifest) -> None:
-    OsFiles().write_atomic(str(directory / UNFINISHED), manifest.encode(begun))
+def write_unfinished(directory: Path, unfinished: Manifest) -> None:
+    OsFiles().write_atomic(str(directory / UNFINISHED), manifest.encode(unfinished))
 
 
-def write_manifest(directory: Path, whole: Manifest) -> None:
-    """From here on it is a backup."""
+def write_manifest(directory: Path, finished: Manifest) -> None:
+    """Completes the backup by writing its final manifest."""
     files = OsFiles()
     files.sync_dir(str(directory))
-    files.write_atomic(str(directory / MANIFEST), manifest.encode(whole))
+    files.write_atomic(str(directory / MANIFEST), manifest.encode(finished))
     files.remove(str(directory / UNFINISHED))
 
 
-def drop_unfinished(directory: Path, begun: Manifest) -> None:
-    """Remove what an earlier run has written, and nothing else."""
-    for part in begun.parts:
+def drop_unfinished(directory: Path, unfinished: Manifest) -> None:
+    """Removes the files of an interrupted backup, and no others."""
+    for part in unfinished.parts:
         (directory / part.file).unlink(missing_ok=True)
     (directory / UNFINISHED).unlink(missing_ok=True)
 
 
 def rows_of(directory: Path, part: Part, on_block: Callable[[int, int], None]) -> Iterator[list[Row]]:
-    """The rows of a file, block by block; `on_block` is told count and bytes of each.
+    """Yields the rows of a file block by block, and calls `on_block(row count, bytes)` for each block.
 
-    Raises: Corrupt, at the latest behind the last block, if it is not what the manifest says."""
+    Raises Corrupt if the file does not match the manifest, possibly only after the last block."""
     found = Sum()
     try:
         with (directory / part.file).open("rb") as file:
@@ -115,19 +115,19 @@ def rows_of(directory: Path, part: Part, on_block: Callable[[int, int], None]) -
     except FileNotFoundError:
         raise Corrupt(f"{part.file}: missing") from None
     if (found.rows, found.bytes, found.sha256) != (part.rows, part.bytes, part.sha256):
-        raise Corrupt(f"{part.file}: whole, but not the file that the manifest names")
+        raise Corrupt(f"{part.file}: intact, but not the file that the manifest describes")
 
 
-def incomplete(directory: Path, whole: Manifest) -> list[str]:
-    """The files that are missing or have another size than the manifest says. None of them is read."""
+def incomplete(directory: Path, finished: Manifest) -> list[str]:
+    """Returns the files that are missing or whose size differs from the manifest, without reading them."""
     sizes = {each.name: each.stat().st_size for each in directory.iterdir() if each.is_file()}
-    return [part.file for part in whole.parts if sizes.get(part.file) != part.bytes]
+    return [part.file for part in finished.parts if sizes.get(part.file) != part.bytes]
 
 
-def damage(directory: Path, whole: Manifest, on_block: Callable[[int, int], None]) -> list[str]:
-    """Read everything and say what is wrong."""
+def damage(directory: Path, finished: Manifest, on_block: Callable[[int, int], None]) -> list[str]:
+    """Reads all files, and returns a message for each damaged one."""
     found = []
-    for part in whole.parts:
+    for part in finished.parts:
         try:
             for _ in rows_of(directory, part, on_block):
                 pass

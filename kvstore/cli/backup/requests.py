@@ -1,4 +1,4 @@
-"""The requests of backups and restores, for which the client has no methods."""
+"""Backup and restore requests, for which `Client` has no methods."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from kvstore.client import api_calls, codec
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.plan import ApiCall, Kind
 
-SENT_MAX = 8
-"""Requests under way at a time."""
+IN_FLIGHT_MAX = 8
+"""Maximum number of concurrent requests."""
 
 
 def records(driver: Driver) -> Iterator[list[Any]]:
-    """The records of the meta shard that belong in a backup, as pages of `[key, value]`."""
+    """Yields the meta shard's records that belong in a backup, as pages of `[key, value]`."""
     after: bytes | None = None
     while True:
         rows, after = driver.call(page("meta", after), None)

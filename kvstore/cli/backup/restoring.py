@@ -1,4 +1,4 @@
-"""Fills a cluster from a backup that has been verified. The node's side is in `ports/http/restore.py`."""
+"""Restores a verified backup into a cluster, through the steps of `POST /v1/restore`."""
 
 from __future__ import annotations
 
@@ -19,33 +19,33 @@ from kvstore.access.directory import EMPTY, Directory
 from kvstore.backup.manifest import Manifest, Part, encode
 from kvstore.cli import exit_codes
 from kvstore.cli.backup import files as backup_files
-from kvstore.cli.backup.requests import SENT_MAX, records, restore_step
+from kvstore.cli.backup.requests import IN_FLIGHT_MAX, records, restore_step
 from kvstore.cli.failures import Failure
 from kvstore.cli.keys.item_lines import TTL_MS_MIN
 from kvstore.cli.progress import Progress
 from kvstore.client.blocking.driver import Driver
-from kvstore.client.coordination import ELECTIONS, LOCKS
 from kvstore.client.item import Item
+from kvstore.reserved import ELECTIONS, LOCKS
 
 CLOCK_RATE_MAX = 1.1
-"""Of a shard clock, against the wall clock here."""
+"""Upper bound on how fast a shard clock runs, relative to this machine's wall clock."""
 LARGE_BYTES = 1 << 20
 USERS_KEY = b"access"
-"""The key of users and roles among the records of the meta shard."""
+"""Key of the meta shard's record that holds the users and roles."""
 
 
 class Restorer:
-    def __init__(self, driver: Driver, directory: Path, whole: Manifest, progress: Progress) -> None:
+    def __init__(self, driver: Driver, directory: Path, manifest: Manifest, progress: Progress) -> None:
         self._driver = driver
         self._directory = directory
-        self._whole = whole
+        self._manifest = manifest
         self._progress = progress
 
     def run(self, stored: Iterable[Item], rate: float | None) -> None:
-        """`stored` are the cluster's keys. They are read only if this backup was restored there before.
+        """`stored` yields the cluster's keys, and is read only if this backup was restored there before.
 
-        Raises: AccessRefused, before anything is changed, if the users of the two cannot be merged."""
-        backup_records = list(self._rows(self._whole.records))
+        Raises AccessRefused, before any change, if the users of backup and cluster cannot be merged."""
+        backup_records = list(self._rows(self._manifest.records))
         own, in_backup = _users(chain.from_iterable(records(self._driver))), _users(backup_records)
         merged = own.merged(in_backup)
         begun = self._begin()
@@ -58,7 +58,7 @@ class Restorer:
                     "restore it into a new cluster, or empty this one first",
                 )
             self._progress.say(
-                "kvctl: this backup was restored before, and all is there: nothing was changed"
+                "kvctl: this backup was restored before, and the store still matches it: nothing was changed"
             )
             return
         if begun["state"] == "filling":
@@ -78,18 +78,23 @@ class Restorer:
             self._progress.say(f"kvctl: this cluster also keeps its own {', '.join(kept)}")
 
     def _begin(self) -> Any:
-        whole, now = self._whole, datetime.now(UTC)
-        backup_id = sha256(encode(whole)).digest()[:16]
-        highest = max(part.revision for part in whole.shards)
-        # No store writes so often that it has come so far, even since the backup.
+        manifest, now = self._manifest, datetime.now(UTC)
+        backup_id = sha256(encode(manifest)).digest()[:16]
+        highest = max(part.revision for part in manifest.shards)
+        # 2**20 revisions per second since 1970 exceeds any revision of the old cluster, even after the
+        # backup.
         revision = max(highest + 1, int(now.timestamp()) << 20)
-        age_s = max(1.0, (now - datetime.fromisoformat(whole.created)).total_seconds())
-        clock_ms = max(part.clock_ms for part in whole.shards) + int(age_s * 1000 * CLOCK_RATE_MAX)
+        age_s = max(1.0, (now - datetime.fromisoformat(manifest.created)).total_seconds())
+        clock_ms = max(part.clock_ms for part in manifest.shards) + int(age_s * 1000 * CLOCK_RATE_MAX)
         step = restore_step("begin", id=backup_id, revision=revision, clock_ms=clock_ms)
         return self._driver.call(step, None)
 
     def _fill(self, restore_id: bytes, rate: float | None) -> None:
-        leases = [rows for rows in backup_files.rows_of(self._directory, self._whole.leases, _unseen) if rows]
+        leases = [
+            rows
+            for rows in backup_files.rows_of(self._directory, self._manifest.leases, _no_progress)
+            if rows
+        ]
 
         def send(step: str, rows: list[Any]) -> None:
             self._driver.call(restore_step(step, id=restore_id, rows=rows), None)
@@ -101,38 +106,39 @@ class Restorer:
 
         for rows in leases:
             send("leases", rows)
-        with ThreadPoolExecutor(SENT_MAX, "kvctl-restore") as threads:
+        with ThreadPoolExecutor(IN_FLIGHT_MAX, "kvctl-restore") as threads:
             sent = deque[Future[None]]()
-            for part in self._whole.shards:
+            for part in self._manifest.shards:
                 for block in backup_files.rows_of(self._directory, part, on_block):
                     for rows in _slices(block):
-                        if len(sent) == SENT_MAX:
+                        if len(sent) == IN_FLIGHT_MAX:
                             sent.popleft().result()
                         filled = [_with_ttl(row, part.clock_ms) for row in rows]
                         sent.append(threads.submit(send, "keys", filled))
             for each in sent:
                 each.result()
-        # Their time begins when the store opens.
+        # Send the leases again, so that their TTLs count from the end of the restore.
         for rows in leases:
             send("leases", rows)
 
     def _holds_same_keys(self, stored: Iterable[Item]) -> bool:
-        """Keys whose lease is not in the backup were left out by the restore."""
-        leases = {None, *(row[0] for row in self._rows(self._whole.leases))}
-        wanted = (row[:3] for part in self._whole.shards for row in self._rows(part) if row[3] in leases)
+        """Compares the cluster's keys with the backup's. A restore skips keys whose lease is not in the
+        backup."""
+        leases = {None, *(row[0] for row in self._rows(self._manifest.leases))}
+        wanted = (row[:3] for part in self._manifest.shards for row in self._rows(part) if row[3] in leases)
         found = (
             [item.key, item.value, item.content_type]
             for item in stored
             if not item.key.startswith((LOCKS, ELECTIONS))
         )
-        return _digest(wanted) == _digest(islice(found, self._whole.keys + 1))
+        return _digest(wanted) == _digest(islice(found, self._manifest.keys + 1))
 
     def _rows(self, part: Part) -> Iterator[list[Any]]:
-        return chain.from_iterable(backup_files.rows_of(self._directory, part, _unseen))
+        return chain.from_iterable(backup_files.rows_of(self._directory, part, _no_progress))
 
 
-def _unseen(row_count: int, byte_count: int) -> None:
-    """Only keys count as progress."""
+def _no_progress(row_count: int, byte_count: int) -> None:
+    """The `on_block` callback for files that do not count as progress."""
 
 
 def _users(rows: Iterable[list[Any]]) -> Directory:
@@ -146,12 +152,12 @@ def _users(rows: Iterable[list[Any]]) -> Directory:
 
 
 def _digest(rows: Iterable[list[Any]]) -> int:
-    """It does not depend on the order: a backup has the keys shard by shard."""
+    """Hashes the rows regardless of their order: a backup is sorted by shard, and a scan by key."""
     return sum(int.from_bytes(sha256(msgspec.msgpack.encode(row)).digest(), "big") for row in rows)
 
 
 def _slices(rows: list[Any]) -> Iterator[list[Any]]:
-    """A large value goes alone: with others it may be more than one request can hold."""
+    """Splits rows into requests. A large value is sent alone, so that no request exceeds the size limit."""
     small = [row for row in rows if len(row[1]) < LARGE_BYTES]
     if small:
         yield small
@@ -161,6 +167,6 @@ def _slices(rows: list[Any]) -> Iterator[list[Any]]:
 
 
 def _with_ttl(row: list[Any], clock_ms: int) -> list[Any]:
-    """What a key had yet to live, in place of the clock at which it was due."""
+    """Replaces the row's expiry time, a value of the shard clock, with its remaining time to live."""
     *rest, due_ms = row
     return [*rest, None if due_ms is None else max(TTL_MS_MIN, due_ms - clock_ms)]

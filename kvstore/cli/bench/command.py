@@ -1,7 +1,8 @@
-"""bench: load from many connections, and how long each request took."""
+"""`kvctl bench`: its options, its checks and its report. `load.py` generates the load."""
 
 from __future__ import annotations
 
+import operator
 import re
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -9,17 +10,19 @@ from typing import Any, NamedTuple
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.bench.workload import Load, Measured
+from kvstore.cli.bench.load import Load, Measured, prefix_of_keys, remove_keys, run
 from kvstore.cli.command import Command, pass_settings, warn_unused
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import DURATION, Settings
-from kvstore.cli.processes.child import ended_in_order
+from kvstore.cli.processes.child import graceful_termination
 from kvstore.errors import KvError
 
 _CHECK = re.compile(r"\s*([a-z][a-z0-9_]*)\s*(<=|>=|<|>)\s*([0-9.]+)\s*(us|µs|ms|s)?\s*")
 _PERCENTILES = {"p50": 50.0, "p90": 90.0, "p95": 95.0, "p99": 99.0, "p999": 99.9}
 _LATENCIES = (*_PERCENTILES, "mean", "max")
-_RATES = ("throughput", "errors")
+_RATES = {"throughput": "throughput_per_s", "errors": "errors"}
+"""The other metrics of --check, with their fields in the report."""
+_RELATIONS = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
 _UNIT_MS = {"us": 0.001, "µs": 0.001, "ms": 1.0, "s": 1000.0}
 _BAR_WIDTH = 50
 
@@ -32,17 +35,8 @@ class Check(NamedTuple):
 
     def fails(self, figures: Mapping[str, Any]) -> bool:
         latency = self.metric in _LATENCIES
-        found = figures["latency_ms"][self.metric] if latency else figures[_FIGURE_OF[self.metric]]
-        holds = {
-            "<": found < self.bound,
-            "<=": found <= self.bound,
-            ">": found > self.bound,
-            ">=": found >= self.bound,
-        }
-        return not holds[self.relation]
-
-
-_FIGURE_OF = {"throughput": "throughput_per_s", "errors": "errors"}
+        found = figures["latency_ms"][self.metric] if latency else figures[_RATES[self.metric]]
+        return not _RELATIONS[self.relation](found, self.bound)
 
 
 class CheckType(click.ParamType):  # type: ignore[type-arg]  # generic from click 8.4 on
@@ -63,28 +57,28 @@ class CheckType(click.ParamType):  # type: ignore[type-arg]  # generic from clic
         try:
             bound = float(number) * (_UNIT_MS[unit] if unit else 1.0)
         except ValueError:
-            self.fail(f"{value!r}: {number!r} is no number", param, ctx)
+            self.fail(f"{value!r}: {number!r} is not a number", param, ctx)
         return Check(str(value), metric, relation, bound)
 
 
-@click.command(cls=Command, short_help="Measure throughput and latency.")
+@click.command(cls=Command)
 @click.argument("operation", type=click.Choice(["put", "get", "mixed", "batch"]), default="mixed")
 @click.option("-c", "--connections", type=click.IntRange(1, 10_000), default=32, show_default=True)
-@click.option("-d", "--duration", type=DURATION, metavar="DURATION", help="How long.  [default: 10s]")
+@click.option("-d", "--duration", type=DURATION, help="How long.  [default: 10s]")
 @click.option(
     "-n", "--count", type=click.IntRange(1), metavar="N", help="How many requests, instead of --duration."
 )
 @click.option("--value-bytes", type=click.IntRange(0, 1 << 20), default=64, show_default=True)
 @click.option(
-    "--keys", "key_count", type=click.IntRange(1), default=10_000, show_default=True, help="Different keys."
+    "--keys", "key_count", type=click.IntRange(1), default=10_000, show_default=True, help="Number of keys."
 )
 @click.option("--batch", "batch_count", type=click.IntRange(1, 10_000), default=100, show_default=True,
               help="Operations per request of `batch`.")  # fmt: skip
 @click.option("--direct", is_flag=True, help="Send each request to the shard's leader; else to any endpoint.")
-@click.option("--seed", type=int, default=1, show_default=True, help="Of the random keys and values.")
+@click.option("--seed", type=int, default=1, show_default=True, help="Seed of the random keys and values.")
 @click.option("--check", "checks", type=CheckType(), multiple=True, metavar="METRIC<BOUND",
-              help="Exit 7 unless it holds; may be repeated.")  # fmt: skip
-@click.option("--keep", is_flag=True, help="Leave the keys behind: runs at the same time share them.")
+              help="Exit 7 unless this holds; may be repeated.")  # fmt: skip
+@click.option("--keep", is_flag=True, help="Do not delete the keys; use it for concurrent runs.")
 @pass_settings
 def bench(
     settings: Settings,
@@ -100,9 +94,9 @@ def bench(
     checks: tuple[Check, ...],
     keep: bool,
 ) -> None:
-    """Put load on the cluster and print throughput and latencies. Each connection sends its next request
-    when it has its answer. Keys are bench/000000000 to --keys; get and mixed write them all first. At the
-    end, and if it is interrupted, they are removed.
+    """Put load on the cluster and print throughput and latencies. Each connection has one request in flight.
+    There are --keys keys, from bench/000000000 on; get and mixed write them all first. The keys are deleted
+    at the end, also after an interrupt.
 
     \b
     OPERATION: put, get, mixed (half and half; the default), batch (--batch puts in one request).
@@ -119,6 +113,7 @@ def bench(
         raise click.UsageError("give either --duration or --count")
     if operation != "batch":
         warn_unused(f"on `bench {operation}`", "batch_count")
+    endpoints = settings.endpoint_list()
     load = Load(
         operation,
         connections,
@@ -130,34 +125,33 @@ def bench(
         direct,
         seed,
         settings.timeout(),
+        endpoints,
+        settings.tls(endpoints),
+        settings.token(),
     )
-    with ended_in_order():
+    with graceful_termination():
         measured = _run(settings, load, keep)
     figures = _figures(load, measured)
     _print(settings, figures, measured)
     if measured.latencies.count == 0:
-        raise Failure("no request was answered with success", exit_codes.UNAVAILABLE, "kvctl cluster status")
+        raise Failure("no request succeeded", exit_codes.UNAVAILABLE, "kvctl cluster status")
     failed = [check.text for check in checks if check.fails(figures)]
     if failed:
         raise Failure(f"check failed: {', '.join(failed)}", exit_codes.CHECK_FAILED)
 
 
 def _run(settings: Settings, load: Load, keep: bool) -> Measured:
-    from kvstore.cli.bench.load import prefix_of_keys, remove_keys, run
-
-    endpoints = settings.endpoint_list()
-    tls, token = settings.tls(endpoints), settings.token()
     length = f"{load.request_count} requests" if load.duration_s is None else f"{load.duration_s:g} s"
     first = f"writing {load.key_count} keys, then " if load.operation in ("get", "mixed") else ""
     load_of = f"{load.operation} over {load.connections} connections"
-    output.hint(f"{first}measuring {load_of} for {length}", is_quiet=settings.is_quiet)
+    settings.hint(f"{first}measuring {load_of} for {length}")
     try:
-        return run(endpoints, load, tls, token)
+        return run(load)
     finally:
         if not keep:
-            output.hint("removing the keys", is_quiet=settings.is_quiet)
+            settings.hint("removing the keys")
             try:
-                remove_keys(endpoints, load.key_count, tls, token)
+                remove_keys(load)
             except (KvError, KeyboardInterrupt) as error:
                 prefix = prefix_of_keys(load.key_count)
                 output.say(f"kvctl: keys are left behind: kvctl del --prefix {prefix} --yes")
@@ -189,7 +183,7 @@ def _figures(load: Load, measured: Measured) -> dict[str, Any]:
 
 def _print(settings: Settings, figures: dict[str, Any], measured: Measured) -> None:
     if settings.form() != "table":
-        output.show(settings.form(), figures)
+        settings.show(figures)
         return
     latencies, errors = figures["latency_ms"], figures["errors_by_kind"]
     shown_apart = ("latency_ms", "histogram_us", "errors_by_kind")

@@ -1,5 +1,5 @@
-"""Latencies as a histogram of bounded size and bounded error, after HdrHistogram's idea: buckets that are
-linear within each power of two."""
+"""A latency histogram with bounded size and error. As in HdrHistogram, the buckets are linear within each
+power of two."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _SUB_COUNT = 1 << _SUB_BITS
 
 
 class Histogram:
-    """Counts whole microseconds. Memory grows with the logarithm of the largest value only."""
+    """Counts integer microseconds. Memory grows only with the logarithm of the largest value."""
 
     __slots__ = ("_counts", "count", "largest", "total")
 
@@ -34,7 +34,7 @@ class Histogram:
         return self.total / self.count if self.count else 0.0
 
     def percentile(self, percent: float) -> int:
-        """Return a value that `percent` of all are at or below; 0 when there is none."""
+        """Returns a value that `percent` of the samples do not exceed; 0 if there are no samples."""
         wanted = self.count * percent / 100
         seen = 0
         for at in sorted(self._counts):

@@ -1,8 +1,8 @@
-"""The load behind `bench`: one connection is one protocol object with one request in flight.
+"""The load generator of `bench`. Each connection is an asyncio protocol with one request in flight.
 
-It stands on aiohttp's response parser without its client, which would cost several times the request: a
-load generator that is slower than the server measures itself. Requests carry no identity, and nothing is
-retried: an error is an error. Time is not the loop's own: uvloop's goes in steps of a millisecond.
+It bypasses `Client`, because a generator that is slower than the server measures only itself. Requests have
+no session and are never retried. Times come from `time.monotonic`, since uvloop's clock has a resolution of
+only one millisecond.
 """
 
 from __future__ import annotations
@@ -10,52 +10,69 @@ from __future__ import annotations
 import asyncio
 import random
 import ssl
-import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from time import monotonic
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
-import aiohttp
 import msgpack
 
 from kvstore.cli.bench.histogram import Histogram
-from kvstore.cli.bench.workload import Load, Measured
-from kvstore.cli.failures import Failure
 from kvstore.client import codec
-from kvstore.client.aio.client import AsyncClient
 from kvstore.client.blocking.client import Client
+from kvstore.client.http1 import Response
 from kvstore.client.routes import Routes, address_of
-from kvstore.errors import InvalidArgument
-from kvstore.http.parser import response_parser
 
 KEY_FORMAT = "bench/%09d"
 TIMER_STEP_S = 0.002
-"""uvloop's timers may come so much early."""
+"""uvloop's timers may fire this much too early."""
 PRELOAD_COUNT = 500
 RECONNECT_S = 0.1
 STRAGGLER_S = 1.0
-"""After the last request was sent, answers are waited for the timeout and this much longer."""
+"""How long to wait for outstanding responses beyond the request timeout."""
 REMOVAL_S = 30.0
 
 
-def run(
-    endpoints: list[str], load: Load, tls: ssl.SSLContext | None = None, token: str | None = None
-) -> Measured:
-    """Put the load on the cluster. Raises KvError if the keys cannot be written first."""
-    try:
-        addresses = [address_of(each) for each in endpoints]
-    except InvalidArgument as error:
-        raise Failure(str(error), 2) from error
+class Load(NamedTuple):
+    """The parameters of one run. Either `duration_s` or `request_count` is None."""
+
+    operation: str
+    connections: int
+    value_bytes: int
+    key_count: int
+    batch_count: int
+    duration_s: float | None
+    request_count: int | None
+    is_direct: bool
+    seed: int
+    timeout_s: float
+    endpoints: list[str]
+    tls: ssl.SSLContext | None
+    token: str | None
+
+    def client(self, timeout_s: float, **options: Any) -> Client:
+        """Returns an ordinary client, for the work before and after the measurement."""
+        return Client(*self.endpoints, timeout=timeout_s, tls=self.tls, token=self.token, **options)
+
+
+class Measured(NamedTuple):
+    latencies: Histogram
+    """In microseconds, of the successful requests."""
+    seconds: float
+    operations: int
+    errors: dict[str, int]
+
+
+def run(load: Load) -> Measured:
+    """Runs the load. Raises KvError if the keys cannot be written first."""
     if load.operation in ("get", "mixed"):
-        _preload(endpoints, load, tls, token)
+        _preload(load)
+    by_address = _keys_by_address(load) if load.is_direct else {}
     with asyncio.Runner(loop_factory=_loop_factory()) as runner:
-        return runner.run(_measure(endpoints, addresses, load, tls, token))
+        return runner.run(_measure(load, by_address))
 
 
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    if sys.platform == "win32":
-        return None
     try:
         import uvloop
     except ImportError:
@@ -63,9 +80,9 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
     return uvloop.new_event_loop
 
 
-def _preload(endpoints: list[str], load: Load, tls: ssl.SSLContext | None, token: str | None) -> None:
+def _preload(load: Load) -> None:
     value = random.Random(load.seed).randbytes(load.value_bytes)
-    with Client(*endpoints, timeout=max(10.0, load.timeout_s), tls=tls, token=token) as client:
+    with load.client(max(10.0, load.timeout_s)) as client:
         for first in range(0, load.key_count, PRELOAD_COUNT):
             with client.batch() as batch:
                 for number in range(first, min(first + PRELOAD_COUNT, load.key_count)):
@@ -73,44 +90,35 @@ def _preload(endpoints: list[str], load: Load, tls: ssl.SSLContext | None, token
 
 
 def prefix_of_keys(key_count: int) -> str:
-    """What the keys of a load begin with, and no others than those of loads up to ten times as large."""
+    """Returns the longest prefix shared by all keys of a load. It covers up to ten times as many keys."""
     return (KEY_FORMAT % 0)[: -len(str(key_count - 1))]
 
 
-def remove_keys(
-    endpoints: list[str], key_count: int, tls: ssl.SSLContext | None = None, token: str | None = None
-) -> None:
+def remove_keys(load: Load) -> None:
     """Raises KvError."""
-    with Client(*endpoints, timeout=REMOVAL_S, patient=False, tls=tls, token=token) as client:
-        client.delete_range(prefix_of_keys(key_count))
+    with load.client(REMOVAL_S, patient=False) as client:
+        client.delete_range(prefix_of_keys(load.key_count))
 
 
-async def _measure(
-    endpoints: list[str],
-    addresses: list[str],
-    load: Load,
-    tls: ssl.SSLContext | None,
-    token: str | None,
-) -> Measured:
-    by_address = await _keys_by_address(endpoints, load, tls, token) if load.is_direct else {}
-    targets = list(by_address) or addresses
+async def _measure(load: Load, by_address: dict[str, list[int]]) -> Measured:
+    targets = list(by_address) or [address_of(each) for each in load.endpoints]
     tally = _Tally(load)
     rng = random.Random(load.seed)
     connections = list[_Connection]()
     for number in range(load.connections):
         address = targets[number % len(targets)]
         numbers = by_address.get(address, range(load.key_count))
-        requests = _requests(address, load, random.Random(rng.random()), numbers, token)
-        connections.append(_Connection(address, requests, tally, tls))
+        requests = _requests(address, load, random.Random(rng.random()), numbers)
+        connections.append(_Connection(address, requests, tally, load.tls))
     try:
         await asyncio.gather(*(connection.open() for connection in connections))
-        tally.begin(monotonic())
+        tally.begun_at = monotonic()
         for connection in connections:
             connection.send_next()
         await _until_done(tally, load)
     finally:
         tally.stop(monotonic())
-        # What is still under way would write keys after they were removed.
+        # Wait for the requests in flight, which could otherwise write keys after the cleanup.
         with suppress(TimeoutError):
             async with asyncio.timeout(load.timeout_s + STRAGGLER_S):
                 await tally.all_answered.wait()
@@ -136,13 +144,11 @@ async def _until_done(tally: _Tally, load: Load) -> None:
     tally.stop(tally.last_at or monotonic())
 
 
-async def _keys_by_address(
-    endpoints: list[str], load: Load, tls: ssl.SSLContext | None, token: str | None
-) -> dict[str, list[int]]:
-    """Which keys each node leads, so that each connection asks its own node for its own keys."""
-    routes = Routes(endpoints)
-    async with AsyncClient(*endpoints, timeout=load.timeout_s, tls=tls, token=token) as client:
-        routes.learn(await client.fetch("GET", "/v1/routes"), 0.0)
+def _keys_by_address(load: Load) -> dict[str, list[int]]:
+    """Groups the key numbers by the address of their shard's leader, for --direct."""
+    routes = Routes(load.endpoints)
+    with load.client(load.timeout_s) as client:
+        routes.learn(client.fetch("GET", "/v1/routes"), 0.0)
     found: dict[str, list[int]] = {}
     for number in range(load.key_count):
         shard = routes.shard_of((KEY_FORMAT % number).encode())
@@ -152,14 +158,14 @@ async def _keys_by_address(
 
 
 def _requests(
-    address: str, load: Load, rng: random.Random, numbers: range | list[int], token: str | None = None
+    address: str, load: Load, rng: random.Random, numbers: Sequence[int]
 ) -> Iterator[tuple[bytes, int]]:
-    """Yield (request, number of operations in it) for ever."""
+    """Yields (request, number of operations in it) endlessly."""
     value = rng.randbytes(load.value_bytes)
     timeout = codec.milliseconds(load.timeout_s)
     tail = f" HTTP/1.1\r\nHost: {address}\r\nKV-Timeout: {timeout}\r\n"
-    if token is not None:
-        tail += f"Authorization: Bearer {token}\r\n"
+    if load.token is not None:
+        tail += f"Authorization: Bearer {load.token}\r\n"
     put_tail = f"{tail}Content-Length: {len(value)}\r\n\r\n".encode() + value
     get_tail = f"{tail}\r\n".encode()
     is_put = load.operation == "put"
@@ -182,7 +188,7 @@ def _requests(
 
 
 class _Tally:
-    """What all connections have done together."""
+    """The counters that all connections share."""
 
     def __init__(self, load: Load) -> None:
         self.latencies = Histogram()
@@ -193,12 +199,9 @@ class _Tally:
         self.ended_at: float | None = None
         self.last_at: float | None = None
         self.all_answered = asyncio.Event()
-        """Set when it has been stopped and nothing is under way any more."""
+        """Set once the run has stopped and no request is in flight."""
         self._left = load.request_count
         self._open = 0
-
-    def begin(self, now: float) -> None:
-        self.begun_at = now
 
     def stop(self, now: float) -> None:
         if self.ended_at is None:
@@ -211,7 +214,7 @@ class _Tally:
         return self._left == 0 and self._open == 0
 
     def take(self) -> bool:
-        """True if another request may be sent."""
+        """Counts one more request as in flight. Returns False if the run allows no more."""
         if self.ended_at is not None or self._left == 0:
             return False
         if self._left is not None:
@@ -236,11 +239,7 @@ class _Tally:
 
 class _Connection(asyncio.Protocol):
     def __init__(
-        self,
-        address: str,
-        requests: Iterator[tuple[bytes, int]],
-        tally: _Tally,
-        tls: ssl.SSLContext | None,
+        self, address: str, requests: Iterator[tuple[bytes, int]], tally: _Tally, tls: ssl.SSLContext | None
     ) -> None:
         self._tls = tls
         self._host, _, port = address.rpartition(":")
@@ -249,9 +248,7 @@ class _Connection(asyncio.Protocol):
         self._tally = tally
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
-        self._parser: Any = None
-        self._payload: aiohttp.StreamReader | None = None
-        self._status = 0
+        self._response = Response()
         self._sent_at: float | None = None
         self._operations = 0
         self._is_closed = False
@@ -279,15 +276,15 @@ class _Connection(asyncio.Protocol):
             await self.open()
             self.send_next()
 
-        # Held until done: the loop itself keeps only weak references to tasks.
+        # Keep a reference until the task is done: the loop holds only weak references to tasks.
         task = self._loop.create_task(again())
         self._openings.add(task)
         task.add_done_callback(self._openings.discard)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports are no subclass of asyncio's.
+        # uvloop's transports are not subclasses of asyncio's.
         self._transport = cast("asyncio.Transport", transport)
-        self._parser = response_parser(self._loop, transport)
+        self._response = Response()
 
     def send_next(self) -> None:
         if self._transport is None or self._sent_at is not None or not self._tally.take():
@@ -298,16 +295,14 @@ class _Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         try:
-            messages, _, _ = self._parser.feed_data(data)
-        except Exception as error:  # noqa: BLE001 - whatever it is, the server did not speak HTTP
-            self._end(type(error).__name__)
+            self._response.feed(data)
+        except ValueError:
+            self._end("malformed response")
             self.close()
             return
-        for message, payload in messages:
-            self._status, self._payload = message.code, payload
-        if self._payload is not None and self._payload.is_eof():
-            self._payload = None
-            self._end(None if self._status < 300 else f"HTTP {self._status}")
+        if self._response.is_complete:
+            status, self._response = self._response.status, Response()
+            self._end(None if status < 300 else f"HTTP {status}")
             self.send_next()
 
     def _end(self, error: str | None) -> None:

@@ -1,4 +1,4 @@
-"""cluster status, cluster upgrade, explain."""
+"""`kvctl cluster status`, `cluster upgrade` and `explain`."""
 
 from __future__ import annotations
 
@@ -9,35 +9,27 @@ from kvstore.cli.cluster.responses import as_object, moves_of, replicas_of, shar
 from kvstore.cli.command import Command, LazyGroup, pass_settings
 from kvstore.cli.global_settings import Settings
 
+_RECOVER = ("kvstore.cli.cluster.recover:recover", "Recover shards that have lost their majority for good.")
 
-@click.group(
-    cls=LazyGroup,
-    short_help="The cluster as a whole.",
-    table={
-        "recover": (
-            "kvstore.cli.cluster.recover:recover",
-            "Go on without nodes that are lost with a majority.",
-        )
-    },
-)
+
+@click.group(cls=LazyGroup, table={"recover": _RECOVER})
 def cluster() -> None:
-    """Look at the cluster as a whole, let it use a new release, and recover it."""
+    """Show the cluster's status, raise its feature level, or recover it."""
 
 
 @cluster.command("status")
 @pass_settings
 def status(settings: Settings) -> None:
-    """Print name, id, health, shards without a leader and replicas that move, as one node sees them.
+    """Show the cluster's name, id, health, leaderless shards and replica moves, as one node sees them.
 
     \b
     Examples:
       kvctl cluster status
       kvctl cluster status -o json | jq .health
     """
-    with settings.client() as client:
-        found = as_object(client.fetch("GET", "/v1/cluster"), "/v1/cluster")
+    found = as_object(settings.fetch("GET", "/v1/cluster"), "/v1/cluster")
     if settings.form() != "table":
-        output.show(settings.form(), found)
+        settings.show(found)
         return
     shown = dict(found)
     if "troubles" in found:
@@ -53,25 +45,24 @@ def status(settings: Settings) -> None:
 @cluster.command("upgrade")
 @pass_settings
 def upgrade(settings: Settings) -> None:
-    """Let the cluster use what a new release can do, once all nodes run it. No node can go back to an earlier
-    release after that. Where a node is too old or does not answer, name it and exit with 7.
+    """Enable the features of a new release, once all nodes run it. After that, no node can be downgraded. If
+    a node is too old or does not answer, it is named and the exit code is 7.
 
     \b
     Examples:
       kvctl cluster status
       kvctl cluster upgrade
     """
-    with settings.client() as client:
-        found = as_object(client.fetch("POST", "/v1/cluster/upgrade", {}), "/v1/cluster/upgrade")
-    output.show(settings.form(), found)
+    found = as_object(settings.fetch("POST", "/v1/cluster/upgrade", {}), "/v1/cluster/upgrade")
+    settings.show(found)
 
 
-@click.command(cls=Command, short_help="Where a key lives.")
+@click.command(cls=Command)
 @click.argument("key")
 @pass_settings
 def explain(settings: Settings, key: str) -> None:
-    """Say where KEY lives: its token, shard, leader and replicas. The key need not exist. Keys with the
-    same {tag} in braces live together.
+    """Show where KEY is stored: its hash token, shard, leader and replicas. The key need not exist. Keys with
+    the same {tag} in braces are stored in the same shard.
 
     \b
     Examples:
@@ -82,4 +73,4 @@ def explain(settings: Settings, key: str) -> None:
         found = as_object(client.explain(key.encode("utf-8", "surrogateescape")), "explain")
     if settings.form() == "table" and "replicas" in found:
         found = {**found, "replicas": replicas_of(found)}
-    output.show(settings.form(), found)
+    settings.show(found)

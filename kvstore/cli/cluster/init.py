@@ -1,4 +1,4 @@
-"""init: a cluster.yaml that explains itself."""
+"""`kvctl init`: writes a commented cluster.yaml."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from kvstore.cli import exit_codes
 from kvstore.cli.command import Command, pass_settings
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
-from kvstore.cli.output import hint
 
 CLIENT_PORT = 7401
 PEER_PORT = 7501
@@ -28,7 +27,7 @@ _TLS = """
 #   allow_plain: false"""
 
 
-@click.command(cls=Command, short_help="Write a commented cluster.yaml.")
+@click.command(cls=Command)
 @click.argument("file", default="cluster.yaml")
 @click.option("--name", default="demo", show_default=True, help="The cluster's name.")
 @click.option("--nodes", "node_count", type=click.IntRange(1, 99), default=3, show_default=True)
@@ -47,7 +46,7 @@ def init(
     host: str,
     force: bool,
 ) -> None:
-    """Write FILE, a cluster.yaml with every setting, its default and its reason. "-" writes to stdout.
+    """Write FILE, a cluster.yaml with every setting, its default and an explanation. "-" writes to stdout.
 
     \b
     Examples:
@@ -70,11 +69,11 @@ def init(
         ) from None
     except OSError as error:
         raise Failure(f"{file}: {error.strerror}") from error
-    hint(f"wrote {file}; start a node: kvstored --config {file} --node n1", is_quiet=settings.is_quiet)
+    settings.hint(f"wrote {file}; start a node: kvstored --config {file} --node n1")
 
 
 def render(*, name: str, host: str, node_count: int, shards: int, replication: int) -> str:
-    """Return the text of a cluster.yaml whose nodes are n1, n2, … on ports counted from 7401 and 7501."""
+    """Returns a cluster.yaml with the nodes n1, n2, … on consecutive ports from 7401 and 7501."""
     nodes = [
         {"id": f"n{number + 1}", "client": f"{host}:{CLIENT_PORT + number}",
          "peer": f"{host}:{PEER_PORT + number}", "host": f"h{number + 1}", "zone": "abc"[number % 3]}
@@ -84,7 +83,7 @@ def render(*, name: str, host: str, node_count: int, shards: int, replication: i
 
 
 def cluster_yaml(name: str, nodes: list[dict[str, str]], shards: int, replication: int) -> str:
-    """Return the part of a cluster.yaml that has no defaults."""
+    """Returns the required part of a cluster.yaml: the settings that have no default."""
     lines = [
         _line(f"cluster: {_scalar(name)}", "name; part of the cluster's identity"),
         _line(f"replication: {replication}", "replicas per shard, odd; survives the loss of fewer than half"),
@@ -123,7 +122,7 @@ def _optional() -> Iterator[str]:
 
 
 def _scalar(value: Any) -> str:
-    """Return YAML for a number or text; quoted unless it is plainly a word."""
+    """Formats a value as YAML. Text is quoted unless it is a plain word."""
     if isinstance(value, bool):
         return "true" if value else "false"
     text = str(value)
@@ -137,7 +136,7 @@ _YAML_WORDS = {"null", "true", "false", "yes", "no", "on", "off", "y", "n"}
 
 
 def _check(text: str, file: str) -> None:
-    """What we write must be what a node accepts: mistakes in the options are found here."""
+    """Parses the generated file as a node would, which also validates the command's options."""
     from kvstore.config import ConfigError, parse_config
 
     try:

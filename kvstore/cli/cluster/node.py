@@ -1,4 +1,4 @@
-"""node ls, add, drain, rm."""
+"""`kvctl node ls`, `add`, `drain` and `rm`."""
 
 from __future__ import annotations
 
@@ -16,31 +16,29 @@ from kvstore.cli.security.access import new_token
 
 POLL_S = 0.5
 REQUEST_S = 15.0
-"""Of --timeout: a node that has only just died is given up after the elections."""
+"""Default of --timeout: long enough for the elections that follow the death of the node being removed."""
 
 _COLUMNS = (
     "id", "client", "peer", "host", "zone", "weight", "up", "state", "replicas", "leaders", "troubles"
 )  # fmt: skip
 
 
-@click.group(cls=LazyGroup, short_help="The nodes.")
+@click.group(cls=LazyGroup)
 def node() -> None:
-    """Look at the nodes, add some, and take some away."""
+    """List, add, drain and remove nodes."""
 
 
 @node.command("ls")
 @pass_settings
 def ls(settings: Settings) -> None:
-    """List the nodes with their addresses, hosts and zones, whether they answer, how many replicas they hold
-    and shards they lead, and the checks of their health that fail or warn.
-    Cluster status tells more of these.
+    """List the nodes with their addresses, hosts and zones, whether they are up, how many replicas they hold
+    and shards they lead, and their failing health checks. `kvctl cluster status` has details of those checks.
 
     \b
     Example:
       kvctl node ls
     """
-    with settings.client() as client:
-        found = rows_of(client.fetch("GET", "/v1/nodes"), "nodes", "/v1/nodes")
+    found = rows_of(settings.fetch("GET", "/v1/nodes"), "nodes", "/v1/nodes")
     if settings.form() == "table":
         found = [
             {**each, "troubles": [trouble.get("name") for trouble in troubles_of(each)]} for each in found
@@ -52,9 +50,9 @@ def ls(settings: Settings) -> None:
 @click.argument("node_id", metavar="NODE")
 @pass_settings
 def add(settings: Settings, node_id: str) -> None:
-    """Reserve the id NODE and print the command that starts the node, for the new machine. It gets its share
-    of the data by itself. Where requests need a name, the command has a token that lets this one node join,
-    once. Elsewhere it works without this step too.
+    """Reserve the id NODE and print the command that starts the node on the new machine. The node receives
+    its share of the data automatically. If authentication is on, the command includes a single-use join token
+    for this node. Otherwise a node can also join without this step.
 
     \b
     Examples:
@@ -63,25 +61,24 @@ def add(settings: Settings, node_id: str) -> None:
     """
     token, _ = new_token(tokens.JOIN)
     expected = {"id": node_id, "token_sha256": tokens.hash_of(token)}
-    with settings.client() as client:
-        added = as_object(client.fetch("POST", "/v1/nodes", expected), "/v1/nodes")
+    added = as_object(settings.fetch("POST", "/v1/nodes", expected), "/v1/nodes")
     if added.pop("needs_token", False):
         added["join"] += f" --token {token}"
     if settings.form() in ("table", "raw"):
         click.echo(output.cell(added.get("join")))
-        output.hint(f"run this on the machine of {node_id}", is_quiet=settings.is_quiet)
+        settings.hint(f"run this on the machine of {node_id}")
     else:
-        output.show(settings.form(), {name: value for name, value in added.items() if value is not None})
+        settings.show({name: value for name, value in added.items() if value is not None})
 
 
 @node.command("drain")
 @click.argument("node_id", metavar="NODE")
-@click.option("--undo", is_flag=True, help="Take it back: NODE stays and gets its share again.")
-@click.option("--no-wait", is_flag=True, help="Do not wait until it is empty.")
+@click.option("--undo", is_flag=True, help="Cancel the drain: NODE receives replicas again.")
+@click.option("--no-wait", is_flag=True, help="Do not wait until NODE is empty.")
 @pass_settings
 def drain(settings: Settings, node_id: str, undo: bool, no_wait: bool) -> None:
-    """Move all replicas and leaders off NODE. It stays in the cluster and answers requests, but gets nothing
-    new. This goes on by itself, also when the command is interrupted.
+    """Move all replicas and leaders off NODE. The node stays in the cluster and serves requests, but receives
+    no new replicas. The drain continues even if this command is interrupted.
 
     \b
     Examples:
@@ -89,54 +86,54 @@ def drain(settings: Settings, node_id: str, undo: bool, no_wait: bool) -> None:
       kvctl node drain --undo n3
     """
     if undo:
-        with settings.client() as client:
-            client.fetch("POST", f"{_path(node_id)}/drain?undo=1")
-        output.hint(f"{node_id} stays", is_quiet=settings.is_quiet)
+        settings.fetch("POST", f"{_path(node_id)}/drain?undo=1")
+        settings.hint(f"{node_id} is no longer draining")
         return
-    _send_away(settings, "POST", f"{_path(node_id)}/drain", node_id, no_wait=no_wait)
+    _drain_or_remove(settings, "POST", f"{_path(node_id)}/drain", node_id, no_wait=no_wait)
 
 
 @node.command("rm")
 @click.argument("node_id", metavar="NODE")
-@click.option("--dead", is_flag=True, help="It is gone for good: replace what it held.")
-@click.option("--no-wait", is_flag=True, help="Do not wait until it is removed.")
+@click.option("--dead", is_flag=True, help="NODE is lost for good: replace its replicas.")
+@click.option("--no-wait", is_flag=True, help="Do not wait until NODE is removed.")
 @pass_settings
 def rm(settings: Settings, node_id: str, dead: bool, no_wait: bool) -> None:
-    """Empty NODE, then remove it from the cluster: its process stops by itself. Its id never comes back.
+    """Drain NODE, then remove it from the cluster. Its process exits, and its id cannot be used again.
 
-    Refused while the others are too few to take its replicas, or if a shard would lose its majority. This
-    goes on by itself, also when the command is interrupted.
+    Refused if too few nodes would remain for its replicas, or if a shard would lose its majority. The removal
+    continues even if this command is interrupted.
 
     \b
     Examples:
       kvctl node rm n3
       kvctl node rm --dead n3
     """
-    _send_away(settings, "DELETE", _path(node_id) + ("?dead=1" if dead else ""), node_id, no_wait=no_wait)
+    _drain_or_remove(
+        settings, "DELETE", _path(node_id) + ("?dead=1" if dead else ""), node_id, no_wait=no_wait
+    )
 
 
 def _path(node_id: str) -> str:
     return f"/v1/nodes/{quote(node_id, safe='')}"
 
 
-def _send_away(settings: Settings, method: str, path: str, node_id: str, *, no_wait: bool) -> None:
+def _drain_or_remove(settings: Settings, method: str, path: str, node_id: str, *, no_wait: bool) -> None:
     is_drained = path.endswith("/drain")
     with settings.client() as client:
         left = as_object(client.fetch(method, path, timeout=settings.timeout(REQUEST_S)), path).get("moves")
-        told = None
+        reported = None
         while not no_wait:
             rows = rows_of(client.fetch("GET", "/v1/nodes"), "nodes", "/v1/nodes")
             row = next((each for each in rows if each.get("id") == node_id), None)
             left = 0 if row is None else row.get("replicas")
             if row is None or (is_drained and not left):
                 break
-            if left != told:
-                output.hint(f"{node_id}: {left} replicas left", is_quiet=settings.is_quiet)
-                told = left
+            if left != reported:
+                settings.hint(f"{node_id}: {left} replicas left")
+                reported = left
             time.sleep(POLL_S)
-    if settings.output is not None:
-        output.show(settings.form(), {"node": node_id, "moves": left})
-    done = f"{left} replicas of {node_id} are still to go" if left else f"{node_id} is empty"
+    settings.show_on_request({"node": node_id, "moves": left})
+    done = f"{left} replicas of {node_id} have yet to move" if left else f"{node_id} is empty"
     if not no_wait and not is_drained:
         done = f"{node_id} is removed"
-    output.hint(done, is_quiet=settings.is_quiet)
+    settings.hint(done)

@@ -1,10 +1,7 @@
-"""quarantine lift, quarantine lost: decide about the replicas of a stopped node, offline."""
+"""`kvctl quarantine lift` and `lost`: offline repair of a stopped node's data directory."""
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -12,89 +9,84 @@ import click
 
 from kvstore.cli import exit_codes, output
 from kvstore.cli.cluster.responses import shard_name
-from kvstore.cli.command import Command, LazyGroup, pass_settings
+from kvstore.cli.command import LazyGroup, pass_settings
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
-from kvstore.errors import DiskFull, Fatal
-from kvstore.files import explained
+from kvstore.cli.stopped_node import open_data_directory
 
 if TYPE_CHECKING:
     from kvstore.node.repair.verdicts import Finding
     from kvstore.store import Engines
 
 _DIRECTORY = click.argument("directory", metavar="DIR", type=click.Path(exists=True, file_okay=False))
-_YES = click.option("--yes", "is_sure", is_flag=True, help="Do it; else only say what would be done.")
+_YES = click.option("--yes", "is_sure", is_flag=True, help="Apply the change; without it, only show it.")
 
 
-@click.group(cls=LazyGroup, short_help="Decide about a stopped node's replicas, offline.")
+@click.group(cls=LazyGroup)
 def quarantine() -> None:
-    """Decide about quarantined or lost replicas of a stopped node, offline. With a majority of a shard alive,
-    `kvctl shard rebuild` is the simpler way."""
+    """Handle quarantined or lost replicas of a stopped node, offline. If a majority of the shard's replicas
+    is up, `kvctl shard rebuild` is simpler."""
 
 
-@quarantine.command("lift", cls=Command)
+@quarantine.command("lift")
 @_DIRECTORY
 @_YES
 @pass_settings
 def lift(settings: Settings, directory: str, is_sure: bool) -> None:
-    """Take back a quarantine that was a mistake: wrong permissions, say, and no damage. DIR is the data
-    directory of a node that is stopped; no other node is asked.
+    """Lift a quarantine that was not caused by damage but, for example, by wrong file permissions. DIR is the
+    data directory of a stopped node; no other node is contacted.
 
-    Every quarantined replica is read whole, its log and its tablet. It may come back if all that it ever
-    acknowledged is there, it was not taken out for damage, and nothing has taken its place. Exits 7 if some
-    may not.
+    The log and tablet of every quarantined replica are read in full. The quarantine is lifted if the replica
+    has everything it ever acknowledged, was not quarantined for damage, and has not been replaced. Exits 7 if
+    a replica must stay in quarantine.
 
     \b
     Examples:
       kvctl quarantine lift /var/lib/kvstore/n1
       kvctl quarantine lift /var/lib/kvstore/n1 --yes
     """
-    from kvstore.files import OsFiles
     from kvstore.node.repair import verdicts
 
-    files = OsFiles()
-    with held_by_its_owner(directory), verdicts.stopped_node(files, directory) as held:
+    with open_data_directory(directory) as (files, held):
         findings = verdicts.judge(files, _engines(files, directory), held)
-        whole = [finding for finding in findings if finding.objection is None]
-        if is_sure and whole:
-            verdicts.lift(files, held, whole)
+        intact = [finding for finding in findings if finding.objection is None]
+        if is_sure and intact:
+            verdicts.lift(files, held, intact)
     output.show_rows(
         settings.form(),
         "replicas",
         [_row(finding, is_lifted=is_sure) for finding in findings],
         ("shard", "replica", "log", "tablet", "state", "why"),
     )
-    if len(whole) < len(findings):
+    if len(intact) < len(findings):
         raise Failure(
-            f"{len(findings) - len(whole)} of {len(findings)} replicas must stay in quarantine",
+            f"{len(findings) - len(intact)} of {len(findings)} replicas must stay in quarantine",
             exit_codes.CHECK_FAILED,
-            "with a majority of its shard alive, a replica is made anew: kvctl shard rebuild SHARD NODE",
+            "if a majority of the shard is up, rebuild the replica: kvctl shard rebuild SHARD NODE",
         )
     if not findings:
-        output.hint("no replica is in quarantine", is_quiet=settings.is_quiet)
+        settings.hint("no replica is in quarantine")
     elif not is_sure:
-        output.hint("nothing is changed yet: add --yes", is_quiet=settings.is_quiet)
+        settings.hint("nothing is changed yet: add --yes")
 
 
-@quarantine.command("lost", cls=Command)
+@quarantine.command("lost")
 @_DIRECTORY
 @_YES
 @pass_settings
 def lost(settings: Settings, directory: str, is_sure: bool) -> None:
-    """Say that the log or the tablets that DIR lacks are gone for good. A node does not start without them,
-    since their disk may only not be mounted. After this it starts, with the replicas concerned in quarantine,
-    and `kvctl shard rebuild` makes them anew from the others.
+    """Declare that the log or tablets missing from DIR are lost for good. A node refuses to start without
+    them, because their disk may just be unmounted. After this command the node starts with the affected
+    replicas in quarantine, and `kvctl shard rebuild` replaces them.
 
     \b
     Examples:
       kvctl quarantine lost /var/lib/kvstore/n1
       kvctl quarantine lost /var/lib/kvstore/n1 --yes
     """
-    from kvstore.files import OsFiles
     from kvstore.node.repair import verdicts
 
-    files = OsFiles()
-    with held_by_its_owner(directory), verdicts.stopped_node(files, directory) as held:
+    with open_data_directory(directory) as (files, held):
         found = verdicts.missing(files, _engines(files, directory), held)
         if is_sure and found:
             verdicts.give_up(files, held, found)
@@ -102,25 +94,25 @@ def lost(settings: Settings, directory: str, is_sure: bool) -> None:
     rows = [{"shard": shard_name(shard), "state": state, "why": why} for (shard, _), why in found.items()]
     output.show_rows(settings.form(), "replicas", rows, ("shard", "state", "why"))
     if not found:
-        output.hint("nothing is missing", is_quiet=settings.is_quiet)
+        settings.hint("nothing is missing")
     elif not is_sure:
-        output.hint("nothing is changed yet: add --yes", is_quiet=settings.is_quiet)
+        settings.hint("nothing is changed yet: add --yes")
 
 
 def _row(finding: Finding, *, is_lifted: bool) -> dict[str, Any]:
-    is_whole = finding.objection is None
+    is_intact = finding.objection is None
     return {
         "shard": shard_name(finding.key[0]),
         "replica": finding.replica,
         "log": f"{finding.first}..{finding.last}",
         "tablet": finding.applied,
-        "state": ("lifted" if is_lifted else "whole") if is_whole else "stays",
+        "state": ("lifted" if is_lifted else "whole") if is_intact else "stays",
         "why": finding.objection or finding.reason,
     }
 
 
 def _engines(files: Any, directory: str) -> Engines:
-    """What the node keeps its tablets in, as they show."""
+    """Returns the storage engine of the node, detected from its tablets' files."""
     from kvstore.store import MemoryEngines, RocksEngines
     from kvstore.store.engine.interface import kinds_of
 
@@ -128,26 +120,3 @@ def _engines(files: Any, directory: str) -> Engines:
         "memory" in kinds_of(files, str(tablet)) for tablet in Path(directory, "tablets").glob("*")
     )
     return MemoryEngines(files) if is_memory else RocksEngines(files)
-
-
-@contextmanager
-def held_by_its_owner(directory: str) -> Iterator[None]:
-    """What root makes there belongs to whom the directory belongs to: the node could not read it else. Errors
-    of the disk and of the data end the command with one line."""
-    try:
-        of_root = {each.lstat().st_ino for each in _owned_by_root(directory)}
-        yield
-        owner = os.stat(Path(directory, "identity"))
-        for each in _owned_by_root(directory) if owner.st_uid else ():
-            if each.lstat().st_ino not in of_root:
-                os.chown(each, owner.st_uid, owner.st_gid, follow_symlinks=False)
-    except OSError as error:
-        raise Failure(explained(error)) from error
-    except (Fatal, DiskFull) as error:
-        raise Failure(str(error)) from error
-
-
-def _owned_by_root(directory: str) -> list[Path]:
-    if os.geteuid() != 0:
-        return []
-    return [each for each in Path(directory).rglob("*") if each.lstat().st_uid == 0]

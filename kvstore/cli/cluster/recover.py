@@ -1,4 +1,4 @@
-"""cluster recover: shards go on whose majority is lost for good."""
+"""`kvctl cluster recover`: restarts shards that have lost the majority of their replicas for good."""
 
 from __future__ import annotations
 
@@ -19,26 +19,26 @@ from kvstore.errors import OutcomeUnknown
 
 PATH = "/v1/cluster/recover"
 TAKE_S = 300.0
-"""Of --timeout. Copies are made of hard links; what takes time is what a copy had not applied yet."""
-_RESTORE = "bring one of the dead nodes back, or fill a new cluster: kvctl backup restore DIR"
+"""Default of --timeout. Copying a replica is fast (hard links), but applying the rest of its log is not."""
+_RESTORE = "bring one of the dead nodes back, or restore into a new cluster: kvctl backup restore DIR"
 _SHARD_COLUMNS = ("shard", "goes_on_from", "keys", "complete_until", "put_aside")
 _TORN_COLUMNS = ("transaction", "done_in", "lost_in", "keys", "certain")
 
 
-@click.command(cls=Command, short_help="Go on without nodes that are lost with a majority.")
+@click.command(cls=Command)
 @click.option("--dead", required=True, multiple=True, metavar="NODE,…",
-              help="Nodes that never come back; may be repeated.")  # fmt: skip
-@click.option("--yes", "is_sure", is_flag=True, help="Do it; else only say what would be done.")
+              help="Nodes that are lost for good; may be repeated.")  # fmt: skip
+@click.option("--yes", "is_sure", is_flag=True, help="Recover; without it, only show the plan.")
 @pass_settings
 def recover(settings: Settings, dead: tuple[str, ...], is_sure: bool) -> None:
-    """Have shards serve again that have lost the majority of their replicas for good. Each goes on from its
-    best copy on the nodes that are left. What only the dead nodes had is lost: writes that were acknowledged
-    after the time that the plan names, if there were any.
+    """Recover shards that have lost the majority of their replicas for good. Each shard continues from its
+    most complete copy on the remaining nodes. Data that only the dead nodes had is lost: any writes
+    acknowledged after the time that the plan shows.
 
-    Switch the machines of the dead nodes off first. They are removed for ever, and told so if they come back.
+    Switch off the dead nodes' machines first. These nodes are removed permanently and cannot rejoin.
 
-    No shard serves before transactions over several of them are settled. Those of which one part is lost are
-    listed: look at their keys. If the command is interrupted, the same one goes on.
+    The shards serve again only after cross-shard transactions are settled. Transactions that lost a part are
+    listed: check their keys. If the command is interrupted, run it again to resume.
 
     \b
     Examples:
@@ -60,7 +60,7 @@ def recover(settings: Settings, dead: tuple[str, ...], is_sure: bool) -> None:
             torn = rows_of(_step(driver, "settle"), "torn", PATH)
             _step(driver, "open")
     if not is_table:
-        output.show(settings.form(), {**plan, "torn": torn})
+        settings.show({**plan, "torn": torn})
     elif torn:
         output.show_rows("table", "torn", map(_torn_row, torn), _TORN_COLUMNS)
     if gone:
@@ -74,18 +74,18 @@ def recover(settings: Settings, dead: tuple[str, ...], is_sure: bool) -> None:
         output.say(f"nothing is changed yet: switch off {names} for good, then add --yes")
     else:
         if torn:
-            output.say(f"{len(torn)} transactions have lost a part: see to their keys")
-        output.hint("all shards serve; add nodes, and they get their replicas", is_quiet=settings.is_quiet)
+            output.say(f"{len(torn)} transactions have lost a part: check their keys")
+        settings.hint("all shards are serving; add nodes to restore replication")
 
 
 def _step(driver: Driver, step: str, **fields: Any) -> dict[str, Any]:
-    # No store writes so often that it has come so far by its revisions.
+    # Recovered shards jump to this revision. At 2**20 per second since 1970, it exceeds any lost revision.
     body = {"step": step, "revision": int(datetime.now(UTC).timestamp()) << 20, **fields}
     try:
         return as_object(driver.call(api_calls.fetch("POST", PATH, body), None), PATH)
     except OutcomeUnknown as error:
         failure = of_error(error)
-        raise Failure(error.detail, failure.exit_code, "run the same command again: it goes on") from error
+        raise Failure(error.detail, failure.exit_code, "run the same command again to resume") from error
 
 
 def _show_plan(plan: dict[str, Any]) -> None:
@@ -105,18 +105,12 @@ def _show_plan(plan: dict[str, Any]) -> None:
         click.echo(f"shard {shard} waits for its transactions to be settled")
 
 
-def _torn_row(each: dict[str, Any]) -> dict[str, Any]:
-    return {
-        "transaction": each["txn"],
-        "done_in": each["done"],
-        "lost_in": each["lost"],
-        "keys": each["keys"],
-        "certain": each["certain"],
-    }
+def _torn_row(torn: dict[str, Any]) -> dict[str, Any]:
+    return torn | {"transaction": torn["txn"], "done_in": torn["done"], "lost_in": torn["lost"]}
 
 
 def _time_before(seconds: float | None) -> str:
-    """None: its node has been restarted since."""
+    """Formats the local time `seconds` ago. `seconds` is None if the replica's node has restarted since."""
     if seconds is None:
         return "unknown"
     return (datetime.now(UTC) - timedelta(seconds=seconds)).astimezone().strftime("%H:%M:%S")

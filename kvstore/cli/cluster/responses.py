@@ -1,4 +1,4 @@
-"""What nodes answer, as far as kvctl rests on its shape."""
+"""Checks the shape of the admin API's responses, and formats parts of them for tables."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def as_object(found: Any, what: str) -> dict[str, Any]:
 
 
 def shard_name(shard: int) -> int | str:
-    """As kvctl takes it."""
+    """Returns a shard's id as kvctl's arguments spell it: a number, or "meta"."""
     return "meta" if shard == META_SHARD else int(shard)
 
 
@@ -28,29 +28,26 @@ def rows_of(found: Any, name: str, what: str) -> list[dict[str, Any]]:
 
 
 def troubles_of(fields: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    """Older nodes tell none."""
+    """Returns the failing health checks of a node or cluster. Older releases do not send the field."""
     return [each for each in fields.get("troubles") or [] if isinstance(each, Mapping)]
 
 
 def replicas_of(fields: Mapping[str, Any]) -> str:
-    """Nodes with a replica, in short: the leader's with a star, others with what is special about them."""
+    """Formats a shard's replicas like "n1*,n2,n3(learner)". The star marks the leader."""
     marked = []
     for replica in fields.get("replicas") or []:
         name = str(replica.get("node", "?")) if isinstance(replica, Mapping) else str(replica)
         role = replica.get("role") if isinstance(replica, Mapping) else None
-        mark = (
-            "*"
-            if name == fields.get("leader")
-            else f"({role})"
-            if role not in (None, "voter", "follower")
-            else ""
-        )
-        marked.append(name + mark)
+        if name == fields.get("leader"):
+            name += "*"
+        elif role not in (None, "voter", "follower"):
+            name += f"({role})"
+        marked.append(name)
     return ",".join(marked)
 
 
 def moves_of(fields: Mapping[str, Any]) -> str:
-    """A shard's replicas that are on their way, in short. Older nodes tell none."""
+    """Formats the replica moves under way in a shard. Older releases do not send the field."""
     return ", ".join(move_text(each) for each in fields.get("moves") or [] if isinstance(each, Mapping))
 
 

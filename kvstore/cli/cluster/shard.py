@@ -1,10 +1,10 @@
-"""shard ls, shard move, shard transfer, shard rebuild."""
+"""`kvctl shard ls`, `move`, `transfer` and `rebuild`."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 import click
@@ -15,24 +15,28 @@ from kvstore.cli.command import LazyGroup, pass_settings
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 
+if TYPE_CHECKING:
+    from kvstore.client import Client
+
 TRANSFER_POLL_S = 0.05
-REBUILD_POLL_S = MOVE_POLL_S = 0.25
-LOOK_S_MIN = 1.0
+POLL_S = 0.25
+POLL_TIMEOUT_S_MIN = 1.0
+"""Even the last poll gets this long, so that the error reports the shard's state and not a failed request."""
 
 _SHARD_COLUMNS = ("id", "start", "end", "leader", "term", "replicas", "applied", "keys", "moves")
 
 
-@click.group(cls=LazyGroup, short_help="The shards and their leaders.")
+@click.group(cls=LazyGroup)
 def shard() -> None:
-    """Look at the shards; move their replicas and leaders; rebuild lost replicas."""
+    """List shards, move their replicas and leaders, and rebuild lost replicas."""
 
 
 @shard.command("ls")
 @click.option("--leader", metavar="NODE", help="Only shards that NODE leads.")
 @pass_settings
 def shard_ls(settings: Settings, leader: str | None) -> None:
-    """List the shards: token range, leader, term, replicas (the leader's with a star), applied index,
-    number of keys, and the replicas that are on their way to other nodes.
+    """List the shards: hash token range, leader, term, replicas (a star marks the leader), applied index,
+    number of keys, and replica moves under way.
 
     \b
     Examples:
@@ -52,16 +56,16 @@ def shard_ls(settings: Settings, leader: str | None) -> None:
 
 @shard.command("move")
 @click.argument("shard_id", metavar="SHARD")
-@click.option("--from", "source", required=True, metavar="NODE", help="The node that the replica leaves.")
-@click.option("--to", "target", required=True, metavar="NODE", help="The node that it goes to.")
+@click.option("--from", "source", required=True, metavar="NODE", help="Node that has the replica now.")
+@click.option("--to", "target", required=True, metavar="NODE", help="Node to move the replica to.")
 @click.option("--no-wait", is_flag=True, help="Do not wait until the new replica votes.")
 @pass_settings
 def move(settings: Settings, shard_id: str, source: str, target: str, no_wait: bool) -> None:
-    """Move a replica of SHARD (a number, or meta) from one node to another while the cluster serves: the new
-    one gets a copy, keeps pace, and votes in place of the old one, which is removed after that.
+    """Move a replica of SHARD (a number, or meta) to another node without downtime. The new replica receives
+    a copy, catches up, and replaces the old one as a voter. The old one is then removed.
 
-    Once accepted it goes on by itself, whatever crashes. The way back is the same command with the nodes
-    swapped.
+    Once accepted, the move continues even if this command or a node crashes. To undo it, run the same command
+    with the nodes swapped.
 
     \b
     Examples:
@@ -73,22 +77,13 @@ def move(settings: Settings, shard_id: str, source: str, target: str, no_wait: b
     with settings.client() as client:
         started = as_object(client.fetch("POST", f"{path}/move", {"from": source, "to": target}), "move")
         is_done = bool(started.get("done"))
-        while not no_wait and not is_done:
-            left_s = deadline - time.monotonic()
-            if left_s <= 0:
-                raise Failure(
-                    f"shard {shard_id} is still on its way to {target} after {settings.timeout():g} s",
-                    exit_codes.UNAVAILABLE,
-                    "it goes on by itself: kvctl shard ls",
-                )
-            look_s = max(left_s, LOOK_S_MIN)
-            is_done = _has_moved(as_object(client.fetch("GET", path, timeout=look_s), path), source, target)
+        if not no_wait and not is_done:
+            is_done = any(_has_moved(state, source, target) for state in _poll(client, path, deadline))
             if not is_done:
-                time.sleep(min(MOVE_POLL_S, left_s))
-    if settings.output is not None:
-        output.show(settings.form(), {**started, "done": is_done})
-    done = f"shard {shard_id}: {source} has handed its replica to {target}" if is_done else "requested"
-    output.hint(done, is_quiet=settings.is_quiet)
+                raise _timed_out(settings, f"shard {shard_id} is still moving to {target}")
+    settings.show_on_request({**started, "done": is_done})
+    done = f"shard {shard_id}: the replica has moved from {source} to {target}" if is_done else "requested"
+    settings.hint(done)
 
 
 def _has_moved(fields: Mapping[str, Any], source: str, target: str) -> bool:
@@ -97,8 +92,6 @@ def _has_moved(fields: Mapping[str, Any], source: str, target: str) -> bool:
 
 
 class ShardId(click.ParamType):  # type: ignore[type-arg]  # generic from click 8.4 on
-    """A number, or the word meta."""
-
     name = "shard"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int | str:
@@ -107,11 +100,11 @@ class ShardId(click.ParamType):  # type: ignore[type-arg]  # generic from click 
 
 @shard.command("transfer")
 @click.argument("shard_id", metavar="SHARD", type=ShardId())
-@click.option("--to", required=True, metavar="NODE", help="The node that shall lead.")
-@click.option("--no-wait", is_flag=True, help="Do not wait until it leads.")
+@click.option("--to", required=True, metavar="NODE", help="The new leader.")
+@click.option("--no-wait", is_flag=True, help="Do not wait until NODE leads.")
 @pass_settings
 def transfer(settings: Settings, shard_id: int | str, to: str, no_wait: bool) -> None:
-    """Hand the leadership of SHARD (a number, or meta) to another of its replicas, without losing a write.
+    """Transfer the leadership of SHARD (a number, or meta) to another replica, without losing a write.
 
     \b
     Example:
@@ -122,22 +115,15 @@ def transfer(settings: Settings, shard_id: int | str, to: str, no_wait: bool) ->
     with settings.client() as client:
         client.fetch("POST", f"{path}/transfer", {"to": to})
         leader = None
-        while not no_wait and leader != to:
-            left_s = deadline - time.monotonic()
-            if left_s <= 0:
-                raise Failure(
-                    f"shard {shard_id} is still led by {leader or 'nobody'} after {settings.timeout():g} s",
-                    exit_codes.UNAVAILABLE,
-                    "see whether the target keeps up: kvctl shard ls",
-                )
-            # The last look must not fail for want of time: its answer is what the deadline is told by.
-            look_s = max(left_s, LOOK_S_MIN)
-            leader = as_object(client.fetch("GET", path, timeout=look_s), path).get("leader")
-            if leader != to:
-                time.sleep(TRANSFER_POLL_S)
-    if settings.output is not None:
-        output.show(settings.form(), {"shard": shard_id, "leader": leader, "requested": to})
-    output.hint(f"shard {shard_id}: {to} leads" if leader else "requested", is_quiet=settings.is_quiet)
+        if not no_wait:
+            for state in _poll(client, path, deadline, TRANSFER_POLL_S):
+                if (leader := state.get("leader")) == to:
+                    break
+            else:
+                problem = f"shard {shard_id} is still led by {leader or 'no node'}"
+                raise _timed_out(settings, problem, "see whether the target keeps up")
+    settings.show_on_request({"shard": shard_id, "leader": leader, "requested": to})
+    settings.hint(f"shard {shard_id}: {to} leads" if leader else "requested")
 
 
 @shard.command("rebuild")
@@ -146,11 +132,11 @@ def transfer(settings: Settings, shard_id: int | str, to: str, no_wait: bool) ->
 @click.option("--no-wait", is_flag=True, help="Do not wait until the new replica votes.")
 @pass_settings
 def rebuild(settings: Settings, shard_id: str, node_id: str, no_wait: bool) -> None:
-    """Give NODE a new replica of SHARD (a number, or meta) in place of its quarantined or lost one: a copy
-    of the leader's, which joins the votes once it has caught up. The damaged one is removed after that.
+    """Replace NODE's quarantined or lost replica of SHARD (a number, or meta) with a copy of the leader's.
+    The new replica becomes a voter once it has caught up. The damaged one is then removed.
 
-    Refused if NODE's replica is healthy, and while too few of the others live. Once accepted it goes on by
-    itself, whatever crashes; asking again does no harm.
+    Refused if NODE's replica is healthy, or if too few of the other replicas are up. Once accepted, the
+    rebuild continues even if this command or a node crashes. It is safe to repeat the command.
 
     \b
     Examples:
@@ -162,28 +148,34 @@ def rebuild(settings: Settings, shard_id: str, node_id: str, no_wait: bool) -> N
     with settings.client() as client:
         started = as_object(client.fetch("POST", f"{path}/rebuild", {"node": node_id}), "rebuild")
         role = started.get("role")
-        while not no_wait and role != "follower":
-            left_s = deadline - time.monotonic()
-            if left_s <= 0:
-                raise Failure(
-                    f"the new replica on {node_id} is still {role} after {settings.timeout():g} s",
-                    exit_codes.UNAVAILABLE,
-                    "it goes on by itself: kvctl shard ls",
-                )
-            look_s = max(left_s, LOOK_S_MIN)
-            role = _rebuilt_role(as_object(client.fetch("GET", path, timeout=look_s), path), node_id)
-            if role != "follower":
-                time.sleep(min(REBUILD_POLL_S, left_s))
-    if settings.output is not None:
-        output.show(settings.form(), {**started, "role": role})
+        if not no_wait and role != "follower":
+            for state in _poll(client, path, deadline):
+                if (role := _rebuilt_role(state, node_id)) == "follower":
+                    break
+            else:
+                raise _timed_out(settings, f"the new replica on {node_id} is still {role}")
+    settings.show_on_request({**started, "role": role})
     done = f"shard {shard_id}: {started.get('replica')} "
-    output.hint(done + ("votes" if role == "follower" else "is being copied to"), is_quiet=settings.is_quiet)
+    settings.hint(done + ("is a voter" if role == "follower" else "is receiving a copy"))
 
 
 def _rebuilt_role(fields: Mapping[str, Any], node_id: str) -> str:
-    """What the node's replica is; two rows mean that the old one has not left yet."""
+    """Returns the role of the node's replica, "follower" once rebuilt. The old replica may be listed too."""
     rows = [each for each in fields.get("replicas") or [] if each.get("node") == node_id]
     roles = [str(each.get("role")) for each in rows]
     if roles in (["follower"], ["leader"]):
         return "follower"
     return "learner" if "learner" in roles or not roles else roles[0]
+
+
+def _poll(client: Client, path: str, deadline: float, interval_s: float = POLL_S) -> Iterator[dict[str, Any]]:
+    """Yields the state of the shard at `path` repeatedly, until the deadline."""
+    while (left_s := deadline - time.monotonic()) > 0:
+        yield as_object(client.fetch("GET", path, timeout=max(left_s, POLL_TIMEOUT_S_MIN)), path)
+        time.sleep(min(interval_s, left_s))
+
+
+def _timed_out(settings: Settings, problem: str, advice: str = "it continues in the background") -> Failure:
+    return Failure(
+        f"{problem} after {settings.timeout():g} s", exit_codes.UNAVAILABLE, f"{advice}: kvctl shard ls"
+    )

@@ -1,4 +1,4 @@
-"""wal dump: what a node's write-ahead log holds, read offline."""
+"""`kvctl wal dump`: prints a node's write-ahead log, offline."""
 
 from __future__ import annotations
 
@@ -8,25 +8,25 @@ from typing import Any
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import Command, LazyGroup, pass_settings
+from kvstore.cli.command import LazyGroup, pass_settings
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.errors import Fatal
 
 
-@click.group(cls=LazyGroup, short_help="Look into a node's write-ahead log, offline.")
+@click.group(cls=LazyGroup)
 def wal() -> None:
-    """Look into a node's write-ahead log, offline."""
+    """Inspect a node's write-ahead log, offline."""
 
 
-@wal.command("dump", cls=Command)
+@wal.command("dump")
 @click.argument("directory", type=click.Path(exists=True, file_okay=False))
 @click.option("--shard", type=click.IntRange(0), metavar="N", help="Only records of shard N.")
 @pass_settings
 def dump(settings: Settings, directory: str, shard: int | None) -> None:
-    """Print the log in DIRECTORY, a node's data directory or the log's own: segments, batches, and records
-    with shard, type and indexes, and whether their checksums hold. Changes nothing; stop the node first or
-    dump a copy. Exits 7 if something is damaged; a torn last batch is not, a restart cuts it off.
+    """Print the log in DIRECTORY, which is a node's data directory or its log directory: segments, batches,
+    and records with shard, type, indexes and checksum state. Changes nothing; stop the node first or dump a
+    copy. Exits 7 if the log is damaged. A torn last batch is not damage: a restart truncates it.
 
     \b
     Examples:
@@ -53,7 +53,7 @@ def dump(settings: Settings, directory: str, shard: int | None) -> None:
 
 
 _INDENT = {"segment": "", "batch": "  ", "damage": "  ", "record": "    "}
-"""Rows of a table show by their indent what they are part of, so they leave those members out."""
+"""In table output, indentation shows which segment and batch a record belongs to."""
 
 
 def _print(form: str, row: dict[str, Any]) -> None:

@@ -1,8 +1,7 @@
-"""demo: a real cluster of processes in a temporary directory, gone when it ends."""
+"""`kvctl demo`: runs a cluster of real processes in a temporary directory."""
 
 from __future__ import annotations
 
-import http.client
 import os
 import shutil
 import signal
@@ -25,32 +24,32 @@ from kvstore.cli.command import Command, pass_settings
 from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.processes import background
-from kvstore.cli.processes.child import ended_in_order, run
+from kvstore.cli.processes.child import graceful_termination, run
+from kvstore.config.addresses import split_address
+from kvstore.http.single_request import request_once
 
 if TYPE_CHECKING:
     from kvstore.cli.demo.gateway import DemoGateway
-    from kvstore.cli.demo.secure import Secured
+    from kvstore.cli.demo.secure import DemoSecurity
 
 POLL_S = 0.05
 STOP_S = 10.0
-"""A process that has not ended cleanly after this is killed."""
+"""A process that has not exited this long after SIGTERM is killed."""
 LOG_TAIL_LINES = 15
 NODE_COMMAND = (sys.executable, "-m", "kvstore.node")
 
 
-@click.command(cls=Command, short_help="Run a real cluster of processes in a temporary directory.")
+@click.command(cls=Command)
 @click.option("--nodes", "node_count", type=click.IntRange(1, 15), default=3, show_default=True)
 @click.option("--shards", type=click.IntRange(1, 4096), default=16, show_default=True, help="A power of two.")
 @click.option("--exec", "command", metavar="CMD", help="Run CMD in a shell against the cluster, then stop.")
-@click.option("--keep", is_flag=True, help="Leave the directory with data and logs behind.")
+@click.option("--keep", is_flag=True, help="Keep the directory with data and logs.")
+@click.option("--wait", "ready_s", type=DURATION, default="30s", show_default=True, help="Startup timeout.")
 @click.option(
-    "--wait", "ready_s", type=DURATION, default="30s", show_default=True, help="Time to become ready."
+    "--gateway", "has_gateway", is_flag=True, help="Also start an API gateway and a sample service."
 )
 @click.option(
-    "--gateway", "has_gateway", is_flag=True, help="Start an API gateway before a sample service too."
-)
-@click.option(
-    "--secure", "is_secure", is_flag=True, help="With TLS, and an administrator's token. Needs cryptography."
+    "--secure", "is_secure", is_flag=True, help="Turn on TLS and authentication. Needs cryptography."
 )
 @pass_settings
 def demo(
@@ -63,11 +62,11 @@ def demo(
     has_gateway: bool,
     is_secure: bool,
 ) -> None:
-    """Start a cluster of real node processes, print its endpoints and run it until Ctrl-C. Its data goes when
-    it ends. The nodes listen on 127.0.0.1:7401 and up, or on other free ports where those are taken.
+    """Start a cluster of real node processes, print its endpoints and run until Ctrl-C. The data is deleted
+    on exit. The nodes listen on 127.0.0.1:7401 and up, or on other free ports if those are taken.
 
-    With --exec CMD the endpoints are put into KVCTL_ENDPOINTS, CMD runs in a shell, and its exit code is
-    ours. With --gateway it finds GATEWAY_URL and GATEWAY_TOKEN too, with --secure KVCTL_CA and KVCTL_TOKEN.
+    With --exec, CMD runs in a shell with KVCTL_ENDPOINTS set, and kvctl exits with CMD's exit code. --gateway
+    also sets GATEWAY_URL and GATEWAY_TOKEN; --secure sets KVCTL_CA and KVCTL_TOKEN.
 
     \b
     Examples:
@@ -83,27 +82,27 @@ def demo(
     try:
         directory = Path(tempfile.mkdtemp(prefix="kvctl-demo-"))
     except OSError as error:
-        raise _no_place(error) from error
+        raise _tmpdir_failure(error) from error
     try:
-        with ended_in_order(), _Cluster(directory, node_count, shards, is_secure) as cluster:
-            took_s = cluster.wait_until_ready(ready_s)
-            if cluster.secured is not None:
-                cluster.secured.ask_for_names(cluster.endpoints.split(","), ready_s)
+        with graceful_termination(), _Cluster(directory, node_count, shards, is_secure) as cluster:
+            took_s = cluster.wait_until_ready(cluster.nodes, ready_s)
+            if cluster.security is not None:
+                cluster.security.enable_authentication(cluster.endpoints.split(","), ready_s)
             if has_gateway:
                 cluster.add_gateway(ready_s)
-            output.hint(f"{node_count} nodes are ready after {took_s:.1f} s", is_quiet=settings.is_quiet)
+            settings.hint(f"{node_count} nodes are ready after {took_s:.1f} s")
             if command is not None:
                 raise Quiet(_run(command, cluster))
-            # To be stopped is how a demo ends: not a failure.
+            # Ctrl-C is the normal way to end a demo, so it exits with 0.
             with suppress(KeyboardInterrupt):
                 _show(settings, cluster)
-                output.hint("Ctrl-C stops the cluster.", is_quiet=settings.is_quiet)
+                settings.hint("Ctrl-C stops the cluster.")
                 cluster.watch()
-            output.hint("stopping", is_quiet=settings.is_quiet)
+            settings.hint("stopping")
     except OSError as error:
         if error.filename is None or not str(error.filename).startswith(str(directory)):
             raise
-        raise _no_place(error) from error
+        raise _tmpdir_failure(error) from error
     finally:
         if keep:
             output.say(f"kept {directory}")
@@ -122,24 +121,23 @@ def _show(settings: Settings, cluster: _Cluster) -> None:
     if settings.form() == "table":
         output.show_rows("table", "nodes", nodes, ("id", "endpoint", "pid", "log"))
         click.echo(f"\nexport KVCTL_ENDPOINTS={cluster.endpoints}")
-        if cluster.secured is not None:
-            click.echo(
-                "\n".join(f"export {each}" for each in map("=".join, cluster.secured.variables().items()))
-            )
+        if cluster.security is not None:
+            for name, value in cluster.security.variables().items():
+                click.echo(f"export {name}={value}")
         if cluster.gateway is not None:
             click.echo(f"\n{cluster.gateway.example}")
     else:
         shown: dict[str, Any] = {"endpoints": cluster.endpoints.split(","), "nodes": nodes}
-        if cluster.secured is not None:
-            shown |= {"ca": str(cluster.secured.ca), "token": cluster.secured.token}
+        if cluster.security is not None:
+            shown |= {"ca": str(cluster.security.ca), "token": cluster.security.token}
         if cluster.gateway is not None:
             shown["gateway"] = {"url": cluster.gateway.url, "token": cluster.gateway.token}
-        output.show(settings.form(), shown)
+        settings.show(shown)
     sys.stdout.flush()
 
 
 def _run(command: str, cluster: _Cluster) -> int:
-    """Run the command and return the exit code a shell would show for it."""
+    """Runs the command of --exec, and returns its exit code as a shell reports it."""
     scripts = [str(Path(sys.executable).parent)]
     if Path(sys.argv[0]).name == "kvctl":
         scripts.insert(0, str(Path(sys.argv[0]).resolve().parent))
@@ -149,8 +147,8 @@ def _run(command: str, cluster: _Cluster) -> int:
         "KVCTL_ENDPOINTS": cluster.endpoints,
         "KVCTL_CONTEXT": "",
     }
-    if cluster.secured is not None:
-        variables |= cluster.secured.variables()
+    if cluster.security is not None:
+        variables |= cluster.security.variables()
     if cluster.gateway is not None:
         variables |= {"GATEWAY_URL": cluster.gateway.url, "GATEWAY_TOKEN": cluster.gateway.token}
     return run(command, variables, grace_s=STOP_S).code
@@ -178,23 +176,23 @@ class _Cluster:
         ]  # fmt: skip
         self.nodes: list[_Node] = []
         self.gateway: DemoGateway | None = None
-        self.secured: Secured | None = None
+        self.security: DemoSecurity | None = None
         if is_secure:
-            from kvstore.cli.demo.secure import Secured
+            from kvstore.cli.demo.secure import DemoSecurity
 
-            self.secured = Secured(directory, "demo", [planned["id"] for planned in self._plan])
+            self.security = DemoSecurity(directory, "demo", [planned["id"] for planned in self._plan])
 
     @property
     def endpoints(self) -> str:
-        scheme = "" if self.secured is None else "https://"
+        scheme = "" if self.security is None else "https://"
         return ",".join(scheme + node.endpoint for node in self.nodes)
 
     def __enter__(self) -> _Cluster:
         config = self._directory / "cluster.yaml"
         replication = 3 if len(self._plan) >= 3 else 1
-        # Nothing can have been here before.
+        # The cluster is certainly new, so its nodes need not wait for an existing one before founding it.
         text = cluster_yaml("demo", self._plan, self._shards, replication) + "timeouts: {founding_s: 0}\n"
-        if self.secured is not None:
+        if self.security is not None:
             from kvstore.cli.demo.secure import SETTINGS
 
             text += SETTINGS
@@ -219,24 +217,21 @@ class _Cluster:
         return _Node(planned["id"], planned["client"], log, process)
 
     def add_gateway(self, limit_s: float) -> None:
-        """Start it and wait for it."""
+        """Starts the gateway, waits until it is ready, and creates its token."""
         from kvstore.cli.demo.gateway import DemoGateway
 
-        self.gateway = DemoGateway(self._directory, self.endpoints, self.secured)
-        self._wait_for([self.gateway], limit_s)
+        self.gateway = DemoGateway(self._directory, self.endpoints, self.security)
+        self.wait_until_ready([self.gateway], limit_s)
         self.gateway.make_token(limit_s)
 
-    def wait_until_ready(self, limit_s: float) -> float:
-        """Return the seconds it took. Raises Failure if a node ends, or time runs out."""
-        return self._wait_for(self.nodes, limit_s)
-
-    def _wait_for(self, started: Sequence[_Node | DemoGateway], limit_s: float) -> float:
+    def wait_until_ready(self, started: Sequence[_Node | DemoGateway], limit_s: float) -> float:
+        """Returns the seconds waited. Raises Failure if a process exits or the time runs out."""
         begun = time.monotonic()
         waiting = list(started)
         while waiting:
             for node in waiting:
                 if node.process.poll() is not None:
-                    raise _failure(node, f"{_named(node)} ended with {_how(node.process.returncode)}")
+                    raise _failure(node, f"{_named(node)} ended with {_exit_reason(node.process.returncode)}")
             waiting = [node for node in waiting if not _is_ready(node.endpoint)]
             if waiting and time.monotonic() - begun > limit_s:
                 names = ", ".join(node.id for node in waiting)
@@ -246,12 +241,12 @@ class _Cluster:
         return time.monotonic() - begun
 
     def watch(self) -> None:
-        """Wait for Ctrl-C. Say which nodes end: people try out what happens when they kill one."""
+        """Runs until Ctrl-C, and reports each node that exits: users kill nodes to see what happens."""
         while True:
             for node in self.nodes:
                 if node.process.poll() is not None and not node.is_reported:
                     node.is_reported = True
-                    output.say(f"node {node.id} ended with {_how(node.process.returncode)}")
+                    output.say(f"node {node.id} ended with {_exit_reason(node.process.returncode)}")
             time.sleep(0.2)
 
     def stop(self) -> None:
@@ -260,10 +255,10 @@ class _Cluster:
         background.end([node.process for node in self.nodes], STOP_S)
 
 
-def _no_place(error: OSError) -> Failure:
+def _tmpdir_failure(error: OSError) -> Failure:
     return Failure(
         f"{error.filename or 'TMPDIR'}: {error.strerror}",
-        next_step="set TMPDIR to a directory with some room",
+        next_step="set TMPDIR to a directory with free space",
     )
 
 
@@ -273,32 +268,28 @@ def _named(node: _Node | DemoGateway) -> str:
 
 def _failure(node: _Node | DemoGateway, message: str, exit_code: int = exit_codes.FAILURE) -> Failure:
     lines = node.log.read_text(errors="replace").splitlines()
-    # Where the code was when it failed tells a user nothing: --keep leaves it to who wants to know.
-    told = [line for line in lines if line and not line.startswith((" ", "Traceback"))]
-    shown = "".join(f"\n  {line}" for line in told[-LOG_TAIL_LINES:]) or "\n  (its log is empty)"
+    # Omit stack traces, which do not help the user. With --keep the full log remains.
+    messages = [line for line in lines if line and not line.startswith((" ", "Traceback"))]
+    shown = "".join(f"\n  {line}" for line in messages[-LOG_TAIL_LINES:]) or "\n  (its log is empty)"
     return Failure(f"{message}; log of {node.id}:{shown}", exit_code)
 
 
-def _how(code: int) -> str:
+def _exit_reason(code: int) -> str:
     return f"signal {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
 
 
 def _is_ready(endpoint: str) -> bool:
-    connection = http.client.HTTPConnection(endpoint, timeout=1.0)
     try:
-        connection.request("GET", "/readyz")
-        return connection.getresponse().status == 200
-    except (OSError, http.client.HTTPException):
+        return request_once(split_address(endpoint), "/readyz", 1.0).status == 200
+    except OSError:
         return False
-    finally:
-        connection.close()
 
 
 def _usual_ports(node_count: int, claim: socket.socket) -> list[int]:
-    """The ports that all examples use, for clients and then for peers; none if one of them is taken.
+    """Returns the default client ports followed by the peer ports, or an empty list if one is taken.
 
-    Until the nodes listen another demo would find them free: `claim`, a UDP socket, tells it better.
-    """
+    Until the nodes listen, a concurrent demo would find the same ports free. Binding the UDP socket `claim`
+    locks that demo out."""
     found = [first + at for first in (CLIENT_PORT, PEER_PORT) for at in range(node_count)]
     try:
         claim.bind(("127.0.0.1", CLIENT_PORT))

@@ -1,4 +1,4 @@
-"""For `demo --gateway`: an API gateway before a sample service, and a token that opens it."""
+"""For `demo --gateway`: an API gateway in front of a sample service, and a token for the gateway."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 from kvstore.cli.apps.gateway import new_token
-from kvstore.cli.demo.secure import Secured
+from kvstore.cli.demo.secure import DemoSecurity
 from kvstore.cli.processes import background
 from kvstore.client import Client
 from kvstore.gateway import passport
@@ -20,26 +20,26 @@ PORTS = (8080, 8081)
 ROUTE = "/api/v1/*"
 PASSPORT_KEYS = "demo:only-for-this-demo"
 STOP_S = 2.0
-"""A gateway waits for balancers before it ends: here are none."""
+"""Short, because a stopping gateway waits for load balancers to notice, and a demo has none."""
 
 
 class DemoGateway:
-    """`process` has to be waited for until it is ready."""
+    """Starts the sample service and the gateway process. The caller waits until the gateway is ready."""
 
-    def __init__(self, directory: Path, endpoints: str, secured: Secured | None) -> None:
+    def __init__(self, directory: Path, endpoints: str, security: DemoSecurity | None) -> None:
         self._service = ThreadingHTTPServer(("127.0.0.1", 0), _Service)
         self._thread = threading.Thread(target=self._service.serve_forever, args=(0.1,), daemon=True)
         self._thread.start()
         port, admin = PORTS if background.are_free(PORTS) else background.free_ports(2)
         self.id = "gateway"
         self.endpoint = f"127.0.0.1:{admin}"
-        """Where it says whether it is ready."""
+        """The gateway's admin address, which serves `/readyz`."""
         self.url = f"http://127.0.0.1:{port}"
         self.token = ""
         self.log = directory / "gateway.log"
         self._endpoints = endpoints
-        self._ca = None if secured is None else str(secured.ca)
-        self._store_token = None if secured is None else secured.token
+        self._ca = None if security is None else str(security.ca)
+        self._store_token = None if security is None else security.token
         self.process: subprocess.Popen[bytes] = background.start(
             (sys.executable, "-m", "kvstore.gateway"),
             self.log,
@@ -69,7 +69,7 @@ class DemoGateway:
 
 
 class _Service(BaseHTTPRequestHandler):
-    """Answers what it was asked, as a service behind the gateway sees it."""
+    """The sample service. It echoes each request, with the caller that the gateway authenticated."""
 
     protocol_version = "HTTP/1.1"
 

@@ -1,4 +1,4 @@
-"""What makes a demo secure: certificates of its own, and an administrator."""
+"""For `demo --secure`: the demo's own certificates, and an administrator."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ SETTINGS: Final = """tls:
 """
 
 
-class Secured:
+class DemoSecurity:
     def __init__(self, directory: Path, cluster: str, nodes: Iterable[str]) -> None:
-        """Make the files that `SETTINGS` name, below the directory of cluster.yaml."""
+        """Creates the certificate files that `SETTINGS` refers to, in `directory` beside cluster.yaml."""
         made = {"ca": authority().make_ca(cluster, DAYS)}
         for node in nodes:
             made[node] = authority().issue(*made["ca"], node, DAYS, ("127.0.0.1", "localhost"))
@@ -35,8 +35,8 @@ class Secured:
         self.ca = place / "ca.crt"
         self.token, self._hashes = new_token(FIRST_ADMIN)
 
-    def ask_for_names(self, endpoints: Sequence[str], timeout_s: float) -> None:
-        """From here on every request needs a name. Raises KvError, if that can't be reached in time."""
+    def enable_authentication(self, endpoints: Sequence[str], timeout_s: float) -> None:
+        """Turns authentication on. Raises KvError if that does not succeed within `timeout_s`."""
         body = {"mode": "on", "admin": {"name": FIRST_ADMIN, "tokens": self._hashes}}
         until = time.monotonic() + timeout_s
         with Client(*endpoints, timeout=timeout_s, tls=str(self.ca), token=self.token) as client:
@@ -45,11 +45,11 @@ class Secured:
                     client.fetch("PUT", "/v1/auth", body)
                     return
                 except KvError:
-                    # The nodes have only just met: some have not written yet what they are.
+                    # The cluster has only just started: some nodes may not have registered yet.
                     if time.monotonic() > until:
                         raise
                 time.sleep(POLL_S)
 
     def variables(self) -> dict[str, str]:
-        """With them kvctl reaches the cluster."""
+        """Returns the environment variables that kvctl needs for this cluster."""
         return {"KVCTL_CA": str(self.ca), "KVCTL_TOKEN": self.token}

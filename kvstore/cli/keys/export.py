@@ -1,4 +1,4 @@
-"""export and import: keys as lines of JSON, for other programs."""
+"""`kvctl export` and `import`: keys as JSON lines."""
 
 from __future__ import annotations
 
@@ -19,36 +19,33 @@ from kvstore.cli.keys.item_lines import Line
 from kvstore.cli.keys.kv import key_of
 from kvstore.cli.progress import Progress
 from kvstore.client.batch import BATCH_BYTES_MAX, BATCH_OPS_MAX
-from kvstore.client.coordination import ELECTIONS, LOCKS
 from kvstore.client.item import Item
 from kvstore.errors import Compacted, Conflict, InvalidArgument, KvError, LeaseNotFound, TooLarge
+from kvstore.reserved import CACHES, ELECTIONS, EXPERIMENTS, LIMITS, LOCKS, RESERVED, prefix_end
 
 if TYPE_CHECKING:
     from kvstore.client.blocking.client import Client
 
 REQUEST_S = 30.0
-"""Of --timeout: a node that is renewed or a leader that moves ends no long run."""
+"""Default of --timeout: long enough that a node restart or a change of leader does not abort the run."""
 LINES_AT_ONCE = 500
 LINE_BYTES_MAX = 100 << 20
-"""The largest value that a store can be set to take, with each of its bytes escaped."""
+"""Fits the largest configurable value with every byte escaped."""
 LEASES_KNOWN_MAX = 10_000
-DOCUMENT_ROUTES = {
-    b"_caches/": "/v1/caches/",
-    b"_experiments/": "/v1/experiments/",
-    b"_limits/": "/v1/limits/policies/",
-}
-"""Keys with these prefixes are written only through a route of their own."""
+DOCUMENT_ROUTES = {prefix: RESERVED[prefix].routes + "/" for prefix in (CACHES, EXPERIMENTS, LIMITS)}
+"""Keys with these reserved prefixes can be written only through their own routes."""
 
 
-@click.command(cls=Command, short_help="Write keys as lines of JSON.")
+@click.command(cls=Command)
 @click.argument("prefix", default="")
 @pass_settings
 def export(settings: Settings, prefix: str) -> None:
-    """Write the keys that begin with PREFIX (all by default) to stdout, a JSON object on each line: key and
-    value (key_b64 and value_b64 where they are no text), content_type, and ttl_ms, what the key has yet to
-    live. A key of a lease has lease and lease_ttl_ms. Who holds locks and offices is left out.
+    """Write the keys that begin with PREFIX (all by default) to stdout, one JSON object per line. The fields
+    are key and value (key_b64 and value_b64 if they are not text), content_type, and ttl_ms, the remaining
+    time to live. A key attached to a lease also has lease and lease_ttl_ms. Locks and elections are not
+    exported.
 
-    Each shard is read at one moment; the shards' moments differ. Only exit code 0 means that all is there.
+    Different shards may be read at different times. The export is complete only if the exit code is 0.
 
     \b
     Examples:
@@ -71,7 +68,7 @@ def export(settings: Settings, prefix: str) -> None:
             try:
                 granted_ms = None if item.lease is None else lease_ttl_ms(item.lease)
             except LeaseNotFound:
-                continue  # It has ended, and its keys are being deleted.
+                continue  # The lease has expired or was revoked, so its keys are being deleted.
             fields = item_lines.fields_of(item, granted_ms)
             lines.append(output.json_bytes(fields) + b"\n")
             size += len(lines[-1])
@@ -81,16 +78,16 @@ def export(settings: Settings, prefix: str) -> None:
                 lines, size = [], 0
         click.echo(b"".join(lines), nl=False)
         progress.add(len(lines), size)
-    output.hint(progress.text(), is_quiet=settings.is_quiet)
+    settings.hint(progress.text())
 
 
 def _items(client: Client, prefix: bytes, timeout_s: float, progress: Progress) -> Iterator[Item]:
-    """All keys that clients have written. Where history is compacted faster than this reads, the rest is read
-    at a later moment."""
+    """Yields the keys with this prefix, except those of locks and elections.
+
+    If the scan's revision is compacted meanwhile, the scan resumes after the last key at a newer revision."""
     start, last = prefix, None
     # A scan beyond the prefix would be denied to a user who may read only the prefix.
-    stem = prefix.rstrip(b"\xff")
-    end = stem[:-1] + bytes((stem[-1] + 1,)) if stem else None
+    end = prefix_end(prefix)
     while True:
         try:
             for item in client.scan(start=start, end=end, with_ttl=True, timeout=timeout_s):
@@ -102,23 +99,25 @@ def _items(client: Client, prefix: bytes, timeout_s: float, progress: Progress) 
             if last is None or last < start:
                 raise
             start = last + b"\0"
-            progress.say("kvctl: history is compacted faster than this reads: later keys show a later moment")
+            progress.say(
+                "kvctl: history was compacted during the export: the remaining keys are read at a later time"
+            )
 
 
-@click.command("import", cls=Command, short_help="Write what lines of JSON hold into the store.")
+@click.command("import", cls=Command)
 @click.argument("file", type=click.File("rb"), default="-")
-@click.option("--from-line", type=click.IntRange(1), default=1, metavar="N", help="Leave out what is before.")
+@click.option("--from-line", type=click.IntRange(1), default=1, metavar="N", help="Skip the lines before N.")
 @pass_settings
 def import_(settings: Settings, file: IO[bytes], from_line: int) -> None:
-    """Write the keys of FILE (stdin by default), which has a JSON object on each line, as `export` and
-    `ls -o jsonl` write them. Keys that exist are overwritten, others stay. So are policies of rate limits,
-    experiments and caches.
+    """Import the keys of FILE (default stdin): one JSON object per line, as written by `export` and `ls -o
+    jsonl`. Existing keys of the same name are overwritten, and all others are kept. The same holds for rate
+    limit policies, experiments and caches.
 
-    Lines that can't be stored are named on stderr and left out; the exit code is 1 then. If the store can't
-    be reached for longer than --timeout (here 30s), the last line says how to go on.
+    A line that cannot be stored is reported on stderr and skipped, and the exit code is 1. If the cluster is
+    unreachable for longer than --timeout (default 30s), the last message shows how to resume.
 
-    A time to live counts from now. A lease that does not exist is granted anew, with its full TTL; unless
-    somebody renews it, it ends with its keys.
+    A time to live counts from the import. A missing lease is granted with its full TTL; unless it is renewed,
+    it expires and its keys are deleted.
 
     \b
     Examples:
@@ -140,15 +139,14 @@ def import_(settings: Settings, file: IO[bytes], from_line: int) -> None:
         except KeyboardInterrupt:
             progress.say(f"next: {writer.next_step()}")
             raise
-    if settings.output is not None:
-        output.show(settings.form(), {"imported": progress.keys, "refused": writer.refused})
-    output.hint(progress.text(), is_quiet=settings.is_quiet)
+    settings.show_on_request({"imported": progress.keys, "refused": writer.refused})
+    settings.hint(progress.text())
     if writer.refused:
-        raise Failure(f"{writer.refused} line(s) were left out", exit_codes.FAILURE)
+        raise Failure(f"{writer.refused} line(s) were skipped", exit_codes.FAILURE)
 
 
 class _Writer:
-    """Writes lines in batches, one after the other: all before `next_line` is settled."""
+    """Writes lines in batches, one batch at a time. Every line before `next_line` is stored or rejected."""
 
     def __init__(self, client: Client, timeout_s: float, progress: Progress) -> None:
         self._client = client
@@ -156,13 +154,13 @@ class _Writer:
         self._progress = progress
         self._grant = lru_cache(LEASES_KNOWN_MAX)(self._grant_once)
         self._batch: dict[bytes, tuple[int, Line]] = {}
-        """By key: two lines of one key go in two batches, so that the later one wins."""
+        """(line number, line) by key. A repeated key starts a new batch, so that the later line wins."""
         self._batch_bytes = 0
         self.next_line = 1
         self.refused = 0
 
     def next_step(self) -> str:
-        return f"go on with the same input: kvctl import --from-line {self.next_line}"
+        return f"resume with the same input: kvctl import --from-line {self.next_line}"
 
     def run(self, file: IO[bytes], from_line: int) -> None:
         self.next_line, number = from_line, 0
@@ -190,7 +188,7 @@ class _Writer:
             output.warn(f"--from-line {from_line} is beyond the input, which has {number} line(s)")
 
     def _put_document(self, line: Line) -> bool:
-        """Write a policy, experiment or cache by its route. False: the line is an ordinary key."""
+        """Writes a policy, experiment or cache through its route. Returns False for an ordinary key."""
         group, slash, name = line.put.key.partition(b"/")
         route = DOCUMENT_ROUTES.get(group + slash)
         if route is None or not self._has_documents:
@@ -204,11 +202,11 @@ class _Writer:
 
     @cached_property
     def _has_documents(self) -> bool:
-        """Before feature level 1 their keys are ordinary ones."""
+        """Whether the prefixes of documents are reserved. Below feature level 1 they hold ordinary keys."""
         return bool(self._client.fetch("GET", "/v1/cluster", timeout=self._timeout_s).get("feature_level"))
 
     def _grant_once(self, lease: str, ttl_ms: int) -> None:
-        with suppress(Conflict):  # It lives.
+        with suppress(Conflict):  # The lease exists already.
             self._client.grant(ttl_ms / 1000, lease, timeout=self._timeout_s)
 
     def _send(self) -> None:
@@ -224,7 +222,7 @@ class _Writer:
                 stored += 1
                 size += line.put.bytes_count
             elif isinstance(error, LeaseNotFound) and line.lease_ttl_ms is not None:
-                pass  # The lease has ended since it was granted, and its keys with it.
+                pass  # The lease expired during the import, which would have deleted this key.
             elif isinstance(error, (InvalidArgument, TooLarge, LeaseNotFound)):
                 self._refuse(number, error)
             else:
@@ -233,7 +231,8 @@ class _Writer:
         self._batch, self._batch_bytes = {}, 0
 
     def _put_alone(self, line: Line) -> KvError | None:
-        """One operation that is not well formed has a whole request refused: find out which it is."""
+        """Retries one put of a rejected batch. A single malformed operation makes the node reject all of
+        them."""
         fields: dict[str, Any] = {name: value for name, value in line.put.fields.items() if name != "op"}
         try:
             self._client.put(**fields, timeout=self._timeout_s)
@@ -247,7 +246,7 @@ class _Writer:
 
 
 def _lines(file: IO[bytes]) -> Iterator[tuple[int, bytes]]:
-    """Lines with their numbers. Of one that is too long only the beginning is given, which is no JSON."""
+    """Yields numbered lines. An overlong line is truncated, so that it then fails to parse as JSON."""
     number = 0
     while text := file.readline(LINE_BYTES_MAX):
         number += 1

@@ -1,4 +1,4 @@
-"""A key as a line of JSON, and back: what export writes and import reads."""
+"""The line format of `export` and `import`: one key as a JSON object."""
 
 from __future__ import annotations
 
@@ -17,21 +17,22 @@ from kvstore.errors import InvalidArgument
 from kvstore.wire.bodies import json_number
 
 TTL_MS_MIN = 1000
-"""The store takes no time to live of a few milliseconds, which may be all that a key had left."""
+"""Shorter times to live are raised to this. A key may have had only milliseconds left, which the store
+rejects."""
 _TEXTS = ("key", "key_b64", "value", "value_b64", "content_type", "lease")
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
 _NUMBERS = ("ttl_ms", "lease_ttl_ms")
 _IGNORED = ("revision", "create_revision", "version", "staleness_ms")
-"""Of lines that `ls -o jsonl` has written: the store gives new ones."""
+"""Fields that `ls -o jsonl` writes but that cannot be imported: the store assigns them."""
 
 
 class Line(NamedTuple):
-    """What one line asks for."""
+    """One parsed line."""
 
     put: Operation[PutResult]
     lease: str | None = None
     lease_ttl_ms: int | None = None
-    """To grant the lease with, if it does not exist."""
+    """TTL with which the lease is granted if it does not exist."""
 
 
 def fields_of(item: Item, lease_ttl_ms: int | None) -> dict[str, Any]:
@@ -46,7 +47,7 @@ def fields_of(item: Item, lease_ttl_ms: int | None) -> dict[str, Any]:
 
 
 def parse(text: bytes) -> Line:
-    """Raises InvalidArgument that says what is wrong, without a value: it may be a secret."""
+    """Raises InvalidArgument. The message never quotes a value, which may be a secret."""
     fields = object_of(text, 'an object like {"key": "a", "value": "1"}')
     unknown = sorted(set(fields).difference(_TEXTS, _NUMBERS, _IGNORED))
     if unknown:
@@ -57,7 +58,7 @@ def parse(text: bytes) -> Line:
         if name in _TEXTS and not isinstance(value, str):
             raise InvalidArgument(f"{name}: expected text")
         if name in _TEXTS and _SURROGATE.search(value):
-            raise InvalidArgument(f"{name}: half of a surrogate pair is no text")
+            raise InvalidArgument(f"{name}: half of a surrogate pair is not valid text")
         if name in _NUMBERS and (type(value) is not int or not 0 <= value <= INT64_MAX):
             raise InvalidArgument(f"{name}: expected a number of milliseconds")
     ttl_ms, lease = given.get("ttl_ms"), given.get("lease")
@@ -72,7 +73,7 @@ def parse(text: bytes) -> Line:
 
 
 def object_of(text: bytes, expected: str) -> dict[str, Any]:
-    """Raises InvalidArgument."""
+    """Parses a JSON object. Raises InvalidArgument; `expected` describes the object in that error."""
     try:
         fields = json.loads(text, parse_float=json_number)
     except UnicodeDecodeError:
@@ -82,7 +83,7 @@ def object_of(text: bytes, expected: str) -> dict[str, Any]:
     except json.JSONDecodeError as error:
         raise InvalidArgument(f"not JSON: {error.msg} at character {error.pos + 1}") from None
     except ValueError:
-        raise InvalidArgument("a number of too many digits") from None
+        raise InvalidArgument("a number has too many digits") from None
     if not isinstance(fields, dict):
         raise InvalidArgument(f"expected {expected}")
     return fields

@@ -1,4 +1,4 @@
-"""put, get, del, ls, incr."""
+"""`kvctl put`, `get`, `del`, `ls` and `incr`."""
 
 from __future__ import annotations
 
@@ -20,38 +20,39 @@ _CONSISTENCY = click.Choice(["linearizable", "lease", "stale"])
 
 
 def value_of(argument: str) -> bytes:
-    """The value an argument stands for: itself, "-" for stdin, "@file" for a file's bytes."""
+    """Returns the bytes of a VALUE argument: the text itself, stdin for "-", or a file's content for
+    "@file"."""
     if argument == "-":
         try:
             return sys.stdin.buffer.read()
         except OSError as error:
             raise click.UsageError(f"stdin: {error.strerror or error}") from error
     if argument.startswith("@@"):
-        return argument[1:].encode("utf-8", "surrogateescape")
+        return key_of(argument[1:])
     if argument.startswith("@"):
         try:
             return Path(argument[1:]).read_bytes()
         except OSError as error:
             raise click.UsageError(f"VALUE {argument}: {error.strerror}") from error
-    return argument.encode("utf-8", "surrogateescape")
+    return key_of(argument)
 
 
 def key_of(argument: str) -> bytes:
-    """Arguments are bytes that Python decoded: give them back as they were typed."""
+    """Returns the original bytes of a command-line argument, even if they are not UTF-8."""
     return argument.encode("utf-8", "surrogateescape")
 
 
-@click.command(cls=Command, is_write=True, short_help="Write a value.")
+@click.command(cls=Command, is_write=True)
 @click.argument("key")
 @click.argument("value")
 @click.option(
     "--if-revision", type=click.IntRange(0), metavar="N", help="Only if N is the key's revision (0: absent)."
 )
 @click.option("--if-absent", is_flag=True, help="Only if the key does not exist.")
-@click.option("--ttl", type=DURATION, metavar="DURATION", help="Delete the key after so long.")
-@click.option("--lease", metavar="ID", help="Delete the key when this lease ends.")
-@click.option("--content-type", metavar="TYPE", help="Media type to keep with the value.")
-@click.option("--prev", is_flag=True, help="Print what the key held before.")
+@click.option("--ttl", type=DURATION, help="Delete the key after this time.")
+@click.option("--lease", metavar="ID", help="Attach the key to this lease.")
+@click.option("--content-type", metavar="TYPE", help="Media type to store with the value.")
+@click.option("--prev", is_flag=True, help="Print the previous value.")
 @pass_settings
 def put(
     settings: Settings,
@@ -67,8 +68,8 @@ def put(
     """Write VALUE under KEY. VALUE is the text itself, "-" for stdin, or @FILE for a file's bytes
     ("@@x" is the text "@x").
 
-    Prints nothing but, with --prev, the value before; -o json prints the new revision and version. With a
-    condition that does not hold it changes nothing and exits 4.
+    Prints nothing, except the previous value with --prev; -o json prints the new revision and version. If a
+    condition does not hold, nothing is changed and the exit code is 4.
 
     \b
     Examples:
@@ -93,36 +94,30 @@ def put(
             prev=prev,
             content_type=content_type,
         )
-    fields: dict[str, Any] = {
-        "revision": result.revision,
-        "version": result.version,
-        "created": result.created,
-    }
-    if prev:
-        fields["prev"] = None if result.prev is None else item_fields(result.prev)
-    _report(settings, fields, result.prev)
+    fields = {"revision": result.revision, "version": result.version, "created": result.created}
+    _report(settings, fields, result.prev, has_prev=prev)
     verb = "created" if result.created else "written"
-    output.hint(f"{verb}, revision {result.revision}", is_quiet=settings.is_quiet)
+    settings.hint(f"{verb}, revision {result.revision}")
 
 
-@click.command(cls=Command, short_help="Print a key's value.")
+@click.command(cls=Command)
 @click.argument("key")
-@click.option("--revision", type=click.IntRange(0), metavar="N", help="As of shard revision N.")
+@click.option("--revision", type=click.IntRange(0), metavar="N", help="Read at shard revision N.")
 @click.option("--consistency", type=_CONSISTENCY, default="linearizable", show_default=True)
-@click.option("--max-staleness", type=DURATION, metavar="DURATION", help="Bound for --consistency stale.")
+@click.option("--max-staleness", type=DURATION, help="Bound for --consistency stale.")
 @pass_settings
 def get(
     settings: Settings, key: str, revision: int | None, consistency: str, max_staleness: float | None
 ) -> None:
     """Print the value of KEY, byte for byte. On a terminal a newline follows, and control characters are
-    spelled out unless you add -o raw. Exits 3 if the key does not exist.
+    escaped unless you add -o raw. Exits 3 if the key does not exist.
 
     \b
     Examples:
       kvctl get user/1
       kvctl get image > image.png
       kvctl get user/1 -o json            with revision, version and media type
-      kvctl get user/1 --revision 7       what it held then
+      kvctl get user/1 --revision 7       an earlier value
     """
     with settings.client() as client:
         item = client.get(
@@ -132,7 +127,7 @@ def get(
         raise Failure(f"key not found: {key}", exit_codes.NOT_FOUND)
     form = settings.form("raw")
     if settings.output is None and output.is_terminal() and output.is_binary(item.value):
-        shown = f"{key} holds {len(item.value)} bytes that are no text"
+        shown = f"{key} holds {len(item.value)} bytes that are not text"
         raise Failure(shown, next_step="send them to a file with >, or add -o json or -o raw")
     if form == "raw":
         output.bare(item.value, settings.output)
@@ -140,17 +135,17 @@ def get(
         output.show(form, item_fields(item))
 
 
-@click.command("del", cls=Command, is_write=True, short_help="Delete a key, or all keys with a prefix.")
+@click.command("del", cls=Command, is_write=True)
 @click.argument("key", required=False)
 @click.option("--if-revision", type=click.IntRange(1), metavar="N", help="Only if N is the key's revision.")
-@click.option("--prev", is_flag=True, help="Print what the key held before.")
+@click.option("--prev", is_flag=True, help="Print the previous value.")
 @click.option("--prefix", metavar="PREFIX", help='All keys that begin with PREFIX ("" is every key).')
 @click.option("-y", "--yes", is_flag=True, help="Do not ask before a --prefix delete.")
 @pass_settings
 def delete(
     settings: Settings, key: str | None, if_revision: int | None, prev: bool, prefix: str | None, yes: bool
 ) -> None:
-    """Delete KEY. Deleting what does not exist is no error: -o json says how many keys went.
+    """Delete KEY. A missing key is not an error: -o json shows how many keys were deleted.
 
     \b
     Examples:
@@ -168,48 +163,44 @@ def delete(
     assert key is not None
     with settings.client() as client:
         result = client.delete(key_of(key), if_revision=if_revision, prev=prev)
-    fields: dict[str, Any] = {"deleted": result.deleted, "revision": result.revision}
-    if prev:
-        fields["prev"] = None if result.prev is None else item_fields(result.prev)
-    _report(settings, fields, result.prev)
-    output.hint("deleted" if result.deleted else "there was no such key", is_quiet=settings.is_quiet)
+    _report(settings, {"deleted": result.deleted, "revision": result.revision}, result.prev, has_prev=prev)
+    settings.hint("deleted" if result.deleted else "there was no such key")
 
 
 def _delete_range(settings: Settings, prefix: bytes, yes: bool) -> None:
     with settings.client() as client:
         if not yes:
             count = client.count(prefix=prefix, timeout=settings.timeout_if_given())
-            what = (
-                f"{count} key(s) that begin with {output.printable(prefix)!r}"
-                if prefix
-                else f"ALL {count} key(s)"
-            )
+            shown = output.printable(prefix)
+            what = f"{count} key(s) that begin with {shown!r}" if prefix else f"ALL {count} key(s)"
             if not sys.stdin.isatty():
                 raise Failure(f"this would delete {what}", exit_codes.USAGE, "repeat with --yes")
             if not click.confirm(f"Delete {what}?", err=True):
                 raise Quiet(exit_codes.FAILURE)
         deleted = client.delete_range(prefix)
-    _report(settings, {"deleted": deleted}, None)
-    output.hint(f"deleted {deleted} key(s)", is_quiet=settings.is_quiet)
+    _report(settings, {"deleted": deleted}, None, has_prev=False)
+    settings.hint(f"deleted {deleted} key(s)")
 
 
-def _report(settings: Settings, fields: dict[str, Any], prev: Item | None) -> None:
-    """A write's result: by default only the value before, if it was asked for."""
+def _report(settings: Settings, fields: dict[str, Any], prev: Item | None, *, has_prev: bool) -> None:
+    """Prints a write's result: `fields` with -o, otherwise only the previous value, if there is one."""
     if settings.output in (None, "raw"):
         if prev is not None:
             output.bare(prev.value, settings.output)
+    elif has_prev:
+        settings.show(fields | {"prev": None if prev is None else item_fields(prev)})
     else:
-        output.show(settings.form(), fields)
+        settings.show(fields)
 
 
-@click.command(cls=Command, short_help="List keys in order.")
+@click.command(cls=Command)
 @click.argument("prefix", default="")
 @click.option("--start", metavar="KEY", help="First key, instead of a prefix.")
 @click.option("--end", metavar="KEY", help="Stop before this key.")
 @click.option("-n", "--limit", type=click.IntRange(1), metavar="N", help="At most N keys.")
-@click.option("-k", "--keys-only", is_flag=True, help="Leave the values out.")
+@click.option("-k", "--keys-only", is_flag=True, help="Omit the values.")
 @click.option("-r", "--reverse", is_flag=True, help="From the last key to the first.")
-@click.option("-c", "--count", "is_count", is_flag=True, help="Print only how many keys there are.")
+@click.option("-c", "--count", "is_count", is_flag=True, help="Print only the number of keys.")
 @click.option("--consistency", type=_CONSISTENCY, default="linearizable", show_default=True)
 @pass_settings
 def ls(
@@ -223,12 +214,11 @@ def ls(
     is_count: bool,
     consistency: str,
 ) -> None:
-    """List the keys that begin with PREFIX (all by default), in the order of their bytes. Each shard is
-    read at one moment; the shards' moments differ.
+    """List the keys that begin with PREFIX (all by default), in byte order. Each shard is read at a single
+    revision, but different shards may be read at different times.
 
     \b
-    Output: table with shortened values; json and jsonl with whole ones; raw prints the keys only, one on
-    a line.
+    Output: table shortens values; json and jsonl have them in full; raw prints only the keys, one per line.
 
     \b
     Examples:
@@ -252,7 +242,7 @@ def ls(
             if settings.form("raw") in ("table", "raw"):
                 click.echo(count)
             else:
-                output.show(settings.form(), {"count": count})
+                settings.show({"count": count})
             return
         form = settings.form()
         is_bare = keys_only or form == "raw"
@@ -260,7 +250,7 @@ def ls(
 
 
 def _list(form: str, items: Iterator[Item], keys_only: bool) -> None:
-    # The first answer comes before the first output: a failure leaves no half of a document behind.
+    # Fetch the first page before printing anything, so that a failure leaves no partial output.
     first = next(items, None)
     found = chain([] if first is None else [first], items)
     if form == "raw":
@@ -301,7 +291,7 @@ def item_fields(item: Item, keys_only: bool = False) -> dict[str, Any]:
     return fields
 
 
-@click.command(cls=Command, is_write=True, short_help="Add to a counter and print it.")
+@click.command(cls=Command, is_write=True)
 @click.argument("key")
 @click.argument("amount", type=int, required=False, metavar="[BY]")
 @click.option("--by", type=int, metavar="N", help="What to add; may be negative.  [default: 1]")
@@ -311,8 +301,8 @@ def item_fields(item: Item, keys_only: bool = False) -> dict[str, Any]:
 def incr(
     settings: Settings, key: str, amount: int | None, by: int | None, low: int | None, high: int | None
 ) -> None:
-    """Add BY (1) to the decimal number under KEY and print the sum; an absent key counts as 0. Exact even
-    when the answer is lost on the way and the request repeated.
+    """Add BY (default 1) to the decimal number under KEY and print the sum. An absent key counts as 0. The
+    increment is applied exactly once, even if the request has to be retried.
 
     \b
     Examples:
@@ -327,4 +317,4 @@ def incr(
     if settings.form("raw") == "raw":
         click.echo(result.value)
     else:
-        output.show(settings.form(), {"value": result.value, "revision": result.revision})
+        settings.show({"value": result.value, "revision": result.revision})

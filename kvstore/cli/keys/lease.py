@@ -1,37 +1,38 @@
-"""lease grant, keepalive, revoke, get, ls."""
+"""`kvctl lease grant`, `keepalive`, `revoke`, `get` and `ls`."""
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import Command, LazyGroup, pass_settings
+from kvstore.cli.command import LazyGroup, pass_settings
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.client.results import LeaseInfo
 
-_HELP = """Leases: keys that are attached to one go when it ends.
+_HELP = """Manage leases. When a lease expires or is revoked, the keys attached to it are deleted.
 
 \b
 Examples:
-  id=$(kvctl lease grant 30s)           make one
+  id=$(kvctl lease grant 30s)           create a lease
   kvctl put worker/7 here --lease $id   attach a key
   kvctl lease keepalive $id --once      renew it
-  kvctl lease get $id                   what is left, and which keys
-  kvctl lease revoke $id                end it, with its keys
+  kvctl lease get $id                   show its remaining time and keys
+  kvctl lease revoke $id                revoke it and delete its keys
 """
 
-lease = LazyGroup("lease", help=_HELP, short_help="Make, renew, end and list leases.", no_args_is_help=True)
+lease = LazyGroup("lease", help=_HELP, no_args_is_help=True)
 
 
-@lease.command("grant", cls=Command, is_write=True, short_help="Make a lease and print its id.")
+@lease.command("grant", is_write=True, short_help="Create a lease and print its id.")
 @click.argument("ttl", type=DURATION)
-@click.option("--id", "lease_id", metavar="ID", help="An id of your own.")
+@click.option("--id", "lease_id", metavar="ID", help="Use this id instead of a generated one.")
 @pass_settings
 def grant(settings: Settings, ttl: float, lease_id: str | None) -> None:
-    """Make a lease that lasts TTL unless it is renewed, and print its id.
+    """Create a lease that expires after TTL unless it is renewed, and print its id.
 
     \b
     Examples:
@@ -43,23 +44,21 @@ def grant(settings: Settings, ttl: float, lease_id: str | None) -> None:
     if settings.form("raw") == "raw":
         click.echo(made.id)
     else:
-        output.show(settings.form(), {"lease": made.id, "ttl_ms": round(made.ttl * 1000)})
+        settings.show({"lease": made.id, "ttl_ms": round(made.ttl * 1000)})
 
 
-@lease.command("keepalive", cls=Command, short_help="Renew a lease, again and again.")
+@lease.command("keepalive", short_help="Keep renewing a lease.")
 @click.argument("lease_id", metavar="ID")
-@click.option("--once", is_flag=True, help="Renew once and end.")
+@click.option("--once", is_flag=True, help="Renew once and exit.")
 @pass_settings
 def keepalive(settings: Settings, lease_id: str, once: bool) -> None:
-    """Renew the lease ID every third of its TTL until interrupted. Exits 3 when the lease has ended.
+    """Renew the lease ID every third of its TTL until interrupted. Exits 3 if it has expired or was revoked.
 
     \b
     Examples:
       id=$(kvctl lease grant 30s) && kvctl lease keepalive $id --once
       kvctl lease keepalive worker-7 &
     """
-    import time
-
     from kvstore.client.coordination import RENEWALS_PER_TTL
 
     with settings.client(is_long=not once) as client:
@@ -70,19 +69,18 @@ def keepalive(settings: Settings, lease_id: str, once: bool) -> None:
             limit_s = settings.timeout() if once else max(settings.timeout(), until - begun)
             left_s = client.keep_alive(lease_id, timeout=limit_s)
             until = begun + left_s
-            if settings.output is not None:
-                output.show(settings.form(), {"lease": lease_id, "remaining_ms": round(left_s * 1000)})
-            output.hint(f"lasts for {left_s:.1f} s", is_quiet=settings.is_quiet)
+            settings.show_on_request({"lease": lease_id, "remaining_ms": round(left_s * 1000)})
+            settings.hint(f"expires in {left_s:.1f} s")
             if once:
                 return
             time.sleep(max(0.05, ttl_s / RENEWALS_PER_TTL - (time.monotonic() - begun)))
 
 
-@lease.command("revoke", cls=Command, is_write=True, short_help="End a lease and delete its keys.")
+@lease.command("revoke", is_write=True, short_help="Revoke a lease and delete its keys.")
 @click.argument("lease_id", metavar="ID")
 @pass_settings
 def revoke(settings: Settings, lease_id: str) -> None:
-    """End the lease ID at once, and delete the keys that are attached to it. Exits 3 if there is none.
+    """Revoke the lease ID and delete the keys attached to it. Exits 3 if the lease does not exist.
 
     \b
     Examples:
@@ -91,14 +89,14 @@ def revoke(settings: Settings, lease_id: str) -> None:
     with settings.client() as client:
         if not client.revoke(lease_id):
             raise Failure(f"lease not found: {lease_id}", exit_codes.NOT_FOUND)
-    output.hint("revoked", is_quiet=settings.is_quiet)
+    settings.hint("revoked")
 
 
-@lease.command("get", cls=Command, short_help="Show a lease's remaining time and keys.")
+@lease.command("get", short_help="Show a lease's remaining time and keys.")
 @click.argument("lease_id", metavar="ID")
 @pass_settings
 def get(settings: Settings, lease_id: str) -> None:
-    """Show how long the lease ID lasts, and its keys. Exits 3 if there is none.
+    """Show the remaining time and the keys of the lease ID. Exits 3 if the lease does not exist.
 
     \b
     Examples:
@@ -120,7 +118,7 @@ def get(settings: Settings, lease_id: str) -> None:
     output.show(form, fields)
 
 
-@lease.command("ls", cls=Command, short_help="List all leases.")
+@lease.command("ls", short_help="List all leases.")
 @pass_settings
 def ls(settings: Settings) -> None:
     """List the leases of the cluster.

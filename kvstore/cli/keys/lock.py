@@ -1,11 +1,12 @@
-"""lock, elect."""
+"""`kvctl lock` and `elect`."""
 
 from __future__ import annotations
 
 import math
+import signal
 import threading
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -15,8 +16,8 @@ from kvstore.cli.command import Command, pass_settings, warn_unused
 from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.global_settings import DURATION, DURATION_OR_ZERO, Settings
 from kvstore.cli.keys.kv import key_of, value_of
-from kvstore.cli.processes.child import ended_in_order, run_while_held
-from kvstore.cli.waiting import LOOK_S, told
+from kvstore.cli.processes.child import graceful_termination, run_while_held
+from kvstore.cli.waiting import INTERVAL_S, show_status
 from kvstore.client.coordination import ClaimQueue
 from kvstore.errors import KvError, NotFound
 
@@ -28,25 +29,23 @@ _TTL = click.option(
     "--ttl",
     type=DURATION,
     default=10.0,
-    metavar="DURATION",
-    help="After so long others get it if kvctl dies.  [default 10s]",
+    help="If kvctl dies, release after this time.  [default 10s]",
 )
 _WAIT = click.option(
     "--wait",
     type=DURATION_OR_ZERO,
-    metavar="DURATION",
-    help="How long to queue; 0: now or never.  [default: until it is granted]",
+    callback=lambda _context, _option, seconds: math.inf if seconds is None else seconds,
+    help="How long to wait in the queue; 0 tries once.  [default: no limit]",
 )
 _GRACE = click.option(
     "--grace",
     type=DURATION_OR_ZERO,
     default=5.0,
-    metavar="DURATION",
-    help="Time to end after a loss, before what is left of CMD is killed.  [default 5s]",
+    help="If the lock is lost: time between SIGTERM and SIGKILL for CMD.  [default 5s]",
 )
 
 
-@click.command(cls=Command, short_help="Run a command while holding a lock.")
+@click.command(cls=Command)
 @click.argument("name")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="[-- CMD...]")
 @_TTL
@@ -54,23 +53,22 @@ _GRACE = click.option(
 @_GRACE
 @pass_settings
 def lock(
-    settings: Settings, name: str, command: tuple[str, ...], ttl: float, wait: float | None, grace: float
+    settings: Settings, name: str, command: tuple[str, ...], ttl: float, wait: float, grace: float
 ) -> None:
-    """Queue for the lock NAME, run CMD while it is held, and give it back. Waiters get it in the order of
-    their coming.
+    """Acquire the lock NAME, run CMD, and release the lock. Waiters acquire it in the order of their arrival.
 
-    CMD finds the lock's fence in KVCTL_FENCE and its name in KVCTL_LOCK. The fence is greater than that of
-    every earlier holder: whatever the lock protects should refuse a lower one, because a program that was
-    stopped can not know that its lock is gone.
+    CMD gets the lock's name in KVCTL_LOCK and its fence in KVCTL_FENCE. The fence is a number greater than
+    that of every earlier holder. The resource that the lock protects should reject a lower fence, because a
+    paused program cannot know that it has lost its lock.
 
-    The lock is renewed every third of --ttl. When that has failed for the whole TTL, or the lock is lost,
-    CMD and all that it has started get SIGTERM, and SIGKILL after --grace. Signals that kvctl gets are
-    handed on to them, and the lock is given back when they are gone.
+    The lock is renewed every third of --ttl. If renewal fails for a whole TTL, or the lock is lost, CMD and
+    its child processes get SIGTERM, and SIGKILL after --grace. kvctl forwards signals to them, and releases
+    the lock when they have exited.
 
-    Without CMD it prints the fence and holds the lock until it is interrupted.
+    Without CMD, kvctl prints the fence and holds the lock until it is interrupted.
 
     \b
-    Exit codes: CMD's own; 4 if the lock was not taken; 1 if it was lost.
+    Exit codes: CMD's own; 4 if the lock was not acquired; 1 if it was lost.
 
     \b
     Examples:
@@ -78,20 +76,19 @@ def lock(
       kvctl lock nightly --wait 0 -- echo "nobody else does it"
       kvctl lock deploy --ttl 30s --wait 1m -- true
     """
-    patience = math.inf if wait is None else wait
-    with ended_in_order(), settings.client(is_long=True) as client, ExitStack() as holding:
-        with told(lambda: _waits_for(client, ClaimQueue.lock(_text(name)), name), is_quiet=settings.is_quiet):
-            held = holding.enter_context(client.lock(_text(name), ttl=ttl, wait=patience))
-        output.hint(f"lock {name} is held, fence {held.fence}", is_quiet=settings.is_quiet)
+    with graceful_termination(), settings.client(is_long=True) as client, ExitStack() as holding:
+        with _showing_queue(settings, client, ClaimQueue.lock(_as_utf8(name)), name):
+            held = holding.enter_context(client.lock(_as_utf8(name), ttl=ttl, wait=wait))
+        settings.hint(f"lock {name} is held, fence {held.fence}")
         code = _hold(settings, held, command, grace, f"lock {name}", {"KVCTL_LOCK": name})
     raise Quiet(code)
 
 
-@click.command(cls=Command, short_help="Lead while a command runs, or see who leads.")
+@click.command(cls=Command)
 @click.argument("name")
 @click.argument("value", required=False)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="[-- CMD...]")
-@click.option("--observe", is_flag=True, help="Print who leads NAME, now and after every change.")
+@click.option("--observe", is_flag=True, help="Print the leader of NAME, now and after every change.")
 @_TTL
 @_WAIT
 @_GRACE
@@ -103,20 +100,20 @@ def elect(
     command: tuple[str, ...],
     observe: bool,
     ttl: float,
-    wait: float | None,
+    wait: float,
     grace: float,
 ) -> None:
-    """Stand for election of NAME with VALUE, and lead while CMD runs; others see VALUE. Without CMD it
+    """Campaign in the election NAME, and run CMD as its leader. Observers see VALUE. Without CMD, kvctl
     prints the fence and leads until it is interrupted.
 
-    Without VALUE it prints who leads now, and exits 3 if nobody does. With --observe it goes on: one line
-    for every change, an empty one while nobody leads.
+    Without VALUE, print the current leader's value, or exit 3 if there is no leader. With --observe, print
+    one line for every change of leader, and an empty line when there is none.
 
-    What `kvctl lock --help` says of fences, renewal, loss and signals holds here too. CMD finds
-    KVCTL_FENCE, KVCTL_ELECTION and KVCTL_VALUE.
+    Fences, renewal, loss and signals work as described in `kvctl lock --help`. CMD gets KVCTL_FENCE,
+    KVCTL_ELECTION and KVCTL_VALUE.
 
     \b
-    Exit codes: CMD's own; 4 if not elected within --wait; 1 if the office was lost; 3 if nobody leads.
+    Exit codes: CMD's own; 4 if not elected within --wait; 1 if leadership was lost; 3 if there is no leader.
 
     \b
     Examples:
@@ -127,32 +124,34 @@ def elect(
     """
     if observe or value is None:
         if value is not None:
-            raise click.UsageError("--observe takes no VALUE and no CMD: it only looks")
+            raise click.UsageError("--observe takes no VALUE and no CMD")
         warn_unused("without VALUE", "ttl", "wait", "grace")
-        _look(settings, _text(name), observe)
+        _show_leader(settings, _as_utf8(name), observe)
         return
-    patience = math.inf if wait is None else wait
     candidate = value_of(value)
-    with ended_in_order(), settings.client(is_long=True) as client, ExitStack() as holding:
-        with told(
-            lambda: _waits_for(client, ClaimQueue.election(_text(name)), name), is_quiet=settings.is_quiet
-        ):
-            held = holding.enter_context(client.elect(_text(name), candidate, ttl=ttl, wait=patience))
-        output.hint(f"elected {name}, fence {held.fence}", is_quiet=settings.is_quiet)
+    with graceful_termination(), settings.client(is_long=True) as client, ExitStack() as holding:
+        with _showing_queue(settings, client, ClaimQueue.election(_as_utf8(name)), name):
+            held = holding.enter_context(client.elect(_as_utf8(name), candidate, ttl=ttl, wait=wait))
+        settings.hint(f"elected {name}, fence {held.fence}")
         variables = {"KVCTL_ELECTION": name, "KVCTL_VALUE": value}
-        code = _hold(settings, held, command, grace, f"office {name}", variables)
+        code = _hold(settings, held, command, grace, f"leadership of {name}", variables)
     raise Quiet(code)
 
 
-def _waits_for(client: Client, queue: ClaimQueue, name: str) -> str:
-    try:
-        found = client.fetch("GET", queue.path, timeout=LOOK_S)
-        why = f"held with fence {found['fence']}, {found['waiting']} in the queue"
-    except NotFound:
-        why = "free"
-    except KvError as error:
-        why = error.detail
-    return f"waiting for {queue.what} {name}: {why}"
+def _showing_queue(
+    settings: Settings, client: Client, queue: ClaimQueue, name: str
+) -> AbstractContextManager[None]:
+    def status() -> str:
+        try:
+            found = client.fetch("GET", queue.path, timeout=INTERVAL_S)
+            why = f"held with fence {found['fence']}, {found['waiting']} in the queue"
+        except NotFound:
+            why = "free"
+        except KvError as error:
+            why = error.detail
+        return f"waiting for {queue.what} {name}: {why}"
+
+    return show_status(status, is_quiet=settings.is_quiet)
 
 
 def _hold(
@@ -173,7 +172,7 @@ def _hold(
         if settings.form("raw") == "raw":
             click.echo(held.fence)
         else:
-            output.show(settings.form(), {"fence": held.fence, "token": held.token})
+            settings.show({"fence": held.fence, "token": held.token})
 
     _wait(held.lost, announce)
     if held.lost.is_set():
@@ -182,10 +181,10 @@ def _hold(
 
 
 def _wait(lost: threading.Event, announce: Callable[[], None]) -> None:
-    """Until it is lost, or somebody ends us: both are the end of holding. Whoever has read what is announced
-    may end us in good order."""
-    import signal
+    """Blocks until the lock is lost or a signal asks kvctl to exit.
 
+    `announce` is called after the signal handlers are installed, so a script may send a signal as soon as it
+    has read the fence."""
     lost_or_ended = threading.Event()
 
     def end(number: int, frame: object) -> None:
@@ -205,12 +204,12 @@ def _wait(lost: threading.Event, announce: Callable[[], None]) -> None:
             signal.signal(number, handler)
 
 
-def _look(settings: Settings, name: str, observe: bool) -> None:
+def _show_leader(settings: Settings, name: str, observe: bool) -> None:
     if not observe:
         with settings.client() as client:
             leader = client.leader(name)
         if leader is None:
-            raise Failure(f"nobody is elected: {name}", exit_codes.NOT_FOUND)
+            raise Failure(f"election {name} has no leader", exit_codes.NOT_FOUND)
         _show(settings, leader)
         return
     with (
@@ -218,11 +217,11 @@ def _look(settings: Settings, name: str, observe: bool) -> None:
         client.observe(name, timeout=settings.timeout_if_given()) as seen,
     ):
         for leader in seen:
-            _show(settings, leader, "raw")
+            _show(settings, leader)
 
 
-def _show(settings: Settings, leader: Any, default: str = "raw") -> None:
-    form = settings.form(default)
+def _show(settings: Settings, leader: Any) -> None:
+    form = settings.form("raw")
     if form == "raw":
         output.bare(b"" if leader is None else leader.value, settings.output, is_line=True)
     elif leader is None:
@@ -231,5 +230,6 @@ def _show(settings: Settings, leader: Any, default: str = "raw") -> None:
         output.show(form, output.named_bytes("value", leader.value) | {"fence": leader.fence})
 
 
-def _text(name: str) -> str:
+def _as_utf8(name: str) -> str:
+    """Decodes an argument as UTF-8, regardless of the locale."""
     return key_of(name).decode("utf-8", "surrogateescape")

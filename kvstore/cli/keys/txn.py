@@ -1,4 +1,4 @@
-"""txn: compare, then do one of two lists of operations, as one step."""
+"""`kvctl txn`: runs a transaction given as options or as a JSON document."""
 
 from __future__ import annotations
 
@@ -33,17 +33,17 @@ _COMPARE = re.compile(
     r"(?P<relation>==|!=|<=|>=|=|<|>)\s?(?P<operand>.*)",
     re.DOTALL,
 )
-"""The key ends where the first subject with a relation begins; whatever follows that is the operand."""
+"""The key ends at the first `.subject` that is followed by a relation. The rest is the operand."""
 _PRESENCE = re.compile(r"(?P<key>.*\S)\s+(?P<what>absent|exists)", re.DOTALL)
 _RELATIONS = {"==": "eq", "=": "eq", "!=": "ne", "<": "lt", "<=": "le", ">": "gt", ">=": "ge"}
 _NUMBERS = ("revision", "create_revision", "version")
 
 
-@click.command(cls=Command, is_write=True, short_help="Compare, then do one of two lists of operations.")
+@click.command(cls=Command, is_write=True)
 @click.argument("source", required=False, metavar="[- | @FILE]")
 @click.option("--if", "compares", multiple=True, metavar="COMPARE", help="May be repeated: all must hold.")
-@click.option("--then", "then", multiple=True, metavar="OP", help="Done if they all hold.")
-@click.option("--else", "otherwise", multiple=True, metavar="OP", help="Done if one doesn't.")
+@click.option("--then", "then", multiple=True, metavar="OP", help="Run if all compares hold.")
+@click.option("--else", "otherwise", multiple=True, metavar="OP", help="Run if a compare fails.")
 @pass_settings
 def txn(
     settings: Settings,
@@ -52,16 +52,16 @@ def txn(
     then: tuple[str, ...],
     otherwise: tuple[str, ...],
 ) -> None:
-    """Do all --then operations if every --if holds, else all --else operations; as one step over all keys
-    and shards. Exits 0 if the compares held, and 4 if not.
+    """Run the --then operations if every --if holds, else the --else operations. The transaction is atomic
+    across all keys and shards. Exits 0 if the compares held, and 4 if not.
 
     \b
     COMPARE is one of
-      KEY.value == TEXT     also = != < <= > >=; of an absent key's value only != holds
+      KEY.value == TEXT     also = != < <= > >=; for an absent key only != holds
       KEY.revision == 7     also .version and .create_revision; an absent key has 0
       KEY absent            KEY exists
-    KEY ends at the first such place from the left. TEXT is all that follows the relation and one blank,
-    whatever it looks like, without blanks at its end. Other keys and values need a document.
+    KEY ends at the first match from the left. TEXT is everything after the relation and one space, except
+    trailing spaces. For other keys and values, use a JSON document.
 
     \b
     OP is one of
@@ -70,11 +70,11 @@ def txn(
     with quotes as in a shell. VALUE may be - or @FILE, as in `kvctl put`.
 
     \b
-    Instead, "-" (stdin) or @FILE is a JSON document as POST /v1/txn takes it, for example
+    Or give "-" (stdin) or @FILE, a JSON document in the format of POST /v1/txn, for example
       {"if":[{"key":"a","revision":{"eq":0}}],"then":[{"op":"put","key":"a","value":"1"}],"else":[]}
 
     \b
-    Output: raw, the default, has what every get and incr found, one on a line; json has everything.
+    Output: raw, the default, has the result of each get and incr, one per line; json has everything.
 
     \b
     Examples:
@@ -101,7 +101,7 @@ def txn(
         done = client.commit(*parts)
     _show(settings, done, parts[1] if done.succeeded else parts[2])
     if not done.succeeded:
-        output.hint("the compares do not hold", is_quiet=settings.is_quiet)
+        settings.hint("the compares do not hold")
         raise Quiet(exit_codes.PRECONDITION_FAILED)
 
 
@@ -131,12 +131,12 @@ def _op(text: str, where: str, value: Callable[[str], bytes]) -> Operation[Any]:
     except (ValueError, IndexError):
         raise click.UsageError(
             f"{where}: expected put KEY VALUE [--ttl D] [--lease ID], get KEY, del KEY or incr KEY [BY], "
-            "with quotes around what has blanks"
+            "with quotes around words that contain spaces"
         ) from None
 
 
 def _op_of_words(words: list[str], value_of: Callable[[str], bytes]) -> Operation[Any]:
-    """Raises ValueError or IndexError where they are not an operation."""
+    """Raises ValueError or IndexError if the words are not a valid operation."""
     match words:
         case ["put", key, value, *options]:
             given = dict(zip(options[::2], options[1::2], strict=True))
@@ -159,7 +159,7 @@ def _op_of_words(words: list[str], value_of: Callable[[str], bytes]) -> Operatio
 
 
 def _of_document(content: bytes) -> _Parts:
-    """Read it as a node does, so that both take and refuse the same."""
+    """Uses the node's own parser, so that kvctl accepts exactly the documents that a node does."""
     from kvstore.wire.txn_bodies import txn_body
 
     try:

@@ -1,4 +1,4 @@
-"""watch: changes as they happen, printed or handed to a command."""
+"""`kvctl watch`: prints changes as they happen, or runs a command for each."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from kvstore.cli.processes.child import run
 from kvstore.client.changes import Change, Delete, Expire, Progress, Put, Resynced
 
 
-@click.command(cls=Command, short_help="Follow changes.")
+@click.command(cls=Command)
 @click.argument("key", required=False)
 @click.option("--prefix", metavar="PREFIX", help='All keys that begin with PREFIX ("" is every key).')
-@click.option("--from", "from_", metavar="POS", help="Go on after this position.")
-@click.option("--snapshot", is_flag=True, help="Begin with what is there.")
-@click.option("--prev", is_flag=True, help="Tell what each key held before.")
-@click.option("-n", "--limit", type=click.IntRange(1), metavar="N", help="End after N changes.")
-@click.option("--idle", type=DURATION, metavar="DURATION", help="End after so long without a change.")
+@click.option("--from", "from_", metavar="POS", help="Resume after this position.")
+@click.option("--snapshot", is_flag=True, help="Begin with the existing keys.")
+@click.option("--prev", is_flag=True, help="Include each key's previous value.")
+@click.option("-n", "--limit", type=click.IntRange(1), metavar="N", help="Exit after N changes.")
+@click.option("--idle", type=DURATION, help="Exit after this time without a change.")
 @click.option("--exec", "command", metavar="CMD", help="Run the shell command CMD for each change.")
 @pass_settings
 def watch(
@@ -38,17 +38,17 @@ def watch(
     idle: float | None,
     command: str | None,
 ) -> None:
-    """Print the changes of KEY, or of all keys with a prefix, until interrupted. It goes on over failures
-    of nodes, without loss or repetition. Where that can't be, because history was compacted, it prints
-    one line of type "resynced" and then, like --snapshot, everything that is there.
+    """Print the changes of KEY, or of all keys with a prefix, until interrupted. The watch survives node
+    failures without losing or repeating a change. If the history it needs was compacted, it prints one line
+    of type "resynced" and then, like --snapshot, all existing keys.
 
     \b
     Output: table is for people; jsonl has type (put, delete, expire, resynced), key, value, revision,
-    pos and, with --prev, prev; raw has the values of puts, one on a line. "pos" is what --from takes.
+    pos and, with --prev, prev; raw has the values of puts, one per line. Pass "pos" to --from to resume.
 
-    With --exec nothing is printed. CMD runs once for each change, in their order, with KVCTL_EVENT,
-    KVCTL_KEY, KVCTL_REVISION and KVCTL_POS set and the value on stdin; for "resynced" stdin has the items
-    as JSON lines. If CMD fails, the watch ends with its exit code and says where to go on.
+    With --exec nothing is printed. CMD runs once for each change, in order, with KVCTL_EVENT, KVCTL_KEY,
+    KVCTL_REVISION and KVCTL_POS set and the value on stdin; for "resynced", stdin has the items as JSON
+    lines. If CMD fails, kvctl prints the position to resume from and exits with CMD's exit code.
 
     \b
     Examples:
@@ -62,7 +62,7 @@ def watch(
     if from_ is not None and snapshot:
         raise click.UsageError("give either --from or --snapshot")
     if settings.output == "json":
-        raise click.UsageError("changes have no end: use -o jsonl")
+        raise click.UsageError("a watch is an endless stream: use -o jsonl")
     if command is not None or settings.form() != "jsonl":
         warn_unused("except in the lines of -o jsonl", "prev")
     with settings.client(is_long=True) as client, client.watch(
@@ -73,7 +73,7 @@ def watch(
         prev=prev,
         timeout=idle,
     ) as changes:  # fmt: skip
-        output.hint("watching; Ctrl-C ends it", is_quiet=settings.is_quiet)
+        settings.hint("watching; press Ctrl-C to stop")
         for count, change in enumerate(changes, 1):
             if command is None:
                 _show(settings.form(), change, prev)
@@ -100,20 +100,19 @@ def _show(form: str, change: Change, prev: bool) -> None:
 
 
 def _show_row(change: Change) -> None:
+    def row(kind: str, revision: int, key: bytes, *value: bytes) -> None:
+        cells = [f"{kind:<8} {revision:>8}", output.printable(key, 200), *map(output.printable, value)]
+        click.echo("  ".join(cells))
+
     match change:
         case Put(key, value, revision):
-            click.echo(f"put      {revision:>8}  {output.printable(key, 200)}  {output.printable(value)}")
-        case Delete(key, revision):
-            click.echo(f"delete   {revision:>8}  {output.printable(key, 200)}")
-        case Expire(key, revision):
-            click.echo(f"expire   {revision:>8}  {output.printable(key, 200)}")
+            row("put", revision, key, value)
+        case Delete(key, revision) | Expire(key, revision):
+            row(_name(change), revision, key)
         case Resynced(items):
             click.echo(f"resynced {len(items):>8}  keys")
             for item in items:
-                shown = f"{output.printable(item.key, 200)}  {output.printable(item.value)}"
-                click.echo(f"item     {item.revision:>8}  {shown}")
-        case Progress():
-            pass
+                row("item", item.revision, item.key, item.value)
 
 
 def _name(change: Change) -> str:
@@ -146,11 +145,13 @@ def _run(command: str, change: Change) -> None:
         if isinstance(change, Put):
             content = change.value
     try:
-        ended = run(command, variables, content=content)
+        result = run(command, variables, content=content)
     except ValueError as error:
-        # The environment takes no NUL.
-        raise Failure("the key holds a NUL byte, which KVCTL_KEY can't", exit_codes.FAILURE) from error
-    if ended.code or ended.told:
-        how = "CMD failed" if ended.code else "interrupted"
-        output.say(f"kvctl: {how}; go on after this change with --from {change.pos}")
-        raise Quiet(ended.code or 128 + ended.told[0])
+        # Environment variables cannot contain NUL bytes.
+        raise Failure(
+            "the key contains a NUL byte, which KVCTL_KEY cannot hold", exit_codes.FAILURE
+        ) from error
+    if result.code or result.signals:
+        how = "CMD failed" if result.code else "interrupted"
+        output.say(f"kvctl: {how}; resume after this change with --from {change.pos}")
+        raise Quiet(result.code or 128 + result.signals[0])

@@ -1,4 +1,7 @@
-"""The checks of `doctor`: each looks at two surveys, a moment apart, and says one line."""
+"""The checks of `doctor`. Each takes two samples of the cluster, a moment apart, and returns one finding.
+
+A "trouble", as the API calls it, is a failing health check that a node reports about itself.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from datetime import datetime
 from typing import Any, Final, NamedTuple
 
 from kvstore.cli.cluster.responses import shard_name
-from kvstore.cli.monitoring.samples import Survey, quantile
+from kvstore.cli.monitoring.samples import ClusterSample, quantile
 from kvstore.tls.dates import EXPIRED, NOT_YET_VALID
 
 OK, WARNING, FAILED = "ok", "warning", "FAILED"
@@ -16,7 +19,7 @@ OK, WARNING, FAILED = "ok", "warning", "FAILED"
 CLOCK_S_MAX = 5.0
 FREE_BYTES_MIN = 1 << 30
 SYNC_S_MAX = 0.1
-"""Every write waits for a sync."""
+"""A slower p99 of log syncs is a warning, because every write waits for a sync."""
 SYNC_S_STALLED = 1.0
 LAG_ENTRIES_MAX = 1000
 LOOP_LAG_S_MAX = 0.1
@@ -30,14 +33,14 @@ class Finding(NamedTuple):
     state: str
     found: str
     next: str = ""
-    """What to do."""
+    """The suggested remedy."""
 
 
-def examine(before: Survey, now: Survey) -> list[Finding]:
-    """A check that finds nothing wrong passes only if it has seen all nodes."""
+def examine(before: ClusterSample, now: ClusterSample) -> list[Finding]:
+    """Runs all checks. A check that finds no problem but lacks data from a node gives a warning."""
     started = [str(each["id"]) for each in now.nodes if not _is_reserved(each)]
-    measured = dict(before.figures()).keys() & dict(now.figures()).keys()
-    # A node that has not told its level has not told its troubles either.
+    measured = dict(before.metrics()).keys() & dict(now.metrics()).keys()
+    # A node whose feature level is unknown has not reported its troubles either.
     silent = [node for node, level in (now.cluster.get("feature_levels") or {}).items() if level is None]
     findings = []
     for check in _CHECKS:
@@ -45,63 +48,68 @@ def examine(before: Survey, now: Survey) -> list[Finding]:
         lacking = [
             node
             for node in started
-            if (check in _BY_FIGURES and node not in measured) or (check in _BY_TROUBLES and node in silent)
+            if (check in _NEED_METRICS and node not in measured)
+            or (check in _NEED_TROUBLES and node in silent)
         ]
         if finding.state == OK and lacking:
-            found = f"not checked on {_some(lacking)}"
+            found = f"not checked on {_first_few(lacking)}"
             finding = Finding(finding.check, WARNING, found, "run doctor again when all nodes answer")
         findings.append(finding)
     return findings
 
 
-def _nodes(_before: Survey, now: Survey) -> Finding:
+def _nodes(_before: ClusterSample, now: ClusterSample) -> Finding:
     reserved = [each["id"] for each in now.nodes if _is_reserved(each)]
     down = [node for node in _down(now) if node not in reserved]
     if down:
-        return Finding("nodes", FAILED, f"down: {_some(down)}", "start them; their logs say why they ended")
+        return Finding(
+            "nodes", FAILED, f"down: {_first_few(down)}", "start them; their logs say why they ended"
+        )
     unseen = [
         f"{node} ({each.error})"
-        for node, each in now.seen.items()
-        if each.figures is None and node not in reserved
+        for node, each in now.scrapes.items()
+        if each.metrics is None and node not in reserved
     ]
     if unseen:
-        found = f"up, but not to be reached from here, so that some checks lack them: {_some(unseen)}"
+        found = f"up, but not to be reached from here, so that some checks lack them: {_first_few(unseen)}"
         return Finding("nodes", WARNING, found, "run doctor where the addresses of `kvctl node ls` are known")
     if reserved:
         step = f"start them, or give the id up: kvctl node rm {reserved[0]}"
-        return Finding("nodes", WARNING, f"added, but not started yet: {_some(reserved)}", step)
+        return Finding("nodes", WARNING, f"added, but not started yet: {_first_few(reserved)}", step)
     return Finding("nodes", OK, f"all {len(now.nodes)} answer")
 
 
-def _leaders(_before: Survey, now: Survey) -> Finding:
+def _leaders(_before: ClusterSample, now: ClusterSample) -> Finding:
     without = _leaderless(now)
     if without:
         return Finding(
             "leaders",
             FAILED,
-            f"no leader: shard {_some(without)}",
+            f"no leader: shard {_first_few(without)}",
             "start the nodes that hold them: kvctl shard ls",
         )
     cut_off = _troubles(now, "leaders_known")
     if cut_off:
-        return Finding("leaders", WARNING, _some(cut_off), "if it lasts, look at the network of these nodes")
+        return Finding(
+            "leaders", WARNING, _first_few(cut_off), "if it lasts, look at the network of these nodes"
+        )
     counts = Counter(str(each["leader"]) for each in now.shards)
     shares = ", ".join(f"{node} {count}" for node, count in sorted(counts.items()))
     return Finding("leaders", OK, f"every shard has one: {shares}")
 
 
-def _serving(_before: Survey, now: Survey) -> Finding:
+def _serving(_before: ClusterSample, now: ClusterSample) -> Finding:
     closed = [each for each in _all_troubles(now) if _name(each) == "restored"]
     if closed:
         step = "repeat `kvctl backup restore DIR`, or give it up with `kvctl backup restore --abort`"
-        if "recover" in _told(closed[0]):
+        if "recover" in _describe(closed[0]):
             step = "repeat `kvctl cluster recover` with --yes"
         found = f"the store is closed: {closed[0].get('detail')}"
         return Finding("serving", FAILED, found, f"unless that command still runs, {step}")
     return Finding("serving", OK, "the store is open")
 
 
-def _replicas(_before: Survey, now: Survey) -> Finding:
+def _replicas(_before: ClusterSample, now: ClusterSample) -> Finding:
     rows = [
         (f"{shard_name(shard['id'])} {replica['node']}", replica)
         for shard in _all_shards(now)
@@ -112,38 +120,38 @@ def _replicas(_before: Survey, now: Survey) -> Finding:
     waiting = [each for each in lost if each not in copying]
     if waiting:
         step = f"look at the disk, then: kvctl shard rebuild {waiting[0]}"
-        return Finding("replicas", FAILED, f"damaged or lost (shard, node): {_some(waiting)}", step)
-    # Only a leader tells the roles. Without one, the nodes still say what is damaged.
+        return Finding("replicas", FAILED, f"damaged or lost (shard, node): {_first_few(waiting)}", step)
+    # Roles come from a shard's leader. For leaderless shards, use the nodes' own reports of quarantine.
     damaged = [
-        _told(each)
+        _describe(each)
         for each in _all_troubles(now)
         if _name(each) == "no_quarantine" and each.get("node") not in lost.values()
     ]
     if damaged:
         step = "look at the disk, then: kvctl shard rebuild, or without a leader kvctl quarantine lift"
-        return Finding("replicas", FAILED, f"damaged: {_some(damaged)}", step)
+        return Finding("replicas", FAILED, f"damaged: {_first_few(damaged)}", step)
     down = {*_down(now)}
     if away := [name for name, replica in rows if replica["node"] in down]:
-        found = f"on nodes that are down (shard, node): {_some(away)}"
+        found = f"on nodes that are down (shard, node): {_first_few(away)}"
         return Finding("replicas", WARNING, found, "start these nodes")
     if without := _leaderless(now):
         return Finding(
-            "replicas", WARNING, f"not checked for shard {_some(without)}", "they need a leader first"
+            "replicas", WARNING, f"not checked for shard {_first_few(without)}", "they need a leader first"
         )
     if copying:
-        return Finding("replicas", WARNING, f"being copied (shard, node): {_some(copying)}", "wait")
+        return Finding("replicas", WARNING, f"being copied (shard, node): {_first_few(copying)}", "wait")
     return Finding("replicas", OK, "all in service")
 
 
-def _state_hashes(_before: Survey, now: Survey) -> Finding:
+def _state_hashes(_before: ClusterSample, now: ClusterSample) -> Finding:
     differing = _troubles(now, "state_hash")
     if differing:
         step = "replace the replica that differs from all others: docs/operations.md, Replicas that differ"
-        return Finding("state hashes", FAILED, _some(differing), step)
+        return Finding("state hashes", FAILED, _first_few(differing), step)
     return Finding("state hashes", OK, "no replica is known to differ from the others")
 
 
-def _copies(_before: Survey, now: Survey) -> Finding:
+def _copies(_before: ClusterSample, now: ClusterSample) -> Finding:
     wanted = now.cluster.get("replication")
     if wanted == 1:
         found = "replication is 1: each shard has one copy, and the loss of a disk loses its keys"
@@ -155,94 +163,100 @@ def _copies(_before: Survey, now: Survey) -> Finding:
         if count < (wanted or 0):
             short.append(f"{shard_name(shard['id'])} has {count}")
     if short:
-        found = f"fewer replicas than the replication of {wanted}: shard {_some(short)}"
+        found = f"fewer replicas than the replication of {wanted}: shard {_first_few(short)}"
         return Finding("copies", WARNING, found, "add nodes, and they get their replicas: kvctl node add")
     return Finding("copies", OK, "every shard has all of its replicas")
 
 
-def _lag(before: Survey, now: Survey) -> Finding:
-    """Who is behind and does not catch up. Snapshots and restarts leave nodes behind for a moment."""
+def _lag(before: ClusterSample, now: ClusterSample) -> Finding:
+    """Fails for replicas that are far behind and not catching up. Brief lag is normal after a restart."""
     name = "kv_raft_replication_lag_entries"
     earlier = {
         (node, *labels.values()): lag
-        for node, figures in before.figures()
-        for labels, lag in figures.of(name)
+        for node, metrics in before.metrics()
+        for labels, lag in metrics.of(name)
     }
     behind = Counter[str]()
-    for node, figures in now.figures():
-        for labels, lag in figures.of(name):
+    for node, metrics in now.metrics():
+        for labels, lag in metrics.of(name):
             if lag >= earlier.get((node, *labels.values()), 0) > LAG_ENTRIES_MAX:
                 behind[labels["peer"]] += int(lag)
     if behind:
-        found = _some([f"{node} by {lag:,} entries" for node, lag in behind.most_common()])
+        found = _first_few([f"{node} by {lag:,} entries" for node, lag in behind.most_common()])
         step = "look at its disk, processor and network"
         return Finding("lag", FAILED, f"falls behind: {found}", step)
     return Finding("lag", OK, "all replicas keep up")
 
 
-def _transactions(_before: Survey, now: Survey) -> Finding:
+def _transactions(_before: ClusterSample, now: ClusterSample) -> Finding:
     old = _troubles(now, "transactions")
     if old:
         step = "bring back the shard that they wait for: kvctl shard ls"
-        return Finding("transactions", FAILED, f"undecided: {_some(old)}", step)
+        return Finding("transactions", FAILED, f"undecided: {_first_few(old)}", step)
     return Finding("transactions", OK, "none is undecided for long")
 
 
-def _disk_space(_before: Survey, now: Survey) -> Finding:
+def _disk_space(_before: ClusterSample, now: ClusterSample) -> Finding:
     full = _troubles(now, "disk_space")
     if full:
         step = "free space or delete keys; it goes on by itself"
-        return Finding("disk space", FAILED, f"writes are refused: {_some(full)}", step)
-    free = {node: figures.total("kv_disk_free_bytes") for node, figures in now.figures()}
+        return Finding("disk space", FAILED, f"writes are refused: {_first_few(full)}", step)
+    free = {node: metrics.total("kv_disk_free_bytes") for node, metrics in now.metrics()}
     little = [f"{node} {size / 1e9:.1f} GB" for node, size in free.items() if size < FREE_BYTES_MIN]
     if little:
-        return Finding("disk space", WARNING, f"little is free: {_some(little)}", "free space, or add some")
+        return Finding(
+            "disk space", WARNING, f"little is free: {_first_few(little)}", "free space, or add some"
+        )
     least = f": {min(free.values()) / 1e9:,.1f} GB or more" if free else ""
     return Finding("disk space", OK, f"enough is free{least}")
 
 
-def _syncs(before: Survey, now: Survey) -> Finding:
+def _syncs(before: ClusterSample, now: ClusterSample) -> Finding:
     stalled = _troubles(now, "log_disk")
     if stalled:
         return Finding(
-            "syncs", FAILED, f"the log hangs: {_some(stalled)}", "look at the disk: SMART, kernel log"
+            "syncs", FAILED, f"the log hangs: {_first_few(stalled)}", "look at the disk: SMART, kernel log"
         )
-    earlier, slow, worst_s = dict(before.figures()), [], 0.0
-    for node, figures in now.figures():
-        sync_s = quantile(0.99, "kv_wal_fsync_duration_seconds", earlier.get(node, figures), figures) or 0.0
+    earlier, slow, worst_s = dict(before.metrics()), [], 0.0
+    for node, metrics in now.metrics():
+        sync_s = quantile(0.99, "kv_wal_fsync_duration_seconds", earlier.get(node, metrics), metrics) or 0.0
         worst_s = max(worst_s, sync_s)
         if sync_s > SYNC_S_MAX:
             slow.append((sync_s, f"{node} {_milliseconds(sync_s)}"))
     if slow:
         state = FAILED if worst_s > SYNC_S_STALLED else WARNING
-        found = f"p99 of a sync: {_some([text for _, text in sorted(slow, reverse=True)])}"
+        found = f"p99 of a sync: {_first_few([text for _, text in sorted(slow, reverse=True)])}"
         return Finding("syncs", state, found, "every write waits for it: give the log a faster disk")
     return Finding("syncs", OK, f"p99 {_milliseconds(worst_s)}" if worst_s else "nothing is written just now")
 
 
-def _processor(_before: Survey, now: Survey) -> Finding:
-    lags = {node: figures.total("kv_event_loop_lag_seconds") for node, figures in now.figures()}
+def _processor(_before: ClusterSample, now: ClusterSample) -> Finding:
+    lags = {node: metrics.total("kv_event_loop_lag_seconds") for node, metrics in now.metrics()}
     late = [f"{node} {_milliseconds(lag_s)}" for node, lag_s in lags.items() if lag_s > LOOP_LAG_S_MAX]
     if late:
         step = "give these machines more processor, or the cluster more nodes"
-        return Finding("processor", WARNING, f"timers were late within the last minutes: {_some(late)}", step)
+        return Finding(
+            "processor", WARNING, f"timers were late within the last minutes: {_first_few(late)}", step
+        )
     return Finding("processor", OK, "timers are in time")
 
 
-def _files(_before: Survey, now: Survey) -> Finding:
+def _files(_before: ClusterSample, now: ClusterSample) -> Finding:
     short = [
         f"{node} {used:.0f} of {limit:.0f}"
-        for node, figures in now.figures()
-        if (limit := figures.total("process_max_fds"))
-        and (used := figures.total("process_open_fds")) > FILES_SHARE_MAX * limit
+        for node, metrics in now.metrics()
+        if (limit := metrics.total("process_max_fds"))
+        and (used := metrics.total("process_open_fds")) > FILES_SHARE_MAX * limit
     ]
     if short:
-        return Finding("open files", WARNING, f"nearly all are in use: {_some(short)}", "raise ulimit -n")
+        return Finding(
+            "open files", WARNING, f"nearly all are in use: {_first_few(short)}", "raise ulimit -n"
+        )
     return Finding("open files", OK, "enough are left")
 
 
-def _clocks(_before: Survey, now: Survey) -> Finding:
-    ahead = {node: each.clock_s for node, each in now.seen.items() if each.figures is not None}
+def _clocks(_before: ClusterSample, now: ClusterSample) -> Finding:
+    ahead = {node: each.clock_s for node, each in now.scrapes.items() if each.metrics is not None}
     apart_s = max(ahead.values()) - min(ahead.values()) if ahead else 0.0
     if apart_s > CLOCK_S_MAX:
         first, last = max(ahead, key=ahead.__getitem__), min(ahead, key=ahead.__getitem__)
@@ -251,22 +265,22 @@ def _clocks(_before: Survey, now: Survey) -> Finding:
     return Finding("clocks", OK, "the nodes agree to some seconds")
 
 
-def _certificates(_before: Survey, now: Survey) -> Finding:
+def _certificates(_before: ClusterSample, now: ClusterSample) -> Finding:
     ending = _troubles(now, "certificates")
     if not ending:
         return Finding("certificates", OK, "no node has one that expires soon")
     invalid = [each for each in ending if EXPIRED in each or NOT_YET_VALID in each]
     step = "renew them (kvctl cert), and take an old authority out of its file; no restart is needed"
-    return Finding("certificates", FAILED if invalid else WARNING, _some(invalid or ending), step)
+    return Finding("certificates", FAILED if invalid else WARNING, _first_few(invalid or ending), step)
 
 
-def _versions(_before: Survey, now: Survey) -> Finding:
+def _versions(_before: ClusterSample, now: ClusterSample) -> Finding:
     releases: dict[str, list[str]] = {}
     for each in now.nodes:
         if each.get("release"):
             releases.setdefault(str(each["release"]), []).append(str(each["id"]))
     if len(releases) > 1:
-        found = "; ".join(f"{release}: {_some(nodes)}" for release, nodes in sorted(releases.items()))
+        found = "; ".join(f"{release}: {_first_few(nodes)}" for release, nodes in sorted(releases.items()))
         return Finding("versions", WARNING, found, "renew the nodes of the earlier release, one at a time")
     levels = list((now.cluster.get("feature_levels") or {}).values())
     in_force = now.cluster.get("feature_level", 0)
@@ -276,15 +290,15 @@ def _versions(_before: Survey, now: Survey) -> Finding:
     return Finding("versions", OK, ", ".join(releases) or "one")
 
 
-def _interpreters(_before: Survey, now: Survey) -> Finding:
+def _interpreters(_before: ClusterSample, now: ClusterSample) -> Finding:
     groups: dict[tuple[str, str], list[str]] = {}
-    for node, figures in now.figures():
-        labels = next((labels for labels, _ in figures.of("kv_interpreter_info")), {})
+    for node, metrics in now.metrics():
+        labels = next((labels for labels, _ in metrics.of("kv_interpreter_info")), {})
         name = labels.get("interpreter", "not reported by this release")
         groups.setdefault((name, labels.get("optimised", "unknown")), []).append(node)
     remarks = {"yes": ", optimised", "no": ", built without optimisation"}
     found = "; ".join(
-        f"{name}{remarks.get(optimised, '')}: {_some(nodes)}"
+        f"{name}{remarks.get(optimised, '')}: {_first_few(nodes)}"
         for (name, optimised), nodes in sorted(groups.items())
     )
     if any(optimised == "no" for _, optimised in groups):
@@ -293,17 +307,17 @@ def _interpreters(_before: Survey, now: Survey) -> Finding:
     return Finding("interpreter", OK, found)
 
 
-def _settings(_before: Survey, now: Survey) -> Finding:
+def _settings(_before: ClusterSample, now: ClusterSample) -> Finding:
     differing = _troubles(now, "member")
     if differing:
         step = "give all nodes the same cluster.yaml, and restart those that had another"
-        return Finding("settings", WARNING, _some(differing), step)
+        return Finding("settings", WARNING, _first_few(differing), step)
     return Finding("settings", OK, "the nodes agree")
 
 
-def _others(_before: Survey, now: Survey) -> Finding:
-    """What a node says of itself and no check above has told."""
-    told = {
+def _others(_before: ClusterSample, now: ClusterSample) -> Finding:
+    """Reports the troubles that no other check covers."""
+    covered = {
         "member",
         "transactions",
         "disk_space",
@@ -314,13 +328,15 @@ def _others(_before: Survey, now: Survey) -> Finding:
         "state_hash",
         "certificates",
     }
-    found = [f"{_name(each)}: {_told(each)}" for each in _all_troubles(now) if each.get("name") not in told]
+    found = [
+        f"{_name(each)}: {_describe(each)}" for each in _all_troubles(now) if each.get("name") not in covered
+    ]
     if found:
-        return Finding("health", WARNING, _some(found), "see its log")
+        return Finding("health", WARNING, _first_few(found), "see its log")
     return Finding("health", OK, "no node complains of anything else")
 
 
-_CHECKS: Final[tuple[Callable[[Survey, Survey], Finding], ...]] = (
+_CHECKS: Final[tuple[Callable[[ClusterSample, ClusterSample], Finding], ...]] = (
     _nodes,
     _leaders,
     _serving,
@@ -340,8 +356,8 @@ _CHECKS: Final[tuple[Callable[[Survey, Survey], Finding], ...]] = (
     _settings,
     _others,
 )
-_BY_FIGURES: Final = (_lag, _disk_space, _syncs, _processor, _files, _clocks, _interpreters)
-_BY_TROUBLES: Final = (
+_NEED_METRICS: Final = (_lag, _disk_space, _syncs, _processor, _files, _clocks, _interpreters)
+_NEED_TROUBLES: Final = (
     _certificates,
     _serving,
     _replicas,
@@ -353,11 +369,11 @@ _BY_TROUBLES: Final = (
     _settings,
     _others,
 )
-"""The checks that need each node's metrics, and those that need what each node reports of itself."""
+"""The checks that need every node's metrics, and the checks that need every node's troubles."""
 
 
 def backup_age(created: datetime, now: datetime, age_s_max: float) -> Finding:
-    """Whether the newest backup is new enough."""
+    """Checks that the newest backup is recent enough."""
     age_s = (now - created).total_seconds()
     found = f"the last one was begun {age_s / 3600:,.1f} h ago"
     if age_s < -BACKUP_AHEAD_S_MAX:
@@ -368,42 +384,42 @@ def backup_age(created: datetime, now: datetime, age_s_max: float) -> Finding:
 
 
 def _is_reserved(node: Mapping[str, Any]) -> bool:
-    """`kvctl node add` has entered its id, and it has not joined yet. It holds nothing."""
+    """Whether the node's id was reserved by `kvctl node add` but the node has not joined yet."""
     return node.get("state") == "joining" and not node.get("up", True)
 
 
-def _down(now: Survey) -> list[str]:
+def _down(now: ClusterSample) -> list[str]:
     return [each["id"] for each in now.nodes if not each.get("up", True)]
 
 
-def _all_shards(now: Survey) -> list[Mapping[str, Any]]:
+def _all_shards(now: ClusterSample) -> list[Mapping[str, Any]]:
     return now.shards if now.meta is None else [now.meta, *now.shards]
 
 
-def _leaderless(now: Survey) -> list[int | str]:
+def _leaderless(now: ClusterSample) -> list[int | str]:
     meta = ["meta"] if now.cluster.get("meta_leader", "") is None else []
     return [*meta, *(now.cluster.get("shards_without_leader") or [])]
 
 
-def _all_troubles(now: Survey) -> list[Mapping[str, Any]]:
-    """Nodes of the first release tell none."""
+def _all_troubles(now: ClusterSample) -> list[Mapping[str, Any]]:
+    """Release 0.1 does not send the field."""
     return list(now.cluster.get("troubles") or [])
 
 
-def _troubles(now: Survey, name: str) -> list[str]:
-    return [_told(each) for each in _all_troubles(now) if each.get("name") == name]
+def _troubles(now: ClusterSample, name: str) -> list[str]:
+    return [_describe(each) for each in _all_troubles(now) if each.get("name") == name]
 
 
 def _name(trouble: Mapping[str, Any]) -> str:
     return str(trouble.get("name"))
 
 
-def _told(trouble: Mapping[str, Any]) -> str:
+def _describe(trouble: Mapping[str, Any]) -> str:
     return f"{trouble.get('node')}: {trouble.get('detail')}"
 
 
-def _some(names: list[Any]) -> str:
-    """The first few: one line is what a check has."""
+def _first_few(names: list[Any]) -> str:
+    """Lists only the first few names, so that a finding fits on one line."""
     shown = ", ".join(map(str, names[:NAMED_MAX]))
     return shown if len(names) <= NAMED_MAX else f"{shown} and {len(names) - NAMED_MAX} more"
 

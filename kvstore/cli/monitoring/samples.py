@@ -1,8 +1,7 @@
-"""What the cluster says of itself, and what each node does: its figures and its clock."""
+"""Samples a cluster for `doctor` and `top`: its status, and each node's metrics and clock."""
 
 from __future__ import annotations
 
-import http.client
 import time
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -10,6 +9,7 @@ from email.utils import parsedate_to_datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvstore.config.addresses import split_address
+from kvstore.http.single_request import request_once
 
 if TYPE_CHECKING:
     import ssl
@@ -18,10 +18,9 @@ if TYPE_CHECKING:
     from kvstore.client.blocking.client import Client
 
 THREADS_MAX = 16
-FIGURES_BYTES_MAX = 64 << 20
 
 
-class Figures:
+class Metrics:
     """The metrics of one node at one moment."""
 
     def __init__(self, text: str) -> None:
@@ -33,18 +32,21 @@ class Figures:
                 self._samples.setdefault(sample.name, []).append((sample.labels, sample.value))
 
     def of(self, name: str) -> list[tuple[Mapping[str, str], float]]:
-        """All samples with their labels; none if the node's release does not have them."""
+        """Returns (labels, value) of each series of a metric; empty if the node's release lacks the
+        metric."""
         return self._samples.get(name, [])
 
     def total(self, name: str) -> float:
         return sum(value for _, value in self.of(name))
 
 
-def quantile(share: float, name: str, before: Figures, now: Figures) -> float | None:
-    """A bound that `share` of what was observed between the two did not exceed. None: nothing was."""
+def quantile(share: float, name: str, before: Metrics, now: Metrics) -> float | None:
+    """Returns the bucket bound of a quantile of the histogram `name`, over the time between two scrapes.
+
+    Returns None if the histogram counted nothing in that time."""
     counts: dict[float, float] = {}
-    for figures, sign in ((now, 1), (before, -1)):
-        for labels, value in figures.of(f"{name}_bucket"):
+    for metrics, sign in ((now, 1), (before, -1)):
+        for labels, value in metrics.of(f"{name}_bucket"):
             bound = float(labels["le"])
             counts[bound] = counts.get(bound, 0) + sign * value
     total = max(counts.values(), default=0)
@@ -53,34 +55,34 @@ def quantile(share: float, name: str, before: Figures, now: Figures) -> float | 
     return next(bound for bound in sorted(counts) if counts[bound] >= share * total)
 
 
-class NodeSeen(NamedTuple):
-    """A node as it answers from here."""
+class NodeScrape(NamedTuple):
+    """The result of scraping one node from this machine."""
 
-    figures: Figures | None
-    """None: it could not be reached."""
+    metrics: Metrics | None
+    """None if the node could not be scraped; `error` then has the reason."""
     error: str = ""
     clock_s: float = 0.0
-    """By how much its clock is ahead of ours, to a second or two."""
+    """How far the node's clock is ahead of this machine's, accurate to a second or two."""
 
 
-class Survey(NamedTuple):
-    """One look at everything. The rows are those of the API."""
+class ClusterSample(NamedTuple):
+    """The cluster at one moment. `cluster`, `nodes` and `shards` are as the admin API returns them."""
 
     at_s: float
     cluster: Mapping[str, Any]
     nodes: list[Mapping[str, Any]]
     shards: list[Mapping[str, Any]]
-    seen: Mapping[str, NodeSeen]
-    """By the nodes' ids."""
+    scrapes: Mapping[str, NodeScrape]
+    """By node id."""
     meta: Mapping[str, Any] | None = None
     """The row of the meta shard, which is not among `shards`."""
 
-    def figures(self) -> Iterable[tuple[str, Figures]]:
-        """Of the nodes that could be reached."""
-        return [(node, each.figures) for node, each in self.seen.items() if each.figures is not None]
+    def metrics(self) -> Iterable[tuple[str, Metrics]]:
+        """Returns (node id, metrics) of the nodes that could be scraped."""
+        return [(node, each.metrics) for node, each in self.scrapes.items() if each.metrics is not None]
 
 
-def take(client: Client, settings: Settings) -> Survey:
+def take(client: Client, settings: Settings) -> ClusterSample:
     """Raises KvError if no node answers."""
     timeout_s = settings.timeout()
     tls, token = settings.tls(settings.endpoint_list()), settings.token()
@@ -90,34 +92,21 @@ def take(client: Client, settings: Settings) -> Survey:
     meta = client.fetch("GET", "/v1/shards/meta")
     at_s = time.monotonic()
     with ThreadPoolExecutor(min(THREADS_MAX, len(nodes))) as threads:
-        found = threads.map(lambda each: look_at(each["client"], timeout_s, tls, token), nodes)
-        seen = {node["id"]: each for node, each in zip(nodes, found, strict=True)}
-    return Survey(at_s, cluster, nodes, shards, seen, meta)
+        found = threads.map(lambda each: scrape(each["client"], timeout_s, tls, token), nodes)
+        scrapes = {node["id"]: each for node, each in zip(nodes, found, strict=True)}
+    return ClusterSample(at_s, cluster, nodes, shards, scrapes, meta)
 
 
-def look_at(
+def scrape(
     address: str, timeout_s: float, tls: ssl.SSLContext | None = None, token: str | None = None
-) -> NodeSeen:
-    """Ask one node, and no other in its place."""
+) -> NodeScrape:
+    """Fetches `/metrics` from exactly this node; `Client` could fail over to another one."""
     try:
-        host, port = split_address(address)
-        if tls is None:
-            connection = http.client.HTTPConnection(host, port, timeout=timeout_s)
-        else:
-            connection = http.client.HTTPSConnection(host, port, timeout=timeout_s, context=tls)
-    except ValueError as error:
-        return NodeSeen(None, str(error))
-    try:
-        headers = {} if token is None else {"Authorization": f"Bearer {token}"}
-        connection.request("GET", "/metrics", headers=headers)
-        answer = connection.getresponse()
-        text = answer.read(FIGURES_BYTES_MAX).decode()
-        if answer.status != 200:
-            return NodeSeen(None, f"answers {answer.status}")
-        date = answer.headers.get("Date")
-        clock_s = 0.0 if date is None else parsedate_to_datetime(date).timestamp() - time.time()  # noqa: TID251 - it is wall clocks that are compared
-        return NodeSeen(Figures(text), clock_s=clock_s)
-    except (OSError, http.client.HTTPException, ValueError) as error:
-        return NodeSeen(None, str(error) or type(error).__name__)
-    finally:
-        connection.close()
+        response = request_once(split_address(address), "/metrics", timeout_s, tls=tls, token=token)
+        if response.status != 200:
+            return NodeScrape(None, f"answers {response.status}")
+        date = response.headers.get("Date")
+        clock_s = 0.0 if date is None else parsedate_to_datetime(date).timestamp() - time.time()  # noqa: TID251 - wall clocks are compared
+        return NodeScrape(Metrics(response.body.decode()), clock_s=clock_s)
+    except (OSError, ValueError) as error:
+        return NodeScrape(None, str(error) or type(error).__name__)

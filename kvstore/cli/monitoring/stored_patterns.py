@@ -1,4 +1,4 @@
-"""The check of `doctor` for patterns in stored policies and tokens."""
+"""The `doctor` check of the path patterns in rate limit policies and gateway tokens."""
 
 from __future__ import annotations
 
@@ -24,9 +24,10 @@ NAMED_MAX: Final = 20
 
 
 def check(client: Client) -> Finding:
-    """Name the patterns that cannot match, and those with `{name}`, which earlier releases took literally."""
+    """Reports patterns that cannot match, and those with `{name}`, which earlier releases matched
+    literally."""
     problems: dict[str, str] = {}
-    """What was found, and what to do about it."""
+    """Maps each problem to its remedy."""
 
     def read(kind: str, prefix: str, parse: _Parse) -> list[tuple[str, Pattern]]:
         try:
@@ -37,10 +38,12 @@ def check(client: Client) -> Finding:
             return []
 
     policies, tokens = read("policies", POLICIES, _of_policy), read("tokens", TOKENS, _of_token)
-    flawed = [each for each in policies if each[1].problem] + [each for each in tokens if flaw_of(each[1])]
-    if flawed:
+    unmatchable = [each for each in policies if each[1].problem] + [
+        each for each in tokens if flaw_of(each[1])
+    ]
+    if unmatchable:
         step = "write them again: `kvctl limit apply` and `kvctl gateway token import` say what is wrong"
-        problems[f"cannot match: {_named(flawed)}"] = step
+        problems[f"cannot match: {_named(unmatchable)}"] = step
     if widened := [each for each in tokens if each[1].has_placeholder]:
         step = "revoke the tokens that are not meant to open these routes"
         problems[f"{{name}} opens any one segment: {_named(widened)}"] = step
@@ -53,7 +56,7 @@ def check(client: Client) -> Finding:
 
 
 _Parse = Callable[[str, bytes], tuple[str, tuple[str, ...]]]
-"""From the name and value of a key to what it is called, and its patterns."""
+"""Takes a document's name and content, and returns a label for messages and the document's patterns."""
 
 
 def _stored(client: Client, prefix: str, parse: _Parse) -> Iterator[tuple[str, Pattern]]:
@@ -61,7 +64,7 @@ def _stored(client: Client, prefix: str, parse: _Parse) -> Iterator[tuple[str, P
         try:
             owner, texts = parse(item.key.decode(errors="replace").removeprefix(prefix), item.value)
         except (InvalidArgument, ValueError, RecursionError):
-            continue  # it is not in force, so neither are its patterns
+            continue  # an invalid document is not in force, so its patterns do not matter
         yield from ((owner, Pattern(each)) for each in texts)
 
 

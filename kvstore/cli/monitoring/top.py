@@ -1,4 +1,4 @@
-"""top: what nodes and shards do, again and again."""
+"""`kvctl top`: a live view of the load on nodes and shards."""
 
 from __future__ import annotations
 
@@ -12,29 +12,29 @@ import click
 from kvstore.cli import output
 from kvstore.cli.command import Command, pass_settings
 from kvstore.cli.global_settings import DURATION, Settings
-from kvstore.cli.monitoring import samples as survey
-from kvstore.cli.monitoring.samples import Figures, Survey, quantile
+from kvstore.cli.monitoring import samples
+from kvstore.cli.monitoring.samples import ClusterSample, Metrics, quantile
 from kvstore.errors import KvError
 
 Row: TypeAlias = dict[str, Any]
 
 _HOME, _REST_CLEARED = "\x1b[H", "\x1b[J"
 _LINES_AROUND = 5
-"""On the screen, beside the rows of nodes and shards."""
+"""Screen lines needed besides the rows of nodes and shards."""
 
 
-@click.command(cls=Command, short_help="Follow what nodes and shards do.")
-@click.option("--every", "every_s", type=DURATION, default="2s", show_default=True, metavar="DURATION")
-@click.option("-n", "--count", type=click.IntRange(1), metavar="N", help="Stop after N looks.")
+@click.command(cls=Command)
+@click.option("--every", "every_s", type=DURATION, default="2s", show_default=True)
+@click.option("-n", "--count", type=click.IntRange(1), metavar="N", help="Stop after N updates.")
 @pass_settings
 def top(settings: Settings, every_s: float, count: int | None) -> None:
-    """Show each node and each shard, the busiest first, until you stop it. All rates are those since the look
-    before. On a terminal there are as many shards as it has room for.
+    """Show all nodes and shards, the busiest shards first, until interrupted. Rates cover the time since the
+    previous update. On a terminal, only the shards that fit are shown.
 
     \b
-    Nodes: shards that it leads, operations a second, p99 of requests and of log syncs, processor (100% is
+    Nodes: shards led, operations per second, p99 of requests and of log syncs, processor (100% is
     one core), memory, free disk.
-    Shards: leader, term, log entries a second, keys, size, entries that the slowest replica is behind.
+    Shards: leader, term, log entries per second, keys, size, lag of the slowest replica in entries.
 
     \b
     Examples:
@@ -42,11 +42,11 @@ def top(settings: Settings, every_s: float, count: int | None) -> None:
       kvctl top -n 1 -o json
     """
     with settings.client() as client:
-        before = survey.take(client, settings)
+        before = samples.take(client, settings)
         while count is None or count > 0:
             time.sleep(every_s)
             try:
-                now = survey.take(client, settings)
+                now = samples.take(client, settings)
             except KvError as error:
                 if count is not None:
                     raise
@@ -57,23 +57,23 @@ def top(settings: Settings, every_s: float, count: int | None) -> None:
             count = None if count is None else count - 1
 
 
-def node_rows(before: Survey, now: Survey) -> list[Row]:
-    """In the order of their names. A node that can't be reached has no figures."""
-    earlier, passed_s = dict(before.figures()), now.at_s - before.at_s
+def node_rows(before: ClusterSample, now: ClusterSample) -> list[Row]:
+    """Returns one row per node, sorted by id. The row of an unreachable node has no metrics."""
+    earlier, passed_s = dict(before.metrics()), now.at_s - before.at_s
     rows = []
     for node in sorted(now.nodes, key=lambda each: str(each["id"])):
         name = node["id"]
         row = {"node": name, "up": node.get("up"), "leads": sum(s["leader"] == name for s in now.shards)}
-        figures = now.seen[name].figures
-        if figures is not None:
-            row |= _node_figures(earlier.get(name, figures), figures, passed_s)
+        metrics = now.scrapes[name].metrics
+        if metrics is not None:
+            row |= _node_metrics(earlier.get(name, metrics), metrics, passed_s)
         rows.append(row)
     return rows
 
 
-def _node_figures(before: Figures, now: Figures, passed_s: float) -> Row:
+def _node_metrics(before: Metrics, now: Metrics, passed_s: float) -> Row:
     def rate(name: str) -> float:
-        # A node that was restarted counts from zero.
+        # A restart resets the node's counters, which would give a negative rate.
         return max(0.0, now.total(name) - before.total(name)) / passed_s
 
     return {
@@ -87,12 +87,12 @@ def _node_figures(before: Figures, now: Figures, passed_s: float) -> Row:
 
 
 def _milliseconds(seconds: float | None) -> float | None:
-    """None where nothing was measured, or more than the highest bound."""
+    """Returns None if nothing was measured, or if the quantile is above the highest bucket."""
     return None if seconds is None or seconds == float("inf") else round(seconds * 1000, 3)
 
 
-def shard_rows(before: Survey, now: Survey) -> list[Row]:
-    """Those without a leader first, then the busiest."""
+def shard_rows(before: ClusterSample, now: ClusterSample) -> list[Row]:
+    """Returns one row per shard: leaderless shards first, then the busiest."""
     applied = {each["id"]: each.get("applied") for each in before.shards}
     sizes = _by_shard(now, "kv_storage_size_bytes")
     lags = _by_shard(now, "kv_raft_replication_lag_entries")
@@ -112,18 +112,18 @@ def shard_rows(before: Survey, now: Survey) -> list[Row]:
     return sorted(rows, key=lambda row: (row["leader"] is not None, -(row["entries_per_s"] or 0)))
 
 
-def _by_shard(now: Survey, name: str) -> dict[str, int]:
-    """The largest figure that any node has of each shard."""
+def _by_shard(now: ClusterSample, name: str) -> dict[str, int]:
+    """Returns, for each shard, the highest value of a metric on any node."""
     found: dict[str, int] = {}
-    for _, figures in now.figures():
-        for labels, value in figures.of(name):
+    for _, metrics in now.metrics():
+        for labels, value in metrics.of(name):
             found[labels["shard"]] = max(found.get(labels["shard"], 0), int(value))
     return found
 
 
-def _show(settings: Settings, now: Survey, nodes: list[Row], shards: list[Row]) -> None:
+def _show(settings: Settings, now: ClusterSample, nodes: list[Row], shards: list[Row]) -> None:
     if settings.form() != "table":
-        output.show(settings.form(), {"health": now.cluster.get("health"), "nodes": nodes, "shards": shards})
+        settings.show({"health": now.cluster.get("health"), "nodes": nodes, "shards": shards})
         return
     is_screen = output.is_terminal()
     if is_screen:
@@ -137,7 +137,7 @@ def _show(settings: Settings, now: Survey, nodes: list[Row], shards: list[Row]) 
 
 
 def _table(rows: list[Row]) -> None:
-    """Columns of all rows: the first may be a node without figures."""
+    """Takes the columns from all rows, because the first may be a node without metrics."""
     columns = list(dict.fromkeys(name for row in rows for name in row))
     output.table(
         [_heading(name) for name in columns], [[_cell(name, row) for name in columns] for row in rows]

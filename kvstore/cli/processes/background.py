@@ -1,4 +1,4 @@
-"""Processes that run beside kvctl, and end with it."""
+"""Background processes that must not outlive kvctl: the nodes and the gateway of `demo`."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 
 import kvstore
@@ -17,7 +18,7 @@ import kvstore
 def start(
     command: Sequence[str], log: Path, environment: Mapping[str, str] | None = None
 ) -> subprocess.Popen[bytes]:
-    """Start a program of this package; what it says goes to `log`. `environment` is added to ours."""
+    """Starts a kvstore program with its output in `log`. `environment` is added to kvctl's own."""
     with log.open("wb") as sink:
         return subprocess.Popen(
             command,
@@ -25,14 +26,14 @@ def start(
             stdout=sink,
             stderr=subprocess.STDOUT,
             env={**importable(), **(environment or {})},
-            # Ctrl-C is for kvctl: it stops them in an orderly way.
+            # Keep the terminal's Ctrl-C from reaching the process: kvctl stops it in order.
             start_new_session=True,
             preexec_fn=_die_with_parent if sys.platform == "linux" else None,
         )
 
 
 def end(processes: Sequence[subprocess.Popen[bytes]], limit_s: float) -> None:
-    """Ask processes to end, wait for them, and kill those that do not."""
+    """Sends SIGTERM to the processes, and kills those that have not exited after `limit_s`."""
     for process in processes:
         if process.poll() is None:
             process.terminate()
@@ -46,23 +47,18 @@ def end(processes: Sequence[subprocess.Popen[bytes]], limit_s: float) -> None:
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that were free a moment ago. All are held until the last is known, so that none repeats."""
-    sockets = []
-    try:
-        for _ in range(count):
-            held = socket.socket()
-            sockets.append(held)
-            held.bind(("127.0.0.1", 0))
-        return [held.getsockname()[1] for held in sockets]
-    finally:
-        for held in sockets:
-            held.close()
+    """Returns ports that were free a moment ago. All stay bound until the end, so that none repeats."""
+    with ExitStack() as stack:
+        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
+        for each in sockets:
+            each.bind(("127.0.0.1", 0))
+        return [each.getsockname()[1] for each in sockets]
 
 
 def are_free(ports: Sequence[int]) -> bool:
     try:
         for port in ports:
-            # As a server does it: what an earlier one left in TIME_WAIT is no obstacle.
+            # Bind with SO_REUSEADDR as a server does, so that sockets in TIME_WAIT do not count.
             socket.create_server(("127.0.0.1", port)).close()
     except OSError:
         return False
@@ -70,13 +66,13 @@ def are_free(ports: Sequence[int]) -> bool:
 
 
 def importable() -> dict[str, str]:
-    """Our environment, in which child processes find this very package."""
+    """Returns the environment, with PYTHONPATH set so that children import this same copy of kvstore."""
     here = str(Path(kvstore.__file__).parent.parent)
     return {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, [here, os.environ.get("PYTHONPATH")]))}
 
 
 def _die_with_parent() -> None:
-    """Linux: have the kernel end this process when kvctl is killed without a chance to clean up."""
+    """Has Linux send SIGTERM to the calling process when kvctl dies, even by SIGKILL."""
     import ctypes
 
     set_parent_death_signal = 1

@@ -1,4 +1,4 @@
-"""Runs a command: hands signals on to it, and leaves nothing of it behind once it was told to end."""
+"""Runs a user's command, forwards signals to it, and stops all its processes when it is interrupted."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.processes.process_group import ProcessGroup
 
 GRACE_S = 5.0
-_HANDED_ON = (signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGTSTP)
+_FORWARDED = (signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGTSTP)
 _GUARD = 'read -r group; read -r _ || { kill -s TERM -- "-$group"; sleep "$1"; kill -s KILL -- "-$group"; }'
 
 
-class Ended(NamedTuple):
+class Exit(NamedTuple):
     code: int
-    """What a shell would show."""
-    told: list[int]
-    """Signals that came meanwhile."""
+    """Exit code as a shell reports it: 128 + N after signal N."""
+    signals: list[int]
+    """Signals that kvctl received while the command ran."""
 
 
 def run(
@@ -33,50 +33,49 @@ def run(
     content: bytes | None = None,
     grace_s: float = GRACE_S,
     lost: threading.Event | None = None,
-) -> Ended:
-    """Run the command to its end, with `content` on its stdin if that is not ours.
+) -> Exit:
+    """Runs the command until it exits. Its stdin is `content`, or kvctl's own stdin if that is None.
 
-    Signals that come meanwhile are handed on to it and to all that it has started. When it has ended by one,
-    or after one, the rest has `grace_s` to end as well; what it leaves behind otherwise was meant to stay.
-    When `lost` is set all of it is told to end, and killed `grace_s` later.
-    """
+    Signals are forwarded to the command's process group. If the command exits after a signal, the rest of the
+    group gets `grace_s` to exit and is then killed; after a normal exit the rest keeps running. When `lost`
+    is set, the whole group gets SIGTERM, and SIGKILL `grace_s` later."""
     group: ProcessGroup | None = None
-    told = list[int]()
+    signals = list[int]()
 
-    def hand_on(number: int, frame: FrameType | None) -> None:
+    def on_signal(number: int, frame: FrameType | None) -> None:
         if number != signal.SIGTSTP:
-            told.append(number)
+            signals.append(number)
         if group is not None:
-            _tell(group, number, grace_s)
+            _forward(group, number, grace_s)
 
-    with _handled(hand_on, _HANDED_ON), _guard(grace_s) as protect:
+    with _handled(on_signal, _FORWARDED), _guard(grace_s) as protect:
         group = ProcessGroup(command, variables, content)
-        for number in told:
-            _tell(group, number, grace_s)
+        for number in signals:
+            _forward(group, number, grace_s)
         protect(group)
         if lost is not None:
             threading.Thread(target=_end_when_lost, args=(group, lost, grace_s), daemon=True).start()
         code = group.wait()
         is_lost = lost is not None and lost.is_set()
-        if told or is_lost or code < 0:
-            if signal.SIGTERM not in told and not is_lost:
+        if signals or is_lost or code < 0:
+            if signal.SIGTERM not in signals and not is_lost:
                 group.signal(signal.SIGTERM)
-            group.outlast(grace_s)
-    return Ended(128 - code if code < 0 else code, told)
+            group.wait_or_kill(grace_s)
+    return Exit(128 - code if code < 0 else code, signals)
 
 
 def run_while_held(
     command: Sequence[str], variables: Mapping[str, str], lost: threading.Event, grace_s: float, what: str
 ) -> int:
-    """Run the command and return its exit code. Raises Failure if it was ended because of a loss."""
+    """Runs the command and returns its exit code. Raises Failure if the lock, named `what`, was lost."""
     code = run(command, variables, grace_s=grace_s, lost=lost).code
     if lost.is_set():
-        raise Failure(f"{what} was lost: the command was told to end", exit_codes.FAILURE)
+        raise Failure(f"{what} was lost: the command was stopped", exit_codes.FAILURE)
     return code
 
 
-def _tell(group: ProcessGroup, number: int, grace_s: float) -> None:
-    """A command that catches SIGTERM has the time it needs; one that ignores it would never end."""
+def _forward(group: ProcessGroup, number: int, grace_s: float) -> None:
+    """Forwards a signal. A command that handles SIGTERM may take its time; one that ignores it is killed."""
     group.signal(number)
     if number == signal.SIGTERM and group.ignores(number):
         killing = threading.Timer(grace_s, group.signal, (signal.SIGKILL,))
@@ -87,14 +86,14 @@ def _tell(group: ProcessGroup, number: int, grace_s: float) -> None:
 def _end_when_lost(group: ProcessGroup, lost: threading.Event, grace_s: float) -> None:
     lost.wait()
     group.signal(signal.SIGTERM)
-    group.outlast(grace_s)
+    group.wait_or_kill(grace_s)
 
 
 @contextmanager
 def _handled(handler: Callable[[int, FrameType | None], None], numbers: Sequence[int]) -> Iterator[None]:
-    """What we were started to ignore (`nohup`) stays ignored."""
-    heeded = [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
-    before = {number: signal.signal(number, handler) for number in heeded}
+    """Installs a signal handler for the block. Signals that are ignored, as under `nohup`, stay ignored."""
+    handled = [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
+    before = {number: signal.signal(number, handler) for number in handled}
     try:
         yield
     finally:
@@ -104,7 +103,9 @@ def _handled(handler: Callable[[int, FrameType | None], None], numbers: Sequence
 
 @contextmanager
 def _guard(grace_s: float) -> Iterator[Callable[[ProcessGroup], None]]:
-    """Gives what has a group ended even if we are killed: a shell waits for our end of a pipe to close."""
+    """Yields a function that registers a process group, to be stopped even if kvctl gets SIGKILL.
+
+    A helper shell reads a pipe from kvctl, and stops the group when the pipe closes."""
     shell = subprocess.Popen(
         ["/bin/sh", "-c", _GUARD, "kvctl-guard", str(grace_s)],
         stdin=subprocess.PIPE,
@@ -128,22 +129,22 @@ def _guard(grace_s: float) -> Iterator[Callable[[ProcessGroup], None]]:
 
 
 @contextmanager
-def ended_in_order() -> Iterator[None]:
-    """Have a polite request to end unwind the block, as Ctrl-C does: what it holds is given back."""
-    told = list[int]()
+def graceful_termination() -> Iterator[None]:
+    """Makes SIGTERM and SIGHUP unwind the block as Ctrl-C does, so that its cleanup runs."""
+    signals = list[int]()
 
     def end(number: int, frame: FrameType | None) -> None:
-        told.append(number)
+        signals.append(number)
         interrupt = signal.getsignal(signal.SIGINT)
         if not callable(interrupt):
             raise KeyboardInterrupt
-        # An event loop has its own way to end.
+        # An asyncio runner installs its own SIGINT handler, which cancels its main task.
         interrupt(signal.SIGINT, frame)
 
     with _handled(end, (signal.SIGTERM, signal.SIGHUP)):
         try:
             yield
         except KeyboardInterrupt:
-            if not told:
+            if not signals:
                 raise
-            raise Quiet(128 + told[0]) from None
+            raise Quiet(128 + signals[0]) from None

@@ -1,7 +1,7 @@
-"""A command with all that it starts, as one process group: a job, as shells call it.
+"""A command and its descendants as one process group, with the job control of a shell.
 
-It begins in the background of our terminal, so that what shares our own group (`kvctl lock … | less`, a
-script) keeps the terminal and its Ctrl-C. When the job asks for the terminal, it gets it, as from a shell.
+The group starts in the background, so that kvctl's own group (`kvctl lock … | less`, or a script) keeps the
+terminal and its Ctrl-C. The group is brought to the foreground when it tries to use the terminal.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from kvstore.cli import exit_codes
 from kvstore.cli.failures import Failure
 
 KILLED_S_MAX = 10.0
-"""How long to wait for what was killed: only a hanging disk makes the kernel take its time."""
+"""How long to wait for processes after SIGKILL. Only a hanging disk delays their exit."""
 POLL_S = 0.02
 _WANTS_TERMINAL = (signal.SIGTTIN, signal.SIGTTOU)
 
@@ -30,10 +30,7 @@ class ProcessGroup:
     def __init__(
         self, command: Sequence[str] | str, variables: Mapping[str, str], content: bytes | None = None
     ) -> None:
-        """Start the command, in a shell if it is one text, with `content` on its stdin.
-
-        Raises Failure if that is not possible.
-        """
+        """Starts the command, in a shell if it is a string, with `content` on its stdin. Raises Failure."""
         try:
             self._process = subprocess.Popen(
                 command,
@@ -55,8 +52,8 @@ class ProcessGroup:
             sink.write(content)
 
     def signal(self, number: int) -> None:
-        """Send a signal to all of it. What belongs to another user (`sudo`) takes none from us, but one from
-        the terminal's keys."""
+        """Sends a signal to the group. If that is not permitted (`sudo`), gives the group the terminal
+        instead, so that Ctrl-C reaches it."""
         try:
             os.killpg(self.id, number)
         except ProcessLookupError:
@@ -65,8 +62,8 @@ class ProcessGroup:
             self._terminal.lend(self.id)
 
     def wait(self) -> int:
-        """Wait until the command itself has ended, and return its exit code, or minus the signal's number."""
-        with _pause() as until_signal:
+        """Waits for the command's own process. Returns its exit code, or minus the signal that killed it."""
+        with _signal_waiter() as until_signal:
             while True:
                 found, status = os.waitpid(self.id, os.WNOHANG | os.WUNTRACED)
                 if not found:
@@ -77,7 +74,7 @@ class ProcessGroup:
                     break
         code = self._process.returncode = os.waitstatus_to_exitcode(status)
         if self._terminal.take_back() and code == -signal.SIGINT:
-            # A script that we are a part of must hear of Ctrl-C too.
+            # Ctrl-C went only to the command's group. Pass it on to a script that may be running kvctl.
             os.killpg(os.getpgrp(), signal.SIGINT)
         return code
 
@@ -85,7 +82,7 @@ class ProcessGroup:
         if number in _WANTS_TERMINAL and self._terminal.lend(self.id):
             self.signal(signal.SIGCONT)
         elif number in (*_WANTS_TERMINAL, signal.SIGTSTP):
-            # Ctrl-Z, or a background job that wants the terminal: stop too, so that our shell takes over.
+            # Ctrl-Z, or kvctl is itself in the background: stop kvctl too, so that the shell takes over.
             was_lent = self._terminal.take_back()
             before = signal.signal(signal.SIGTSTP, signal.SIG_DFL)
             os.killpg(os.getpgrp(), number)
@@ -95,8 +92,8 @@ class ProcessGroup:
                 self._terminal.lend(self.id)
             self.signal(signal.SIGCONT)
 
-    def outlast(self, grace_s: float) -> None:
-        """Return when all of it is gone. What is still there after `grace_s` is killed."""
+    def wait_or_kill(self, grace_s: float) -> None:
+        """Waits until every process of the group has exited, killing those left after `grace_s`."""
         if not self._is_gone_within(grace_s):
             self.signal(signal.SIGKILL)
             self._is_gone_within(KILLED_S_MAX)
@@ -116,11 +113,11 @@ class ProcessGroup:
             return True
         except PermissionError:
             return False
-        # What is left may be dead and wait for a parent to take note, which in a container may never come.
-        return sys.platform == "linux" and not any(_living(self.id))
+        # Ignore zombies: a container may have no init process that reaps them.
+        return sys.platform == "linux" and not any(_live_pids(self.id))
 
     def ignores(self, number: int) -> bool:
-        """Whether the command itself ignores a signal. False where that can't be known: only Linux tells."""
+        """Whether the command's own process ignores a signal. Always False on systems other than Linux."""
         try:
             found = re.search(r"SigIgn:\s*(\w+)", Path(f"/proc/{self.id}/status").read_text())
         except OSError:
@@ -128,22 +125,21 @@ class ProcessGroup:
         return found is not None and bool(int(found[1], 16) >> (number - 1) & 1)
 
 
-def _living(group: int) -> Iterator[str]:
+def _live_pids(group: int) -> Iterator[str]:
     for entry in Path("/proc").glob("[0-9]*/stat"):
         with suppress(OSError):
-            # After the name, which may hold anything: state, parent, group.
+            # State, parent and group follow the process name, which may contain any character.
             state, _, found = entry.read_text(errors="replace").rpartition(")")[2].split()[:3]
             if int(found) == group and state not in "ZX":
                 yield entry.parent.name
 
 
 @contextmanager
-def _pause() -> Iterator[Callable[[], object]]:
-    """Gives a wait for the next signal, a child's end among them, that none can slip past.
+def _signal_waiter() -> Iterator[Callable[[], object]]:
+    """Yields a function that blocks until the next signal, including SIGCHLD.
 
-    Handlers run between two steps of Python: one whose signal comes right before a wait in the kernel would
-    have to wait as well.
-    """
+    The function reads a wakeup pipe. Python runs handlers only between bytecodes, so with a plain blocking
+    wait, a signal arriving just before the system call would not be handled until the call returns."""
     reading, writing = os.pipe()
     os.set_blocking(writing, False)
     earlier_pipe = signal.set_wakeup_fd(writing, warn_on_full_buffer=False)
@@ -158,7 +154,7 @@ def _pause() -> Iterator[Callable[[], object]]:
 
 
 class _Terminal:
-    """Our terminal, if we have one."""
+    """kvctl's controlling terminal, if it has one."""
 
     def __init__(self) -> None:
         self._is_lent = False
@@ -168,25 +164,25 @@ class _Terminal:
             self._file = -1
 
     def lend(self, group: int) -> bool:
-        """Bring the group to the terminal's foreground. False if that is not where we are."""
+        """Brings the group to the foreground. Returns False if kvctl is not in the foreground itself."""
         if self._file >= 0 and os.tcgetpgrp(self._file) == os.getpgrp():
-            with _unstopped():
+            with _sigttou_blocked():
                 os.tcsetpgrp(self._file, group)
             self._is_lent = True
         return self._is_lent
 
     def take_back(self) -> bool:
-        """True if it was lent."""
+        """Returns the terminal to kvctl's own group. The result is True if it had been lent."""
         was_lent, self._is_lent = self._is_lent, False
         if was_lent:
-            with _unstopped():
+            with _sigttou_blocked():
                 os.tcsetpgrp(self._file, os.getpgrp())
         return was_lent
 
 
 @contextmanager
-def _unstopped() -> Iterator[None]:
-    """Who is in the background is stopped for touching the terminal, unless it blocks the signal."""
+def _sigttou_blocked() -> Iterator[None]:
+    """Blocks SIGTTOU, which would stop a background process that changes the terminal's foreground group."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
     try:
         yield

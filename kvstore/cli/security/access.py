@@ -1,4 +1,4 @@
-"""auth, user and role: who may do what."""
+"""`kvctl auth`, `user` and `role`: authentication and authorization."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from urllib.parse import quote
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import Command, LazyGroup, pass_settings, warn_unused
+from kvstore.cli.command import LazyGroup, pass_settings, warn_unused
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.errors import KvError, NotFound
@@ -19,28 +19,28 @@ if TYPE_CHECKING:
 
 FIRST_ADMIN = "admin"
 
-_AUTH_HELP = """Whether requests need a name: a token, or a certificate.
+_AUTH_HELP = """Turn authentication on or off. Clients authenticate with a token or a certificate.
 
 \b
 Examples:
-  kvctl auth enable --observe    refuse nothing yet, and see who would be refused
+  kvctl auth enable --observe    only record the requests that would be refused
   kvctl auth status
-  kvctl auth enable              from here on every request needs a name
+  kvctl auth enable              require credentials for every request
   kvctl auth disable
 """
-_USER_HELP = """Users and their tokens.
+_USER_HELP = """Manage users and their tokens.
 
 \b
 Examples:
   kvctl role set shop 'read shop/' 'write shop/'
   KVCTL_TOKEN=$(kvctl user add ann --role shop)
-  kvctl user token ann           a second token, to replace the first without a gap
+  kvctl user token ann           a second token, for rotation without downtime
 """
-_ROLE_HELP = """Roles: lists of grants.
+_ROLE_HELP = """Manage roles. A role is a list of grants:
 
 \b
-  read PREFIX, write PREFIX      keys that begin so; without PREFIX all but the cluster's own
-  lock PREFIX                    locks and elections whose names begin so
+  read PREFIX, write PREFIX      keys with this prefix; without PREFIX, all but the reserved keys
+  lock PREFIX                    locks and elections whose names have this prefix
   cache NAME                     the shared cache of that name
   limit, experiment, gateway     use of that feature
   metrics                        /metrics
@@ -51,13 +51,13 @@ Example:
   kvctl role set shop 'read shop/' 'write shop/' 'lock shop/' limit
 """
 
-auth = LazyGroup("auth", help=_AUTH_HELP, short_help="Whether requests need a name.", no_args_is_help=True)
-user = LazyGroup("user", help=_USER_HELP, short_help="Users and their tokens.", no_args_is_help=True)
-role = LazyGroup("role", help=_ROLE_HELP, short_help="Roles: what their users may do.", no_args_is_help=True)
+auth = LazyGroup("auth", help=_AUTH_HELP, no_args_is_help=True)
+user = LazyGroup("user", help=_USER_HELP, no_args_is_help=True)
+role = LazyGroup("role", help=_ROLE_HELP, no_args_is_help=True)
 
 
 def new_token(name: str) -> tuple[str, dict[str, str]]:
-    """A token of the user, and what the cluster is told of it."""
+    """Generates a token for the user. Returns the token, and `{token id: hash}` for the cluster to store."""
     from kvstore.access import tokens
     from kvstore.access.directory import check_name
 
@@ -67,21 +67,18 @@ def new_token(name: str) -> tuple[str, dict[str, str]]:
 
 
 def print_secret(settings: Settings, secret: str) -> None:
-    """Alone on stdout in every form, because scripts capture it."""
+    """Prints the secret alone on stdout, regardless of -o, because scripts capture it."""
     if settings.output in ("json", "jsonl"):
         warn_unused("here: the token is printed as plain text", "output")
     click.echo(secret)
 
 
-# ---- auth ----------------------------------------------------------------------------------------
-
-
-@auth.command("enable", cls=Command, is_write=True, short_help="Have every request need a name.")
-@click.option("--observe", "is_observed", is_flag=True, help="Refuse nothing; see who would be refused.")
+@auth.command("enable", is_write=True, short_help="Turn authentication on.")
+@click.option("--observe", "is_observed", is_flag=True, help="Only record what would be refused.")
 @pass_settings
 def enable(settings: Settings, is_observed: bool) -> None:
-    """Have every request need a name. If nobody holds the grant `admin`, the user `admin` is made, and its
-    token is printed, this once, alone on stdout.
+    """Turn authentication on. If no user has the grant `admin`, the user `admin` is created and its token is
+    printed alone on stdout. The token is not shown again.
 
     \b
     Examples:
@@ -97,30 +94,29 @@ def enable(settings: Settings, is_observed: bool) -> None:
         found = client.fetch("PUT", "/v1/auth", body)
     if token is not None and found["admin_made"]:
         print_secret(settings, token)
-        output.hint("the token of the user 'admin': it is not shown again", is_quiet=settings.is_quiet)
-    output.hint(f"administrators: {', '.join(found['admins']) or 'none'}", is_quiet=settings.is_quiet)
+        settings.hint("this token of the user 'admin' is not shown again")
+    settings.hint(f"administrators: {', '.join(found['admins']) or 'none'}")
     if is_observed:
-        output.hint("nothing is refused yet: see kvctl auth status", is_quiet=settings.is_quiet)
+        settings.hint("nothing is refused yet: see kvctl auth status")
 
 
-@auth.command("disable", cls=Command, is_write=True, short_help="Have requests need no name any more.")
+@auth.command("disable", is_write=True, short_help="Turn authentication off.")
 @pass_settings
 def disable(settings: Settings) -> None:
-    """Have requests need no name any more. Users and roles stay.
+    """Turn authentication off. Users and roles are kept.
 
     \b
     Example:
       kvctl auth disable
     """
-    with settings.client() as client:
-        client.fetch("PUT", "/v1/auth", {"mode": "off"})
+    settings.fetch("PUT", "/v1/auth", {"mode": "off"})
 
 
-@auth.command("status", cls=Command, short_help="Show the mode, and who was or would be refused.")
+@auth.command("status", short_help="Show the mode and the refused requests.")
 @pass_settings
 def status(settings: Settings) -> None:
-    """Show whether requests need a name, who may change that, and who was refused what since that was
-    decided, or would have been.
+    """Show the authentication mode, the administrators, and the requests that were refused (or would have
+    been, with --observe) since the mode was set.
 
     \b
     Example:
@@ -146,70 +142,63 @@ def status(settings: Settings) -> None:
             click.echo()
             output.show_rows("table", "refused", refused, ("node", "user", "from", "missing", "count"))
     else:
-        output.show(settings.form(), {**facts, "refused": refused})
+        settings.show({**facts, "refused": refused})
     if silent:
         output.warn(f"no answer from {', '.join(silent)}: their refusals are not listed")
 
 
-@auth.command("reset", cls=Command, short_help="Enter a new administrator on a stopped node's machine.")
+@auth.command("reset", short_help="Regain administrator access through a stopped node.")
 @click.option(
     "--data",
     "directory",
     required=True,
     metavar="DIR",
     type=click.Path(exists=True, file_okay=False),
-    help="Data directory of a node that is stopped.",
+    help="Data directory of a stopped node.",
 )
-@click.option("--user", "name", default=FIRST_ADMIN, show_default=True, help="Whom to make an administrator.")
+@click.option("--user", "name", default=FIRST_ADMIN, show_default=True, help="Name of the administrator.")
 @pass_settings
 def reset(settings: Settings, directory: str, name: str) -> None:
-    """Enter a new administrator, where no token works any more. The node enters it in the cluster at its next
-    start. The token is printed, this once, alone on stdout.
+    """Create an administrator when no working token is left. The node adds the user to the cluster at its
+    next start. The token is printed alone on stdout, and is not shown again.
 
     \b
     Example:
       kvctl auth reset --data /var/lib/kvstore/n1
     """
-    from kvstore.cli.cluster.quarantine import held_by_its_owner
-    from kvstore.files import OsFiles
+    from kvstore.cli.stopped_node import open_data_directory
     from kvstore.node.meta.admin_reset import NewAdmin, leave
-    from kvstore.node.repair.verdicts import stopped_node
 
     token, hashes = new_token(name)
-    files = OsFiles()
-    with held_by_its_owner(directory), stopped_node(files, directory):
+    with open_data_directory(directory) as (files, _):
         leave(files, directory, NewAdmin(name, hashes))
     print_secret(settings, token)
-    output.hint(f"start the node: then {name!r} is an administrator", is_quiet=settings.is_quiet)
+    settings.hint(f"start the node: then {name!r} is an administrator")
 
 
-# ---- users ---------------------------------------------------------------------------------------
-
-
-@user.command("add", cls=Command, is_write=True, short_help="Make a user, and print its token.")
+@user.command("add", is_write=True, short_help="Create a user and print its token.")
 @click.argument("name")
-@click.option("--role", "roles", multiple=True, metavar="ROLE", help="What it may do; may be repeated.")
+@click.option("--role", "roles", multiple=True, metavar="ROLE", help="A role of the user; may be repeated.")
 @pass_settings
 def add(settings: Settings, name: str, roles: tuple[str, ...]) -> None:
-    """Make the user NAME and print a token, this once: the cluster keeps only a hash. A user that is there
-    gets these roles in the place of its own, and a further token.
+    """Create the user NAME and print a token. The token is not shown again: the cluster stores only its hash.
+    If the user exists, its roles are replaced and it gets an additional token.
 
     \b
     Example:
       export KVCTL_TOKEN=$(kvctl user add ann --role shop)
     """
     token, hashes = new_token(name)
-    with settings.client() as client:
-        client.fetch("PUT", _path("users", name), {"roles": list(roles), "tokens": hashes})
+    settings.fetch("PUT", _path("users", name), {"roles": list(roles), "tokens": hashes})
     _print_token(settings, token, hashes)
 
 
-@user.command("token", cls=Command, is_write=True, short_help="Make a further token, or remove one.")
+@user.command("token", is_write=True, short_help="Add or remove a token of a user.")
 @click.argument("name")
-@click.option("--rm", "removed", metavar="ID", help="Remove this one: see kvctl user ls.")
+@click.option("--rm", "removed", metavar="ID", help="Remove the token with this id: see kvctl user ls.")
 @pass_settings
 def token(settings: Settings, name: str, removed: str | None) -> None:
-    """Print a further token of the user NAME, or remove one.
+    """Create and print an additional token for the user NAME, or remove a token.
 
     \b
     Examples:
@@ -225,7 +214,7 @@ def token(settings: Settings, name: str, removed: str | None) -> None:
     _print_token(settings, made, hashes)
 
 
-@user.command("ls", cls=Command, short_help="List the users.")
+@user.command("ls", short_help="List the users.")
 @pass_settings
 def user_ls(settings: Settings) -> None:
     """List the users, their roles and the ids of their tokens.
@@ -234,16 +223,16 @@ def user_ls(settings: Settings) -> None:
     Example:
       kvctl user ls
     """
-    with settings.client() as client:
-        rows = client.fetch("GET", "/v1/users")["users"]
+    rows = settings.fetch("GET", "/v1/users")["users"]
     output.show_rows(settings.form(), "users", rows, ("user", "roles", "tokens"))
 
 
-@user.command("rm", cls=Command, is_write=True, short_help="Remove a user and its tokens.")
+@user.command("rm", is_write=True, short_help="Remove a user and its tokens.")
 @click.argument("name")
 @pass_settings
 def user_rm(settings: Settings, name: str) -> None:
-    """Remove the user NAME: within a second no node takes its tokens. The last administrator stays.
+    """Remove the user NAME. All nodes reject its tokens within a second. The last administrator cannot be
+    removed.
 
     \b
     Example:
@@ -254,25 +243,21 @@ def user_rm(settings: Settings, name: str) -> None:
         client.fetch("DELETE", _path("users", name))
 
 
-# ---- roles ---------------------------------------------------------------------------------------
-
-
-@role.command("set", cls=Command, is_write=True, short_help="Write a role.")
+@role.command("set", is_write=True, short_help="Create or replace a role.")
 @click.argument("name")
 @click.argument("grants", nargs=-1, metavar="GRANT...")
 @pass_settings
 def role_set(settings: Settings, name: str, grants: tuple[str, ...]) -> None:
-    """Give the role NAME these grants in the place of all that it had.
+    """Create the role NAME with these grants, or replace all of its grants.
 
     \b
     Example:
       kvctl role set shop 'read shop/' 'write shop/'
     """
-    with settings.client() as client:
-        client.fetch("PUT", _path("roles", name), {"grants": list(grants)})
+    settings.fetch("PUT", _path("roles", name), {"grants": list(grants)})
 
 
-@role.command("ls", cls=Command, short_help="List the roles.")
+@role.command("ls", short_help="List the roles.")
 @pass_settings
 def role_ls(settings: Settings) -> None:
     """List the roles.
@@ -281,12 +266,11 @@ def role_ls(settings: Settings) -> None:
     Example:
       kvctl role ls
     """
-    with settings.client() as client:
-        rows = client.fetch("GET", "/v1/roles")["roles"]
+    rows = settings.fetch("GET", "/v1/roles")["roles"]
     output.show_rows(settings.form(), "roles", rows, ("role", "grants", "users"))
 
 
-@role.command("rm", cls=Command, is_write=True, short_help="Remove a role that nobody holds.")
+@role.command("rm", is_write=True, short_help="Remove a role that no user has.")
 @click.argument("name")
 @pass_settings
 def role_rm(settings: Settings, name: str) -> None:
@@ -306,7 +290,7 @@ def _path(kind: str, name: str) -> str:
 
 
 def _found(client: Client, method: str, path: str, body: Any = None) -> Any:
-    """Like a key that is not there, a name has an exit code of its own."""
+    """Like `client.fetch`, but a missing user or role exits with code 3, as a missing key does."""
     try:
         return client.fetch(method, path, body)
     except NotFound as error:
@@ -315,4 +299,4 @@ def _found(client: Client, method: str, path: str, body: Any = None) -> Any:
 
 def _print_token(settings: Settings, made: str, hashes: dict[str, str]) -> None:
     print_secret(settings, made)
-    output.hint(f"token {', '.join(hashes)}: it is not shown again", is_quiet=settings.is_quiet)
+    settings.hint(f"token {', '.join(hashes)}: it is not shown again")

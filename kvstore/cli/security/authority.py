@@ -1,4 +1,4 @@
-"""A small certificate authority: makes keys and certificates as PEM text. Needs the extra `tls`."""
+"""A small certificate authority (CA) that creates keys and certificates as PEM. Needs the extra `tls`."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from kvstore.tls.certificates import node_uri
 from kvstore.tls.dates import Period
 
-CLOCKS_DIFFER: Final = timedelta(minutes=5)
-"""A new certificate counts from so long ago: other machines' clocks may be behind."""
+CLOCK_SKEW: Final = timedelta(minutes=5)
+"""New certificates are backdated by this much, because other machines' clocks may be behind."""
 COMMON_NAME_CHARS_MAX: Final = 64
-"""RFC 5280, appendix A. Only newer versions of cryptography check it."""
+"""RFC 5280, appendix A. Checked here because older versions of cryptography do not check it."""
 _HOST_NAME: Final = re.compile(r"(\*\.)?[\w.-]+", re.ASCII)
 _SERVER, _CLIENT = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
 
 
-class Made(NamedTuple):
-    """PEM text."""
+class KeyPair(NamedTuple):
+    """A certificate and its private key, both as PEM."""
 
     certificate: bytes
     key: bytes
 
 
-def make_ca(cluster: str, days: int) -> Made:
-    """An authority that remembers the cluster's name as its organization."""
+def make_ca(cluster: str, days: int) -> KeyPair:
+    """Creates a CA. The cluster's name is stored as its organization, where `issue` reads it."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = _name(f"{cluster} CA", cluster)
     usage = _key_usage(is_authority=True)
@@ -53,12 +53,10 @@ def issue(
     days: int,
     hosts: Sequence[str] = (),
     begins_at: datetime | None = None,
-) -> Made:
-    """For the node `name` where it has `hosts`, else for a client.
+) -> KeyPair:
+    """Issues a certificate: for the node `name` if `hosts` are given, otherwise for a client.
 
-    Raises:
-        ValueError: these are no files of an authority, or a host is none.
-    """
+    Raises ValueError if the CA's files or a host name are invalid."""
     authority = x509.load_pem_x509_certificate(ca_certificate)
     try:
         signer = serialization.load_pem_private_key(ca_key, None)
@@ -85,7 +83,7 @@ def issue(
 
 
 def describe(pem: bytes) -> dict[str, Any]:
-    """What people want to know of the first certificate. Raises ValueError if there is none."""
+    """Returns the main fields of the first certificate in `pem`. Raises ValueError if there is none."""
     certificate = _certificates(pem)[0]
     names: list[str] = []
     uses: list[str] = []
@@ -111,19 +109,20 @@ def describe(pem: bytes) -> dict[str, Any]:
 
 
 def warnings(file: str, pem: bytes, ca_file: str, ca_pem: bytes) -> list[str]:
-    """Which certificates in `pem` end soon, and which of their authorities end soon or before the first one.
-    Of `ca_pem`, which may be empty, only the authorities that have signed one of them count.
+    """Warns about the first certificate in `pem` if it expires soon, and about each of its CAs that expires
+    soon or before it.
 
-    Raises: ValueError."""
+    The CAs are the rest of `pem`, and the certificates in `ca_pem` (may be empty) that signed one in `pem`.
+    Raises ValueError if `pem` has no certificate."""
     own, *chain = _certificates(pem)
     above = [(file, each) for each in chain]
     with suppress(ValueError):
         signers = [each for each in _certificates(ca_pem) if _has_signed(each, [own, *chain])]
         above += [(ca_file, each) for each in signers if each not in (own, *chain)]
     found = [_warning(file, own)]
-    for place, each in above:
-        name, end = f"the authority {each.subject.rfc4514_string()!r} in {place}", each.not_valid_after_utc
-        is_earlier = end < own.not_valid_after_utc - CLOCKS_DIFFER
+    for source, each in above:
+        name, end = f"the authority {each.subject.rfc4514_string()!r} in {source}", each.not_valid_after_utc
+        is_earlier = end < own.not_valid_after_utc - CLOCK_SKEW
         found.append(
             _warning(name, each) or (f"{name} expires before {file}, on {end:%Y-%m-%d}" if is_earlier else "")
         )
@@ -164,7 +163,7 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(begins_at - CLOCKS_DIFFER)
+        .not_valid_before(begins_at - CLOCK_SKEW)
         .not_valid_after(begins_at + timedelta(days=days))
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )
@@ -182,7 +181,7 @@ def _name(common: str, organization: str) -> x509.Name:
 def _first(name: x509.Name, kind: x509.ObjectIdentifier) -> str:
     found = name.get_attributes_for_oid(kind)
     if not found:
-        raise ValueError("ca.crt names no cluster: expected one that `kvctl cert ca` has made")
+        raise ValueError("ca.crt names no cluster: expected one that `kvctl cert ca` has created")
     return str(found[0].value)
 
 
@@ -192,7 +191,7 @@ def _host(host: str) -> x509.GeneralName:
     except ValueError:
         if not _HOST_NAME.fullmatch(host):
             raise ValueError(
-                f"{host!r} is no host: expected one name or IP address, without scheme or port"
+                f"{host!r} is not a host: expected one name or IP address, without scheme or port"
             ) from None
         return x509.DNSName(host)
 
@@ -211,7 +210,7 @@ def _key_usage(*, is_authority: bool) -> x509.KeyUsage:
     )
 
 
-def _pem(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> Made:
+def _pem(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> KeyPair:
     kept = serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     pem = serialization.Encoding.PEM
-    return Made(certificate.public_bytes(pem), key.private_bytes(pem, *kept))
+    return KeyPair(certificate.public_bytes(pem), key.private_bytes(pem, *kept))

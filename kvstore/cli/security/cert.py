@@ -1,4 +1,4 @@
-"""cert ca, node, client, show: the certificates that a cluster with TLS needs."""
+"""`kvctl cert ca`, `node`, `client` and `show`: the certificates of a cluster with TLS."""
 
 from __future__ import annotations
 
@@ -11,14 +11,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import Command, LazyGroup, pass_settings
+from kvstore.cli.command import LazyGroup, pass_settings
 from kvstore.cli.directory_argument import LocalDirectory
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
-from kvstore.cli.output import hint
 
 if TYPE_CHECKING:
-    from kvstore.cli.security.authority import Made
+    from kvstore.cli.security.authority import KeyPair
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
@@ -29,7 +28,7 @@ _DIRECTORY = click.option(
     default="certs",
     show_default=True,
     metavar="DIR",
-    help="Where the files are.",
+    help="Directory of the certificate files.",
 )
 _FORCE = click.option("-f", "--force", is_flag=True, help="Replace the files if they exist.")
 
@@ -38,9 +37,9 @@ def _days(default: int) -> Callable[[Decorated], Decorated]:
     return click.option("--days", type=click.IntRange(1, 36_500), default=default, show_default=True)
 
 
-@click.group(cls=LazyGroup, short_help="Make certificates for TLS.")
+@click.group(cls=LazyGroup)
 def cert() -> None:
-    """Make the certificates that a cluster with TLS needs, and look into them. No node is asked.
+    """Create and inspect the certificates of a cluster with TLS. Needs no running node.
 
     \b
     Examples:
@@ -51,15 +50,15 @@ def cert() -> None:
     """
 
 
-@cert.command("ca", cls=Command)
+@cert.command("ca")
 @click.option("--cluster", default="demo", show_default=True, help="The cluster's name, as in cluster.yaml.")
 @_days(3650)
 @_DIRECTORY
 @_FORCE
 @pass_settings
 def ca(settings: Settings, cluster: str, days: int, directory: Path, force: bool) -> None:
-    """Make the cluster's authority: ca.crt, which everybody gets, and ca.key, which makes certificates. Keep
-    that one off the nodes.
+    """Create the cluster's certificate authority: ca.crt, which all nodes and clients need, and ca.key, which
+    signs certificates. Keep ca.key off the nodes.
 
     \b
     Example:
@@ -72,14 +71,14 @@ def ca(settings: Settings, cluster: str, days: int, directory: Path, force: bool
     _write(settings, directory, "ca", made, force=force)
 
 
-@cert.command("node", cls=Command)
+@cert.command("node")
 @click.argument("node", metavar="ID")
 @click.option(
     "--host",
     "hosts",
     multiple=True,
     required=True,
-    help="Name or IP address by which clients reach it; may be repeated.",
+    help="Name or IP address by which clients reach the node; may be repeated.",
 )
 @_days(825)
 @_DIRECTORY
@@ -88,7 +87,7 @@ def ca(settings: Settings, cluster: str, days: int, directory: Path, force: bool
 def node(
     settings: Settings, node: str, hosts: tuple[str, ...], days: int, directory: Path, force: bool
 ) -> None:
-    """Make ID.crt and ID.key for a node, for clients and for the other nodes.
+    """Create ID.crt and ID.key, which a node presents to clients and to other nodes.
 
     \b
     Example:
@@ -97,14 +96,14 @@ def node(
     _write(settings, directory, node, _issue(directory, node, days, hosts), force=force)
 
 
-@cert.command("client", cls=Command)
+@cert.command("client")
 @click.argument("name", metavar="NAME")
 @_days(825)
 @_DIRECTORY
 @_FORCE
 @pass_settings
 def client(settings: Settings, name: str, days: int, directory: Path, force: bool) -> None:
-    """Make NAME.crt and NAME.key for a client.
+    """Create NAME.crt and NAME.key for a client.
 
     \b
     Example:
@@ -113,12 +112,12 @@ def client(settings: Settings, name: str, days: int, directory: Path, force: boo
     _write(settings, directory, name, _issue(directory, name, days), force=force)
 
 
-@cert.command("show", cls=Command)
+@cert.command("show")
 @click.argument("file", metavar="FILE")
 @pass_settings
 def show(settings: Settings, file: str) -> None:
-    """Tell whose certificate FILE holds, by which names, made by whom and until when. Warns if it
-    expires soon, or if an authority in FILE or in the ca.crt beside it expires soon or earlier.
+    """Show the subject, names, issuer and validity of the certificate in FILE. Warns if it expires soon, or
+    if a CA certificate in FILE or in the ca.crt beside FILE expires soon or before it.
 
     \b
     Example:
@@ -131,7 +130,7 @@ def show(settings: Settings, file: str) -> None:
         raise Failure(f"{file}: {error}", exit_codes.USAGE) from error
     _warn(Path(file), pem)
     if settings.form() in ("json", "jsonl"):
-        (output.document if settings.form() == "json" else output.line)(facts)
+        settings.show(facts)
         return
     width = max(map(len, facts))
     for name, value in facts.items():
@@ -139,7 +138,7 @@ def show(settings: Settings, file: str) -> None:
 
 
 def authority() -> Any:
-    """What needs the extra package."""
+    """Imports the module `authority`, which needs the optional package cryptography. Raises Failure."""
     try:
         from kvstore.cli.security import authority as found
     except ImportError:
@@ -151,24 +150,26 @@ def authority() -> Any:
     return found
 
 
-def _issue(directory: Path, name: str, days: int, hosts: Sequence[str] = ()) -> Made:
+def _issue(directory: Path, name: str, days: int, hosts: Sequence[str] = ()) -> KeyPair:
     if name == "ca":
         raise click.UsageError("'ca' is the authority's own name")
     maker = authority()
     certificate, key = (Path(directory, f"ca.{kind}") for kind in ("crt", "key"))
     try:
-        made: Made = maker.issue(certificate.read_bytes(), key.read_bytes(), name, days, hosts)
+        made: KeyPair = maker.issue(certificate.read_bytes(), key.read_bytes(), name, days, hosts)
     except FileNotFoundError as error:
-        raise Failure(f"{error.filename} is missing", exit_codes.USAGE, "kvctl cert ca makes it") from None
+        raise Failure(
+            f"{error.filename} is missing", exit_codes.USAGE, "create it with kvctl cert ca"
+        ) from None
     except ValueError as error:
         raise Failure(str(error), exit_codes.USAGE) from error
     return made
 
 
-def _write(settings: Settings, directory: Path, name: str, made: Made, *, force: bool) -> None:
-    """The key first, so that no certificate is ever without its own for longer than it takes to rename."""
+def _write(settings: Settings, directory: Path, name: str, made: KeyPair, *, force: bool) -> None:
+    """Writes the key before the certificate, so that a new certificate never appears without its key."""
     if not name or Path(name).name != name:
-        raise click.UsageError(f"{name!r}: expected a name that can be a file's")
+        raise click.UsageError(f"{name!r}: expected a name that is valid as a file name")
     files = {Path(directory, f"{name}.key"): made.key, Path(directory, f"{name}.crt"): made.certificate}
     there = [str(path) for path in files if path.exists()]
     if there and not force:
@@ -178,12 +179,12 @@ def _write(settings: Settings, directory: Path, name: str, made: Made, *, force:
     directory.mkdir(parents=True, exist_ok=True)
     for path, content in files.items():
         _replace(path, content, mode=0o600 if path.suffix == ".key" else 0o644)
-    hint(f"wrote {' and '.join(map(str, files))}", is_quiet=settings.is_quiet)
+    settings.hint(f"wrote {' and '.join(map(str, files))}")
     _warn(Path(directory, f"{name}.crt"), made.certificate)
 
 
 def _warn(file: Path, pem: bytes) -> None:
-    """Also where no person listens: a script that renews certificates has a log."""
+    """Prints expiry warnings, even if stderr is not a terminal: a renewal script should log them."""
     ca_file, ca_pem = file.with_name("ca.crt"), b""
     with suppress(OSError):
         ca_pem = ca_file.read_bytes()
@@ -192,10 +193,9 @@ def _warn(file: Path, pem: bytes) -> None:
 
 
 def _replace(path: Path, content: bytes, mode: int) -> None:
-    """Whole or not at all, and never readable for others for a moment."""
+    """Replaces the file atomically. The new file has the permissions `mode` from the moment it exists."""
     draft = path.with_name(f".{path.name}.new")
-    with suppress(FileNotFoundError):
-        draft.unlink()
+    draft.unlink(missing_ok=True)
     with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
         file.write(content)
     draft.replace(path)

@@ -76,9 +76,9 @@ def test_options_win_over_the_context_and_variables_fill_it_in(
 ) -> None:
     monkeypatch.setenv("KVCTL_TOKEN", "exported")
     contexts.write_text('[lab]\nendpoints = ["lab:1"]\ntimeout = "2s"\ncert = "lab.pem"\n')
-    named_by = {"context": "--context", "endpoints": "--endpoints"}
-    named_by |= {name: f"KVCTL_{name.upper()}" for name in ("timeout", "ca", "cert", "key")}
-    settings = Settings("given:1", 9.0, None, "lab", "x.ca", "x.crt", "x.key", named_by=named_by)
+    sources = {"context": "--context", "endpoints": "--endpoints"}
+    sources |= {name: f"KVCTL_{name.upper()}" for name in ("timeout", "ca", "cert", "key")}
+    settings = Settings("given:1", 9.0, None, "lab", "x.ca", "x.crt", "x.key", sources=sources)
     assert (settings.endpoint_list(), settings.timeout(), settings.token()) == (["given:1"], 2.0, "exported")
     assert [settings._file(name) for name in ("ca", "cert", "key")] == ["x.ca", "lab.pem", None]
 

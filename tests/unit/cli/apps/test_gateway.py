@@ -111,7 +111,7 @@ def test_a_stored_record_cannot_command_the_terminal(run: Run, cluster: FakeClus
 def test_doctor_names_a_token_with_a_placeholder(
     run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.cli.monitoring.doctor.LOOK_S", 0.0)
+    monkeypatch.setattr("kvstore.cli.monitoring.doctor.INTERVAL_S", 0.0)
     record = {"api_key": "sha256:" + "a" * 64, "allowed_routes": ["/users/{id}"]}
     run("put", PREFIX + "a" * 64, json.dumps(record))
     assert f"token {'a' * 16} '/users/{{id}}'" in run("doctor").stdout

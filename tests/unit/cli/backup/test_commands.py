@@ -87,7 +87,7 @@ def test_a_backup_whose_beginning_is_compacted_begins_anew(
     )
     done = run("backup", "create", directory, "-o", "json")
     assert done.exit_code == 0, done.stderr
-    assert "beginning anew" in done.stderr
+    assert "starting over" in done.stderr
     assert json.loads(done.stdout)["keys"] == 41
 
 
@@ -108,7 +108,7 @@ def test_damage_is_named_and_exits_7(run: Run, filled: FakeCluster, tmp_path: Pa
         path.write_bytes(content)
     first, second = directory / "shard-0", directory / "shard-1"
     first.write_bytes(whole[second])
-    assert "shard-0: whole, but not the file" in run("backup", "verify", str(directory)).stderr
+    assert "shard-0: intact, but not the file" in run("backup", "verify", str(directory)).stderr
     first.unlink()
     assert "shard-0: missing" in run("backup", "verify", str(directory)).stderr
 
@@ -215,7 +215,7 @@ def test_an_overloaded_store_is_named_with_what_to_do(run: Run, cluster: FakeClu
     failed = run("backup", "create", str(tmp_path / "b"), "--timeout", "2s")
     assert failed.exit_code == 6
     assert "overloaded" in failed.stderr
-    assert "the same command goes on" in failed.stderr
+    assert "the same command again to resume" in failed.stderr
 
 
 @pytest.mark.parametrize("change", [("del", "k07"), ("put", "k07", "other"), ("put", "new", "v")])

@@ -40,8 +40,8 @@ def test_a_move_that_takes_longer_exits_6_and_says_that_it_goes_on(run: Run, clu
     cluster.before = lambda seen: Answer(202, STARTED) if seen.method == "POST" else Answer(200, there)
     late = run("shard", "move", "1", "--from", "n1", "--to", "n4", "--timeout", "300ms")
     assert late.exit_code == 6
-    assert "still on its way to n4 after 0.3 s" in late.stderr
-    assert "goes on by itself" in late.stderr
+    assert "still moving to n4 after 0.3 s" in late.stderr
+    assert "continues in the background" in late.stderr
 
 
 def test_a_move_need_not_be_waited_for(run: Run, cluster: FakeCluster) -> None:

@@ -45,7 +45,7 @@ def test_a_rebuild_that_takes_longer_exits_6_and_says_that_it_goes_on(run: Run, 
     late = run("shard", "rebuild", "1", "n1", "--timeout", "300ms")
     assert late.exit_code == 6
     assert "still learner after 0.3 s" in late.stderr
-    assert "goes on by itself" in late.stderr
+    assert "continues in the background" in late.stderr
 
 
 def test_a_rebuild_need_not_be_waited_for(run: Run, cluster: FakeCluster) -> None:

@@ -290,8 +290,8 @@ def test_a_lock_that_is_not_taken_exits_4_and_the_commands_own_code_is_kept(clus
 def test_a_person_hears_what_is_waited_for(
     run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(output, "has_listener", lambda *, is_quiet: not is_quiet)
-    monkeypatch.setattr(waiting, "LOOK_S", 0.02)
+    monkeypatch.setattr(output, "is_interactive", lambda *, is_quiet: not is_quiet)
+    monkeypatch.setattr(waiting, "INTERVAL_S", 0.02)
     with Client(*cluster.endpoints) as kv, kv.lock("jobs") as held, kv.elect("svc", "me"):
         waited = run("lock", "jobs", "--wait", "0.2s", "--", "true")
         assert waited.stderr.count(f"waiting for lock jobs: held with fence {held.fence}") == 1

@@ -80,7 +80,7 @@ def test_an_export_goes_on_where_history_was_compacted(run: Run, cluster: FakeCl
     done = run("export", "k")
     assert done.exit_code == 0
     assert [json.loads(line)["key"] for line in done.stdout.splitlines()] == [f"k{n:04}" for n in range(1200)]
-    assert "a later moment" in done.stderr
+    assert "a later time" in done.stderr
 
 
 def test_bad_lines_are_named_and_the_others_stored(run: Run, cluster: FakeCluster) -> None:

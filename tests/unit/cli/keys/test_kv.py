@@ -56,7 +56,7 @@ def test_a_misspelt_option_is_named_and_what_to_do_with_a_value_like_it(run: Run
     assert refused.exit_code == 2
     assert "--if-absnt" in refused.stderr
     assert "--if-absent" in refused.stderr
-    assert "goes behind --" in refused.stderr
+    assert "must come after --" in refused.stderr
 
 
 def test_an_absent_key_exits_3_and_prints_nothing(run: Run) -> None:

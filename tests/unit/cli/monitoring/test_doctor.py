@@ -15,7 +15,7 @@ from kvstore.cli.backup.files import read_manifest
 from kvstore.cli.monitoring import doctor
 from kvstore.cli.monitoring import doctor_checks as checkup
 from kvstore.cli.monitoring.doctor_checks import FAILED, OK, WARNING, Finding
-from kvstore.cli.monitoring.samples import Figures, NodeSeen, Survey, quantile
+from kvstore.cli.monitoring.samples import ClusterSample, Metrics, NodeScrape, quantile
 from tests.support.fake_cluster import FakeCluster
 from tests.unit.cli.conftest import Run
 
@@ -44,22 +44,25 @@ def survey(
     nodes: dict[str, Any] | None = None,
     role: str = "follower",
     clock_s: float = 0.0,
-    n2: NodeSeen | None = None,
+    n2: NodeScrape | None = None,
     **cluster: Any,
-) -> Survey:
+) -> ClusterSample:
     rows = [
         {"id": name, "up": True, "release": "0.2.0"} | (nodes or {}).get(name, {}) for name in ("n1", "n2")
     ]
     replicas = [{"node": "n1", "role": "leader"}, {"node": "n2", "role": role}]
-    seen = {"n1": NodeSeen(Figures(HEALTHY + more)), "n2": n2 or NodeSeen(Figures(HEALTHY), clock_s=clock_s)}
-    return Survey(0.0, cluster, rows, [{"id": 0, "leader": "n1", "replicas": replicas}], seen)
+    scrapes = {
+        "n1": NodeScrape(Metrics(HEALTHY + more)),
+        "n2": n2 or NodeScrape(Metrics(HEALTHY), clock_s=clock_s),
+    }
+    return ClusterSample(0.0, cluster, rows, [{"id": 0, "leader": "n1", "replicas": replicas}], scrapes)
 
 
 def trouble(name: str) -> dict[str, Any]:
     return {"troubles": [{"node": "n2", "name": name, "detail": "it is so"}]}
 
 
-def findings(before: Survey, now: Survey) -> dict[str, Finding]:
+def findings(before: ClusterSample, now: ClusterSample) -> dict[str, Finding]:
     return {each.check: each for each in checkup.examine(before, now)}
 
 
@@ -76,8 +79,8 @@ def test_a_healthy_cluster_has_nothing_to_do() -> None:
 @pytest.mark.parametrize(
     ("check", "state", "told", "now"),
     [
-        ("nodes", FAILED, "n2", survey(nodes={"n2": {"up": False}}, n2=NodeSeen(None, "refused"))),
-        ("nodes", WARNING, "refused", survey(n2=NodeSeen(None, "refused"))),
+        ("nodes", FAILED, "n2", survey(nodes={"n2": {"up": False}}, n2=NodeScrape(None, "refused"))),
+        ("nodes", WARNING, "refused", survey(n2=NodeScrape(None, "refused"))),
         ("leaders", FAILED, "3", survey(shards_without_leader=[3])),
         ("nodes", WARNING, "not started yet: n3", survey()._replace(nodes=[*survey().nodes, RESERVED])),
         ("leaders", FAILED, "meta", survey(meta_leader=None)),
@@ -91,12 +94,13 @@ def test_a_healthy_cluster_has_nothing_to_do() -> None:
         ("state hashes", FAILED, "it is so", survey(**trouble("state_hash"))),
         ("transactions", FAILED, "it is so", survey(**trouble("transactions"))),
         ("disk space", FAILED, "it is so", survey(**trouble("disk_space"))),
-        ("disk space", WARNING, "n2 0.1 GB", survey(n2=NodeSeen(Figures("kv_disk_free_bytes 1e8")))),
+        ("disk space", WARNING, "n2 0.1 GB", survey(n2=NodeScrape(Metrics("kv_disk_free_bytes 1e8")))),
         ("syncs", FAILED, "it is so", survey(**trouble("log_disk"))),
         ("processor", WARNING, "n2 300 ms",
-         survey(n2=NodeSeen(Figures("kv_disk_free_bytes 5e10\nkv_event_loop_lag_seconds 0.3")))),
+         survey(n2=NodeScrape(Metrics("kv_disk_free_bytes 5e10\nkv_event_loop_lag_seconds 0.3")))),
         ("open files", WARNING, "n2 900 of 1000",
-         survey(n2=NodeSeen(Figures("kv_disk_free_bytes 5e10\nprocess_open_fds 900\nprocess_max_fds 1000")))),
+         survey(n2=NodeScrape(Metrics("kv_disk_free_bytes 5e10\n"
+                                      "process_open_fds 900\nprocess_max_fds 1000")))),
         ("clocks", WARNING, "n2 is 60 s ahead of n1", survey(clock_s=60.0)),
         ("versions", WARNING, "0.1.0: n2", survey(nodes={"n2": {"release": "0.1.0"}})),
         ("versions", WARNING, "level 0", survey(feature_level=0, feature_levels={"n1": 1, "n2": 1})),
@@ -107,7 +111,7 @@ def test_a_healthy_cluster_has_nothing_to_do() -> None:
         ("health", WARNING, "it is so", survey(**trouble("of a later release"))),
     ],
 )  # fmt: skip
-def test_what_is_wrong_is_told_by_one_check(check: str, state: str, told: str, now: Survey) -> None:
+def test_what_is_wrong_is_told_by_one_check(check: str, state: str, told: str, now: ClusterSample) -> None:
     found = findings(survey(), now)
     assert {name for name, each in found.items() if each.state == state and not is_unchecked(each)} == {check}
     assert FAILED not in {each.state for name, each in found.items() if name != check}
@@ -147,7 +151,7 @@ def test_each_nodes_interpreter_is_named_and_only_one_known_to_be_slow_warns(opt
 
 
 def test_a_quantile_of_nothing_is_none() -> None:
-    same = Figures(sync_buckets(1, 1))
+    same = Metrics(sync_buckets(1, 1))
     assert quantile(0.99, "kv_wal_fsync_duration_seconds", same, same) is None
     assert quantile(0.99, "no_such", same, same) is None
 
@@ -155,7 +159,7 @@ def test_a_quantile_of_nothing_is_none() -> None:
 def test_doctor_prints_a_line_for_each_check(
     run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(doctor, "LOOK_S", 0.0)
+    monkeypatch.setattr(doctor, "INTERVAL_S", 0.0)
     cluster.metrics = HEALTHY
     done = run("doctor")
     assert done.exit_code == 0
@@ -167,7 +171,7 @@ def test_doctor_prints_a_line_for_each_check(
 def test_doctor_exits_7_if_a_check_fails(
     run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(doctor, "LOOK_S", 0.0)
+    monkeypatch.setattr(doctor, "INTERVAL_S", 0.0)
     cluster.metrics = HEALTHY + lag(5000)
     done = run("doctor", "-o", "json")
     assert done.exit_code == 7
@@ -186,7 +190,7 @@ def test_doctor_without_any_node_is_told_who_was_asked(run: Run, cluster: FakeCl
 def test_doctor_knows_the_age_of_the_newest_backup(
     run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(doctor, "LOOK_S", 0.0)
+    monkeypatch.setattr(doctor, "INTERVAL_S", 0.0)
     cluster.metrics = HEALTHY
     assert "none in" in run("doctor", "--backups", str(tmp_path)).stdout
     assert run("backup", "create", str(tmp_path / "monday")).exit_code == 0
@@ -199,13 +203,13 @@ def test_doctor_knows_the_age_of_the_newest_backup(
     assert (late.state, late.found) == (FAILED, "the last one was begun 3.0 h ago")
 
 
-def unchecked(now: Survey) -> set[str]:
+def unchecked(now: ClusterSample) -> set[str]:
     return {name for name, each in findings(survey(), now).items() if is_unchecked(each)}
 
 
 def test_no_check_passes_for_lack_of_answers() -> None:
     by_figures = {"lag", "disk space", "syncs", "processor", "open files", "clocks", "interpreter"}
-    assert unchecked(survey(n2=NodeSeen(None, "refused"))) == by_figures
+    assert unchecked(survey(n2=NodeScrape(None, "refused"))) == by_figures
     silent = survey(feature_level=0, feature_levels={"n1": 1, "n2": None})
     assert unchecked(silent) >= {"serving", "replicas", "transactions", "versions", "settings", "health"}
     assert unchecked(survey(shards_without_leader=[0])) == {"replicas"}
@@ -216,7 +220,7 @@ def test_no_check_passes_for_lack_of_answers() -> None:
 def test_doctor_looks_at_the_meta_shard(
     run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(doctor, "LOOK_S", 0.0)
+    monkeypatch.setattr(doctor, "INTERVAL_S", 0.0)
     cluster.meta_replicas.append({"node": "n3", "role": "quarantined"})
     done = run("doctor")
     assert done.exit_code == 7
@@ -227,7 +231,7 @@ def test_doctor_looks_at_the_meta_shard(
 def test_doctor_fails_a_backup_that_would_not_bring_this_store_back(
     run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, fault: str
 ) -> None:
-    monkeypatch.setattr(doctor, "LOOK_S", 0.0)
+    monkeypatch.setattr(doctor, "INTERVAL_S", 0.0)
     directory = tmp_path / "monday"
     run("backup", "create", str(directory))
     if fault == "gone":

@@ -50,7 +50,7 @@ def test_doctor_names_a_policy_with_a_placeholder_without_a_warning(client):
 
 
 def test_doctor_does_not_pass_what_it_could_not_read(client, cluster):
-    cluster.before = lambda seen: problem(403, "denied")
+    cluster.before = lambda scrapes: problem(403, "denied")
     finding = stored_patterns.check(client)
     assert finding.state == WARNING
     assert "tokens cannot be read (denied)" in finding.found

@@ -5,25 +5,27 @@ from __future__ import annotations
 import json
 
 from kvstore.cli.monitoring import top
-from kvstore.cli.monitoring.samples import Figures, NodeSeen, Survey
+from kvstore.cli.monitoring.samples import ClusterSample, Metrics, NodeScrape
 from tests.support.fake_cluster import FakeCluster
 from tests.unit.cli.conftest import Run
 
 
-def survey(at_s: float, requests: int, applied: int, *, is_n2_seen: bool = True) -> Survey:
-    figures = Figures(f"""
+def survey(at_s: float, requests: int, applied: int, *, is_n2_seen: bool = True) -> ClusterSample:
+    metrics = Metrics(f"""
 # TYPE kv_requests_total counter
 kv_requests_total{{op="get",code="200"}} {requests}
 kv_requests_total{{op="put",code="200"}} {requests}
 kv_storage_size_bytes{{shard="1"}} 4000
 """)
-    seen = {"n1": NodeSeen(figures), "n2": NodeSeen(figures if is_n2_seen else None)}
+    scrapes = {"n1": NodeScrape(metrics), "n2": NodeScrape(metrics if is_n2_seen else None)}
     shards = [
         {"id": 0, "leader": "n1", "term": 2, "applied": 7, "keys": 1},
         {"id": 1, "leader": "n1", "term": 2, "applied": applied, "keys": 1},
         {"id": 2, "leader": None, "term": 0, "applied": None, "keys": None},
     ]
-    return Survey(at_s, {}, [{"id": "n2", "up": is_n2_seen}, {"id": "n1", "up": True}], shards, seen)
+    return ClusterSample(
+        at_s, {}, [{"id": "n2", "up": is_n2_seen}, {"id": "n1", "up": True}], shards, scrapes
+    )
 
 
 def test_rates_are_those_since_the_look_before() -> None:

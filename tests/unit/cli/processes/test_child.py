@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.cli.failures import Failure
-from kvstore.cli.processes.child import Ended, run, run_while_held
+from kvstore.cli.processes.child import Exit, run, run_while_held
 from tests.support.processes import Work, is_alive, state, until
 
 ROOT = Path(__file__).parents[4]
@@ -25,7 +25,7 @@ def send(number: int) -> None:
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 def test_a_signal_reaches_what_the_command_has_started(work: Work, number: int) -> None:
     work.then(lambda: send(number))
-    assert run(["sh", "-c", f"{work.script}; echo more"], {}) == Ended(128 + number, [number])
+    assert run(["sh", "-c", f"{work.script}; echo more"], {}) == Exit(128 + number, [number])
     assert not is_alive(work.process())
 
 
@@ -49,7 +49,7 @@ def test_a_command_that_catches_sigterm_has_the_time_it_needs(work: Work) -> Non
 
 
 def test_what_a_command_leaves_behind_on_purpose_goes_on(work: Work) -> None:
-    assert run(["sh", "-c", f"{work.script} & exit 3"], {}) == Ended(3, [])
+    assert run(["sh", "-c", f"{work.script} & exit 3"], {}) == Exit(3, [])
     assert is_alive(work.process())
 
 
@@ -64,7 +64,7 @@ def test_a_loss_ends_all_of_it(work: Work) -> None:
 def test_what_was_ignored_before_stays_ignored() -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        assert run(["sh", "-c", f"kill -HUP {os.getpid()}; exit 3"], {}) == Ended(3, [])
+        assert run(["sh", "-c", f"kill -HUP {os.getpid()}; exit 3"], {}) == Exit(3, [])
     finally:
         signal.signal(signal.SIGHUP, before)
 

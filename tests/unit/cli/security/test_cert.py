@@ -54,7 +54,7 @@ def test_nothing_is_replaced_unasked(certs: str) -> None:
     ("arguments", "told"),
     [
         (("client", "ca", "--force"), "authority's own name"),
-        (("client", "../ann"), "expected a name that can be a file's"),
+        (("client", "../ann"), "expected a name that is valid as a file name"),
         (("node", "n1"), "--host"),
         (("show", "pyproject.toml"), "expected a PEM certificate"),
     ],
@@ -69,7 +69,7 @@ def test_mistakes_are_told(certs: str, arguments: tuple[str, ...], told: str) ->
 def test_without_an_authority_the_next_step_is_named(tmp_path: Path) -> None:
     refused = run_kvctl("cert", "client", "ann", "--dir", str(tmp_path))
     assert refused.exit_code == 2
-    assert "next: kvctl cert ca makes it" in refused.stderr
+    assert "next: create it with kvctl cert ca" in refused.stderr
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,45 @@
+"""Access to the data directory of a stopped node, for `quarantine` and `auth reset`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from kvstore.cli.failures import Failure
+from kvstore.errors import DiskFull, Fatal
+from kvstore.files import OsFiles, explained
+
+if TYPE_CHECKING:
+    from kvstore.node.boot.identity import DataDirectory
+
+
+@contextmanager
+def open_data_directory(directory: str) -> Iterator[tuple[OsFiles, DataDirectory]]:
+    """Locks the directory for the block. Errors of the disk or the data are raised as Failure.
+
+    If kvctl runs as root, new files are given to the directory's owner, so that the node can read them.
+    """
+    from kvstore.node.repair.verdicts import stopped_node
+
+    files = OsFiles()
+    try:
+        root_inodes = {each.lstat().st_ino for each in _owned_by_root(directory)}
+        with stopped_node(files, directory) as locked:
+            yield files, locked
+        owner = os.stat(Path(directory, "identity"))
+        for each in _owned_by_root(directory) if owner.st_uid else ():
+            if each.lstat().st_ino not in root_inodes:
+                os.chown(each, owner.st_uid, owner.st_gid, follow_symlinks=False)
+    except OSError as error:
+        raise Failure(explained(error)) from error
+    except (Fatal, DiskFull) as error:
+        raise Failure(str(error)) from error
+
+
+def _owned_by_root(directory: str) -> list[Path]:
+    if os.geteuid() != 0:
+        return []
+    return [each for each in Path(directory).rglob("*") if each.lstat().st_uid == 0]

@@ -1,0 +1,49 @@
+"""One blocking HTTP request to one node, without retries or failover: for probes, joins and scrapes."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import ssl
+from contextlib import closing
+from typing import Any, NamedTuple
+
+BODY_BYTES_MAX = 64 << 20
+
+
+class NodeResponse(NamedTuple):
+    status: int
+    headers: http.client.HTTPMessage
+    body: bytes
+    local_host: str
+    """The IP address of this machine from which the node was reached."""
+
+
+def request_once(
+    address: tuple[str, int],
+    path: str,
+    timeout_s: float,
+    *,
+    method: str = "GET",
+    document: Any = None,
+    tls: ssl.SSLContext | None = None,
+    token: str | None = None,
+) -> NodeResponse:
+    """Sends a request, with `document` as its JSON body. Raises OSError, also if the response is not HTTP."""
+    headers = {} if document is None else {"Content-Type": "application/json"}
+    if token is not None:
+        headers["Authorization"] = f"Bearer {token}"
+    try:
+        # Not urllib, which would use the proxy that the environment names.
+        with closing(
+            http.client.HTTPConnection(*address, timeout=timeout_s)
+            if tls is None
+            else http.client.HTTPSConnection(*address, timeout=timeout_s, context=tls)
+        ) as connection:
+            connection.connect()
+            local_host = connection.sock.getsockname()[0]
+            connection.request(method, path, None if document is None else json.dumps(document), headers)
+            response = connection.getresponse()
+            return NodeResponse(response.status, response.headers, response.read(BODY_BYTES_MAX), local_host)
+    except http.client.HTTPException as error:
+        raise ConnectionError(str(error) or type(error).__name__) from error
