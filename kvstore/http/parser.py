@@ -8,16 +8,13 @@ the first request.
 
 from __future__ import annotations
 
-import asyncio
 import re
 from typing import Any, Final
 
 import aiohttp
-from aiohttp.base_protocol import BaseProtocol
 from aiohttp.http import (
     HttpProcessingError,
     HttpRequestParser,
-    HttpResponseParser,
     HttpVersion10,
     HttpVersion11,
     RawRequestMessage,
@@ -36,7 +33,6 @@ __all__ = [
     "check",
     "parse_error",
     "request_parser",
-    "response_parser",
 ]
 
 Head = RawRequestMessage
@@ -132,15 +128,6 @@ def request_parser(target_bytes_max: int, field_bytes_max: int, headers_max: int
         max_headers=headers_max,
         response_with_body=False,
         auto_decompress=False,
-    )
-
-
-def response_parser(loop: asyncio.AbstractEventLoop, transport: asyncio.BaseTransport) -> Any:
-    """Of a client that reads `transport`: its `feed_data` gives heads with their bodies."""
-    protocol = BaseProtocol(loop)
-    protocol.connection_made(transport)
-    return HttpResponseParser(
-        protocol, loop, 1 << 20, max_line_size=1 << 16, max_field_size=1 << 16, auto_decompress=False
     )
 
 

@@ -7,7 +7,6 @@ first free ports, the machine's name. The data directory's cluster.yaml keeps it
 from __future__ import annotations
 
 import base64
-import http.client
 import json
 import logging
 import socket
@@ -24,6 +23,7 @@ from kvstore.config import Config, ConfigError, NodeConfig, parse_config, split_
 from kvstore.config.settings import PeerTlsFiles, Tls, TlsFiles
 from kvstore.errors import Fatal, OutcomeUnknown
 from kvstore.files import OsFiles, join
+from kvstore.http.single_request import request_once
 from kvstore.node.boot.identity import DataDirectory
 from kvstore.node.features import Features
 from kvstore.node.meta.joining import CONFIG, certificate_files, enter, has_entered
@@ -131,7 +131,7 @@ def _is_same_cluster(config: Config, place: Place) -> bool:
     """False if another cluster answers at `place`, or nobody."""
     try:
         found = _ask(place, "GET", "/v1/info", None, LOOK_S)[1]["cluster"]
-    except (OSError, http.client.HTTPException, ValueError, LookupError):
+    except (OSError, ValueError, LookupError):
         return False
     if found != config.cluster:
         log.warning(
@@ -148,7 +148,7 @@ def _with_present_addresses(config: Config, place: Place, me: NodeId) -> Config:
     try:
         _status, answer, _ = _ask(place, "GET", "/v1/nodes", None, LOOK_S)
         rows = {row["id"]: {"client": row["client"], "peer": row["peer"]} for row in answer["nodes"]}
-    except (OSError, http.client.HTTPException, ValueError, LookupError, TypeError):
+    except (OSError, ValueError, LookupError, TypeError):
         return config
     nodes = [
         msgspec.structs.replace(each, **rows[each.id]) if each.id != me and each.id in rows else each
@@ -241,7 +241,7 @@ def _wait_for(
     while True:
         try:
             status, answer, reached_from = _ask(place, method, path, body)
-        except (OSError, http.client.HTTPException, ValueError) as error:
+        except (OSError, ValueError) as error:
             problem = f"{place} does not answer: {error}"
         else:
             if status < 300:
@@ -258,23 +258,11 @@ def _wait_for(
 def _ask(
     place: Place, method: str, path: str, body: dict[str, Any] | None, timeout_s: float = ANSWER_S
 ) -> tuple[int, dict[str, Any], str]:
-    host, port = split_address(place.address)
-    # Not urllib: that would ask the proxy that the environment names.
-    if place.tls is None:
-        connection = http.client.HTTPConnection(host, port, timeout=timeout_s)
-    else:
-        connection = http.client.HTTPSConnection(host, port, timeout=timeout_s, context=place.tls)
-    try:
-        connection.connect()
-        reached_from = connection.sock.getsockname()[0]
-        headers = {"Content-Type": "application/json"}
-        if place.token is not None:
-            headers["Authorization"] = f"Bearer {place.token}"
-        connection.request(method, path, None if body is None else json.dumps(body), headers)
-        answer = connection.getresponse()
-        content = json.loads(answer.read())
-    finally:
-        connection.close()
+    address = split_address(place.address)
+    answer = request_once(
+        address, path, timeout_s, method=method, document=body, tls=place.tls, token=place.token
+    )
+    content = json.loads(answer.body)
     if not isinstance(content, dict):
         raise ValueError(f"{method} {path} was answered with something else than an object")
-    return answer.status, content, reached_from
+    return answer.status, content, answer.local_host
