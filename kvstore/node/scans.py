@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvstore.node.replication.router import Router
+from kvstore.store.kv.queries import ScanPage
 from kvstore.types import ShardId
 
 PAGE_BYTES: Final = 256 << 10
@@ -27,10 +28,10 @@ async def scan_all(
     options: dict[str, Any] = {"bytes": PAGE_BYTES, "limit": PAGE_KEYS}
     while True:
         answer = await router.read(shard, ["scan", start, end, options], "linearizable", deadline())
-        found, has_more, revision, last = answer.value
+        page = ScanPage(*answer.value)
         if on_page is not None:
-            await on_page(found)
-        rows += found
-        if not has_more:
-            return rows, revision
-        options = options | {"revision": revision, "after": last}
+            await on_page(page.rows)
+        rows += page.rows
+        if not page.has_more:
+            return rows, page.revision
+        options = options | {"revision": page.revision, "after": page.last_key}

@@ -61,24 +61,24 @@ def check_replaced(look_up: LookUp, ops: Sequence[Packed]) -> None:
     except TooLarge:
         sample_bytes = SHARD_ANSWER_BYTES_MAX
     if sample_bytes * SAMPLE_EVERY > SHARD_ANSWER_BYTES_MAX:
-        _check(look_up, [(place, op[1]) for place, op in enumerate(ops) if op[0] in KEY_CODES])
+        _check(look_up, [(position, op[1]) for position, op in enumerate(ops) if op[0] in KEY_CODES])
 
 
-def _check(look_up: LookUp, placed_keys: list[tuple[int, bytes]]) -> None:
-    if len(placed_keys) > 1:
+def _check(look_up: LookUp, indexed_keys: list[tuple[int, bytes]]) -> None:
+    if len(indexed_keys) > 1:
         try:
-            read_heads(look_up, [key for _place, key in placed_keys])
+            read_heads(look_up, [key for _position, key in indexed_keys])
         except TooLarge as error:
-            raise too_large(fits=placed_keys[error.fields["fits"]][0]) from None
+            raise too_large(fits=indexed_keys[error.fields["fits"]][0]) from None
 
 
 def _asking_for_prev(ops: Sequence[Packed]) -> Iterator[tuple[int, bytes]]:
     """Place and key of each such op. Those of a transaction have the transaction's place."""
-    for place, op in enumerate(ops):
+    for position, op in enumerate(ops):
         transaction = transaction_of(op)
         for each in (op,) if transaction is None else (*transaction.then, *transaction.otherwise):
             if each[0] in KEY_CODES and isinstance(each[-1], dict) and each[-1].get("prev"):
-                yield place, each[1]
+                yield position, each[1]
 
 
 def too_large(fits: int) -> TooLarge:

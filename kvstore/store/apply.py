@@ -10,7 +10,7 @@ from kvstore.store.kv import mvcc
 from kvstore.store.kv.ops import PUT
 from kvstore.store.ops import OPS, Packed, declared
 from kvstore.store.results import REFUSED, SESSION_CAP, SESSION_UNKNOWN, CommandResult, Result
-from kvstore.store.sessions import Earlier, Session, runs_of
+from kvstore.store.sessions import EarlierResults, Session, runs_of
 from kvstore.store.write_batch import WriteBatch
 
 NOWHERE: Final[deque[Result]] = deque(maxlen=0)
@@ -27,7 +27,7 @@ def apply_once(batch: WriteBatch, command: list[Any]) -> CommandResult:
             sessions.settle(batch, session, identity.acked_below, session.newest)
         return CommandResult(False, [])
     earlier = sessions.recall(batch, session, identity)
-    if isinstance(earlier, Earlier):
+    if isinstance(earlier, EarlierResults):
         return _resume(batch, session, identity, ops, earlier)
     if earlier is not None:
         return CommandResult(False, [earlier] * len(ops))
@@ -49,7 +49,7 @@ def apply_once(batch: WriteBatch, command: list[Any]) -> CommandResult:
 
 
 def _resume(
-    batch: WriteBatch, session: Session, identity: Identity, ops: list[Packed], earlier: Earlier
+    batch: WriteBatch, session: Session, identity: Identity, ops: list[Packed], earlier: EarlierResults
 ) -> CommandResult:
     """At least a part of the request was carried out: do the rest, answer all."""
     sessions, intents = batch.sessions, batch.intents

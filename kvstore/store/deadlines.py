@@ -16,13 +16,13 @@ KEY: Final = 1
 """Subject: the key. It is removed."""
 LEASE: Final = 2
 """Subject: the lease's id. It ends."""
-LEASE_MARK: Final = 3
+LEASE_TOMBSTONE: Final = 3
 """Subject: the rest of an end mark's record key. The mark is removed."""
-TXN_MARK: Final = 4
+TXN_REFUSAL: Final = 4
 """Subject: the id of a transaction that is over. What the tablet remembers of it is removed."""
 LOCK_ENTRY: Final = 5
 """Subject: length of the lock's name, name, order. The entry leaves its queue."""
-LOCK_MARK: Final = 6
+LOCK_CLAIM: Final = 6
 """Subject: length of the lock's name, name, claim. The mark is removed."""
 TXN_GROUP: Final = 7
 """Subject: the first id of a group of transactions that are over. What is remembered of them is removed."""

@@ -14,17 +14,17 @@ from collections.abc import Callable
 from typing import Final
 
 from kvstore.store import deadlines
-from kvstore.store.counters import apply as counters
+from kvstore.store.counters.apply import expire_counter
 from kvstore.store.format import keys
 from kvstore.store.format.records import CHANGE_EXPIRE
 from kvstore.store.kv import mvcc
-from kvstore.store.kv.ops import Expire
-from kvstore.store.leases import apply as leases
-from kvstore.store.leases import ends as lease_ends
-from kvstore.store.locks import queue as lock_queue
+from kvstore.store.kv.ops import Expire, ExpireResult
+from kvstore.store.leases.apply import expire_lease
+from kvstore.store.leases.ends import expire_tombstone
+from kvstore.store.locks.queue import expire_claim, expire_entry
 from kvstore.store.ops import applies
 from kvstore.store.results import OK, Result
-from kvstore.store.txn import apply as transactions
+from kvstore.store.txn.apply import expire_group, expire_refusal
 from kvstore.store.write_batch import WriteBatch
 
 EXPIRED_MAX: Final = 1000
@@ -37,7 +37,7 @@ Handler = Callable[[WriteBatch, int, bytes], bool]
 def apply_expire(batch: WriteBatch, op: Expire) -> Result:
     """-> `[OK, revision, carried out, more]`."""
     if op.term != batch.term:
-        return [OK, batch.revision, 0, False]
+        return ExpireResult(OK, batch.revision, 0, False).as_list()
     limit = min(op.limit, EXPIRED_MAX)
     due: list[bytes] = []
     following: int | None = None
@@ -57,7 +57,9 @@ def apply_expire(batch: WriteBatch, op: Expire) -> Result:
             done += 1
         else:
             batch.deadlines.note(due_ms)
-    return [OK, batch.revision, done, following is not None and following <= batch.clock_ms]
+    return ExpireResult(
+        OK, batch.revision, done, following is not None and following <= batch.clock_ms
+    ).as_list()
 
 
 def _expire_key(batch: WriteBatch, due_ms: int, key: bytes) -> bool:
@@ -69,11 +71,11 @@ def _expire_key(batch: WriteBatch, due_ms: int, key: bytes) -> bool:
 
 _HANDLERS: Final[dict[int, Handler]] = {
     deadlines.KEY: _expire_key,
-    deadlines.COUNTER: counters.expire,
-    deadlines.LEASE: leases.expire,
-    deadlines.LEASE_MARK: lease_ends.expire_mark,
-    deadlines.LOCK_ENTRY: lock_queue.expire_entry,
-    deadlines.LOCK_MARK: lock_queue.expire_mark,
-    deadlines.TXN_MARK: transactions.expire_mark,
-    deadlines.TXN_GROUP: transactions.expire_group,
+    deadlines.COUNTER: expire_counter,
+    deadlines.LEASE: expire_lease,
+    deadlines.LEASE_TOMBSTONE: expire_tombstone,
+    deadlines.LOCK_ENTRY: expire_entry,
+    deadlines.LOCK_CLAIM: expire_claim,
+    deadlines.TXN_REFUSAL: expire_refusal,
+    deadlines.TXN_GROUP: expire_group,
 }

@@ -38,7 +38,7 @@ from kvstore.store.format.bounds import StoreLimits
 from kvstore.store.format.records import Meta
 from kvstore.store.kv import mvcc
 from kvstore.store.kv.compaction import Compaction
-from kvstore.store.leases.hints import Ends
+from kvstore.store.leases.ended_count import EndedCount
 from kvstore.store.ops import Packed
 from kvstore.store.restore.apply import SETTLING, Restoring
 from kvstore.store.results import CommandResult
@@ -51,7 +51,7 @@ HASH_EVERY: Final = 128
 HASHES_KEPT: Final = 16
 """The state hash is remembered at multiples of `HASH_EVERY`, which busy replicas have in common."""
 
-_decode = _decode_payload = msgspec.msgpack.Decoder().decode
+_decode = msgspec.msgpack.Decoder().decode
 _decode_shell = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _decode_configuration = msgspec.msgpack.Decoder(Configuration).decode
 _DEFAULT_LIMITS = StoreLimits()
@@ -76,15 +76,13 @@ class Machine:
         self._deadlines = Deadlines(engine)
         self.intents = Intents(engine)
         """Only to look at: which keys are held, and which transactions are open."""
-        self._ends = Ends(engine)
+        self._ends = EndedCount(engine)
         self._restoring = Restoring(engine)
         self._failure: str | None = None
-        meta, configuration, stored_limits = engine.get_many([keys.META, keys.CONFIGURATION, keys.LIMITS])
+        meta, members, stored_limits = engine.get_many([keys.META, keys.CONFIGURATION, keys.LIMITS])
         self.is_empty = meta is None
         self._meta = Meta() if meta is None else Meta.unpack(meta)
-        self.configuration = (
-            Configuration() if configuration is None else _decode_configuration(configuration)
-        )
+        self.configuration = Configuration() if members is None else _decode_configuration(members)
         self.limits = StoreLimits() if stored_limits is None else records.unpack_limits(stored_limits)
         self.durable_applied = LogIndex(self._meta.applied)
         """The log may be cut up to and including this index. What an engine holds when it is opened is on
@@ -129,7 +127,7 @@ class Machine:
 
     @property
     def is_settling(self) -> bool:
-        return self._restoring.stand.state == SETTLING
+        return self._restoring.current.state == SETTLING
 
     @property
     def has_lease_ends(self) -> bool:
@@ -156,7 +154,7 @@ class Machine:
         """Make the empty tablet of a new shard's first replicas. Not durable before a flush."""
         assert self.is_empty, "bootstrap of a tablet that holds something"
         self._engine.write(
-            {keys.META: self._meta.pack(), keys.CONFIGURATION: membership.encode(configuration)},
+            {keys.META: self._meta.pack(), keys.CONFIGURATION: membership.encode(configuration)}
         )
         self.configuration = configuration
         self.is_empty = False
@@ -176,7 +174,7 @@ class Machine:
         try:
             heads = self._heads
             # With hot keys each command is unpacked when its turn comes, and read while it is in the cache.
-            decode = _decode_payload if heads.is_cold else _decode_shell
+            decode = _decode if heads.is_cold else _decode_shell
             payloads = [decode(entry.payload) if entry.kind == NORMAL else None for entry in entries]
             if heads.is_cold:
                 heads.fetch(mvcc.heads_of(payloads))
@@ -343,10 +341,8 @@ def read_snapshot_meta(engines: Engines, directory: str) -> SnapshotMeta:
 
     Raises: Corrupt if it is not a complete tablet.
     """
-    meta, configuration = engines.read(directory, [keys.META, keys.CONFIGURATION])
-    if meta is None or configuration is None:
+    meta, members = engines.read(directory, [keys.META, keys.CONFIGURATION])
+    if meta is None or members is None:
         raise Corrupt(f"{directory} holds no complete tablet")
-    stand = Meta.unpack(meta)
-    return SnapshotMeta(
-        LogIndex(stand.applied), Term(stand.applied_term), _decode_configuration(configuration)
-    )
+    found = Meta.unpack(meta)
+    return SnapshotMeta(LogIndex(found.applied), Term(found.applied_term), _decode_configuration(members))

@@ -81,7 +81,7 @@ class CommandResult(msgspec.Struct, frozen=True, array_like=True):
     results: list[Result]
 
 
-def is_of_txn(result: Result) -> bool:
+def is_txn_result(result: Result) -> bool:
     """Whether a transaction answered this, if it was carried out."""
     return result[0] != OK or (len(result) == 4 and isinstance(result[2], list))
 
@@ -118,10 +118,11 @@ def error_of(result: Result) -> KvError | None:
         case 9:
             return LockLost("nobody holds or waits by this token: it was given back, or its time ran out")
         case 11:
-            fault = error_of(result[2])
-            assert fault is not None, "a transaction failed for no reason"
-            fault.fields |= {"op": result[1], "succeeded": result[3]}
-            return fault
+            _, position, cause, succeeded = result
+            error = error_of(cause)
+            assert error is not None, "a transaction failed for no reason"
+            error.fields |= {"op": position, "succeeded": succeeded}
+            return error
         case 12:
             limit = {"limit": "txn_read_bytes_max", "max": result[1]}
             return TooLarge(f"the reads of one shard have more than {result[1]} bytes", **limit)

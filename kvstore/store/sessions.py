@@ -20,6 +20,8 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
+import msgspec
+
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import SessionHeader
@@ -36,39 +38,26 @@ MIRRORED_MAX: Final = 16_384
 _NEVER: Final = 1 << 64
 
 
-class Session:
-    """Mirror of one session's records."""
+class Session(msgspec.Struct, eq=False):
+    """The cached state of one session. `records.SessionHeader` explains the fields that are stored."""
 
-    __slots__ = (
-        "counted_bytes",
-        "exists",
-        "floor",
-        "kept",
-        "kept_bytes",
-        "newest",
-        "principal",
-        "session_id",
-        "used_ms",
-    )
-
-    def __init__(self, session_id: bytes) -> None:
-        self.session_id = session_id
-        self.exists = False
-        self.floor = 0
-        self.newest = 0
-        self.used_ms = 0
-        self.principal = b""
-        self.kept_bytes = SESSION_BYTES
-        self.counted_bytes = 0
-        """What of `kept_bytes` the tablet's and the principal's sums hold by now."""
-        self.kept: dict[int, tuple[int, int]] = {}
-        """Sequence to (clock, bytes) of its record, oldest clock first."""
+    session_id: bytes
+    exists: bool = False
+    floor: int = 0
+    newest: int = 0
+    used_ms: int = 0
+    principal: bytes = b""
+    kept_bytes: int = SESSION_BYTES
+    counted_bytes: int = 0
+    """The value of `kept_bytes` that was last added to the totals of the tablet and the principal."""
+    kept: dict[int, tuple[int, int]] = {}
+    """For each sequence, the shard clock and the size of its stored results. The oldest comes first."""
 
     def header(self) -> bytes:
         return SessionHeader(self.floor, self.newest, self.used_ms, self.kept_bytes, self.principal).pack()
 
 
-class Earlier(NamedTuple):
+class EarlierResults(NamedTuple):
     """What is kept of earlier tries of a request."""
 
     results: dict[int, Result]
@@ -96,21 +85,21 @@ class Sessions:
             self._mirrors = {}
             self._mirrored_results = 0
 
-    def find(self, whose: Identity | TxnIdentity) -> Session:
+    def find(self, identity: Identity | TxnIdentity) -> Session:
         """The session of a request; one that does not exist yet belongs to the request's principal."""
-        session = self._mirrors.get(whose.session) or self._load(whose.session)
+        session = self._mirrors.get(identity.session) or self._load(identity.session)
         if not session.exists:
-            session.principal = whose.principal
+            session.principal = identity.principal
         return session
 
-    def may_know(self, whose: Identity) -> bool:
+    def may_know(self, identity: Identity) -> bool:
         """Whether an earlier try of the request may have been carried out. Between write batches, and without
         a mirror: many ask this whose requests leave no session."""
         header, result = self._engine.get_many(
-            [keys.session(whose.session), keys.result(whose.session, whose.sequence)]
+            [keys.session(identity.session), keys.result(identity.session, identity.sequence)]
         )
         return result is not None or (
-            header is not None and whose.sequence < SessionHeader.unpack(header).floor
+            header is not None and identity.sequence < SessionHeader.unpack(header).floor
         )
 
     def _load(self, session_id: bytes) -> Session:
@@ -138,20 +127,20 @@ class Sessions:
         return {sequence: (clock_ms, byte_count) for clock_ms, sequence, byte_count in sorted(found)}
 
     def recall(
-        self, batch: WriteBatch, session: Session, whose: Identity | TxnIdentity
-    ) -> Earlier | Result | None:
+        self, batch: WriteBatch, session: Session, identity: Identity | TxnIdentity
+    ) -> EarlierResults | Result | None:
         """What earlier tries of a request have answered, None if there were none. A result: why the request
         must not be carried out."""
-        sequence, since_ms = whose.sequence, whose.since_ms
-        if sequence < max(session.floor, whose.acked_below):
+        sequence, since_ms = identity.sequence, identity.since_ms
+        if sequence < max(session.floor, identity.acked_below):
             return [SESSION_UNKNOWN]
         is_stale = since_ms is not None and batch.clock_ms - since_ms > batch.limits.session_lifetime_ms // 2
         if sequence not in session.kept:
             return [SESSION_UNKNOWN] if is_stale else None
         body_hash, results = self._kept(batch, session, sequence)
-        if whose.body_hash is not None and body_hash is not None and whose.body_hash != body_hash:
+        if identity.body_hash is not None and body_hash is not None and identity.body_hash != body_hash:
             return [IDENTITY_MISMATCH]
-        return Earlier(results, body_hash, is_stale)
+        return EarlierResults(results, body_hash, is_stale)
 
     def _kept(
         self, batch: WriteBatch, session: Session, sequence: int
@@ -176,9 +165,9 @@ class Sessions:
         batch.writes[keys.expiry(due_ms, session.session_id)] = b""
         self._next_due_ms = min(self._next_due_ms, due_ms)
 
-    def keep_decided(self, batch: WriteBatch, whose: TxnIdentity, result: Result) -> None:
+    def keep_decided(self, batch: WriteBatch, identity: TxnIdentity, result: Result) -> None:
         """Keep the result of a transaction that was carried out, whatever the caps say by now."""
-        session, sequence = self.find(whose), whose.sequence
+        session, sequence = self.find(identity), identity.sequence
         if not session.exists:
             self.open(batch, session)
         if sequence >= session.floor:
@@ -186,8 +175,8 @@ class Sessions:
             if sequence in session.kept:
                 # The mark of the request's body, which its node has left before.
                 known = self._kept(batch, session, sequence)[1]
-            self.keep(batch, session, sequence, whose.body_hash, runs_of(known | {0: result}))
-        self.settle(batch, session, whose.acked_below, sequence)
+            self.keep(batch, session, sequence, identity.body_hash, runs_of(known | {0: result}))
+        self.settle(batch, session, identity.acked_below, sequence)
 
     def keep(
         self,

@@ -23,45 +23,18 @@ from kvstore.store.format.records import CHANGE_FIELDS, INLINE_BYTES_MAX, SAME_R
 
 # Ops reach what mirrors the tablet through the write batch, and the mirrors write into it.
 if TYPE_CHECKING:
-    from kvstore.store.leases.hints import Ends
+    from kvstore.store.leases.ended_count import EndedCount
     from kvstore.store.restore.apply import Restoring
     from kvstore.store.sessions import Sessions
     from kvstore.store.txn.intents import Intents
 
-_STAND: Final = struct.Struct(">8Q")
+_COUNTERS: Final = struct.Struct(">8Q")
 _REMOVED: Final = b"\x00removed"
 _extend = google_crc32c.extend
 
 
 class WriteBatch:
     """Counters of `Meta` as they will be, and the writes that lead there."""
-
-    __slots__ = (
-        "_find_head",
-        "_first_revision",
-        "_shared",
-        "changes",
-        "clock_ms",
-        "compacted",
-        "deadlines",
-        "ends",
-        "engine",
-        "has_refused",
-        "heads",
-        "intents",
-        "key_count",
-        "large_heads",
-        "limits",
-        "others",
-        "pending",
-        "restoring",
-        "revision",
-        "session_bytes",
-        "sessions",
-        "state_hash",
-        "term",
-        "writes",
-    )
 
     def __init__(
         self,
@@ -73,7 +46,7 @@ class WriteBatch:
         intents: Intents,
         sessions: Sessions,
         restoring: Restoring,
-        ends: Ends,
+        ends: EndedCount,
         find_head: Callable[[bytes], bytes | None],
     ) -> None:
         self.engine = engine
@@ -126,13 +99,13 @@ class WriteBatch:
             found = self.heads[record_key] = self._find_head(record_key)
             return found
 
-    def keep_old(self, key: bytes, old: bytes, revision: int, is_marked: bool) -> bytes | bool:
+    def keep_old(self, key: bytes, old: bytes, revision: int, has_marker: bool) -> bytes | bool:
         """Keep the record that the change at `revision` replaces. Gives what the change says of it: the
         record itself, or True for a large one, which lies apart. A small one without a mark needs no call."""
-        if is_marked:
-            mark = keys.mark(key, revision)
-            self.writes[mark] = b""
-            self.others.append(mark)
+        if has_marker:
+            marker = keys.marker(key, revision)
+            self.writes[marker] = b""
+            self.others.append(marker)
         if len(old) <= INLINE_BYTES_MAX:
             return old
         apart = keys.old(revision, key)
@@ -200,7 +173,7 @@ class WriteBatch:
         self._first_revision = self.revision + 1
         return logged
 
-    def go_on_from(self, revision: int) -> None:
+    def skip_to(self, revision: int) -> None:
         """Count on from a higher revision. Nothing below it can be read any more."""
         self.close_changes()
         self.revision = max(self.revision, revision)
@@ -216,7 +189,7 @@ class WriteBatch:
             content = b"".join(values)  # type: ignore[arg-type]
         except TypeError:
             content = b"".join([_REMOVED if value is None else value for value in values])
-        stand = _STAND.pack(
+        counters = _COUNTERS.pack(
             index,
             term,
             self.revision,
@@ -226,7 +199,7 @@ class WriteBatch:
             len(names),
             len(content),
         )
-        self.state_hash = _extend(_extend(_extend(self.state_hash, stand), names), content)
+        self.state_hash = _extend(_extend(_extend(self.state_hash, counters), names), content)
         if self.pending:
             self.pending.update(writes)
         else:

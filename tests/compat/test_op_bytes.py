@@ -75,7 +75,7 @@ OPS = {
     "txn-else": txn_commands.Txn(*([[b"p", 0, 2, 0]], [], [[txn_commands.GET, b"p"]])),
     "prepare": txn_commands.Prepare(b"held", LIMIT, [[0, LIMIT], [3, 7_000]], *PARTS, WHOSE, waits=True),
     "prepare-anonymous": txn_commands.Prepare(
-        b"next", LIMIT, [[0, LIMIT]], [], [commands.put(b"z", b"")], [], whose=None, waits=False
+        b"next", LIMIT, [[0, LIMIT]], [], [commands.put(b"z", b"")], [], identity=None, waits=False
     ),
     "ask": txn_commands.Ask(b"held", LIMIT, force=False),
     "ask-force": txn_commands.Ask(b"never", LIMIT, force=True),

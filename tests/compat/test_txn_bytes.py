@@ -87,6 +87,6 @@ def test_records_of_the_golden_bytes_are_read_as_they_were_meant() -> None:
         b"done": True,
         b"held": False,
     }
-    assert intents.is_under_way(TxnIdentity(*WHOSE))
+    assert intents.is_in_progress(TxnIdentity(*WHOSE))
     kinds = {type(decode_record(record)) for key, record in stored.items() if key[:1] == b"p"}
     assert kinds == {Prepared, Committed, Refused}

@@ -24,11 +24,11 @@ def lock_ends_early() -> Iterator[None]:
 
 @planted(44, "the fence is the order in the queue, which begins anew when nobody waits")
 def fence_begins_anew() -> Iterator[None]:
-    stand = Queue.stand
+    stand = Queue.result_of
 
     def by_order(queue: Queue, order: int, entry: Any) -> Any:
         result = stand(queue, order, entry)
         return [*result[:2], order, *result[3:]] if result[1] else result
 
-    with patch.object(Queue, "stand", by_order):
+    with patch.object(Queue, "result_of", by_order):
         yield

@@ -10,7 +10,7 @@ import msgspec
 
 from kvstore.node.txn import coordinator as transactions
 from kvstore.node.txn import resolver as recovery
-from kvstore.node.txn.coordinator import Vote
+from kvstore.node.txn.coordinator import ShardReply
 from kvstore.store.kv import compaction, mvcc
 from kvstore.store.ops import OPS
 from kvstore.store.txn import apply as store_transactions
@@ -28,27 +28,27 @@ def carried_out_forgotten() -> Iterator[None]:
 
 @planted(32, "a coordinator takes a missing vote for a no, and tries again")
 def missing_vote_is_a_no() -> Iterator[None]:
-    with patch.object(transactions, "_is_final", lambda vote: not vote.says(YES)):
+    with patch.object(transactions, "_is_final", lambda vote: not vote.has_state(YES)):
         yield
 
 
 @planted(32, "a coordinator commits although a vote is missing")
 def missing_vote_is_a_yes() -> Iterator[None]:
-    says = Vote.says
+    has_state = ShardReply.has_state
 
-    def believe(self: Vote, state: int) -> bool:
-        return says(self, state) or (state == YES and self.is_missing)
+    def believe(self: ShardReply, state: int) -> bool:
+        return has_state(self, state) or (state == YES and self.is_missing)
 
-    def result(self: Vote) -> list[Any]:
+    def result(self: ShardReply) -> list[Any]:
         return [0, YES, [True, None, None]] if self.answer is None else self.answer.result.results[0]
 
-    with patch.object(Vote, "says", believe), patch.object(Vote, "result", property(result)):
+    with patch.object(ShardReply, "has_state", believe), patch.object(ShardReply, "result", property(result)):
         yield
 
 
 @planted(32, "a coordinator takes the refusal of a resent prepare for a no, and tries again")
 def forgotten_commit_is_a_no() -> Iterator[None]:
-    with patch.object(Vote, "may_be_forgotten", False):
+    with patch.object(ShardReply, "may_be_forgotten", False):
         yield
 
 
@@ -119,7 +119,7 @@ def reads_pass_locks() -> Iterator[None]:
 @planted(45, "recovery commits what it finds prepared, without asking for the votes of others")
 def recovery_asks_nobody() -> Iterator[None]:
     async def commit(self: Any, shard: Any, txid: bytes, pending: Any, *, force: bool) -> None:
-        await self._spread(txid, pending, True)
+        await self._commit(txid, pending, True)
 
     with patch.object(recovery.TxnRecovery, "_decide", commit):
         yield
@@ -128,7 +128,7 @@ def recovery_asks_nobody() -> Iterator[None]:
 @planted(45, "recovery drops what it finds prepared, without making anybody say no")
 def recovery_drops_at_once() -> Iterator[None]:
     async def drop(self: Any, shard: Any, txid: bytes, pending: Any, *, force: bool) -> None:
-        await self._drop(txid, pending)
+        await self._abort(txid, pending)
 
     with patch.object(recovery.TxnRecovery, "_decide", drop):
         yield

@@ -176,11 +176,11 @@ def _decide_without_home(patch: pytest.MonkeyPatch) -> None:
         options["ttl_ms"] = 2_000
         return keys.number(options.get("lease_generation") or 1) + options["lease"], None
 
-    patch.setattr(attachments, "claim", claim)
+    patch.setattr(attachments, "resolve", claim)
 
 
 def _leave_no_marks(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(lease_ends, "_mark", lambda batch, lease_id, generation: None)
+    patch.setattr(lease_ends, "_write_tombstone", lambda batch, lease_id, generation: None)
 
 
 def _end_by_id(patch: pytest.MonkeyPatch) -> None:
@@ -188,7 +188,7 @@ def _end_by_id(patch: pytest.MonkeyPatch) -> None:
 
     def apply_ended(batch: WriteBatch, op: lease_commands.Ended) -> Any:
         grants = []
-        for lease_id, _generation, kind in op.grants:
+        for lease_id, _generation, kind in op.generations:
             for record_key, _ in batch.engine.scan(keys.LEASED_KEY, b"l"):
                 length = record_key[1]
                 if record_key[2 : 2 + length] == lease_id:
@@ -198,7 +198,7 @@ def _end_by_id(patch: pytest.MonkeyPatch) -> None:
         return lease_ends.apply_ended(batch, lease_commands.Ended(grants, op.limit))
 
     patch.setitem(OPS, lease_commands.ENDED, DeclaredOp(lease_commands.Ended, apply_ended))
-    patch.setattr(lease_ends, "_mark", lambda batch, lease_id, generation: None)
+    patch.setattr(lease_ends, "_write_tombstone", lambda batch, lease_id, generation: None)
 
 
 def _tell_once(patch: pytest.MonkeyPatch) -> None:

@@ -111,12 +111,12 @@ def a_late_copy_of_a_waiter_s_request_arrives() -> None:
 
 def _keep_no_marks(patch: pytest.MonkeyPatch) -> None:
     """A claim without an entry is forgotten at once."""
-    write_mark = Queue.write_mark
+    write_claim = Queue.write_claim
 
     def write(queue: Queue, claim: bytes, old: Any, new: Any) -> None:
-        write_mark(queue, claim, old, new if new is not None and new.order else None)
+        write_claim(queue, claim, old, new if new is not None and new.order else None)
 
-    patch.setattr(Queue, "write_mark", write)
+    patch.setattr(Queue, "write_claim", write)
 
 
 def _forget_not_after(patch: pytest.MonkeyPatch) -> None:
@@ -280,13 +280,13 @@ def holders_follow_each_other_through_failovers() -> None:
 
 def _fence_by_a_count_of_the_queue(patch: pytest.MonkeyPatch) -> None:
     """As if the order in the queue were the fence: it begins anew when the queue was empty."""
-    stand = Queue.stand
+    stand = Queue.result_of
 
     def by_order(queue: Queue, order: int, entry: Any) -> Any:
         result = stand(queue, order, entry)
         return [*result[:2], order, *result[3:]] if result[1] else result
 
-    patch.setattr(Queue, "stand", by_order)
+    patch.setattr(Queue, "result_of", by_order)
 
 
 def test_pitfall_44_fences_only_grow_through_failovers() -> None:

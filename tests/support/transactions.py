@@ -28,11 +28,11 @@ def prepare(
     parts: Any,
     *,
     not_after_ms: int | None = None,
-    whose: list[Any] | None = None,
+    identity: list[Any] | None = None,
     waits: bool = False,
 ) -> list[Any]:
     limit = tablet.clock_ms + 1_000 if not_after_ms is None else not_after_ms
-    op = txn_commands.Prepare(txid, limit, [[0, limit], [1, 9]], *parts, whose, waits)
+    op = txn_commands.Prepare(txid, limit, [[0, limit], [1, 9]], *parts, identity, waits)
     commands.check(commands.encode(None, [op]))
     result: list[Any] = tablet.run(op)[0]
     return result

@@ -20,7 +20,7 @@ from kvstore.node.replication.router import Router
 from kvstore.runtime.promises import gather, sleep, spawn
 from kvstore.runtime.protocols import Runtime
 from kvstore.store import commands
-from kvstore.store.txn import ops as txn_commands
+from kvstore.store.txn.ops import Pause, PauseResult
 from kvstore.types import ShardId
 
 OPEN_S_MAX: Final = 1.0
@@ -55,31 +55,31 @@ async def cut(router: Router, runtime: Runtime, deadline: float) -> dict[ShardId
 
 async def _attempt(router: Router, runtime: Runtime, deadline: float) -> dict[ShardId, CutPoint] | None:
     pause_id = runtime.rng.randbytes(16)
-    pause = commands.encode(None, (txn_commands.Pause(pause_id, PAUSE_MS),))
-    end = commands.encode(None, (txn_commands.Pause(pause_id, 0),))
+    pause = commands.encode(None, (Pause(pause_id, PAUSE_MS),))
+    end = commands.encode(None, (Pause(pause_id, 0),))
     shards = router.shards()
 
-    async def named(shard: ShardId) -> CutPoint | None:
+    async def drained(shard: ShardId) -> CutPoint | None:
         until = runtime.now() + OPEN_S_MAX
         while True:
             answer = await router.write(shard, pause, True, deadline)
-            _, is_in_force, revision, open_count = answer.result.results[0]
-            if not is_in_force:
+            result = PauseResult(*answer.result.results[0])
+            if not result.is_in_force:
                 return None
-            if open_count == 0:
-                return CutPoint(revision, answer.clock_ms)
+            if result.prepared_count == 0:
+                return CutPoint(result.revision, answer.clock_ms)
             if runtime.now() >= until:
                 return None
             await sleep(runtime, LOOK_S)
 
     try:
-        stands = await gather([spawn(named(shard)) for shard in shards])
-        if None in stands:
+        points = await gather([spawn(drained(shard)) for shard in shards])
+        if None in points:
             return None
         answers = await gather([router.write(shard, pause, True, deadline) for shard in shards])
-        if not all(answer.result.results[0][1] for answer in answers):
+        if not all(PauseResult(*answer.result.results[0]).is_in_force for answer in answers):
             return None
-        return {shard: stand for shard, stand in zip(shards, stands, strict=True) if stand is not None}
+        return {shard: point for shard, point in zip(shards, points, strict=True) if point is not None}
     finally:
         for shard in shards:
             # Nobody waits for it: a pause ends by itself too.

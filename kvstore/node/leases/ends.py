@@ -10,14 +10,17 @@ from __future__ import annotations
 import logging
 from typing import Final
 
+import msgspec
+
 from kvstore.errors import KvError
-from kvstore.node.leases.keepalive import tell_shard
+from kvstore.node.leases.keepalive import delete_keys
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.router import Router
 from kvstore.runtime.promises import gather, spawn
 from kvstore.store.leases.apply import REVOKED
-from kvstore.store.leases.ops import EndedGrant
+from kvstore.store.leases.ops import EndedGeneration
+from kvstore.store.leases.queries import EndedRow
 from kvstore.types import ShardId
 
 log = logging.getLogger(__name__)
@@ -25,29 +28,26 @@ log = logging.getLogger(__name__)
 NODE_KEYS: Final = 100
 """Keys that this node has deleted in a tick, over all shards."""
 SLICE_MIN: Final = 20
-GRANTS: Final = 100
+GENERATIONS_MAX: Final = 100
 """Ended grants that one round takes up."""
 DEADLINE_S: Final = 2.0
-SHUNNED_S: Final = 2.0
+SKIP_S: Final = 2.0
 REVOKER_S: Final = 1.0
 """Whoever revoked is telling the shards: for so long nobody else needs to."""
 BACK_OFF_S: Final = 0.1
 BACK_OFF_MAX_S: Final = 1.6
 
 
-class _Home:
-    """What the driver remembers of one home shard, while its replica leads."""
+class _Home(msgspec.Struct):
+    """Progress on one home shard, while its replica here is the leader."""
 
-    __slots__ = ("after", "back_off_s", "first_seen", "is_busy", "until")
-
-    def __init__(self) -> None:
-        self.after = 0
-        """Generation up to which the present turn has looked."""
-        self.is_busy = False
-        self.until = 0.0
-        self.back_off_s = 0.0
-        self.first_seen: dict[int, float] = {}
-        """Revoked grants, which others are busy with."""
+    after: int = 0
+    """The current pass has covered the generations up to this one."""
+    is_busy: bool = False
+    until: float = 0.0
+    back_off_s: float = 0.0
+    first_seen: dict[int, float] = {}
+    """When each revoked generation was first seen, see `REVOKER_S`."""
 
 
 class LeaseEnds:
@@ -55,7 +55,7 @@ class LeaseEnds:
         self._host = host
         self._router = router
         self._homes: dict[ShardId, _Home] = {}
-        self._shunned: dict[ShardId, float] = {}
+        self._skipped: dict[ShardId, float] = {}
         """Until when shards that did not answer are left alone."""
 
     def sweep(self) -> None:
@@ -64,8 +64,7 @@ class LeaseEnds:
         open_homes = []
         for shard, replica in self._host.replicas.items():
             if replica.led_term is None or not replica.machine.has_lease_ends:
-                if shard in self._homes:
-                    del self._homes[shard]
+                self._homes.pop(shard, None)
                 continue
             home = self._homes.setdefault(shard, _Home())
             if not home.is_busy and home.until <= now:
@@ -78,11 +77,11 @@ class LeaseEnds:
     @staticmethod
     def _report(error: BaseException | None) -> None:
         if error is not None:
-            log.error("telling ends of leases failed", exc_info=error)
+            log.error("deleting the keys of ended leases failed", exc_info=error)
 
     async def _round(self, replica: Replica, home: _Home, room: int, now: float) -> None:
         try:
-            progress = await self._tell(replica, home, room, now)
+            progress = await self._delete_slice(replica, home, room, now)
         finally:
             home.is_busy = False
         if progress:
@@ -91,38 +90,38 @@ class LeaseEnds:
             home.back_off_s = min(max(BACK_OFF_S, 2 * home.back_off_s), BACK_OFF_MAX_S)
         home.until = self._host.runtime.now() + home.back_off_s
 
-    async def _tell(self, replica: Replica, home: _Home, room: int, now: float) -> int:
+    async def _delete_slice(self, replica: Replica, home: _Home, room: int, now: float) -> int:
         """One round; how many grants or keys it got rid of."""
-        rows = replica.machine.query(["lease_ends", home.after, GRANTS])
-        home.after = rows[-1][0] if len(rows) == GRANTS else 0
-        by_shard: dict[ShardId, list[EndedGrant]] = {}
-        for generation, lease_id, kind, shards in rows:
-            if kind == REVOKED and self._is_young(home, generation, now):
+        rows = [EndedRow(*row) for row in replica.machine.query(["lease_ends", home.after, GENERATIONS_MAX])]
+        home.after = rows[-1].generation if len(rows) == GENERATIONS_MAX else 0
+        by_shard: dict[ShardId, list[EndedGeneration]] = {}
+        for row in rows:
+            if row.kind == REVOKED and self._is_young(home, row.generation, now):
                 continue
-            for shard in shards:
-                if self._shunned.get(shard, 0.0) <= now:
-                    by_shard.setdefault(shard, []).append((lease_id, generation, kind))
+            for shard in map(ShardId, row.shards):
+                if self._skipped.get(shard, 0.0) <= now:
+                    by_shard.setdefault(shard, []).append((row.lease_id, row.generation, row.kind))
         if not by_shard:
             return 0
         limit = max(SLICE_MIN, room // len(by_shard))
         rounds = [
-            spawn(self._tell_one(replica.shard, shard, grants, limit, now + DEADLINE_S))
-            for shard, grants in by_shard.items()
+            spawn(self._delete_on(replica.shard, shard, generations, limit, now + DEADLINE_S))
+            for shard, generations in by_shard.items()
         ]
         return sum(await gather(rounds))
 
     @staticmethod
     def _is_young(home: _Home, generation: int, now: float) -> bool:
-        if len(home.first_seen) > 10 * GRANTS:
+        if len(home.first_seen) > 10 * GENERATIONS_MAX:
             home.first_seen.clear()
         return now - home.first_seen.setdefault(generation, now) < REVOKER_S
 
-    async def _tell_one(
-        self, home: ShardId, shard: ShardId, grants: list[EndedGrant], limit: int, deadline: float
+    async def _delete_on(
+        self, home: ShardId, shard: ShardId, generations: list[EndedGeneration], limit: int, deadline: float
     ) -> int:
         try:
-            deleted, finished = await tell_shard(self._router, home, shard, grants, limit, deadline)
+            deleted, finished = await delete_keys(self._router, home, shard, generations, limit, deadline)
             return deleted + finished
         except KvError:
-            self._shunned[shard] = self._host.runtime.now() + SHUNNED_S
+            self._skipped[shard] = self._host.runtime.now() + SKIP_S
             return 0

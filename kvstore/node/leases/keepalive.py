@@ -23,16 +23,24 @@ from kvstore.runtime.protocols import Runtime
 from kvstore.runtime.scatter import Scatter
 from kvstore.store import commands
 from kvstore.store.format import keys
-from kvstore.store.kv.attachments import LeaseRecord
 from kvstore.store.kv.ops import PutOptions, attached, lease_of
-from kvstore.store.leases import ops as lease_commands
-from kvstore.store.leases.ops import EndedGrant
+from kvstore.store.leases.apply import is_worth_renewing
+from kvstore.store.leases.ops import (
+    Attach,
+    Ended,
+    EndedGeneration,
+    EndedResult,
+    Renew,
+    RenewResult,
+    ShardDone,
+)
+from kvstore.store.leases.queries import LeaseAnswer
 from kvstore.store.results import OK
 from kvstore.types import ShardId
 
 log = logging.getLogger(__name__)
 
-PLACE: Final = b"_leases/"
+HOME_PREFIX: Final = b"_leases/"
 """What stands before a lease's id when its home is looked up. No key has this name."""
 HORIZON_MS: Final = 10_000
 ATTACHMENTS_MAX: Final = 20
@@ -48,7 +56,7 @@ class Renewed(NamedTuple):
     left_ms: int
 
 
-class _Part(NamedTuple):
+class _Renewals(NamedTuple):
     """The ids of one keepalive request that live on one shard."""
 
     ids: list[bytes]
@@ -60,10 +68,10 @@ class Leases:
     def __init__(self, router: Router, runtime: Runtime) -> None:
         self._router = router
         self._runtime = runtime
-        self._renewals: dict[ShardId, list[_Part]] = {}
+        self._renewals: dict[ShardId, list[_Renewals]] = {}
 
     def home_of(self, lease_id: bytes) -> ShardId:
-        return self._router.shard_of(PLACE + lease_id)
+        return self._router.shard_of(HOME_PREFIX + lease_id)
 
     # ---- ties ------------------------------------------------------------------------------------
 
@@ -103,9 +111,10 @@ class Leases:
         answer = await router.read(home, ["lease", lease_id, shard], "linearizable", deadline)
         generation = 0
         if answer.value is not None:
-            generation, _, _, is_registered = answer.value
-            if not is_registered:
-                op = lease_commands.Attach(lease_id, generation, shard)
+            lease = LeaseAnswer(*answer.value)
+            generation = lease.generation
+            if not lease.is_registered:
+                op = Attach(lease_id, generation, shard)
                 written = await router.write(home, commands.encode(None, [op]), True, deadline)
                 if written.result.results[0][0] != OK:
                     generation = 0
@@ -123,7 +132,7 @@ class Leases:
             if not self._renewals:
                 self._runtime.call_soon(self._send_renewals)
             ids, deliver = [lease_ids[each] for each in positions], partial(scatter.deliver, positions)
-            self._renewals.setdefault(shard, []).append(_Part(ids, deadline, deliver))
+            self._renewals.setdefault(shard, []).append(_Renewals(ids, deadline, deliver))
 
         scatter.start(enqueue)
         return await found
@@ -133,7 +142,7 @@ class Leases:
         for shard, parts in renewals.items():
             spawn(self._renew_on(shard, parts))
 
-    async def _renew_on(self, shard: ShardId, parts: list[_Part]) -> None:
+    async def _renew_on(self, shard: ShardId, parts: list[_Renewals]) -> None:
         """Never fails: whoever waits is told instead."""
         wanted = list(dict.fromkeys(lease_id for part in parts for lease_id in part.ids))
         deadline = max(part.deadline for part in parts)
@@ -161,15 +170,15 @@ class Leases:
             if row is None:
                 known[lease_id] = None
                 continue
-            lease = LeaseRecord(row[0], row[1], row[2], is_home_used=False, shard_count=0)
-            if lease.is_worth_renewing(clock_ms):
+            lease = LeaseAnswer(*row)
+            if is_worth_renewing(lease.ttl_ms, lease.deadline_ms, clock_ms):
                 to_renew.append(lease_id)
             else:
                 known[lease_id] = Renewed(lease.ttl_ms, lease.deadline_ms - clock_ms)
         if to_renew:
-            command = commands.encode(None, [lease_commands.Renew(to_renew)])
+            command = commands.encode(None, [Renew(to_renew)])
             written = await self._router.write(shard, command, True, deadline)
-            rows = written.result.results[0][1]
+            rows = RenewResult(*written.result.results[0]).renewals
             for lease_id, row in zip(to_renew, rows, strict=True):
                 known[lease_id] = None if row is None else Renewed(*row)
 
@@ -182,8 +191,8 @@ class Leases:
         shards = [ShardId(keys.HOME_SHARD)]
         try:
             shards = await self._open_shards(home, generation, deadline)
-            grants = [(lease_id, generation, kind)]
-            await gather([spawn(self._tell(home, shard, grants, deadline)) for shard in shards])
+            generations = [(lease_id, generation, kind)]
+            await gather([spawn(self._delete_slice(home, shard, generations, deadline)) for shard in shards])
             while shards and self._runtime.now() + POLL_S < deadline:
                 shards = await self._open_shards(home, generation, deadline)
                 if shards:
@@ -197,31 +206,38 @@ class Leases:
         shards: list[ShardId] = (await self._router.read(home, query, "linearizable", deadline)).value
         return shards
 
-    async def _tell(self, home: ShardId, shard: ShardId, grants: list[EndedGrant], deadline: float) -> None:
+    async def _delete_slice(
+        self, home: ShardId, shard: ShardId, generations: list[EndedGeneration], deadline: float
+    ) -> None:
         """One slice; what it leaves, or its failure, is the drivers' business."""
         try:
-            await tell_shard(self._router, home, shard, grants, SLICE, deadline)
+            await delete_keys(self._router, home, shard, generations, SLICE, deadline)
         except KvError:
             return
 
 
-async def tell_shard(
-    router: Router, home: ShardId, shard: ShardId, grants: list[EndedGrant], limit: int, deadline: float
+async def delete_keys(
+    router: Router,
+    home: ShardId,
+    shard: ShardId,
+    generations: list[EndedGeneration],
+    limit: int,
+    deadline: float,
 ) -> tuple[int, int]:
     """Tell a shard, as registered at `home`, that grants `[id, generation, kind]` have ended, and home which
     of them the shard has finished. How many keys went, and how many grants are finished there.
 
     Raises: KvError."""
     where = home if shard == keys.HOME_SHARD else shard
-    command = commands.encode(None, [lease_commands.Ended(grants, limit)])
+    command = commands.encode(None, [Ended(generations, limit)])
     answer = await router.write(where, command, True, deadline)
-    _, _, deleted, finished = answer.result.results[0]
+    result = EndedResult(*answer.result.results[0])
     done = [
         (generation, int(shard))
-        for (_, generation, _), is_done in zip(grants, finished, strict=True)
+        for (_, generation, _), is_done in zip(generations, result.finished, strict=True)
         if is_done
     ]
     if done:
-        command = commands.encode(None, [lease_commands.ShardDone(done)])
+        command = commands.encode(None, [ShardDone(done)])
         await router.write(home, command, True, deadline)
-    return deleted, len(done)
+    return result.deleted, len(done)

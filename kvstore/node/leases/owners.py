@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from kvstore.node.replication.router import Router
 from kvstore.runtime.promises import gather, spawn
 from kvstore.store import commands
-from kvstore.store.leases import ops as lease_commands
+from kvstore.store.leases.ops import Own, OwnResult
 from kvstore.types import ShardId
 
 
@@ -59,7 +59,7 @@ async def _of_others(
     free = [lease_id for lease_id, owner in zip(lease_ids, owners, strict=True) if owner == b""]
     known = dict(zip(lease_ids, owners, strict=True))
     if free:
-        command = commands.encode(None, [lease_commands.Own(free, user)])
+        command = commands.encode(None, [Own(free, user)])
         answer = await router.write(home, command, True, deadline)
-        known.update(zip(free, answer.result.results[0][1], strict=True))
+        known.update(zip(free, OwnResult(*answer.result.results[0]).owners, strict=True))
     return [lease_id for lease_id, owner in known.items() if owner is not None and owner != user]

@@ -40,12 +40,12 @@ ANSWER_S: Final = 2.0
 ENTRIES_AT_ONCE: Final = 500
 
 
-class Stand(NamedTuple):
+class LogTail(NamedTuple):
     """A replica as it was when its copy was begun: if it has gone on since, the copy is of no use."""
 
     last_index: LogIndex
     last_term: Term
-    tail: tuple[Entry, ...]
+    entries: tuple[Entry, ...]
     """What may not be applied yet."""
 
 
@@ -205,7 +205,7 @@ class Copies:
     # ---- the heir --------------------------------------------------------------------------------
 
     def _make_heir(self, old: Replica, heir: ReplicaId, revision: int) -> None:
-        stand, term = _stand_of(old), Term(max(old.core.term, old.core.log.last_term) + 1)
+        tail, term = _tail_of(old), Term(max(old.core.term, old.core.log.last_term) + 1)
         created = ShardCreated(
             old.shard,
             incarnation_of(heir),
@@ -213,21 +213,21 @@ class Copies:
             Configuration(),
         )
         path = self._tablets.path(created.directory)
-        last = _last_entries(stand.last_index, term, heir, revision)
+        last = _last_entries(tail.last_index, term, heir, revision)
 
         def work() -> SnapshotMeta:
-            meta = self._write_out(old.machine, (*stand.tail, *last), path)
+            meta = self._write_out(old.machine, (*tail.entries, *last), path)
             self._files.sync_dir(self._tablets.tablets)
             return meta
 
         def done(meta: SnapshotMeta | None, error: BaseException | None) -> None:
             if self._host.is_stopped:
                 return
-            if meta is None or not self._is_still(old, stand):
+            if meta is None or not self._is_unchanged(old, tail):
                 self._host.runtime.in_thread(
                     lambda: self._files.remove_tree(path), lambda result, failure: None, lane="store"
                 )
-                self._answer(old.shard, _told(error) or f"shard {old.shard} has gone on meanwhile")
+                self._answer(old.shard, _error_text(error) or f"shard {old.shard} has gone on meanwhile")
                 return
             log.warning("shard=%d goes on as %s alone: its majority is lost", old.shard, heir)
             installed = SnapshotInstalled(created.shard, created.incarnation, created.directory, meta)
@@ -237,11 +237,11 @@ class Copies:
 
         self._host.runtime.in_thread(work, done, lane="store")
 
-    def _is_still(self, replica: Replica, stand: Stand) -> bool:
+    def _is_unchanged(self, replica: Replica, tail: LogTail) -> bool:
         core = replica.core
         return (
             self._host.replicas.get(replica.shard) is replica
-            and (core.last_index, core.log.last_term) == stand[:2]
+            and (core.last_index, core.log.last_term) == (tail.last_index, tail.last_term)
             and not core.hears_leader
         )
 
@@ -261,28 +261,28 @@ class Copies:
     # ---- the others ------------------------------------------------------------------------------
 
     def _put_aside(self, replica: Replica) -> None:
-        stand = _stand_of(replica)
+        tail = _tail_of(replica)
         path = join(self._aside, f"{replica.shard}-{replica.incarnation}")
 
         def work() -> None:
             self._files.mkdirs(self._aside)
             # A run that was cut off may have left a part. The replica itself is still there.
             self._files.remove_tree(path)
-            self._write_out(replica.machine, stand.tail, path)
+            self._write_out(replica.machine, tail.entries, path)
             self._files.sync_dir(self._aside)
 
         def done(_result: None, error: BaseException | None) -> None:
             if error is None:
                 log.warning("shard=%d the copy here is put aside in %s", replica.shard, path)
-            self._answer(replica.shard, _told(error))
+            self._answer(replica.shard, _error_text(error))
 
         self._host.runtime.in_thread(work, done, lane="store")
 
 
-def _stand_of(replica: Replica) -> Stand:
+def _tail_of(replica: Replica) -> LogTail:
     core = replica.core
-    tail = core.log.between(replica.machine.applied, core.last_index)
-    return Stand(core.last_index, core.log.last_term, tail)
+    entries = core.log.between(replica.machine.applied, core.last_index)
+    return LogTail(core.last_index, core.log.last_term, entries)
 
 
 def _last_entries(last_index: LogIndex, term: Term, heir: ReplicaId, revision: int) -> tuple[Entry, Entry]:
@@ -291,18 +291,14 @@ def _last_entries(last_index: LogIndex, term: Term, heir: ReplicaId, revision: i
     if revision:
         ops.append(EndRecovery(recovery_id, revision))
     alone = Configuration(voters=(heir,), newest=incarnation_of(heir))
+    payload = commands.payload(0, [commands.encode(None, [each]) for each in ops])
     return (
-        Entry(
-            LogIndex(last_index + 1),
-            term,
-            NORMAL,
-            commands.payload(0, [commands.encode(None, [each]) for each in ops]),
-        ),
+        Entry(LogIndex(last_index + 1), term, NORMAL, payload),
         Entry(LogIndex(last_index + 2), term, CONFIGURATION, membership.encode(alone)),
     )
 
 
-def _told(error: BaseException | None) -> str:
+def _error_text(error: BaseException | None) -> str:
     if error is None:
         return ""
     if not isinstance(error, KvError | DiskFull | Fatal | OSError):

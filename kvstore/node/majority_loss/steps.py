@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from itertools import starmap
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -39,10 +40,12 @@ from kvstore.node.replication.router import Router
 from kvstore.runtime.promises import gather, sleep, spawn
 from kvstore.store import commands
 from kvstore.store.majority_loss.ops import EndRecovery, Settle
+from kvstore.store.majority_loss.queries import TxnPage, TxnRow
 from kvstore.store.restore.apply import SETTLING
-from kvstore.store.results import error_of
-from kvstore.store.txn.apply import COMMITTED, YES
-from kvstore.store.txn.ops import Ask
+from kvstore.store.restore.queries import RestoreAnswer
+from kvstore.store.results import Result, require_ok
+from kvstore.store.txn.apply import COMMITTED
+from kvstore.store.txn.ops import Ask, TxnResult, TxnStatus
 from kvstore.types import META_SHARD, NodeId, ShardId, node_of
 from kvstore.wire.peer import Copy
 
@@ -56,7 +59,7 @@ NAMED_MAX: Final = 1_000
 """Torn transactions whose keys are looked up."""
 
 
-class Plan(NamedTuple):
+class RecoveryPlan(NamedTuple):
     losses: list[Loss]
     """The meta shard first."""
     unsettled: list[ShardId]
@@ -90,7 +93,7 @@ class Recovery:
 
     # ---- plan ------------------------------------------------------------------------------------
 
-    async def plan(self, dead: Collection[NodeId], deadline: float) -> Plan:
+    async def plan(self, dead: Collection[NodeId], deadline: float) -> RecoveryPlan:
         """Changes nothing.
 
         Raises: InvalidArgument, for a node that there is not; NodeRefused, if a dead node answers, or one
@@ -98,29 +101,29 @@ class Recovery:
             is not dead does not; NotReady, while some shard may still find a leader; Unsupported."""
         if PLACEMENT_PREFIX in self._host.features.meta_keys:
             raise Unsupported("recovery needs feature level 1, and this cluster was never upgraded to it")
-        self._check_named(dead)
+        self._check_dead(dead)
         while True:
             copies = await self._copies.ask(self._map.running())
             self._check_answers(dead, copies)
             found = losses((META_SHARD, *self._shards), copies)
-            hopeful = [
+            with_leader = [
                 each.shard
                 for each in found
                 if any(copy.hears_leader for copy in (each.copy, *each.others) if copy is not None)
             ]
-            if not hopeful:
+            if not with_leader:
                 break
             if self._host.runtime.now() + LOOK_S > deadline:
-                raise NotReady(f"{_names(hopeful)} has heard a leader just now", retry_after=1)
+                raise NotReady(f"{_names(with_leader)} has heard a leader just now", retry_after=1)
             await sleep(self._host.runtime, LOOK_S)
         settling = {copy.shard for rows in copies.values() for copy in rows if copy.is_settling}
-        return Plan(found, sorted(settling - {each.shard for each in found}))
+        return RecoveryPlan(found, sorted(settling - {each.shard for each in found}))
 
-    def _check_named(self, dead: Collection[NodeId]) -> None:
-        strangers = sorted({*dead} - self._map.nodes.keys())
-        if not dead or strangers:
+    def _check_dead(self, dead: Collection[NodeId]) -> None:
+        unknown = sorted({*dead} - self._map.nodes.keys())
+        if not dead or unknown:
             known = ", ".join(self._map.running())
-            what = f"there is no node {strangers[0]}" if strangers else "name the nodes that are dead"
+            what = f"there is no node {unknown[0]}" if unknown else "name the nodes that are dead"
             raise InvalidArgument(f"{what}: {known} are in the cluster")
         if self._host.me in dead:
             raise NodeRefused(f"{self._host.me} answers this request: it is not dead")
@@ -141,7 +144,7 @@ class Recovery:
 
     # ---- take ------------------------------------------------------------------------------------
 
-    async def take(self, dead: Collection[NodeId], revision: int, deadline: float) -> Plan:
+    async def take(self, dead: Collection[NodeId], revision: int, deadline: float) -> RecoveryPlan:
         """Have every lost shard go on from one copy, and remove the dead nodes. Where none is lost nothing is
         done.
 
@@ -162,7 +165,7 @@ class Recovery:
             await self._remove(node, deadline)
         await gather(
             [
-                spawn(self._wish(shard, dead, by_shard.get(shard), deadline))
+                spawn(self._set_placement(shard, dead, by_shard.get(shard), deadline))
                 for shard in (META_SHARD, *self._shards)
             ]
         )
@@ -191,7 +194,7 @@ class Recovery:
 
         await self._records.replace(node_key(node), wanted, deadline)
 
-    async def _wish(
+    async def _set_placement(
         self, shard: ShardId, dead: Collection[NodeId], loss: Loss | None, deadline: float
     ) -> None:
         def wanted(held: bytes | None) -> bytes | None:
@@ -246,33 +249,32 @@ class Recovery:
     async def _closed(self, deadline: float) -> dict[ShardId, bytes]:
         """Shards that wait for the settlement, with the id of their recovery."""
         reads = [self._router.read(shard, ("restore",), "linearizable", deadline) for shard in self._shards]
-        stands = zip(self._shards, await gather(reads), strict=True)
-        return {shard: stand.value[0] for shard, stand in stands if stand.value[1] == SETTLING}
+        states = zip(self._shards, (RestoreAnswer(*each.value) for each in await gather(reads)), strict=True)
+        return {shard: found.restore_id for shard, found in states if found.state == SETTLING}
 
     async def _ledger(self, shard: ShardId, deadline: float) -> Ledger:
         known: dict[bytes, Known] = {}
         after = b""
         while True:
             answer = await self._router.read(shard, ("txns", after, ROWS), "linearizable", deadline)
-            clock_ms, rows, has_more = answer.value
-            known |= {txid: Known(state, participants, detail) for txid, state, participants, detail in rows}
-            if not has_more:
-                return Ledger(answer.clock_ms if clock_ms is None else clock_ms, clock_ms is not None, known)
-            after = rows[-1][0]
+            page = TxnPage(*answer.value)
+            for row in starmap(TxnRow, page.rows):
+                known[row.txid], after = Known(row.state, row.participants, row.detail), row.txid
+            if not page.has_more:
+                copy_ms = page.copy_clock_ms
+                return Ledger(answer.clock_ms if copy_ms is None else copy_ms, copy_ms is not None, known)
 
     async def _ask(self, ledger: Ledger, shard: ShardId, questions: list[Ask], deadline: float) -> None:
         for question in questions:
-            _, state, *rest = await self._write(shard, question, deadline)
-            detail = [rest[0][3], rest[0][1]] if state == COMMITTED else rest[0] if state == YES else None
-            ledger.known[question.txid] = Known(state, [], detail)
+            status = TxnStatus(*await self._write(shard, question, deadline))
+            if status.state == COMMITTED:
+                result = TxnResult(*status.detail)
+                status.detail = [result.succeeded, result.revision]
+            ledger.known[question.txid] = Known(status.state, [], status.detail)
 
-    async def _write(self, shard: ShardId, op: commands.Op, deadline: float) -> list[Any]:
+    async def _write(self, shard: ShardId, op: commands.Op, deadline: float) -> Result:
         answer = await self._router.write(shard, commands.encode(None, (op,)), True, deadline)
-        result: list[Any] = answer.result.results[0]
-        refusal = error_of(result)
-        if refusal is not None:
-            raise refusal
-        return result
+        return require_ok(answer.result.results[0])
 
     async def _keys_of(self, torn: Torn, deadline: float) -> list[bytes]:
         found: set[bytes] = set()

@@ -13,10 +13,10 @@ Pure functions.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from kvstore.store.txn.apply import COMMITTED, NO, YES, outcome_of
+from kvstore.store.txn.apply import COMMITTED, NO, YES, decision_of
 from kvstore.store.txn.ops import Ask, Decide
 from kvstore.types import ShardId
 
@@ -25,7 +25,7 @@ class Known(NamedTuple):
     """What a shard says of a transaction, see `store.recovery.transactions_of`."""
 
     state: int
-    participants: list[list[int]] = []
+    participants: Sequence[tuple[int, int]] = ()
     detail: Any = None
 
 
@@ -123,11 +123,12 @@ def _decide(each: _Transaction, torn: list[Torn]) -> Decide:
         lost = sorted((*each.absent(is_past=False), *each.in_state(NO)))
         if lost:
             torn.append(Torn(each.txid, {shard: revision for shard, (_, revision) in done.items()}, lost))
-        return Decide(each.txid, True, bool(next(iter(done.values()))[0]))
+        branch, _revision = next(iter(done.values()))
+        return Decide(each.txid, True, branch)
     prepared = each.in_state(YES)
     if len(prepared) == len(each.known):
-        outcome = outcome_of([known.detail for known in each.known.values() if known is not None])
-        return Decide(each.txid, outcome.commits, outcome.branch)
+        decision = decision_of([known.detail for known in each.known.values() if known is not None])
+        return Decide(each.txid, decision.commits, decision.branch)
     # Whoever is past it may have carried it out, and forgotten it since.
     forgotten = each.absent(is_past=True)
     if prepared and forgotten and not each.in_state(NO):

@@ -20,12 +20,20 @@ What must hold whatever is lost:
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from kvstore.errors import KvError, NoLeader, NotApplied, OutcomeUnknown, TxnConflict, Unavailable
+from kvstore.errors import (
+    KvError,
+    NoLeader,
+    NotApplied,
+    OutcomeUnknown,
+    TxnConflict,
+    Unavailable,
+)
 from kvstore.node.leases.keepalive import ATTACHMENTS_MAX, Leases
 from kvstore.node.replication.calls import Answer
 from kvstore.node.replication.router import Router
@@ -33,10 +41,29 @@ from kvstore.runtime.promises import Promise, gather, sleep, spawn
 from kvstore.runtime.protocols import Runtime
 from kvstore.store import commands
 from kvstore.store.identity import TxnIdentity
-from kvstore.store.kv.ops import attached, lease_of
-from kvstore.store.results import IDENTITY_MISMATCH, LOCKED, OK, REFUSED, error_of, is_of_txn
-from kvstore.store.txn import ops as txn_commands
-from kvstore.store.txn.apply import COMMITTED, EARLIER, NO, UNDER_WAY, YES, Outcome, outcome_of
+from kvstore.store.kv.ops import Item, attached, lease_of
+from kvstore.store.results import (
+    IDENTITY_MISMATCH,
+    LOCKED,
+    OK,
+    REFUSED,
+    error_of,
+    is_txn_result,
+    require_ok,
+)
+from kvstore.store.txn.apply import COMMITTED, EARLIER, IN_PROGRESS, NO, YES, Decision, decision_of
+from kvstore.store.txn.ops import (
+    Compare,
+    Decide,
+    Finish,
+    Get,
+    GetResult,
+    Parts,
+    Prepare,
+    Txn,
+    TxnResult,
+    TxnStatus,
+)
 from kvstore.types import ShardId
 
 NOT_AFTER_MS: Final = 10_000
@@ -58,13 +85,11 @@ more often than it is answered would only add to what keeps the shards busy."""
 RESEND_PAUSE_S: Final = 0.05
 
 
-class Part:
+class TxnPart:
     """What of a transaction lies in one shard. `positions` are those of its ops in the two branches."""
 
-    __slots__ = ("branches", "compares", "leases", "positions")
-
     def __init__(self) -> None:
-        self.compares: list[txn_commands.Compare] = []
+        self.compares: list[Compare] = []
         self.branches: tuple[list[commands.Op], list[commands.Op]] = ([], [])
         """Else-ops and then-ops, so that `succeeded` is the index."""
         self.positions: tuple[list[int], list[int]] = ([], [])
@@ -72,34 +97,26 @@ class Part:
         """That puts tie their keys to."""
 
     @property
-    def parts(self) -> txn_commands.Parts:
+    def parts(self) -> Parts:
         return (self.compares, self.branches[1], self.branches[0])
 
     @property
     def is_pure(self) -> bool:
-        return all(isinstance(op, txn_commands.Get) for branch in self.branches for op in branch)
+        return all(isinstance(op, Get) for branch in self.branches for op in branch)
 
 
 class Plan:
     """A transaction, cut by shard; `counts` are the lengths of the else- and the then-branch."""
 
-    __slots__ = ("counts", "parts")
-
     def __init__(self) -> None:
-        self.parts: dict[ShardId, Part] = {}
+        self.parts: dict[ShardId, TxnPart] = defaultdict(TxnPart)
         self.counts = [0, 0]
 
-    def _part(self, shard: ShardId) -> Part:
-        part = self.parts.get(shard)
-        if part is None:
-            part = self.parts[shard] = Part()
-        return part
-
-    def add_compare(self, shard: ShardId, compare: txn_commands.Compare) -> None:
-        self._part(shard).compares.append(compare)
+    def add_compare(self, shard: ShardId, compare: Compare) -> None:
+        self.parts[shard].compares.append(compare)
 
     def add_op(self, shard: ShardId, branch: bool, op: commands.Op) -> None:
-        part = self._part(shard)
+        part = self.parts[shard]
         part.branches[branch].append(op)
         part.positions[branch].append(self.counts[branch])
         self.counts[branch] += 1
@@ -124,7 +141,7 @@ class Done(NamedTuple):
     replayed: bool
 
 
-class Dead(NamedTuple):
+class FailedTry(NamedTuple):
     """A try that ended without a result, and will change nothing from now on."""
 
     is_doubtful: bool
@@ -134,7 +151,7 @@ class Dead(NamedTuple):
     """Why another try would be in vain."""
 
 
-class Vote(NamedTuple):
+class ShardReply(NamedTuple):
     """A shard's answer, or why there is none."""
 
     answer: Answer | None
@@ -146,8 +163,12 @@ class Vote(NamedTuple):
         result: list[Any] = self.answer.result.results[0]
         return result
 
-    def says(self, state: int) -> bool:
-        return self.answer is not None and self.result[0] == OK and self.result[1] == state
+    @property
+    def status(self) -> TxnStatus:
+        return TxnStatus(*self.result)
+
+    def has_state(self, state: int) -> bool:
+        return self.answer is not None and self.result[0] == OK and self.status.state == state
 
     @property
     def is_missing(self) -> bool:
@@ -185,7 +206,7 @@ class Transactions:
             try:
                 await self._attach(plan, deadline)
             except NotApplied as error:
-                done: Done | Dead = Dead(False, error)
+                done: Done | FailedTry = FailedTry(False, error)
             else:
                 done = await self._try(plan, shards, identity, deadline, is_ordered=attempt >= IN_ORDER_FROM)
             if isinstance(done, Done):
@@ -217,19 +238,15 @@ class Transactions:
         is_repeatable = identity is not None or plan.is_pure
         for _ in range(ATTACHMENTS_MAX):
             await self._attach(plan, deadline)
-            command = commands.encode(identity, (txn_commands.Txn(*plan.parts[shard].parts),))
+            command = commands.encode(identity, (Txn(*plan.parts[shard].parts),))
             answer = await self._router.write(shard, command, is_repeatable, deadline)
             result = answer.result.results[0]
             if result[0] != REFUSED:
                 break
         else:
             raise Unavailable("a lease's grant or the shard's clock changes too fast", retry_after=1)
-        refusal = error_of(result)
-        if refusal is not None:
-            raise refusal
-        if not is_of_txn(result):
-            raise error_of([IDENTITY_MISMATCH]) or AssertionError
-        return self._done(plan, {shard: result}, [answer], replayed=answer.result.replayed)
+        require_ok(result if is_txn_result(result) else [IDENTITY_MISMATCH])
+        return self._done(plan, {shard: TxnResult(*result)}, [answer], replayed=answer.result.replayed)
 
     async def _attach(self, plan: Plan, deadline: float) -> None:
         """Tell the puts what they need to know of their leases."""
@@ -249,20 +266,24 @@ class Transactions:
         deadline: float,
         *,
         is_ordered: bool,
-    ) -> Done | Dead:
+    ) -> Done | FailedTry:
         txid = self._rng.randbytes(16)
         votes = await self._prepare(txid, plan, shards, identity, deadline, is_ordered=is_ordered)
-        if any(vote.says(COMMITTED) for vote in votes.values()):
+        if any(vote.has_state(COMMITTED) for vote in votes.values()):
             # Whoever recovers has been quicker.
-            branch = next(vote.result[2][3] for vote in votes.values() if vote.says(COMMITTED))
+            branch = next(
+                TxnResult(*vote.status.detail).succeeded
+                for vote in votes.values()
+                if vote.has_state(COMMITTED)
+            )
             return await self._commit(txid, plan, shards, branch, deadline)
         asked = list(votes)
-        if len(asked) == len(shards) and all(vote.says(YES) for vote in votes.values()):
-            outcome = outcome_of([votes[shard].result[2] for shard in shards])
-            if outcome.commits:
-                return await self._commit(txid, plan, shards, outcome.branch, deadline)
+        if len(asked) == len(shards) and all(vote.has_state(YES) for vote in votes.values()):
+            decision = decision_of([votes[shard].status.detail for shard in shards])
+            if decision.commits:
+                return await self._commit(txid, plan, shards, decision.branch, deadline)
             await self._abort(txid, shards, deadline)
-            raise _fault_error(plan, shards, outcome)
+            raise _failure_error(plan, shards, decision)
         if len(asked) == len(shards) and not any(_is_final(vote) for vote in votes.values()):
             raise OutcomeUnknown("not every shard has voted before the deadline; the others may still commit")
         holders = [shard for shard, vote in votes.items() if not _is_final(vote)]
@@ -274,7 +295,7 @@ class Transactions:
                 "the votes were lost, and the shards no longer know whether it was committed"
             )
         # The next try finds the result in the session, if there is one.
-        return Dead(is_doubtful=True)
+        return FailedTry(is_doubtful=True)
 
     async def _prepare(
         self,
@@ -285,28 +306,28 @@ class Transactions:
         deadline: float,
         *,
         is_ordered: bool,
-    ) -> dict[ShardId, Vote]:
+    ) -> dict[ShardId, ShardReply]:
         """The votes of the shards that were asked: all, or when in order, up to the first no."""
         limits = [(int(shard), (self._router.clock_of(shard) or 0) + NOT_AFTER_MS) for shard in shards]
-        whose = None if identity is None else TxnIdentity.of(identity)
+        txn_identity = None if identity is None else TxnIdentity.of(identity)
 
-        def ask(number: int, *, waits: bool) -> Promise[Vote]:
+        def ask(number: int, *, waits: bool) -> Promise[ShardReply]:
             shard, not_after_ms = limits[number]
             parts = plan.parts[ShardId(shard)].parts
-            op = txn_commands.Prepare(txid, not_after_ms, limits, *parts, whose, waits)
+            op = Prepare(txid, not_after_ms, limits, *parts, txn_identity, waits)
             command = commands.encode(None, (op,))
             if waits:
-                return vote_of(self._router.write(ShardId(shard), command, True, deadline))
+                return reply_of(self._router.write(ShardId(shard), command, True, deadline))
             return spawn(self._ask(ShardId(shard), command, deadline))
 
         if not is_ordered:
             asked = [ask(number, waits=False) for number in range(len(shards))]
             return dict(zip(shards, await gather(asked), strict=True))
-        votes: dict[ShardId, Vote] = {}
+        votes: dict[ShardId, ShardReply] = {}
         for number, shard in enumerate(shards):
             vote = votes[shard] = await ask(number, waits=True)
             # Where an earlier try is over, the others have its result too, or will.
-            if not vote.says(YES) and not vote.says(EARLIER):
+            if not vote.has_state(YES) and not vote.has_state(EARLIER):
                 break
         return votes
 
@@ -315,67 +336,67 @@ class Transactions:
     ) -> Done:
         """It is decided, so from here on nothing else can come of it; who is not reached here is by
         `recovery`."""
-        op = txn_commands.Decide(txid, commit=True, branch=branch)
-        votes = await self._tell(op, shards, deadline)
-        if not all(vote.says(COMMITTED) for vote in votes):
+        op = Decide(txid, commit=True, branch=branch)
+        votes = await self._send_to(op, shards, deadline)
+        if not all(vote.has_state(COMMITTED) for vote in votes):
             raise OutcomeUnknown("committed, but not every shard has answered before the deadline")
         self._finish(txid, shards)
-        results = {shard: vote.result[2] for shard, vote in zip(shards, votes, strict=True)}
+        results = {shard: TxnResult(*vote.status.detail) for shard, vote in zip(shards, votes, strict=True)}
         if any(_lacks_values(result) for result in results.values()):
             raise OutcomeUnknown("committed, but what it has read was too large to be kept for a late answer")
         return self._done(plan, results, [vote.answer for vote in votes if vote.answer], replayed=False)
 
-    async def _abort(self, txid: bytes, shards: Sequence[ShardId], deadline: float) -> list[Vote]:
+    async def _abort(self, txid: bytes, shards: Sequence[ShardId], deadline: float) -> list[ShardReply]:
         """Let the keys go before the next try meets them."""
-        return await self._tell(txn_commands.Decide(txid, commit=False, branch=False), shards, deadline)
+        return await self._send_to(Decide(txid, commit=False, branch=False), shards, deadline)
 
-    async def _tell(self, op: commands.Op, shards: Sequence[ShardId], deadline: float) -> list[Vote]:
+    async def _send_to(self, op: commands.Op, shards: Sequence[ShardId], deadline: float) -> list[ShardReply]:
         command = commands.encode(None, (op,))
         return await gather([spawn(self._ask(shard, command, deadline)) for shard in shards])
 
-    async def _ask(self, shard: ShardId, command: bytes, deadline: float) -> Vote:
+    async def _ask(self, shard: ShardId, command: bytes, deadline: float) -> ShardReply:
         """Send a command again and again: its answer may get lost, and it may be applied any number of
         times."""
         is_doubtful, wait_s = False, RESEND_S
         while True:
             until = min(deadline, self._now() + wait_s)
             wait_s *= 2
-            vote = await vote_of(self._router.write(shard, command, True, until))
+            vote = await reply_of(self._router.write(shard, command, True, until))
             if vote.answer is not None:
                 return (
-                    Vote(msgspec.structs.replace(vote.answer, was_resent=True), None) if is_doubtful else vote
+                    ShardReply(msgspec.structs.replace(vote.answer, was_resent=True), None)
+                    if is_doubtful
+                    else vote
                 )
             is_doubtful = is_doubtful or vote.is_missing
             if until >= deadline or not (vote.is_missing or isinstance(vote.error, NoLeader)):
-                return Vote(None, OutcomeUnknown(str(vote.error))) if is_doubtful else vote
+                return ShardReply(None, OutcomeUnknown(str(vote.error))) if is_doubtful else vote
             if self._now() < until:
                 await sleep(self._runtime, RESEND_PAUSE_S)
 
-    def _earlier(self, plan: Plan, votes: dict[ShardId, Vote]) -> Done | Dead:
+    def _earlier(self, plan: Plan, votes: dict[ShardId, ShardReply]) -> Done | FailedTry:
         """What a dead try ends in: the result of an earlier one, the error it died of, or another try."""
-        is_doubtful = any(vote.says(EARLIER) or vote.says(UNDER_WAY) for vote in votes.values())
-        if all(vote.says(EARLIER) for vote in votes.values()) and len(votes) == len(plan.parts):
-            results = {shard: vote.result[2] for shard, vote in votes.items()}
+        is_doubtful = any(vote.has_state(EARLIER) or vote.has_state(IN_PROGRESS) for vote in votes.values())
+        if all(vote.has_state(EARLIER) for vote in votes.values()) and len(votes) == len(plan.parts):
+            results = {shard: TxnResult(*vote.status.detail) for shard, vote in votes.items()}
             return self._done(plan, results, [vote.answer for vote in votes.values() if vote.answer], True)
         for vote in () if is_doubtful else votes.values():
             if vote.answer is None:
                 if isinstance(vote.error, NotApplied) and not isinstance(vote.error, TxnConflict):
-                    return Dead(False, vote.error)
+                    return FailedTry(False, vote.error)
             elif vote.result[0] not in (OK, REFUSED, LOCKED):
-                refusal = error_of(vote.result)
-                assert refusal is not None, "a refusal without an error"
-                return Dead(False, refusal)
-        return Dead(is_doubtful)
+                return FailedTry(False, error_of(vote.result))
+        return FailedTry(is_doubtful)
 
     @staticmethod
-    def _done(plan: Plan, found: dict[ShardId, list[Any]], answers: Sequence[Answer], replayed: bool) -> Done:
-        succeeded = bool(next(iter(found.values()))[3])
+    def _done(plan: Plan, found: dict[ShardId, TxnResult], answers: Sequence[Answer], replayed: bool) -> Done:
+        succeeded = next(iter(found.values())).succeeded
         results: list[Any] = [None] * plan.counts[succeeded]
         for shard, result in found.items():
-            for position, each in zip(plan.parts[shard].positions[succeeded], result[2], strict=True):
+            for position, each in zip(plan.parts[shard].positions[succeeded], result.results, strict=True):
                 results[position] = each
         clock_ms = min(answer.clock_ms for answer in answers)
-        revisions = {shard: found[shard][1] for shard in sorted(found)}
+        revisions = {shard: found[shard].revision for shard in sorted(found)}
         return Done(succeeded, results, revisions, clock_ms, replayed)
 
     # ---- the end ---------------------------------------------------------------------------------
@@ -394,43 +415,43 @@ class Transactions:
         deadline = self._now() + FINISH_DEADLINE_S
         for shard, txids in finished.items():
             for first in range(0, len(txids), FINISH_MAX):
-                op = txn_commands.Finish(txids[first : first + FINISH_MAX])
+                op = Finish(txids[first : first + FINISH_MAX])
                 self._router.write(shard, commands.encode(None, (op,)), True, deadline)
 
 
-def _is_final(vote: Vote) -> bool:
+def _is_final(vote: ShardReply) -> bool:
     """Whether the shard will never vote yes: it said so, or was never asked and never will be."""
-    return not vote.is_missing and not vote.says(YES)
+    return not vote.is_missing and not vote.has_state(YES)
 
 
-def _never_committed(votes: Iterable[Vote], aborts: Iterable[Vote]) -> bool:
+def _never_committed(votes: Iterable[ShardReply], aborts: Iterable[ShardReply]) -> bool:
     """Whether some shard has never voted yes, or still held the transaction undecided when it was aborted."""
     has_no = any(_is_final(vote) and not vote.may_be_forgotten for vote in votes)
-    return has_no or any(answer.says(NO) for answer in aborts)
+    return has_no or any(answer.has_state(NO) for answer in aborts)
 
 
-def _lacks_values(result: list[Any]) -> bool:
-    return any(
-        each[0] == OK and len(each) == 2 and each[1] is not None and each[1][0] is None for each in result[2]
-    )
+def _lacks_values(result: TxnResult) -> bool:
+    # Only the result of a get has two fields.
+    items = (GetResult(*each).item for each in result.results if len(each) == 2)
+    return any(item is not None and Item(*item).value is None for item in items)
 
 
-def _fault_error(plan: Plan, shards: Sequence[ShardId], outcome: Outcome) -> KvError:
-    assert outcome.fault is not None, "aborted for no reason"
-    position, (index, result) = outcome.fault
-    error = error_of(result)
+def _failure_error(plan: Plan, shards: Sequence[ShardId], decision: Decision) -> KvError:
+    assert decision.failure is not None, "aborted for no reason"
+    position, failure = decision.failure
+    error = error_of(failure.result)
     assert error is not None, "a fault without an error"
-    place = plan.parts[shards[position]].positions[outcome.branch][index]
-    error.fields |= {"op": place, "succeeded": outcome.branch}
+    which = plan.parts[shards[position]].positions[decision.branch][failure.position]
+    error.fields |= {"op": which, "succeeded": decision.branch}
     return error
 
 
-def vote_of(written: Promise[Answer]) -> Promise[Vote]:
-    promise: Promise[Vote] = Promise()
+def reply_of(written: Promise[Answer]) -> Promise[ShardReply]:
+    promise: Promise[ShardReply] = Promise()
 
     def settled(done: Promise[Answer]) -> None:
         answer = None if done.error is not None else done.result()
-        promise.resolve(Vote(answer, done.error))
+        promise.resolve(ShardReply(answer, done.error))
 
     written.on_done(settled)
     return promise

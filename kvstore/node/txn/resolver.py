@@ -23,12 +23,12 @@ from kvstore.errors import KvError
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.router import Router
-from kvstore.node.txn.coordinator import Vote, vote_of
+from kvstore.node.txn.coordinator import ShardReply, reply_of
 from kvstore.runtime.promises import gather, spawn
 from kvstore.store import commands
-from kvstore.store.txn import ops as txn_commands
-from kvstore.store.txn.apply import COMMITTED, NO, UNKNOWN, YES, outcome_of
+from kvstore.store.txn.apply import COMMITTED, NO, UNKNOWN, YES, decision_of
 from kvstore.store.txn.intents import Pending
+from kvstore.store.txn.ops import Ask, Decide, Finish, TxnResult
 from kvstore.types import ShardId
 
 LOOK_EVERY_S: Final = 0.25
@@ -68,7 +68,7 @@ class TxnRecovery:
             return
         now = self._host.runtime.now()
         self._round_s *= ROUND_DECAY
-        self._again = {place: at for place, at in self._again.items() if at > now}
+        self._again = {which: at for which, at in self._again.items() if at > now}
         for replica in list(self._host.replicas.values()):
             machine = replica.machine
             if replica.led_term is None or machine.is_closed or not machine.intents.pending:
@@ -80,26 +80,26 @@ class TxnRecovery:
     def _look_at(self, replica: Replica, now: float) -> None:
         clock_ms = replica.stamp_ms(now)
         for txid, pending in list(replica.machine.intents.pending.items()):
-            place = (replica.shard, txid)
+            which = (replica.shard, txid)
             age_s = (clock_ms - pending.since_ms) / 1000
-            if age_s < self._wait_s(replica.shard, pending) or place in self._busy or place in self._again:
+            if age_s < self._wait_s(replica.shard, pending) or which in self._busy or which in self._again:
                 continue
             if len(self._busy) >= AT_ONCE_MAX:
                 return
-            self._busy.add(place)
-            spawn(self._bring_to_end(replica.shard, txid, pending, age_s))
+            self._busy.add(which)
+            spawn(self._resolve(replica.shard, txid, pending, age_s))
 
     def _wait_s(self, shard: ShardId, pending: Pending) -> float:
         """The age from which on a transaction is looked after here."""
         if pending.is_committed:
             return REMIND_S
-        rank = next(number for number, each in enumerate(pending.participants) if each[0] == shard)
+        rank = [each for each, _ in pending.participants].index(shard)
         return min(FORCE_S, max(ASK_S, ROUNDS * self._round_s)) * (1 + min(rank, LATER))
 
-    async def _bring_to_end(self, shard: ShardId, txid: bytes, pending: Pending, age_s: float) -> None:
+    async def _resolve(self, shard: ShardId, txid: bytes, pending: Pending, age_s: float) -> None:
         try:
             if pending.is_committed:
-                await self._spread(txid, pending, pending.branch)
+                await self._commit(txid, pending, pending.branch)
             else:
                 await self._decide(shard, txid, pending, force=age_s >= FORCE_S)
         except KvError:
@@ -110,46 +110,44 @@ class TxnRecovery:
             self._again[shard, txid] = self._host.runtime.now() + min(age_s, AGAIN_S_MAX)
 
     async def _decide(self, shard: ShardId, txid: bytes, pending: Pending, *, force: bool) -> None:
-        others = [each for each in pending.participants if each[0] != shard]
-        asks = [
-            (ShardId(other), txn_commands.Ask(txid, not_after_ms, force)) for other, not_after_ms in others
-        ]
+        others = [(other, not_after_ms) for other, not_after_ms in pending.participants if other != shard]
+        asks = [(ShardId(other), Ask(txid, not_after_ms, force)) for other, not_after_ms in others]
         votes = await self._write(asks)
-        branches = [bool(vote.result[2][3]) for vote in votes if vote.says(COMMITTED)]
+        branches = [TxnResult(*vote.status.detail).succeeded for vote in votes if vote.has_state(COMMITTED)]
         if branches:
-            await self._spread(txid, pending, branches[0])
-        elif any(vote.says(NO) for vote in votes):
-            await self._drop(txid, pending)
-        elif all(vote.says(YES) for vote in votes):
-            by_shard = {other[0]: vote.result[2] for other, vote in zip(others, votes, strict=True)}
+            await self._commit(txid, pending, branches[0])
+        elif any(vote.has_state(NO) for vote in votes):
+            await self._abort(txid, pending)
+        elif all(vote.has_state(YES) for vote in votes):
+            by_shard = {other: vote.status.detail for (other, _), vote in zip(others, votes, strict=True)}
             assert pending.vote is not None, "a decided transaction is not decided again"
             by_shard[shard] = pending.vote
-            outcome = outcome_of([by_shard[each[0]] for each in pending.participants])
-            if outcome.commits:
-                await self._spread(txid, pending, outcome.branch)
+            decision = decision_of([by_shard[each] for each, _ in pending.participants])
+            if decision.commits:
+                await self._commit(txid, pending, decision.branch)
             else:
-                await self._drop(txid, pending)
+                await self._abort(txid, pending)
 
-    async def _spread(self, txid: bytes, pending: Pending, branch: bool) -> None:
+    async def _commit(self, txid: bytes, pending: Pending, branch: bool) -> None:
         """Commit it wherever it is not yet; then it is finished."""
-        votes = await self._tell_all(pending, txn_commands.Decide(txid, commit=True, branch=branch))
+        votes = await self._send_to_all(pending, Decide(txid, commit=True, branch=branch))
         # Who knows nothing of it any more has carried it out, and was told that all have.
-        if all(vote.says(COMMITTED) or vote.says(UNKNOWN) for vote in votes):
+        if all(vote.has_state(COMMITTED) or vote.has_state(UNKNOWN) for vote in votes):
             self.finished += 1
-            await self._tell_all(pending, txn_commands.Finish([txid]))
+            await self._send_to_all(pending, Finish([txid]))
 
-    async def _drop(self, txid: bytes, pending: Pending) -> None:
-        await self._tell_all(pending, txn_commands.Decide(txid, commit=False, branch=False))
+    async def _abort(self, txid: bytes, pending: Pending) -> None:
+        await self._send_to_all(pending, Decide(txid, commit=False, branch=False))
         self.finished += 1
 
-    async def _tell_all(self, pending: Pending, op: commands.Op) -> list[Vote]:
+    async def _send_to_all(self, pending: Pending, op: commands.Op) -> list[ShardReply]:
         return await self._write([(ShardId(shard), op) for shard, _ in pending.participants])
 
-    async def _write(self, ops: list[tuple[ShardId, Any]]) -> list[Vote]:
+    async def _write(self, ops: list[tuple[ShardId, Any]]) -> list[ShardReply]:
         begun = self._host.runtime.now()
         votes = await gather(
             [
-                vote_of(self._router.write(shard, commands.encode(None, (op,)), True, begun + DEADLINE_S))
+                reply_of(self._router.write(shard, commands.encode(None, (op,)), True, begun + DEADLINE_S))
                 for shard, op in ops
             ]
         )

@@ -24,7 +24,17 @@ from kvstore.limiter.algorithms import Verdict, end_ms, evaluate_all, spent_perm
 from kvstore.limiter.counters import CANDIDATES, reserved_bytes
 from kvstore.limiter.limit import HEAD_BYTES, Limit
 from kvstore.store import deadlines
-from kvstore.store.counters.ops import CHARGE, Charge, GiveBack, Reset, Take, limit_of
+from kvstore.store.counters.ops import (
+    CHARGE,
+    Charge,
+    ClockResult,
+    GiveBack,
+    Reset,
+    ResetResult,
+    Take,
+    TakeResult,
+    limit_of,
+)
 from kvstore.store.format import keys
 from kvstore.store.ops import Packed, applies
 from kvstore.store.results import OK, Result
@@ -53,24 +63,26 @@ def apply_charge(batch: WriteBatch, op: Charge) -> Result:
         counter.keep(state, op.room_bytes)
         return [OK, now_ms, op.position, *_fields(verdict, newer_limit(held, limit))]
     counters = [_Counter(batch, group, subject) for group, subject, _ in op.counters]
-    result, charged = _judge([counter.state for counter in counters], op, now_ms)
+    result, charged = _evaluate([counter.state for counter in counters], op, now_ms)
     if charged is not None:
         for counter, state in zip(counters, charged, strict=True):
             counter.keep(state, op.room_bytes)
     return result
 
 
-def _judge(states: list[bytes | None], op: Charge, now_ms: int) -> tuple[Result, list[bytes | None] | None]:
+def _evaluate(
+    states: list[bytes | None], op: Charge, now_ms: int
+) -> tuple[Result, list[bytes | None] | None]:
     """The result, and the new states if all allow it."""
     charges = [
         algorithms.Charge(state, limit_of(packed), op.cost)
         for state, (_, _, packed) in zip(states, op.counters, strict=True)
     ]
-    is_allowed, judged = evaluate_all(charges, now_ms)
+    is_allowed, evaluated = evaluate_all(charges, now_ms)
     result: Result = [OK, now_ms, op.position]
-    for (verdict, _), (state, limit, _) in zip(judged, charges, strict=True):
+    for (verdict, _), (state, limit, _) in zip(evaluated, charges, strict=True):
         result += _fields(verdict, newer_limit(state, limit))
-    return result, [state for _, state in judged] if is_allowed else None
+    return result, [state for _, state in evaluated] if is_allowed else None
 
 
 def _fields(verdict: Verdict, limit: Limit) -> tuple[Any, ...]:
@@ -105,7 +117,7 @@ def refusals(
         if charge.is_kept and is_identified:
             return None
         states = [state_in(find(counter_key(group, subject))) for group, subject, _ in charge.counters]
-        result, charged = _judge(states, charge, now_ms)
+        result, charged = _evaluate(states, charge, now_ms)
         if charged is not None:
             return None
         results.append(result)
@@ -120,16 +132,16 @@ def apply_give_back(batch: WriteBatch, op: GiveBack) -> Result:
         if counter.state is not None:
             left = algorithms.refund(counter.state, batch.clock_ms, limit_of(packed), op.cost, op.charged_ms)
             counter.keep(left, 0)
-    return [OK, batch.clock_ms]
+    return ClockResult(OK, batch.clock_ms).as_list()
 
 
 @applies(Reset)
 def apply_reset(batch: WriteBatch, op: Reset) -> Result:
     """-> `[OK, clock, whether there was a counter]`."""
     counter = _Counter(batch, op.group, op.subject)
-    was_there = counter.state is not None
+    existed = counter.state is not None
     counter.keep(None, 0)
-    return [OK, batch.clock_ms, was_there]
+    return ResetResult(OK, batch.clock_ms, existed).as_list()
 
 
 @applies(Take)
@@ -143,7 +155,7 @@ def apply_take(batch: WriteBatch, op: Take) -> Result:
     if grant.granted:
         counter.keep(grant.state, op.room_bytes)
         outstanding.keep(grant.outstanding, op.room_bytes)
-    return [OK, batch.clock_ms, grant.granted, grant.life_ms]
+    return TakeResult(OK, batch.clock_ms, grant.granted, grant.life_ms).as_list()
 
 
 def taken_of(group: bytes) -> bytes:
@@ -151,7 +163,7 @@ def taken_of(group: bytes) -> bytes:
     return group + b"/"
 
 
-def expire(batch: WriteBatch, due_ms: int, subject: bytes) -> bool:
+def expire_counter(batch: WriteBatch, due_ms: int, subject: bytes) -> bool:
     """A counter's deadline has come; `subject` is what follows the first byte of its record key."""
     end = 1 + subject[0]
     counter = _Counter(batch, subject[1:end], subject[end:])
@@ -197,10 +209,10 @@ class _Counter:
         is_as_long = held is not None and state is not None and len(held) == len(state)
         growth = 0 if is_as_long else self._bytes(state) - self._bytes(held)
         if growth:
-            room = _Room(self._batch, self._group)
-            if held is None and not room.has(growth, room_bytes):
+            usage = _GroupUsage(self._batch, self._group)
+            if held is None and not usage.has(growth, room_bytes):
                 return
-            room.take(growth)
+            usage.take(growth)
         if state is None:
             self._batch.set_head(self.key, None)
             self._batch.remove_deadline(self.due_ms, deadlines.COUNTER, self.key[1:])
@@ -223,7 +235,7 @@ class _Counter:
         return 0 if state is None else reserved_bytes(len(self._subject), state)
 
 
-class _Room:
+class _GroupUsage:
     """What the counters of a group take."""
 
     def __init__(self, batch: WriteBatch, group: bytes) -> None:

@@ -22,7 +22,7 @@ from typing import Final, Protocol
 from kvstore.errors import DiskFailed
 from kvstore.files import Files, explained, join
 
-MARKS: Final = {"rocksdb": "CURRENT", "memory": "tablet"}
+MARKER_FILES: Final = {"rocksdb": "CURRENT", "memory": "tablet"}
 """Kinds of engines, as `storage.engine` names them, each with a file that all its flushed tablets have."""
 
 
@@ -69,7 +69,7 @@ class Engines(Protocol):
     """Opens tablets of one kind that share memory budgets."""
 
     kind: str
-    """One of `MARKS`."""
+    """One of `MARKER_FILES`."""
 
     def open(self, directory: str) -> Engine:
         """Open a tablet, made empty if `directory` is absent or empty."""
@@ -106,6 +106,6 @@ def kinds_of(files: Files, directory: str) -> set[str]:
     Raises: DiskFailed.
     """
     try:
-        return {kind for kind, mark in MARKS.items() if files.exists(join(directory, mark))}
+        return {kind for kind, name in MARKER_FILES.items() if files.exists(join(directory, name))}
     except OSError as error:
         raise DiskFailed(f"cannot read tablet {explained(error)}") from error

@@ -19,10 +19,10 @@ from sortedcontainers import SortedDict
 
 from kvstore.errors import Corrupt, DiskFailed, DiskFull
 from kvstore.files import Files, explained, is_full, join, read_atomic
-from kvstore.store.engine.interface import MARKS
+from kvstore.store.engine.interface import MARKER_FILES
 
 MAGIC = b"KVTABLE1"
-FILE = MARKS["memory"]
+FILE = MARKER_FILES["memory"]
 
 
 class MemoryEngine:

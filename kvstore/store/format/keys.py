@@ -42,8 +42,8 @@ RESTORE: Final = b"mr"
 
 HEAD: Final = b"h"
 HEAD_END: Final = b"i"
-MARK: Final = b"v"
-MARK_END: Final = b"w"
+MARKER: Final = b"v"
+MARKER_END: Final = b"w"
 OLD: Final = b"o"
 CHANGE: Final = b"c"
 CHANGE_END: Final = b"d"
@@ -62,11 +62,11 @@ FINISHED_END: Final = b"g"
 LEASE: Final = b"l\x00"
 LEASE_END: Final = b"l\x01"
 LEASE_GENERATION: Final = b"l\x02"
-ENDED_GRANT: Final = b"l\x03"
-ENDED_GRANT_END: Final = b"l\x04"
+ENDED_GENERATION: Final = b"l\x03"
+ENDED_GENERATION_END: Final = b"l\x04"
 LEASE_OWNER: Final = b"l\x05"
 LEASED_KEY: Final = b"k"
-LEASE_MARK: Final = b"n"
+LEASE_TOMBSTONE: Final = b"n"
 HOME_SHARD: Final = (1 << 32) - 1
 """In registrations: the home shard itself, whose number its tablet does not know."""
 
@@ -86,20 +86,20 @@ def unescaped(escaped_key: bytes) -> bytes:
     return escaped_key[:-2].replace(b"\x00\xff", b"\x00")
 
 
-def mark(key: bytes, revision: int) -> bytes:
+def marker(key: bytes, revision: int) -> bytes:
     return b"v%b\x00\x00%b" % (key.replace(b"\x00", b"\x00\xff"), (_ALL_ONES - revision).to_bytes(8, "big"))
 
 
-def marks_of(key: bytes) -> bytes:
+def markers_of(key: bytes) -> bytes:
     """Prefix, and lower end, of all marks of `key`."""
-    return MARK + escaped(key)
+    return MARKER + escaped(key)
 
 
-def marks_end(key: bytes) -> bytes:
-    return MARK + key.replace(b"\x00", b"\x00\xff") + b"\x00\x01"
+def markers_end(key: bytes) -> bytes:
+    return MARKER + key.replace(b"\x00", b"\x00\xff") + b"\x00\x01"
 
 
-def mark_parts(record_key: bytes) -> tuple[bytes, int]:
+def marker_parts(record_key: bytes) -> tuple[bytes, int]:
     """The key and revision of a mark."""
     return unescaped(record_key[1:-8]), _ALL_ONES - int.from_bytes(record_key[-8:], "big")
 
@@ -149,7 +149,7 @@ def queue(name: bytes) -> bytes:
     return b"q" + queue_subject(name, b"")
 
 
-def claim_mark(name: bytes, claim: bytes) -> bytes:
+def claim_record(name: bytes, claim: bytes) -> bytes:
     return b"u" + queue_subject(name, claim)
 
 
@@ -175,8 +175,8 @@ def lease_shard(generation: int, shard: int) -> bytes:
     return b"l\x01%b%b" % (number(generation), shard.to_bytes(4, "big"))
 
 
-def ended_grant(generation: int) -> bytes:
-    return ENDED_GRANT + number(generation)
+def ended_generation(generation: int) -> bytes:
+    return ENDED_GENERATION + number(generation)
 
 
 def leased_keys_of(lease_id: bytes, generation: int) -> bytes:
@@ -188,5 +188,5 @@ def leased_key(lease_id: bytes, generation: bytes, key: bytes) -> bytes:
     return b"k%c%b%b%b" % (len(lease_id), lease_id, generation, key)
 
 
-def lease_mark(lease_id: bytes, generation: int) -> bytes:
+def lease_tombstone(lease_id: bytes, generation: int) -> bytes:
     return b"n%c%b%b" % (len(lease_id), lease_id, number(generation))

@@ -207,12 +207,9 @@ class SessionHeader(NamedTuple):
         return cls(floor, newest, used_ms, kept_bytes, record[_SESSION.size :])
 
 
-def pack_result(
-    clock_ms: int, body_hash: bytes | None, runs: list[list[Any]], *, encode: Any = _encode
-) -> bytes:
+def pack_result(clock_ms: int, body_hash: bytes | None, runs: list[list[Any]]) -> bytes:
     """`runs` is `[[index of the first op, [result, ...]], ...]`, ascending, not touching."""
-    packed: bytes = encode([clock_ms, body_hash, runs])
-    return packed
+    return _encode([clock_ms, body_hash, runs])
 
 
 def unpack_result(record: bytes) -> tuple[int, bytes | None, list[list[Any]]]:

@@ -15,8 +15,6 @@ AHEAD_MS_MAX: Final = 60_000
 RESERVED: Final = b"\x01"
 ATTACHED: Final = "tied"
 """Option of a put in a prepared transaction: what `claim` has said. Never in an entry."""
-RENEWAL_SHARE: Final = 4
-"""A renewal that moves the deadline by less than one part in so many of the TTL is not worth a write."""
 
 _LEASE: Final = struct.Struct(">QQQBI")
 
@@ -37,9 +35,6 @@ class LeaseRecord(NamedTuple):
     def unpack(cls, record: bytes) -> LeaseRecord:
         return cls(*_LEASE.unpack(record))
 
-    def is_worth_renewing(self, clock_ms: int) -> bool:
-        return (clock_ms + self.ttl_ms - self.deadline_ms) * RENEWAL_SHARE >= self.ttl_ms
-
 
 def find_lease(batch: WriteBatch, lease_id: bytes) -> LeaseRecord | None:
     record = batch.get(keys.lease(lease_id))
@@ -59,13 +54,13 @@ def refusal_of(batch: WriteBatch, options: Mapping[str, Any]) -> Result | None:
         return [LEASE_NOT_FOUND]
     not_after_ms = options["lease_until_ms"]
     is_in_time = batch.clock_ms <= not_after_ms <= batch.clock_ms + AHEAD_MS_MAX
-    if not is_in_time or batch.get(keys.lease_mark(options["lease"], generation)) is not None:
+    if not is_in_time or batch.get(keys.lease_tombstone(options["lease"], generation)) is not None:
         batch.has_refused = True
         return [REFUSED]
     return None
 
 
-def claim(batch: WriteBatch, options: Mapping[str, Any]) -> tuple[bytes | None, Result | None]:
+def resolve(batch: WriteBatch, options: Mapping[str, Any]) -> tuple[bytes | None, Result | None]:
     """What ties a put to the lease that its options name, as kept in the key's head; or why it can't be."""
     refusal = refusal_of(batch, options)
     return (None, refusal) if refusal is not None else (_attach(batch, options), None)
@@ -95,7 +90,7 @@ def reserve(batch: WriteBatch, key: bytes, options: Mapping[str, Any]) -> dict[s
     return kept | {ATTACHED: packed}
 
 
-def let_go(batch: WriteBatch, key: bytes, packed: bytes) -> None:
+def unreserve(batch: WriteBatch, key: bytes, packed: bytes) -> None:
     """The transaction is decided: a key that is tied only if its put is carried out is not tied now."""
     record_key = keys.leased_key(packed[8:], packed[:8], key)
     if batch.get(record_key) == RESERVED:

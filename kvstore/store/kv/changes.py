@@ -37,12 +37,12 @@ def read(
     if from_revision > newest:
         return [[], from_revision]
     limit = min(options.get("limit") or LIMIT_MAX, LIMIT_MAX)
-    changes, following = _whole_revisions(engine, newest, from_revision, limit)
+    changes, following = _complete_revisions(engine, newest, from_revision, limit)
     wanted = _chosen(changes, options)
     reader = _Values(engine, record_at, changes)
     bytes_left = min(options.get("bytes") or BYTES_MAX, BYTES_MAX)
     with_prev = options.get("prev", False)
-    places = _places(changes)
+    neighbours = _neighbours(changes)
     events: list[Any] = []
     revision = 0
     for at in wanted:
@@ -53,20 +53,15 @@ def read(
         record = None if change.kind else reader.written(at)
         old = reader.replaced(change) if with_prev else None
         bytes_left -= len(change.key) + len(record or b"") + len(old or b"")
-        events.append(
-            [
-                revision,
-                change.kind,
-                change.key,
-                None if record is None else records.item(record),
-                None if old is None else records.item(old),
-                *places[at],
-            ]
-        )
+        item = None if record is None else records.item(record)
+        prev = None if old is None else records.item(old)
+        events.append([revision, change.kind, change.key, item, prev, *neighbours[at]])
     return [events, following]
 
 
-def _whole_revisions(engine: Engine, newest: int, from_revision: int, limit: int) -> tuple[list[Change], int]:
+def _complete_revisions(
+    engine: Engine, newest: int, from_revision: int, limit: int
+) -> tuple[list[Change], int]:
     """About `limit` changes from a revision on, and the revision behind them."""
     changes: list[Change] = []
     for change in _log(engine, from_revision):
@@ -97,7 +92,7 @@ def _chosen(changes: list[Change], options: ChangeOptions) -> list[int]:
     return [at for at, change in enumerate(changes) if change.key in exact or change.key.startswith(prefixes)]
 
 
-def _places(changes: list[Change]) -> list[tuple[int, int]]:
+def _neighbours(changes: list[Change]) -> list[tuple[int, int]]:
     """For each change how many of the same revision come before it, and after it."""
     if not changes or changes[-1].revision - changes[0].revision == len(changes) - 1:
         return [(0, 0)] * len(changes)

@@ -42,8 +42,8 @@ def _replaced_after(engine: Engine, key: bytes, revision: int, head: bytes | Non
     Enter the key's past at the nearest mark above, or at the head, and follow the changes down. There is
     always a mark where the key was deleted, so that the way never leads through an absence."""
     at = 0 if head is None else unpack_head(head)[1]
-    for mark, _ in engine.scan(keys.marks_of(key), keys.mark(key, revision), reverse=True):
-        at = keys.mark_parts(mark)[1]
+    for marker, _ in engine.scan(keys.markers_of(key), keys.marker(key, revision), reverse=True):
+        at = keys.marker_parts(marker)[1]
         break
     while at:
         change = _change_of(engine, key, at)
@@ -94,8 +94,8 @@ def visible(
 
 def _marked_keys(engine: Engine, start: bytes, end: bytes | None, reverse: bool) -> Iterator[bytes]:
     """Each key that has marks, once."""
-    low = keys.MARK + keys.escaped(start)
-    high = keys.MARK_END if end is None else keys.MARK + keys.escaped(end)
+    low = keys.MARKER + keys.escaped(start)
+    high = keys.MARKER_END if end is None else keys.MARKER + keys.escaped(end)
     while True:
         steps, prefix = 0, b""
         for record_key, _ in engine.scan(low, high, reverse=reverse):
@@ -110,4 +110,4 @@ def _marked_keys(engine: Engine, start: bytes, end: bytes | None, reverse: bool)
         if reverse:
             high = prefix
         else:
-            low = keys.marks_end(keys.unescaped(prefix[1:]))
+            low = keys.markers_end(keys.unescaped(prefix[1:]))

@@ -30,7 +30,7 @@ from kvstore.store.format.records import (
     unpack_head,
 )
 from kvstore.store.kv import attachments
-from kvstore.store.kv.ops import Delete, DeleteRange, Incr, Put, SetLimits
+from kvstore.store.kv.ops import Delete, DeleteRange, DeleteRangeResult, Incr, Put, SetLimits
 from kvstore.store.ops import INT64_MAX, INT64_MIN, KEY_CODES, Packed, applies
 from kvstore.store.results import NOT_A_NUMBER, OK, OUT_OF_RANGE, PRECONDITION_FAILED, Result
 from kvstore.store.write_batch import WriteBatch
@@ -155,7 +155,7 @@ def _apply_put(batch: WriteBatch, op: Put) -> Result:
         return refusal
     lease: bytes | None = options.get(attachments.ATTACHED)
     if "lease" in options:
-        lease, refusal = attachments.claim(batch, options)
+        lease, refusal = attachments.resolve(batch, options)
         if refusal is not None:
             return refusal
     attributes = _attributes_of(batch, options, lease)
@@ -261,7 +261,7 @@ def _apply_delete_range(batch: WriteBatch, op: DeleteRange) -> Result:
     for key, record in found:
         _remove(batch, key, record, kind)
         kind = CHANGE_DELETE | SAME_REVISION
-    return [OK, batch.revision, len(found), has_more]
+    return DeleteRangeResult(OK, batch.revision, len(found), has_more).as_list()
 
 
 @applies(SetLimits)

@@ -32,7 +32,18 @@ import msgspec
 from kvstore.store import deadlines
 from kvstore.store.format import keys
 from kvstore.store.kv.attachments import LeaseRecord, find_lease, write_lease
-from kvstore.store.leases.ops import Attach, Grant, GrantTo, Own, Renew, Revoke, ShardDone
+from kvstore.store.leases.ops import (
+    Attach,
+    GenerationResult,
+    Grant,
+    GrantTo,
+    Own,
+    OwnResult,
+    Renew,
+    RenewResult,
+    Revoke,
+    ShardDone,
+)
 from kvstore.store.ops import applies
 from kvstore.store.results import LEASE_NOT_FOUND, OK, PRECONDITION_FAILED, Result
 from kvstore.store.write_batch import WriteBatch
@@ -57,7 +68,7 @@ def _apply_grant(batch: WriteBatch, op: Grant) -> Result:
     due_ms = batch.clock_ms + op.ttl_ms
     write_lease(batch, op.lease_id, LeaseRecord(generation, op.ttl_ms, due_ms, False, 0))
     batch.set_deadline(due_ms, deadlines.LEASE, op.lease_id)
-    return [OK, generation]
+    return GenerationResult(OK, generation).as_list()
 
 
 @applies(GrantTo)
@@ -80,7 +91,7 @@ def _apply_own(batch: WriteBatch, op: Own) -> Result:
             if owner is None:
                 owner = batch.writes[keys.LEASE_OWNER + lease_id] = op.owner
         owners.append(owner)
-    return [OK, owners]
+    return OwnResult(OK, owners).as_list()
 
 
 @applies(Renew)
@@ -94,13 +105,18 @@ def _apply_renew(batch: WriteBatch, op: Renew) -> Result:
             answers.append(None)
             continue
         due_ms = lease.deadline_ms
-        if lease.is_worth_renewing(clock_ms):
+        if is_worth_renewing(lease.ttl_ms, due_ms, clock_ms):
             batch.remove_deadline(due_ms, deadlines.LEASE, lease_id)
             due_ms = clock_ms + lease.ttl_ms
             write_lease(batch, lease_id, lease._replace(deadline_ms=due_ms))
             batch.set_deadline(due_ms, deadlines.LEASE, lease_id)
         answers.append([lease.ttl_ms, max(0, due_ms - clock_ms)])
-    return [OK, answers]
+    return RenewResult(OK, answers).as_list()
+
+
+def is_worth_renewing(ttl_ms: int, deadline_ms: int, clock_ms: int) -> bool:
+    """A renewal is written only if it moves the deadline by at least a quarter of the TTL."""
+    return (clock_ms + ttl_ms - deadline_ms) * 4 >= ttl_ms
 
 
 @applies(Revoke)
@@ -111,10 +127,10 @@ def _apply_revoke(batch: WriteBatch, op: Revoke) -> Result:
     lease = find_lease(batch, op.lease_id)
     if lease is not None and lease.generation == op.generation:
         end(batch, op.lease_id, lease, REVOKED)
-    return [OK, op.generation]
+    return GenerationResult(OK, op.generation).as_list()
 
 
-def expire(batch: WriteBatch, due_ms: int, lease_id: bytes) -> bool:
+def expire_lease(batch: WriteBatch, due_ms: int, lease_id: bytes) -> bool:
     """The handler of a lease's deadline."""
     lease = find_lease(batch, lease_id)
     assert lease is not None, "a deadline of no lease"
@@ -131,7 +147,7 @@ def end(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord, kind: int) -> No
     batch.remove_deadline(lease.deadline_ms, deadlines.LEASE, lease_id)
     if lease.is_home_used or lease.shard_count:
         count = lease.shard_count + lease.is_home_used
-        batch.writes[keys.ended_grant(lease.generation)] = _pack([lease_id, kind, count])
+        batch.writes[keys.ended_generation(lease.generation)] = _pack([lease_id, kind, count])
         batch.ends.open_count += 1
 
 
@@ -145,14 +161,14 @@ def _apply_attach(batch: WriteBatch, op: Attach) -> Result:
     if batch.get(registered) is None:
         batch.writes[registered] = b""
         write_lease(batch, op.lease_id, lease._replace(shard_count=lease.shard_count + 1))
-    return [OK, op.generation]
+    return GenerationResult(OK, op.generation).as_list()
 
 
 @applies(ShardDone)
 def _apply_shard_done(batch: WriteBatch, op: ShardDone) -> Result:
     """-> `[OK]`."""
     for generation, shard in op.done:
-        ended, registered = keys.ended_grant(generation), keys.lease_shard(generation, shard)
+        ended, registered = keys.ended_generation(generation), keys.lease_shard(generation, shard)
         record = batch.get(ended)
         if record is None or batch.get(registered) is None:
             continue

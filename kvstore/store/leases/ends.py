@@ -16,12 +16,12 @@ from kvstore.store.format import keys
 from kvstore.store.format.records import CHANGE_DELETE, CHANGE_EXPIRE
 from kvstore.store.kv import mvcc
 from kvstore.store.leases.apply import EXPIRED
-from kvstore.store.leases.ops import Ended
+from kvstore.store.leases.ops import Ended, EndedResult
 from kvstore.store.ops import applies
 from kvstore.store.results import OK, Result
 from kvstore.store.write_batch import WriteBatch
 
-MARK_MS: Final = 600_000
+TOMBSTONE_MS: Final = 600_000
 """For how long an end mark stays. A put that is on its way names a not-after of at most a minute or two
 behind the end (`node/leases/keepalive.py`): this leaves room for clocks that stood still."""
 KEYS_MAX: Final = 1000
@@ -36,12 +36,12 @@ def apply_ended(batch: WriteBatch, op: Ended) -> Result:
     limit = room = min(op.limit, KEYS_MAX)
     written = _written_since(batch)
     finished = []
-    for lease_id, generation, kind in op.grants:
-        _mark(batch, lease_id, generation)
+    for lease_id, generation, kind in op.generations:
+        _write_tombstone(batch, lease_id, generation)
         deleted, is_finished = _delete(batch, written, lease_id, generation, kind, room)
         room -= deleted
         finished.append(is_finished)
-    return [OK, batch.revision, limit - room, finished]
+    return EndedResult(OK, batch.revision, limit - room, finished).as_list()
 
 
 def _delete(
@@ -61,17 +61,17 @@ def _delete(
     return deleted, held == 0
 
 
-def _mark(batch: WriteBatch, lease_id: bytes, generation: int) -> None:
-    record_key = keys.lease_mark(lease_id, generation)
+def _write_tombstone(batch: WriteBatch, lease_id: bytes, generation: int) -> None:
+    record_key = keys.lease_tombstone(lease_id, generation)
     if batch.get(record_key) is None:
         batch.writes[record_key] = b""
-        batch.set_deadline(batch.clock_ms + MARK_MS, deadlines.LEASE_MARK, record_key[1:])
+        batch.set_deadline(batch.clock_ms + TOMBSTONE_MS, deadlines.LEASE_TOMBSTONE, record_key[1:])
 
 
-def expire_mark(batch: WriteBatch, due_ms: int, subject: bytes) -> bool:
+def expire_tombstone(batch: WriteBatch, due_ms: int, subject: bytes) -> bool:
     """The handler of an end mark's deadline."""
-    batch.writes[keys.LEASE_MARK + subject] = None
-    batch.remove_deadline(due_ms, deadlines.LEASE_MARK, subject)
+    batch.writes[keys.LEASE_TOMBSTONE + subject] = None
+    batch.remove_deadline(due_ms, deadlines.LEASE_TOMBSTONE, subject)
     return True
 
 

@@ -26,7 +26,7 @@ Owner = Annotated[bytes, Meta(min_length=1, max_length=OWNER_BYTES_MAX)]
 Shard = Annotated[int, Meta(ge=0, le=(1 << 32) - 1)]
 EndKind = Annotated[int, Meta(ge=1, le=2)]
 """`leases.REVOKED` or `leases.EXPIRED`."""
-EndedGrant = tuple[LeaseId, Positive, EndKind]
+EndedGeneration = tuple[LeaseId, Positive, EndKind]
 """A grant, by the lease's id and its generation, and how it ended."""
 
 
@@ -105,7 +105,7 @@ class Ended(BaseOp, frozen=True, tag=ENDED):
     """At a key's shard: these grants have ended, delete at most `limit` of their keys."""
 
     SPEC = Spec(level=0, result=EndedResult, runs=Runs.ALWAYS)
-    grants: list[EndedGrant]
+    generations: list[EndedGeneration]
     limit: Positive
 
 

@@ -149,11 +149,11 @@ class EndedLeases(Query, frozen=True, tag="lease_ends"):
 
     def answer(self, engine: Engine, meta: Meta) -> list[Packed]:
         rows: list[Packed] = []
-        for key, record in engine.scan(keys.ended_grant(self.after + 1), keys.ENDED_GRANT_END):
+        for key, record in engine.scan(keys.ended_generation(self.after + 1), keys.ENDED_GENERATION_END):
             if len(rows) >= min(self.limit, LIST_MAX):
                 break
             lease_id, kind, _count = unpack_ended(record)
-            generation = int.from_bytes(key[len(keys.ENDED_GRANT) :], "big")
+            generation = int.from_bytes(key[len(keys.ENDED_GENERATION) :], "big")
             shards = LeaseShards(generation).answer(engine, meta)
             rows.append(EndedRow(generation, lease_id, kind, shards).as_list())
         return rows

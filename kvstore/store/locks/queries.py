@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta
-from kvstore.store.locks.queue import decode_entry, decode_head, decode_mark
+from kvstore.store.locks.queue import decode_claim, decode_entry, decode_head
 from kvstore.store.ops import Packed
 from kvstore.store.queries import Query, WaitingQuery, since_level
 from kvstore.store.results import Fields
@@ -25,12 +25,12 @@ class FindClaim(WaitingQuery, frozen=True, tag="claim"):
     claim: bytes
 
     def answer(self, engine: Engine, meta: Meta) -> Packed | None:
-        record = engine.get(keys.claim_mark(self.name, self.claim))
-        mark = None if record is None else decode_mark(record)
-        return None if mark is None or not mark.order else ClaimAnswer(mark.fence).as_list()
+        record = engine.get(keys.claim_record(self.name, self.claim))
+        known = None if record is None else decode_claim(record)
+        return None if known is None or not known.order else ClaimAnswer(known.fence).as_list()
 
     def topics(self) -> tuple[bytes, ...]:
-        return (keys.claim_mark(self.name, self.claim),)
+        return (keys.claim_record(self.name, self.claim),)
 
     def is_met(self, answer: Packed | None) -> bool:
         return answer is None or ClaimAnswer(*answer).fence > 0

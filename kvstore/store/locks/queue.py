@@ -36,7 +36,7 @@ from kvstore.store import deadlines
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import CHANGE_DELETE, CHANGE_EXPIRE
 from kvstore.store.kv import mvcc
-from kvstore.store.locks.ops import Enter, Leave, Renew
+from kvstore.store.locks.ops import Enter, EnterRefused, Leave, LeaveResult, LockResult, Renew
 from kvstore.store.ops import applies
 from kvstore.store.results import IDENTITY_MISMATCH, LOCK_LOST, OK, QUEUE_FULL, REFUSED, Result
 from kvstore.store.write_batch import WriteBatch
@@ -58,7 +58,7 @@ OVER_MS: Final = 60_000
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class Entry(msgspec.Struct, array_like=True):
+class QueueEntry(msgspec.Struct, array_like=True):
     claim: bytes
     not_after_ms: int
     """The highest of all attempts that joined or were given up."""
@@ -76,11 +76,11 @@ class Entry(msgspec.Struct, array_like=True):
         if attempt not in self.attempts:
             self.attempts = [*self.attempts[1 - ATTEMPTS_MAX :], attempt]
 
-    def part(self, attempt: int) -> None:
+    def drop(self, attempt: int) -> None:
         self.attempts = [each for each in self.attempts if each != attempt]
 
 
-class Mark(msgspec.Struct, array_like=True):
+class ClaimRecord(msgspec.Struct, array_like=True):
     order: int
     """Of the claim's entry; 0: it has none."""
     void_ms: int = 0
@@ -94,8 +94,8 @@ class Mark(msgspec.Struct, array_like=True):
 
 
 decode_head = msgspec.msgpack.Decoder(tuple[int, int, int]).decode
-decode_entry = msgspec.msgpack.Decoder(Entry).decode
-decode_mark = msgspec.msgpack.Decoder(Mark).decode
+decode_entry = msgspec.msgpack.Decoder(QueueEntry).decode
+decode_claim = msgspec.msgpack.Decoder(ClaimRecord).decode
 
 
 class Queue:
@@ -110,27 +110,27 @@ class Queue:
 
     # ---- records ---------------------------------------------------------------------------------
 
-    def entry(self, order: int) -> Entry | None:
+    def entry(self, order: int) -> QueueEntry | None:
         record = self.batch.get(self._prefix + keys.number(order))
         return None if record is None else decode_entry(record)
 
-    def mark(self, claim: bytes) -> Mark | None:
-        record = self.batch.get(keys.claim_mark(self.name, claim))
-        return None if record is None else decode_mark(record)
+    def claim_record(self, claim: bytes) -> ClaimRecord | None:
+        record = self.batch.get(keys.claim_record(self.name, claim))
+        return None if record is None else decode_claim(record)
 
-    def claimed(self, claim: bytes) -> tuple[Mark | None, Entry | None]:
+    def claimed(self, claim: bytes) -> tuple[ClaimRecord | None, QueueEntry | None]:
         """A claim's mark, and the entry that it leads to."""
-        mark = self.mark(claim)
-        return mark, self.entry(mark.order) if mark is not None and mark.order else None
+        known = self.claim_record(claim)
+        return known, self.entry(known.order) if known is not None and known.order else None
 
     def _write_head(self) -> None:
         head = (self.holder, self._last, self.count)
         self.batch.writes[self._prefix] = _encode(head) if self.count else None
 
-    def write(self, order: int, entry: Entry) -> None:
+    def write(self, order: int, entry: QueueEntry) -> None:
         self.batch.writes[self._prefix + keys.number(order)] = _encode(entry)
 
-    def set_due(self, order: int, entry: Entry, due_ms: int) -> None:
+    def set_due(self, order: int, entry: QueueEntry, due_ms: int) -> None:
         subject = keys.queue_subject(self.name, keys.number(order))
         if entry.due_ms:
             self.batch.remove_deadline(entry.due_ms, deadlines.LOCK_ENTRY, subject)
@@ -138,45 +138,45 @@ class Queue:
         self.batch.set_deadline(due_ms, deadlines.LOCK_ENTRY, subject)
         self.write(order, entry)
 
-    def write_mark(self, claim: bytes, old: Mark | None, new: Mark | None) -> None:
+    def write_claim(self, claim: bytes, old: ClaimRecord | None, new: ClaimRecord | None) -> None:
         """Replace a claim's mark; one without an entry goes when it is due."""
         batch, subject = self.batch, keys.queue_subject(self.name, claim)
         if old is not None and old.due_ms:
-            batch.remove_deadline(old.due_ms, deadlines.LOCK_MARK, subject)
+            batch.remove_deadline(old.due_ms, deadlines.LOCK_CLAIM, subject)
         if new is not None and not new.order:
-            batch.set_deadline(new.due_ms, deadlines.LOCK_MARK, subject)
-        batch.writes[keys.claim_mark(self.name, claim)] = None if new is None else _encode(new)
+            batch.set_deadline(new.due_ms, deadlines.LOCK_CLAIM, subject)
+        batch.writes[keys.claim_record(self.name, claim)] = None if new is None else _encode(new)
 
     # ---- changes ---------------------------------------------------------------------------------
 
-    def add(self, entry: Entry, wait_ms: int) -> int:
+    def add(self, entry: QueueEntry, wait_ms: int) -> int:
         """Put an entry at the end; in an empty queue it holds at once, and its node is there to see it."""
         self._last = order = self._last + 1
         self.count += 1
         left_ms = wait_ms + LATE_MS
         if self.count == 1:
-            self._grant(order, entry)
+            self._make_holder(order, entry)
             entry.is_taken, left_ms = True, entry.ttl_ms
         else:
-            self.write_mark(entry.claim, None, Mark(order))
+            self.write_claim(entry.claim, None, ClaimRecord(order))
         self.set_due(order, entry, self.batch.clock_ms + left_ms)
         self._write_head()
         return order
 
-    def _grant(self, order: int, entry: Entry) -> None:
+    def _make_holder(self, order: int, entry: QueueEntry) -> None:
         self.holder = order
         old = self.batch.head(b"h" + self.name)
         entry.fence, _ = mvcc.write_head(self.batch, self.name, old, entry.value, records.NO_ATTRIBUTES)
-        self.write_mark(entry.claim, None, Mark(order, fence=entry.fence))
+        self.write_claim(entry.claim, None, ClaimRecord(order, fence=entry.fence))
 
-    def end(self, order: int, entry: Entry, kind: int) -> None:
+    def end(self, order: int, entry: QueueEntry, kind: int) -> None:
         """Take an entry out. If it held the name, the next one does, or the key goes with `kind`."""
         self._remove(order, entry, EXPIRED if kind == CHANGE_EXPIRE else RELEASED)
         if order == self.holder:
             self._hand_over(kind)
         self._write_head()
 
-    def _remove(self, order: int, entry: Entry, over: int) -> None:
+    def _remove(self, order: int, entry: QueueEntry, over: int) -> None:
         self.count -= 1
         self.batch.writes[self._prefix + keys.number(order)] = None
         subject = keys.queue_subject(self.name, keys.number(order))
@@ -184,12 +184,12 @@ class Queue:
         clock_ms = self.batch.clock_ms
         if entry.is_taken:
             due_ms = max(clock_ms, entry.not_after_ms) + OVER_MS
-            self.write_mark(entry.claim, None, Mark(0, entry.not_after_ms, over, due_ms))
+            self.write_claim(entry.claim, None, ClaimRecord(0, entry.not_after_ms, over, due_ms))
         elif entry.not_after_ms >= clock_ms:
             due_ms = entry.not_after_ms + 1
-            self.write_mark(entry.claim, None, Mark(0, entry.not_after_ms, 0, due_ms))
+            self.write_claim(entry.claim, None, ClaimRecord(0, entry.not_after_ms, 0, due_ms))
         else:
-            self.write_mark(entry.claim, None, None)
+            self.write_claim(entry.claim, None, None)
 
     def _hand_over(self, kind: int) -> None:
         """Grant to the first that still waits; who should have gone by now is passed over."""
@@ -197,13 +197,13 @@ class Queue:
         while self.count:
             order, entry = self._next(order)
             if entry.due_ms > self.batch.clock_ms:
-                self._grant(order, entry)
+                self._make_holder(order, entry)
                 self.set_due(order, entry, self.batch.clock_ms + min(entry.ttl_ms, PICKUP_MS))
                 return
             self._remove(order, entry, EXPIRED)
         mvcc.remove(self.batch, self.name, kind)
 
-    def _next(self, after: int) -> tuple[int, Entry]:
+    def _next(self, after: int) -> tuple[int, QueueEntry]:
         # Not from the first order on: there lies what was deleted, which costs a step each.
         start = self._prefix + keys.number(after + 1)
         for record_key, record in self.batch.scan(start, self._prefix + b"\xff" * 9):
@@ -212,14 +212,17 @@ class Queue:
 
     # ---- answers ---------------------------------------------------------------------------------
 
-    def stand(self, order: int, entry: Entry) -> Result:
+    def result_of(self, order: int, entry: QueueEntry) -> Result:
         """Where an entry stands. The holder's own node has come: from now on it lasts its TTL."""
         if order != self.holder:
-            return [OK, False, self.fence(), entry.due_ms - self.batch.clock_ms]
+            return LockResult(OK, False, self.fence(), entry.due_ms - self.batch.clock_ms).as_list()
         if not entry.is_taken:
             entry.is_taken = True
             self.set_due(order, entry, self.batch.clock_ms + entry.ttl_ms)
-        return [OK, True, entry.fence, entry.due_ms - self.batch.clock_ms]
+        return LockResult(OK, True, entry.fence, entry.due_ms - self.batch.clock_ms).as_list()
+
+    def left(self, *, ended: bool) -> Result:
+        return LeaveResult(OK, False, self.fence(), 0, ended).as_list()
 
     def fence(self) -> int:
         """Of the present holder; 0: there is none."""
@@ -232,33 +235,33 @@ def _enter(batch: WriteBatch, op: Enter) -> Result:
     """-> `[OK, holds, fence of the holder, ms left of this entry]`; see `results` for refusals."""
     claim, attempt, wait_ms, not_after_ms = op.claim, op.attempt, op.wait_ms, op.not_after_ms
     queue = Queue(batch, op.name)
-    mark, entry = queue.claimed(claim)
+    known, entry = queue.claimed(claim)
     is_in_time = batch.clock_ms <= not_after_ms <= batch.clock_ms + wait_ms + AHEAD_MS_MAX
-    if mark is not None and entry is not None:
+    if known is not None and entry is not None:
         if (op.ttl_ms, op.value) != (entry.ttl_ms, entry.value):
             return [IDENTITY_MISMATCH]
         if attempt not in entry.attempts:
             if not is_in_time or not_after_ms <= entry.not_after_ms:
-                return [REFUSED, entry.not_after_ms]
+                return EnterRefused(REFUSED, entry.not_after_ms).as_list()
             entry.join(attempt)
             entry.not_after_ms, entry.is_taken = not_after_ms, False
             due_ms = entry.due_ms if entry.fence else batch.clock_ms + wait_ms + LATE_MS
-            queue.set_due(mark.order, entry, due_ms)
-        return queue.stand(mark.order, entry)
-    if mark is not None and mark.over:
+            queue.set_due(known.order, entry, due_ms)
+        return queue.result_of(known.order, entry)
+    if known is not None and known.over:
         return [LOCK_LOST]
-    if not is_in_time or (mark is not None and not_after_ms <= mark.void_ms):
-        return [REFUSED, 0 if mark is None else mark.void_ms]
+    if not is_in_time or (known is not None and not_after_ms <= known.void_ms):
+        return EnterRefused(REFUSED, 0 if known is None else known.void_ms).as_list()
     if queue.count and not wait_ms:
         # A second copy of this very op must not find the name free.
-        queue.write_mark(claim, mark, Mark(0, not_after_ms, 0, not_after_ms + 1))
-        return [OK, False, queue.fence(), 0]
+        queue.write_claim(claim, known, ClaimRecord(0, not_after_ms, 0, not_after_ms + 1))
+        return LockResult(OK, False, queue.fence(), 0).as_list()
     if queue.count >= ENTRIES_MAX:
         return [QUEUE_FULL, queue.count]
-    if mark is not None:
-        queue.write_mark(claim, mark, None)
-    entry = Entry(claim, not_after_ms, [attempt], op.ttl_ms, 0, 0, False, op.value)
-    return queue.stand(queue.add(entry, wait_ms), entry)
+    if known is not None:
+        queue.write_claim(claim, known, None)
+    entry = QueueEntry(claim, not_after_ms, [attempt], op.ttl_ms, 0, 0, False, op.value)
+    return queue.result_of(queue.add(entry, wait_ms), entry)
 
 
 @applies(Leave)
@@ -267,39 +270,39 @@ def _leave(batch: WriteBatch, op: Leave) -> Result:
     was taken out by this, or by an earlier release."""
     not_after_ms = op.not_after_ms
     queue = Queue(batch, op.name)
-    mark, entry = queue.claimed(op.claim)
-    if mark is not None and entry is not None:
+    known, entry = queue.claimed(op.claim)
+    if known is not None and entry is not None:
         if not_after_ms is not None:
             entry.not_after_ms = max(entry.not_after_ms, not_after_ms)
-            if op.keeps_grant and mark.order == queue.holder:
+            if op.keeps_grant and known.order == queue.holder:
                 entry.join(op.attempt)
-                queue.write(mark.order, entry)
-                return [*queue.stand(mark.order, entry), False]
-            entry.part(op.attempt)
+                queue.write(known.order, entry)
+                return [*queue.result_of(known.order, entry), False]
+            entry.drop(op.attempt)
             if entry.attempts:
-                queue.write(mark.order, entry)
-                return [OK, False, queue.fence(), 0, False]
-        queue.end(mark.order, entry, CHANGE_DELETE)
-        return [OK, False, queue.fence(), 0, True]
-    known_void_ms = 0 if mark is None else mark.void_ms
+                queue.write(known.order, entry)
+                return queue.left(ended=False)
+        queue.end(known.order, entry, CHANGE_DELETE)
+        return queue.left(ended=True)
+    known_void_ms = 0 if known is None else known.void_ms
     if not_after_ms is not None and not_after_ms > known_void_ms and not_after_ms >= batch.clock_ms:
         # The ENTER is still on its way, or was refused: it must not arrive after this.
-        over = 0 if mark is None else mark.over
-        due_ms = max(not_after_ms + 1, 0 if mark is None else mark.due_ms)
-        queue.write_mark(op.claim, mark, Mark(0, not_after_ms, over, due_ms))
-    return [OK, False, queue.fence(), 0, mark is not None and mark.over == RELEASED]
+        over = 0 if known is None else known.over
+        due_ms = max(not_after_ms + 1, 0 if known is None else known.due_ms)
+        queue.write_claim(op.claim, known, ClaimRecord(0, not_after_ms, over, due_ms))
+    return queue.left(ended=known is not None and known.over == RELEASED)
 
 
 @applies(Renew)
 def _renew(batch: WriteBatch, op: Renew) -> Result:
     """-> `[OK, True, fence, ms left]` or `[LOCK_LOST]`."""
     queue = Queue(batch, op.name)
-    mark, entry = queue.claimed(op.claim)
-    if mark is None or entry is None or mark.order != queue.holder:
+    known, entry = queue.claimed(op.claim)
+    if known is None or entry is None or known.order != queue.holder:
         return [LOCK_LOST]
     entry.is_taken = True
-    queue.set_due(mark.order, entry, batch.clock_ms + entry.ttl_ms)
-    return queue.stand(mark.order, entry)
+    queue.set_due(known.order, entry, batch.clock_ms + entry.ttl_ms)
+    return queue.result_of(known.order, entry)
 
 
 def expire_entry(batch: WriteBatch, due_ms: int, subject: bytes) -> bool:
@@ -315,10 +318,10 @@ def expire_entry(batch: WriteBatch, due_ms: int, subject: bytes) -> bool:
     return True
 
 
-def expire_mark(batch: WriteBatch, due_ms: int, subject: bytes) -> bool:
+def expire_claim(batch: WriteBatch, due_ms: int, subject: bytes) -> bool:
     name, claim = keys.queue_subject_parts(subject)
     queue = Queue(batch, name)
-    mark = queue.mark(claim)
-    if mark is not None and mark.due_ms == due_ms:
-        queue.write_mark(claim, mark, None)
+    known = queue.claim_record(claim)
+    if known is not None and known.due_ms == due_ms:
+        queue.write_claim(claim, known, None)
     return True

@@ -14,6 +14,7 @@ from __future__ import annotations
 from kvstore.store.majority_loss.ops import BeginRecovery, EndRecovery, Settle, SettleResult
 from kvstore.store.ops import applies, apply_op
 from kvstore.store.restore.apply import EMPTYING, OPEN, SETTLING
+from kvstore.store.restore.ops import StateResult
 from kvstore.store.results import CLOSED, OK, Result
 from kvstore.store.txn.ops import TxnStatus
 from kvstore.store.write_batch import WriteBatch
@@ -23,16 +24,16 @@ from kvstore.store.write_batch import WriteBatch
 def _apply_begin(batch: WriteBatch, op: BeginRecovery) -> Result:
     """`[OK, state]`."""
     restoring = batch.restoring
-    stand = restoring.stand
-    if stand.state == SETTLING:
+    current = restoring.current
+    if current.state == SETTLING:
         # The older clock tells better what is missing.
-        restoring.write(batch, op.recovery_id, SETTLING, stand.clock_ms)
+        restoring.write(batch, op.recovery_id, SETTLING, current.clock_ms)
     elif restoring.is_closed:
         # Some of what the restore was told is there may be lost: it must begin anew.
-        restoring.write(batch, stand.restore_id, EMPTYING)
+        restoring.write(batch, current.restore_id, EMPTYING)
     else:
         restoring.write(batch, op.recovery_id, SETTLING, batch.clock_ms)
-    return [OK, restoring.stand.state]
+    return StateResult(OK, restoring.current.state).as_list()
 
 
 @applies(Settle)
@@ -48,5 +49,5 @@ def _apply_end(batch: WriteBatch, op: EndRecovery) -> Result:
     """`[OK, state]`."""
     if batch.restoring.is_settled_by(op.recovery_id):
         batch.restoring.write(batch, op.recovery_id, OPEN)
-        batch.go_on_from(op.revision)
-    return [OK, batch.restoring.stand.state]
+        batch.skip_to(op.revision)
+    return StateResult(OK, batch.restoring.current.state).as_list()

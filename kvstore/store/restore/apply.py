@@ -22,7 +22,16 @@ from kvstore.store.kv import compaction
 from kvstore.store.kv.ops import DELETE_RANGE, PUT, DeleteRangeResult
 from kvstore.store.ops import Packed, Runs, applies, apply_op, declared
 from kvstore.store.queries import QUERIES
-from kvstore.store.restore.ops import BeginRestore, EndRestore, PinHistory, Restore
+from kvstore.store.restore.ops import (
+    BeginRestore,
+    BeginRestoreResult,
+    EndRestore,
+    PinHistory,
+    PinResult,
+    Restore,
+    RestoreResult,
+    StateResult,
+)
 from kvstore.store.results import CLOSED, OK, Result, require_ok
 from kvstore.store.write_batch import WriteBatch
 
@@ -66,27 +75,27 @@ class Restoring:
     def reset(self) -> None:
         self._set(state_of(self._engine))
 
-    def _set(self, stand: RestoreState) -> None:
-        self.stand = stand
-        self.is_closed = stand.state in (FILLING, EMPTYING, SETTLING)
+    def _set(self, current: RestoreState) -> None:
+        self.current = current
+        self.is_closed = current.state in (FILLING, EMPTYING, SETTLING)
 
     def write(self, batch: WriteBatch, restore_id: bytes, state: int, clock_ms: int = 0) -> None:
         self._set(RestoreState(restore_id, state, clock_ms))
-        batch.writes[keys.RESTORE] = _encode(self.stand)
+        batch.writes[keys.RESTORE] = _encode(self.current)
 
     def is_filled_by(self, restore_id: bytes) -> bool:
-        return self.stand.state == FILLING and self.stand.restore_id == restore_id
+        return self.current.state == FILLING and self.current.restore_id == restore_id
 
     def is_settled_by(self, recovery_id: bytes) -> bool:
-        return self.stand.state == SETTLING and self.stand.restore_id == recovery_id
+        return self.current.state == SETTLING and self.current.restore_id == recovery_id
 
     def refuses(self, ops: list[Packed]) -> bool:
-        needed = Runs.IN_RECOVERY if self.stand.state == SETTLING else Runs.IN_RESTORE
+        needed = Runs.IN_RECOVERY if self.current.state == SETTLING else Runs.IN_RESTORE
         return self.is_closed and any(needed not in declared(op[0]).shape.SPEC.runs for op in ops)
 
     def refusal(self) -> Result:
         """What a command of a client is answered: nothing of it happened."""
-        return [CLOSED, True] if self.stand.state == SETTLING else [CLOSED]
+        return [CLOSED, True] if self.current.state == SETTLING else [CLOSED]
 
     def check_query(self, name: str) -> None:
         """Raises: NotReady."""
@@ -99,22 +108,22 @@ def _apply_pin(batch: WriteBatch, op: PinHistory) -> Result:
     revision = batch.revision if op.revision is None else op.revision
     if batch.compacted <= revision <= batch.revision:
         compaction.pin(batch, revision, op.length_ms)
-    return [OK, batch.compacted, batch.revision]
+    return PinResult(OK, batch.compacted, batch.revision).as_list()
 
 
 @applies(BeginRestore)
 def _apply_begin(batch: WriteBatch, op: BeginRestore) -> Result:
     """`[OK, state, id of the restore that it is in, keys]`."""
     restoring = batch.restoring
-    stand = restoring.stand
-    is_known = stand.restore_id == op.restore_id and stand.state != OPEN
+    current = restoring.current
+    is_known = current.restore_id == op.restore_id and current.state != OPEN
     if not is_known and not restoring.is_closed and batch.key_count == 0:
         restoring.write(batch, op.restore_id, FILLING)
-        batch.go_on_from(op.revision)
+        batch.skip_to(op.revision)
         if op.clock_ms:
             batch.clock_ms = max(batch.clock_ms, op.clock_ms + batch.limits.session_lifetime_ms)
-    stand = restoring.stand
-    return [OK, stand.state, stand.restore_id, batch.key_count]
+    current = restoring.current
+    return BeginRestoreResult(OK, current.state, current.restore_id, batch.key_count).as_list()
 
 
 @applies(Restore)
@@ -128,7 +137,7 @@ def _apply_restore(batch: WriteBatch, op: Restore) -> Result:
             results.append(None)
         else:
             results.append(apply_op(batch, packed))
-    return [OK, results]
+    return RestoreResult(OK, results).as_list()
 
 
 @applies(EndRestore)
@@ -138,7 +147,7 @@ def _apply_end(batch: WriteBatch, op: EndRestore) -> Result:
     if op.is_whole:
         if restoring.is_filled_by(op.restore_id):
             restoring.write(batch, op.restore_id, WHOLE)
-    elif restoring.is_closed and restoring.stand.restore_id == op.restore_id:
+    elif restoring.is_closed and restoring.current.restore_id == op.restore_id:
         has_more = DeleteRangeResult(*apply_op(batch, [DELETE_RANGE, b"", None])).has_more
         restoring.write(batch, op.restore_id, EMPTYING if has_more else OPEN)
-    return [OK, restoring.stand.state]
+    return StateResult(OK, restoring.current.state).as_list()

@@ -14,7 +14,7 @@ the shard's keys and votes, and then one DECIDE per shard. What a shard answers 
 | UNDER_WAY | `[0, 5]` | no, for an earlier try of the same request is prepared |
 
 A vote is `[compares hold, fault of then, fault of else]`. The transaction is decided as soon as every shard
-has voted yes, by the votes alone (`outcome_of`), so that whoever has seen them all decides the same. One no
+has voted yes, by the votes alone (`decision_of`), so that whoever has seen them all decides the same. One no
 decides it too. What makes a no final is the log of its shard: a prepare past its not-after is refused, and
 until then the no is remembered (pitfall 33). So a transaction's id must never be used with two not-afters:
 a request that is tried again is a transaction of its own, and finds what became of earlier ones by its
@@ -35,7 +35,7 @@ from kvstore.store import deadlines
 from kvstore.store.format import records
 from kvstore.store.identity import TxnIdentity
 from kvstore.store.kv import attachments, mvcc
-from kvstore.store.kv.ops import PUT, Incr, Put
+from kvstore.store.kv.ops import PUT, Incr, Item, Put
 from kvstore.store.ops import OPS, Packed, applies
 from kvstore.store.results import (
     IDENTITY_MISMATCH,
@@ -46,12 +46,26 @@ from kvstore.store.results import (
     SESSION_UNKNOWN,
     TXN_FAILED,
     Result,
-    is_of_txn,
+    is_txn_result,
 )
-from kvstore.store.sessions import Earlier
+from kvstore.store.sessions import EarlierResults
 from kvstore.store.txn import compares
 from kvstore.store.txn.intents import Committed, Prepared, Record, Refused
-from kvstore.store.txn.ops import AHEAD_MS_MAX, Ask, Decide, Finish, Get, Pause, Prepare, Txn, branch_op
+from kvstore.store.txn.ops import (
+    AHEAD_MS_MAX,
+    Ask,
+    BranchFailure,
+    Decide,
+    Finish,
+    Get,
+    Pause,
+    PauseResult,
+    Prepare,
+    Txn,
+    TxnResult,
+    Vote,
+    branch_op,
+)
 from kvstore.store.write_batch import WriteBatch
 
 UNKNOWN: Final = 0
@@ -59,7 +73,7 @@ YES: Final = 1
 COMMITTED: Final = 2
 NO: Final = 3
 EARLIER: Final = 4
-UNDER_WAY: Final = 5
+IN_PROGRESS: Final = 5
 
 READ_BYTES_MAX: Final = 4 << 20
 """Of the values that one branch reads in one shard."""
@@ -68,7 +82,7 @@ RESULT_BYTES_MAX: Final = 1 << 20
 FINISHED_KEPT_MS: Final = 10_000
 """A finished transaction's result is kept so long for those who missed the answer; a session keeps it for
 its own lifetime."""
-MARK_GRID_MS: Final = 5_000
+EXPIRY_GRID_MS: Final = 5_000
 """Records go at multiples of this, many with one entry."""
 GROUP_MAX: Final = 100
 """Records that go with one deadline."""
@@ -76,23 +90,24 @@ PREPARED_MAX: Final = 4096
 """Prepared transactions of one shard; more vote no."""
 
 
-class Outcome(NamedTuple):
+class Decision(NamedTuple):
     """What the votes of all shards amount to."""
 
     commits: bool
     branch: bool
-    fault: tuple[int, list[Any]] | None
-    """Which vote (by position) has the fault that stops it, and the fault."""
+    failure: tuple[int, BranchFailure] | None
+    """If the transaction aborts: the position of the first vote that has a failure, and that failure."""
 
 
-def outcome_of(votes: Sequence[list[Any]]) -> Outcome:
-    """The decision, given a yes of every shard."""
-    branch = all(vote[0] for vote in votes)
+def decision_of(packed_votes: Sequence[Packed]) -> Decision:
+    """Computes the decision, once every shard has voted yes."""
+    votes = [Vote(*vote) for vote in packed_votes]
+    branch = all(vote.compares_hold for vote in votes)
     for position, vote in enumerate(votes):
-        fault = vote[1] if branch else vote[2]
-        if fault is not None:
-            return Outcome(False, branch, (position, fault))
-    return Outcome(True, branch, None)
+        failure = vote.failure(branch)
+        if failure is not None:
+            return Decision(False, branch, (position, failure))
+    return Decision(True, branch, None)
 
 
 # ---- one shard ------------------------------------------------------------------------------------
@@ -102,13 +117,13 @@ def outcome_of(votes: Sequence[list[Any]]) -> Outcome:
 def _apply_txn(batch: WriteBatch, op: Txn) -> Result:
     branch = compares.hold(batch, op.compares)
     ops = op.then if branch else op.otherwise
-    fault = _fault_of(batch, ops)
-    if fault is not None:
-        return [REFUSED] if _is_late(fault) else [TXN_FAILED, *fault, branch]
+    failure = _failure_of(batch, ops)
+    if failure is not None:
+        return [REFUSED] if _is_late(failure) else [TXN_FAILED, *failure, branch]
     return _carry_out(batch, ops, branch)
 
 
-def _fault_of(batch: WriteBatch, ops: Iterable[Packed]) -> list[Any] | None:
+def _failure_of(batch: WriteBatch, ops: Iterable[Packed]) -> list[Any] | None:
     """`[index, result]` of an op that cannot be carried out, so that nothing of its branch may be."""
     read_bytes = 0
     for index, op in enumerate(map(branch_op, ops)):
@@ -128,9 +143,9 @@ def _fault_of(batch: WriteBatch, ops: Iterable[Packed]) -> list[Any] | None:
     return None
 
 
-def _is_late(fault: list[Any] | None) -> bool:
+def _is_late(failure: list[Any] | None) -> bool:
     """A put's tie to its lease must be built anew, and with it the transaction."""
-    return fault is not None and fault[1][0] == REFUSED
+    return failure is not None and BranchFailure(*failure).result[0] == REFUSED
 
 
 def _carry_out(batch: WriteBatch, ops: Iterable[Packed], branch: bool) -> Result:
@@ -146,7 +161,7 @@ def _carry_out(batch: WriteBatch, ops: Iterable[Packed], branch: bool) -> Result
             results.append(OPS[packed[0]].apply(batch, op))
     batch.share_revision(False)
     assert all(result[0] == OK for result in results), "an op of a transaction failed behind its check"
-    return [OK, batch.revision, results, branch]
+    return TxnResult(OK, batch.revision, results, branch).as_list()
 
 
 # ---- several shards -------------------------------------------------------------------------------
@@ -167,7 +182,7 @@ def _state(record: Record | None) -> Result:
 @applies(Prepare)
 def _apply_prepare(batch: WriteBatch, op: Prepare) -> Result:
     txid, not_after_ms, intents = op.txid, op.not_after_ms, batch.intents
-    whose = op.whose and msgspec.convert(op.whose, TxnIdentity, builtin_types=(bytes,))
+    identity = op.identity and msgspec.convert(op.identity, TxnIdentity, builtin_types=(bytes,))
     known = intents.record(batch, txid)
     if known is not None:
         return _state(known)
@@ -176,17 +191,15 @@ def _apply_prepare(batch: WriteBatch, op: Prepare) -> Result:
     if not_after_ms > batch.clock_ms + AHEAD_MS_MAX:
         _refuse(batch, txid, not_after_ms)
         return [REFUSED]
-    if whose is not None:
-        earlier = _earlier(batch, whose)
+    if identity is not None:
+        earlier = _earlier(batch, identity)
         if earlier is not None:
             # Final as well: no copy of this op may find another answer.
             _refuse(batch, txid, not_after_ms)
-            if earlier[0] != OK:
-                return earlier
-            return [OK, EARLIER, earlier]
-        if intents.is_under_way(whose):
+            return [OK, EARLIER, earlier] if earlier[0] == OK else earlier
+        if intents.is_in_progress(identity):
             _refuse(batch, txid, not_after_ms)
-            return [OK, UNDER_WAY]
+            return [OK, IN_PROGRESS]
     shared, exclusive = op.lock_sets()
     is_paused = intents.is_paused(batch.clock_ms)
     if is_paused or intents.is_blocked(shared, exclusive) or intents.prepared_count >= PREPARED_MAX:
@@ -194,34 +207,34 @@ def _apply_prepare(batch: WriteBatch, op: Prepare) -> Result:
             return intents.locked([op]).results[0]
         _refuse(batch, txid, not_after_ms)
         return [OK, NO]
-    faults = [_fault_of(batch, op.then), _fault_of(batch, op.otherwise)]
-    if any(map(_is_late, faults)):
+    failures = [_failure_of(batch, op.then), _failure_of(batch, op.otherwise)]
+    if any(map(_is_late, failures)):
         _refuse(batch, txid, not_after_ms)
         return [REFUSED]
-    vote = [compares.hold(batch, op.compares), *faults]
+    vote = [compares.hold(batch, op.compares), *failures]
     # A branch with a fault is never carried out.
     then, otherwise = (
-        branch if fault is not None else _with_leases_reserved(batch, branch)
-        for branch, fault in zip((op.then, op.otherwise), faults, strict=True)
+        branch if failure is not None else _with_leases_reserved(batch, branch)
+        for branch, failure in zip((op.then, op.otherwise), failures, strict=True)
     )
     intents.hold(
         batch,
         txid,
         Prepared(
-            not_after_ms, batch.clock_ms, op.participants, then, otherwise, vote, shared, exclusive, whose
+            not_after_ms, batch.clock_ms, op.participants, then, otherwise, vote, shared, exclusive, identity
         ),
     )
     return [OK, YES, vote]
 
 
-def _earlier(batch: WriteBatch, whose: TxnIdentity) -> Result | None:
+def _earlier(batch: WriteBatch, identity: TxnIdentity) -> Result | None:
     """What an earlier try of the same request has answered, or why no other may follow it; None: go ahead."""
-    session = batch.sessions.find(whose)
-    earlier = batch.sessions.recall(batch, session, whose)
-    if isinstance(earlier, Earlier):
+    session = batch.sessions.find(identity)
+    earlier = batch.sessions.recall(batch, session, identity)
+    if isinstance(earlier, EarlierResults):
         result = earlier.results.get(0)
         if result is not None:
-            return result if is_of_txn(result) else [IDENTITY_MISMATCH]
+            return result if is_txn_result(result) else [IDENTITY_MISMATCH]
         earlier = [SESSION_UNKNOWN] if earlier.is_stale else None
     if earlier is None and not session.exists and not batch.sessions.has_room(batch, session):
         return [SESSION_CAP]
@@ -238,11 +251,11 @@ def _with_leases_reserved(batch: WriteBatch, ops: list[Packed]) -> list[Packed]:
     return reserved
 
 
-def _let_leases_go(batch: WriteBatch, record: Prepared) -> None:
+def _unreserve_leases(batch: WriteBatch, record: Prepared) -> None:
     for op in map(branch_op, (*record.then, *record.otherwise)):
         options: Mapping[str, Any] = (op.options or {}) if isinstance(op, Put) else {}
         if attachments.ATTACHED in options:
-            attachments.let_go(batch, op.key, options[attachments.ATTACHED])
+            attachments.unreserve(batch, op.key, options[attachments.ATTACHED])
 
 
 def _refuse(batch: WriteBatch, txid: bytes, not_after_ms: int) -> None:
@@ -252,11 +265,11 @@ def _refuse(batch: WriteBatch, txid: bytes, not_after_ms: int) -> None:
         return
     until_ms = _on_grid(not_after_ms + 1)
     batch.intents.write(batch, txid, Refused(until_ms))
-    batch.set_deadline(until_ms, deadlines.TXN_MARK, txid)
+    batch.set_deadline(until_ms, deadlines.TXN_REFUSAL, txid)
 
 
 def _on_grid(until_ms: int) -> int:
-    return -(-until_ms // MARK_GRID_MS) * MARK_GRID_MS
+    return -(-until_ms // EXPIRY_GRID_MS) * EXPIRY_GRID_MS
 
 
 @applies(Decide)
@@ -265,24 +278,26 @@ def _apply_decide(batch: WriteBatch, op: Decide) -> Result:
     record = batch.intents.record(batch, txid)
     if not isinstance(record, Prepared):
         return _state(record)
-    if op.commit and record.vote[1 if branch else 2] is not None:
+    if op.commit and Vote(*record.vote).failure(branch) is not None:
         # No votes amount to this decision.
         return _state(record)
-    batch.intents.let_go(txid, record)
-    _let_leases_go(batch, record)
+    batch.intents.unlock(txid, record)
+    _unreserve_leases(batch, record)
     if not op.commit:
         _refuse(batch, txid, record.not_after_ms)
         return [OK, NO]
     result = _carry_out(batch, record.then if branch else record.otherwise, branch)
-    if record.whose is not None:
-        batch.sessions.keep_decided(batch, record.whose, result)
+    if record.identity is not None:
+        batch.sessions.keep_decided(batch, record.identity, result)
     kept = Committed(record.not_after_ms, batch.clock_ms, record.participants, _bounded(result))
     batch.intents.write(batch, txid, kept)
     return [OK, COMMITTED, result]
 
 
 def _bounded(result: Result) -> Result:
-    byte_count = sum(len(item[0] or b"") for each in result[2] if isinstance(item := each[-1], list) and item)
+    # The last field of a result is an item if the op read a value or returned the previous one.
+    last_fields = (each[-1] for each in TxnResult(*result).results)
+    byte_count = sum(len(Item(*field).value or b"") for field in last_fields if isinstance(field, list))
     return result if byte_count <= RESULT_BYTES_MAX else records.without_values(result)
 
 
@@ -331,12 +346,12 @@ def _apply_pause(batch: WriteBatch, op: Pause) -> Result:
     else:
         is_in_force = op.length_ms > 0
         intents.set_pause(batch, op.pause_id, batch.clock_ms + op.length_ms)
-    return [OK, is_in_force, batch.revision, intents.prepared_count]
+    return PauseResult(OK, is_in_force, batch.revision, intents.prepared_count).as_list()
 
 
-def expire_mark(batch: WriteBatch, due_ms: int, txid: bytes) -> bool:
+def expire_refusal(batch: WriteBatch, due_ms: int, txid: bytes) -> bool:
     """A no past its not-after: nobody asks for it any more."""
-    batch.remove_deadline(due_ms, deadlines.TXN_MARK, txid)
+    batch.remove_deadline(due_ms, deadlines.TXN_REFUSAL, txid)
     if isinstance(batch.intents.record(batch, txid), Refused):
         batch.intents.write(batch, txid, None)
     return True

@@ -1,52 +1,34 @@
-"""Compares of transactions. An absent key has revision, create revision and version 0 and no lease.
+"""Evaluates the compares of transactions.
 
-An absent key has no value: nothing is equal to it, below it or above it, and every value differs from it.
-(etcd calls even `!=` false there, because its protocol cannot tell "absent" from "empty"; ours can.)
-Values and leases are compared as bytes; a key without a lease has a lease of None, which only `=` and `!=`
-tell apart.
+An absent key has revision, create revision and version 0, and neither a value nor a lease. A missing value or
+lease differs from every byte string and is not ordered, so only `=` and `!=` can hold for it. (etcd evaluates
+even `!=` to false for an absent value, because its protocol cannot distinguish absent from empty.)
 """
 
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Any, Final
 
 from kvstore.store.format import records
-from kvstore.store.txn import ops as txn_commands
-from kvstore.store.txn.ops import Compare
+from kvstore.store.kv.ops import Item
+from kvstore.store.txn.ops import FIELDS, OPERATORS, Compare
 from kvstore.store.write_batch import WriteBatch
 
-_OPERATORS: Final[tuple[Callable[[Any, Any], bool], ...]] = (
-    operator.eq,
-    operator.ne,
-    operator.lt,
-    operator.le,
-    operator.gt,
-    operator.ge,
-)
-_EQUAL: Final = txn_commands.OPERATORS["eq"]
-_DIFFERENT: Final = txn_commands.OPERATORS["ne"]
-_ABSENT: Final = [None, 0, 0, 0, None, None, None]
-_PLACES: Final = {
-    txn_commands.VALUE: 0,
-    txn_commands.REVISION: 1,
-    txn_commands.CREATE_REVISION: 2,
-    txn_commands.VERSION: 3,
-    txn_commands.LEASE: 5,
-}
-"""Where an item has the field."""
+_FUNCTIONS: Final = {code: getattr(operator, name) for name, code in OPERATORS.items()}
+_FIELD_NAMES: Final = {code: name for name, code in FIELDS.items()}
+_ABSENT: Final = Item(None, 0, 0, 0, None, None, None)
 
 
 def hold(batch: WriteBatch, compares: Iterable[Compare]) -> bool:
-    """Whether all compares hold in the write batch's state."""
     return all(_holds(batch, *compare) for compare in compares)
 
 
 def _holds(batch: WriteBatch, key: bytes, field: int, comparison: int, operand: Any) -> bool:
     head = batch.head(b"h" + key)
-    item = _ABSENT if head is None else records.item(head)
-    found = item[_PLACES[field]]
-    if comparison not in (_EQUAL, _DIFFERENT) and (found is None or operand is None):
+    found = getattr(_ABSENT if head is None else Item(*records.item(head)), _FIELD_NAMES[field])
+    function = _FUNCTIONS[comparison]
+    if function not in (operator.eq, operator.ne) and (found is None or operand is None):
         return False
-    return _OPERATORS[comparison](found, operand)
+    return bool(function(found, operand))

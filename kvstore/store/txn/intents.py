@@ -5,7 +5,7 @@
 | `p` txid | what became of the transaction here: `Prepared`, `Committed` or `Refused` |
 | `f` txid | ids of committed transactions, the first in the key too, that all participants have carried out |
 
-| `mp` | the newest `Pause` |
+| `mp` | the newest `PauseRecord` |
 
 The locks are those that the prepared ones name.
 
@@ -30,6 +30,7 @@ from kvstore.store.format import keys
 from kvstore.store.identity import TxnIdentity
 from kvstore.store.ops import KEY_CODES, Packed, unpack
 from kvstore.store.results import LOCKED, CommandResult
+from kvstore.store.txn.ops import TxnResult
 
 if TYPE_CHECKING:
     from kvstore.store.write_batch import WriteBatch
@@ -49,7 +50,7 @@ class Prepared(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """`[compares hold, fault of then, fault of otherwise]`, a fault being `[index, result]` or None."""
     shared: list[bytes]
     exclusive: list[bytes]
-    whose: TxnIdentity | None
+    identity: TxnIdentity | None
 
 
 class Committed(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -71,7 +72,7 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, tag=3):
 Record = Prepared | Committed | Refused
 
 
-class Pause(msgspec.Struct, frozen=True, array_like=True):
+class PauseRecord(msgspec.Struct, frozen=True, array_like=True):
     """No transaction is prepared before the shard clock `until_ms`."""
 
     id: bytes = b""
@@ -82,12 +83,12 @@ KEPT_BYTES_MAX: Final = 4096
 """Open records up to this size stay in memory too."""
 
 decode_record = msgspec.msgpack.Decoder(Record).decode
-_decode_pause = msgspec.msgpack.Decoder(Pause).decode
+_decode_pause = msgspec.msgpack.Decoder(PauseRecord).decode
 _encode = msgspec.msgpack.Encoder().encode
 _decode_group = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
-class Lock(NamedTuple):
+class KeyLock(NamedTuple):
     is_exclusive: bool
     holders: tuple[bytes, ...]
 
@@ -122,7 +123,7 @@ class Intents:
     def reset(self) -> None:
         """Take everything from the tablet."""
         self.releases += 1
-        self.locks: dict[bytes, Lock] = {}
+        self.locks: dict[bytes, KeyLock] = {}
         self.exclusive_count = 0
         self.prepared_count = 0
         self.pending: dict[bytes, Pending] = {}
@@ -138,7 +139,7 @@ class Intents:
         for _, packed in self._engine.scan(keys.FINISHED, keys.FINISHED_END):
             self._settle(_decode_group(packed))
         paused = self._engine.get(keys.PAUSE)
-        self.pause = Pause() if paused is None else _decode_pause(paused)
+        self.pause = PauseRecord() if paused is None else _decode_pause(paused)
 
     # ---- records ---------------------------------------------------------------------------------
 
@@ -164,10 +165,11 @@ class Intents:
         if isinstance(record, Prepared):
             self.prepared_count += 1
             self.pending[txid] = Pending(record.since_ms, record.participants, record.vote, False)
-            if record.whose is not None:
-                self._identities[record.whose.session, record.whose.sequence] = txid
+            if record.identity is not None:
+                self._identities[record.identity.session, record.identity.sequence] = txid
         elif isinstance(record, Committed):
-            self.pending[txid] = Pending(record.since_ms, record.participants, None, record.result[3])
+            branch = TxnResult(*record.result).succeeded
+            self.pending[txid] = Pending(record.since_ms, record.participants, None, branch)
         else:
             return
         if byte_count <= KEPT_BYTES_MAX:
@@ -196,9 +198,9 @@ class Intents:
         pending = self.pending.get(txid)
         return pending is not None and pending.is_committed
 
-    def is_under_way(self, whose: TxnIdentity) -> bool:
+    def is_in_progress(self, identity: TxnIdentity) -> bool:
         """Whether the same request is prepared already, under any id."""
-        return (whose.session, whose.sequence) in self._identities
+        return (identity.session, identity.sequence) in self._identities
 
     # ---- pauses ----------------------------------------------------------------------------------
 
@@ -206,7 +208,7 @@ class Intents:
         return clock_ms < self.pause.until_ms
 
     def set_pause(self, batch: WriteBatch, pause_id: bytes, until_ms: int) -> None:
-        self.pause = Pause(pause_id, until_ms)
+        self.pause = PauseRecord(pause_id, until_ms)
         batch.writes[keys.PAUSE] = _encode(self.pause)
 
     # ---- locks -----------------------------------------------------------------------------------
@@ -220,21 +222,21 @@ class Intents:
         for key in record.shared:
             lock = self.locks.get(key)
             holders = (txid,) if lock is None else (*lock.holders, txid)
-            self._set(key, Lock(False, holders))
+            self._set(key, KeyLock(False, holders))
         for key in record.exclusive:
-            self._set(key, Lock(True, (txid,)))
+            self._set(key, KeyLock(True, (txid,)))
 
-    def let_go(self, txid: bytes, record: Prepared) -> None:
+    def unlock(self, txid: bytes, record: Prepared) -> None:
         """Unlock its keys. The caller writes what becomes of it."""
         for key in (*record.shared, *record.exclusive):
             lock = self.locks[key]
             left = tuple(holder for holder in lock.holders if holder != txid)
-            self._set(key, Lock(lock.is_exclusive, left))
-        if record.whose is not None:
-            self._identities.pop((record.whose.session, record.whose.sequence), None)
+            self._set(key, KeyLock(lock.is_exclusive, left))
+        if record.identity is not None:
+            self._identities.pop((record.identity.session, record.identity.sequence), None)
         self.releases += 1
 
-    def _set(self, key: bytes, lock: Lock) -> None:
+    def _set(self, key: bytes, lock: KeyLock) -> None:
         old = self.locks.pop(key, None)
         self.exclusive_count += lock.is_exclusive and bool(lock.holders)
         self.exclusive_count -= old is not None and old.is_exclusive

@@ -147,7 +147,7 @@ class Prepare(BaseOp, frozen=True, tag=PREPARE):
     compares: list[Compare]
     then: list[Any]
     otherwise: list[Any]
-    whose: TxnIdentity | None
+    identity: TxnIdentity | None
     waits: bool
     """Where another transaction holds a key, answer LOCKED and leave no trace, instead of a no."""
 
@@ -159,8 +159,8 @@ class Prepare(BaseOp, frozen=True, tag=PREPARE):
         return False
 
     def problem(self) -> str | None:
-        if self.whose is not None:
-            session, sequence, *rest = astuple(self.whose)
+        if self.identity is not None:
+            session, sequence, *rest = astuple(self.identity)
             check_identity([session, sequence, 0, *rest])
         return _parts_problem(self)
 

@@ -6,7 +6,7 @@ from kvstore.store import Engines, StoreLimits
 from kvstore.store.deadlines import Deadlines
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format.records import Meta
-from kvstore.store.leases.hints import Ends
+from kvstore.store.leases.ended_count import EndedCount
 from kvstore.store.restore.apply import Restoring
 from kvstore.store.sessions import Sessions
 from kvstore.store.txn.intents import Intents
@@ -14,7 +14,7 @@ from kvstore.store.write_batch import WriteBatch
 
 
 def _draft_on(engine: Engine) -> WriteBatch:
-    mirrors = (Deadlines(engine), Intents(engine), Sessions(engine), Restoring(engine), Ends(engine))
+    mirrors = (Deadlines(engine), Intents(engine), Sessions(engine), Restoring(engine), EndedCount(engine))
     return WriteBatch(engine, Meta(), StoreLimits(), {}, *mirrors, lambda key: engine.get(key))
 
 

@@ -19,7 +19,7 @@ from kvstore.runtime.promises import Promise, spawn
 from kvstore.store import commands
 from kvstore.store.commands import Identity
 from kvstore.store.results import NOT_A_NUMBER, OK, REFUSED
-from kvstore.store.txn.apply import COMMITTED, EARLIER, NO, UNDER_WAY, YES
+from kvstore.store.txn.apply import COMMITTED, EARLIER, IN_PROGRESS, NO, YES
 from kvstore.store.txn.ops import DECIDE, FINISH, PREPARE
 from kvstore.types import ShardId
 from tests.support.api_node import PaperRuntime
@@ -209,7 +209,7 @@ def test_lease_without_a_home_behind_a_doubtful_try_is_no_plain_failure(desk: De
         if op[0] != PREPARE:
             return None
         desk.attachments.error = NoLeader("gone")
-        return [OK, EARLIER, results_of(shard)] if shard == X else [OK, UNDER_WAY]
+        return [OK, EARLIER, results_of(shard)] if shard == X else [OK, IN_PROGRESS]
 
     desk.shards.says = says
     assert isinstance(desk.run(X, Y, who=TestIdentified.WHO, lease=b"l").error, OutcomeUnknown)
@@ -233,12 +233,12 @@ class TestIdentified:
             if op[0] != PREPARE:
                 return None
             is_over = shard == X or desk.runtime.time_s > 101.0
-            return [OK, EARLIER, results_of(shard)] if is_over else [OK, UNDER_WAY]
+            return [OK, EARLIER, results_of(shard)] if is_over else [OK, IN_PROGRESS]
 
         desk.shards.says = says
         assert desk.run(X, Y, who=self.WHO).result().replayed
 
-    @pytest.mark.parametrize("said", [[OK, UNDER_WAY], NoLeader("gone")])
+    @pytest.mark.parametrize("said", [[OK, IN_PROGRESS], NoLeader("gone")])
     def test_earlier_try_that_does_not_end_is_no_conflict(self, desk: Desk, said: Any) -> None:
         """It was carried out on one shard: nobody may be told that nothing happened."""
 

@@ -239,7 +239,7 @@ def hold(node: ApiNode, key: str) -> None:
     node.router._apply(
         node.router.shard_of(key.encode()),
         commands.encode(
-            None, [txn_commands.Prepare(b"other", limit, [[0, limit]], *parts, whose=None, waits=False)]
+            None, [txn_commands.Prepare(b"other", limit, [[0, limit]], *parts, identity=None, waits=False)]
         ),
     )
     assert key.encode() in machine.intents.locks

@@ -10,20 +10,20 @@ REVISION = st.integers(0, keys.REVISION_MAX)
 @given(first=KEY, second=KEY, low=REVISION, high=REVISION)
 def test_marks_are_in_key_order_and_newest_first(first: bytes, second: bytes, low: int, high: int) -> None:
     if first < second:
-        assert keys.mark(first, low) < keys.mark(second, high)
+        assert keys.marker(first, low) < keys.marker(second, high)
     elif first == second and low < high:
-        assert keys.mark(first, low) > keys.mark(first, high)
+        assert keys.marker(first, low) > keys.marker(first, high)
 
 
 @given(key=KEY, other=KEY, revision=REVISION)
 def test_the_range_of_a_keys_marks_holds_them_and_no_others(key: bytes, other: bytes, revision: int) -> None:
-    is_inside = keys.marks_of(key) <= keys.mark(other, revision) < keys.marks_end(key)
+    is_inside = keys.markers_of(key) <= keys.marker(other, revision) < keys.markers_end(key)
     assert is_inside == (key == other)
 
 
 @given(key=KEY, revision=REVISION)
 def test_a_mark_tells_its_key_and_revision(key: bytes, revision: int) -> None:
-    assert keys.mark_parts(keys.mark(key, revision)) == (key, revision)
+    assert keys.marker_parts(keys.marker(key, revision)) == (key, revision)
 
 
 @given(first=KEY, second=KEY, one=REVISION, two=REVISION)
@@ -45,7 +45,7 @@ def test_kinds_of_records_have_ranges_of_their_own() -> None:
     ranges = sorted(
         [
             (keys.HEAD, keys.HEAD_END),
-            (keys.MARK, keys.MARK_END),
+            (keys.MARKER, keys.MARKER_END),
             (keys.CHANGE, keys.CHANGE_END),
             (keys.SESSION, keys.SESSION_END),
             (keys.EXPIRY, keys.EXPIRY_END),

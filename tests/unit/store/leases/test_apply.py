@@ -14,7 +14,7 @@ from kvstore.store.kv import attachments
 from kvstore.store.kv.attachments import AHEAD_MS_MAX, ATTACHED
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.leases.apply import EXPIRED, REVOKED
-from kvstore.store.leases.ends import MARK_MS
+from kvstore.store.leases.ends import TOMBSTONE_MS
 from kvstore.store.machine import Machine
 from kvstore.store.results import LEASE_NOT_FOUND, PRECONDITION_FAILED, REFUSED, TXN_FAILED
 from kvstore.store.txn import ops as txn_commands
@@ -272,10 +272,10 @@ def test_pitfall_43_an_attach_that_the_end_has_passed_is_refused_as_long_as_it_c
 ) -> None:
     other.one(T, ended(3, REVOKED))
     assert other.one(T, put(b"a", 3)) == [REFUSED]
-    last = T + MARK_MS - 1
+    last = T + TOMBSTONE_MS - 1
     expire(other, last)
     assert other.one(last, put(b"a", 3, last)) == [REFUSED]
-    expire(other, T + MARK_MS)
+    expire(other, T + TOMBSTONE_MS)
     assert other.record_kinds() == set(), "and then nothing is left of it"
     assert other.keys() == []
 

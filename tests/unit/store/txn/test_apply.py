@@ -23,14 +23,14 @@ from kvstore.store.txn.apply import (
     COMMITTED,
     EARLIER,
     GROUP_MAX,
+    IN_PROGRESS,
     NO,
     PREPARED_MAX,
-    UNDER_WAY,
     UNKNOWN,
     YES,
-    outcome_of,
+    decision_of,
 )
-from kvstore.store.txn.ops import AHEAD_MS_MAX, OPERATORS
+from kvstore.store.txn.ops import AHEAD_MS_MAX, OPERATORS, BranchFailure
 from tests.support.tablets import MakeTablet, Tablet
 from tests.support.transactions import EXCHANGE, ask, compare, decide, expire, prepare, txn
 
@@ -294,11 +294,15 @@ class TestDecision:
 
     def test_votes_decide(self) -> None:
         yes, other = [True, None, None], [False, None, None]
-        assert outcome_of([yes, yes])[:2] == (True, True)
-        assert outcome_of([yes, other])[:2] == (True, False)
-        assert outcome_of([yes, [True, [0, [NOT_A_NUMBER]], None]]) == (False, True, (1, [0, [NOT_A_NUMBER]]))
-        assert outcome_of([other, [True, [0, [NOT_A_NUMBER]], None]])[0] is True
-        assert outcome_of([other, [True, None, [2, [NOT_A_NUMBER]]]])[0] is False
+        assert decision_of([yes, yes])[:2] == (True, True)
+        assert decision_of([yes, other])[:2] == (True, False)
+        assert decision_of([yes, [True, [0, [NOT_A_NUMBER]], None]]) == (
+            False,
+            True,
+            (1, BranchFailure(0, [NOT_A_NUMBER])),
+        )
+        assert decision_of([other, [True, [0, [NOT_A_NUMBER]], None]])[0] is True
+        assert decision_of([other, [True, None, [2, [NOT_A_NUMBER]]]])[0] is False
 
 
 class TestAsk:
@@ -391,62 +395,68 @@ class TestEndOfRecords:
 # --- sessions
 
 
-WHOSE = [b"s", 7, 0, None, None, b"ann"]
+IDENTITY = [b"s", 7, 0, None, None, b"ann"]
 
 
 class TestExactlyOnce:
     def test_committed_is_the_result_of_any_later_try(self, tablet: Tablet) -> None:
-        prepare(tablet, b"t", ([], [commands.incr(b"n")], []), whose=WHOSE)
+        prepare(tablet, b"t", ([], [commands.incr(b"n")], []), identity=IDENTITY)
         result = decide(tablet, b"t")[2]
         tablet.run(txn_commands.Finish([b"t"]))
         tablet.clock_ms += 100_000
         expire(tablet)
-        assert prepare(tablet, b"u", ([], [commands.incr(b"n")], []), whose=WHOSE) == [OK, EARLIER, result]
+        assert prepare(tablet, b"u", ([], [commands.incr(b"n")], []), identity=IDENTITY) == [
+            OK,
+            EARLIER,
+            result,
+        ]
         assert tablet.value(b"n") == b"1"
 
     def test_only_committed_is_a_result(self, tablet: Tablet) -> None:
-        prepare(tablet, b"t", EXCHANGE, whose=WHOSE)
+        prepare(tablet, b"t", EXCHANGE, identity=IDENTITY)
         decide(tablet, b"t", commit=False)
-        assert prepare(tablet, b"u", EXCHANGE, whose=WHOSE)[1] == YES
+        assert prepare(tablet, b"u", EXCHANGE, identity=IDENTITY)[1] == YES
 
     def test_same_request_is_prepared_once_at_a_time(self, tablet: Tablet) -> None:
         read = ([], [[0, b"a"]], [])
-        prepare(tablet, b"t", read, whose=WHOSE)
-        assert prepare(tablet, b"u", read, whose=WHOSE) == [OK, UNDER_WAY]
-        assert prepare(tablet, b"u", read, whose=WHOSE) == [OK, NO]
+        prepare(tablet, b"t", read, identity=IDENTITY)
+        assert prepare(tablet, b"u", read, identity=IDENTITY) == [OK, IN_PROGRESS]
+        assert prepare(tablet, b"u", read, identity=IDENTITY) == [OK, NO]
         decide(tablet, b"t", commit=False)
-        assert prepare(tablet, b"v", read, whose=WHOSE)[1] == YES
+        assert prepare(tablet, b"v", read, identity=IDENTITY)[1] == YES
 
     def test_acknowledged_sequence_is_never_prepared_again(self, tablet: Tablet) -> None:
         tablet.run_as(Identity(b"s", 9, acked_below=8), commands.put(b"z", b""))
-        assert prepare(tablet, b"t", EXCHANGE, whose=WHOSE) == [SESSION_UNKNOWN]
-        assert prepare(tablet, b"t", EXCHANGE, whose=WHOSE) == [OK, NO]
+        assert prepare(tablet, b"t", EXCHANGE, identity=IDENTITY) == [SESSION_UNKNOWN]
+        assert prepare(tablet, b"t", EXCHANGE, identity=IDENTITY) == [OK, NO]
 
     def test_lost_record_of_an_old_request_is_not_a_go_ahead(self, tablet: Tablet) -> None:
         tablet.clock_ms += 400_000
-        assert prepare(tablet, b"t", EXCHANGE, whose=[b"s", 7, 0, 1_000, None, b""]) == [SESSION_UNKNOWN]
+        assert prepare(tablet, b"t", EXCHANGE, identity=[b"s", 7, 0, 1_000, None, b""]) == [SESSION_UNKNOWN]
 
     def test_other_body_is_refused(self, tablet: Tablet) -> None:
-        prepare(tablet, b"t", EXCHANGE, whose=[b"s", 7, 0, None, b"hash", b""])
+        prepare(tablet, b"t", EXCHANGE, identity=[b"s", 7, 0, None, b"hash", b""])
         decide(tablet, b"t")
-        assert prepare(tablet, b"u", EXCHANGE, whose=[b"s", 7, 0, None, b"other", b""]) == [IDENTITY_MISMATCH]
+        assert prepare(tablet, b"u", EXCHANGE, identity=[b"s", 7, 0, None, b"other", b""]) == [
+            IDENTITY_MISMATCH
+        ]
 
     def test_mark_of_the_body_does_not_hide_the_result(self, tablet: Tablet) -> None:
-        whose = [b"s", 0, 0, None, b"hash", b""]
+        identity = [b"s", 0, 0, None, b"hash", b""]
         mark = Identity(b"s", 0, 1 << 40, body_hash=b"hash")
         tablet.run_as(mark, commands.delete_range(b"", b"\x00"))
-        assert prepare(tablet, b"t", EXCHANGE, whose=whose)[1] == YES
+        assert prepare(tablet, b"t", EXCHANGE, identity=identity)[1] == YES
         result = decide(tablet, b"t")[2]
         assert tablet.run_as(mark, commands.delete_range(b"", b"\x00")).replayed
-        assert prepare(tablet, b"u", EXCHANGE, whose=whose) == [OK, EARLIER, result]
+        assert prepare(tablet, b"u", EXCHANGE, identity=identity) == [OK, EARLIER, result]
 
     def test_result_of_another_kind_of_request_is_not_taken_for_its_own(self, tablet: Tablet) -> None:
         tablet.run_as(Identity(b"s", 7), commands.put(b"z", b""))
-        assert prepare(tablet, b"t", EXCHANGE, whose=WHOSE) == [IDENTITY_MISMATCH]
+        assert prepare(tablet, b"t", EXCHANGE, identity=IDENTITY) == [IDENTITY_MISMATCH]
 
     def test_no_room_for_a_session_is_told_before_the_yes(self, make_tablet: MakeTablet) -> None:
         tablet = make_tablet(limits=StoreLimits(sessions_bytes_max=0))
-        assert prepare(tablet, b"t", EXCHANGE, whose=WHOSE) == [SESSION_CAP]
+        assert prepare(tablet, b"t", EXCHANGE, identity=IDENTITY) == [SESSION_CAP]
 
 
 # --- pauses

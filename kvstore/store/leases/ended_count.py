@@ -8,7 +8,7 @@ from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 
 
-class Ends:
+class EndedCount:
     """Mirror of the records of ended grants. No op's result depends on it."""
 
     def __init__(self, engine: Engine) -> None:
@@ -17,4 +17,4 @@ class Ends:
 
     def reset(self) -> None:
         """Count them in the tablet."""
-        self.open_count = sum(1 for _ in self._engine.scan(keys.ENDED_GRANT, keys.ENDED_GRANT_END))
+        self.open_count = sum(1 for _ in self._engine.scan(keys.ENDED_GENERATION, keys.ENDED_GENERATION_END))
