@@ -8,6 +8,7 @@ The copy on disk is for the next start: who is in the cluster must be known befo
 from __future__ import annotations
 
 import logging
+from itertools import starmap
 from typing import Any, Final
 
 import msgspec
@@ -21,6 +22,8 @@ from kvstore.node.replication.router import Router
 from kvstore.node.scans import scan_all
 from kvstore.node.watch.source import Source
 from kvstore.runtime.promises import Promise, spawn
+from kvstore.store.kv.ops import Item
+from kvstore.store.kv.queries import ChangePage, ChangeRow, Row
 from kvstore.types import META_SHARD
 
 log = logging.getLogger(__name__)
@@ -108,7 +111,7 @@ class MapFollower:
         self._is_complete = True
         # A wish that the scan does not have was deleted while this node heard nothing.
         found: dict[bytes, bytes | None] = dict.fromkeys(map(placement_key, self._map.desired_placements))
-        found.update((row[0], row[1]) for row in rows)
+        found.update((row.key, row.value) for row in starmap(Row, rows))
         self._take(list(found.items()), revision)
 
     def _on_changes(self, answer: list[Any] | None, error: BaseException | None) -> None:
@@ -118,9 +121,10 @@ class MapFollower:
             # Nothing new: the next apply says when to look again.
             self._is_asking = False
         else:
-            events, following = answer
-            rows = [(key, None if item is None else item[0]) for _, _, key, item, *_ in events]
-            self._take(rows, following - 1)
+            page = ChangePage(*answer)
+            changes = starmap(ChangeRow, page.rows)
+            rows = [(each.key, None if each.item is None else Item(*each.item).value) for each in changes]
+            self._take(rows, page.next_revision - 1)
 
     def _take(self, rows: list[tuple[bytes, bytes | None]], revision: int) -> None:
         self._map.take(rows, revision)

@@ -15,6 +15,8 @@ from kvstore.node.replication.router import Router
 from kvstore.runtime.promises import gather, spawn
 from kvstore.runtime.protocols import Runtime
 from kvstore.store import commands
+from kvstore.store.kv.ops import Item, PutResult
+from kvstore.store.kv.queries import Row, ScanPage
 from kvstore.store.results import OK
 from kvstore.types import META_SHARD, NodeId
 
@@ -40,13 +42,15 @@ class MetaRecords:
         Raises: KvError, if the shard does not answer; whether it was written may then be unknown."""
         while True:
             found = (await self._router.read(META_SHARD, ["get", key, None], "linearizable", deadline)).value
-            value = wanted(None if found is None else found[0])
+            item = None if found is None else Item(*found)
+            revision = 0 if item is None else item.revision
+            value = wanted(None if item is None else item.value)
             if value is None:
-                return 0 if found is None else int(found[1])
-            put = commands.put(key, value, if_revision=0 if found is None else found[1])
+                return revision
+            put = commands.put(key, value, if_revision=revision)
             answer = await self._router.write(META_SHARD, commands.encode(None, [put]), False, deadline)
             if answer.result.results[0][0] == OK:
-                return int(answer.result.results[0][1])
+                return PutResult(*answer.result.results[0]).revision
 
     async def raise_level(self, level: int, deadline: float) -> None:
         """Raises: as `replace`."""
@@ -67,7 +71,7 @@ class MetaRecords:
             for shard in self._router.shards()
         ]
         answers = await gather(reads)
-        return sorted(row[0] for answer in answers for row in answer.value[0])[:limit]
+        return sorted(Row(*row).key for answer in answers for row in ScanPage(*answer.value).rows)[:limit]
 
     # ---- what this node says -----------------------------------------------------------------------
 
