@@ -1,13 +1,12 @@
 """cluster.yaml as frozen structs: every limit, timeout and default of a node, with its unit and reason.
 
-`parse_config` is a function of a file's content and a mapping of environment variables; reading files and the
-environment is the caller's part. A mistake in either becomes one `ConfigError` that names the file, the
-path inside it, what was expected and what was found. Every setting has bounds, so that a node never
-starts with one that cannot work.
+`parse_config` takes the content of the file and the environment variables, and does no I/O. A mistake in
+either raises a `ConfigError` that names the file, the path of the setting, what was expected and what was
+found. Every setting has bounds, so that a node never starts with a value that cannot work.
 
 `KVSTORE_<NAME>` or `KVSTORE_<SECTION>_<NAME>` overrides a single value (`KVSTORE_SHARDS=64`,
-`KVSTORE_TIMEOUTS_REQUEST_S=2`). A misspelt name within a section is refused. Other variables with that
-prefix belong to someone else, as do those that Kubernetes makes for a Service, whatever its name.
+`KVSTORE_TIMEOUTS_REQUEST_S=2`). A misspelt name within a section is an error. Other variables with that
+prefix are ignored, and so are the variables that Kubernetes sets for a Service.
 """
 
 from kvstore.config.addresses import split_address

@@ -1,10 +1,11 @@
-"""`host:port` as text and as a pair."""
+"""Parses `host:port` addresses."""
 
 import re
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Host and port of `host:port` or `[v6]:port`. Raises ValueError saying what was expected."""
+    """Return the host and port of `host:port` or `[v6]:port`. Raises ValueError with a message for the
+    user."""
     bracketed = re.fullmatch(r"\[([0-9A-Fa-f:.]+)\]:(\d{1,5})", address)
     match = bracketed or re.fullmatch(r"([A-Za-z0-9._-]+):(\d{1,5})", address)
     if match is None:

@@ -1,4 +1,4 @@
-"""What all seeds must agree on before they found a cluster."""
+"""The settings that must be equal on all seed nodes before they found a cluster."""
 
 import hashlib
 from collections.abc import Mapping
@@ -10,11 +10,10 @@ from kvstore.config.settings import SINGLE_VALUES, Config
 
 
 def agreed_facts(config: Config) -> dict[str, Any]:
-    """What all seeds must have in common before a cluster is founded, by path: who is in it, how shards are
-    placed, and every setting that a replicated decision or a promise to another node depends on.
+    """The settings that all seeds must share, by path: the members, the placement of shards, and every
+    setting on which a replicated decision or a guarantee to another node depends.
 
-    Addresses are left out: each node announces its own, and they may change.
-    """
+    Addresses are left out, because each node announces its own and they may change."""
     facts: dict[str, Any] = {name: getattr(config, name) for name in SINGLE_VALUES}
     for node in sorted(config.nodes, key=lambda each: each.id):
         facts[f"nodes.{node.id}"] = {"host": node.host, "zone": node.zone, "weight": node.weight}
@@ -27,7 +26,7 @@ def agreed_facts(config: Config) -> dict[str, Any]:
 
 
 def as_text(facts: Mapping[str, Any]) -> dict[str, str]:
-    """The facts as they are sent, kept and compared."""
+    """The facts in the text form in which nodes send, store and compare them."""
     return {
         name: value if isinstance(value, str) else msgspec.json.encode(value, order="deterministic").decode()
         for name, value in facts.items()
@@ -35,5 +34,5 @@ def as_text(facts: Mapping[str, Any]) -> dict[str, str]:
 
 
 def config_hash(config: Config) -> bytes:
-    """16 bytes over `agreed_facts`, equal on two nodes exactly when the facts are."""
+    """A 16-byte hash of `agreed_facts`. Nodes of different releases compare it, so it must not change."""
     return hashlib.sha256(msgspec.json.encode(agreed_facts(config), order="deterministic")).digest()[:16]

@@ -1,4 +1,4 @@
-"""Values that are fine alone and cannot work together."""
+"""Finds settings in cluster.yaml that are valid alone but cannot work together."""
 
 import re
 from collections.abc import Iterator
@@ -7,12 +7,13 @@ from kvstore.config.addresses import split_address
 from kvstore.config.settings import KIB, Config
 
 RING_POINTS_MAX = 20_000
-"""Per node; more slow every placement down and even nothing out."""
+"""Maximum points of one node on the hash ring. More points slow placement down without improving the
+balance."""
 
 
 def contradictions(config: Config, *, is_founded: bool = False) -> Iterator[tuple[str, str]]:
-    """Path and problem of each. Once the cluster `is_founded`, `replication` has no effect and `nodes` need
-    not name all nodes."""
+    """Yield the path and the problem of each contradiction. Once the cluster `is_founded`, `replication` has
+    no effect and `nodes` need not list all nodes."""
     yield from _contradictions_of_nodes(config)
     if not is_founded and config.replication % 2 == 0:
         yield "replication", f"expected an odd number, found {config.replication}: an even one only adds cost"

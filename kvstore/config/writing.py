@@ -1,4 +1,4 @@
-"""A configuration as the content of a cluster.yaml."""
+"""Writes a configuration as the text of a cluster.yaml."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvstore.config.settings import SECTIONS, SINGLE_VALUES, Config, Tls
 
 
 def as_tree(config: Config) -> dict[str, Any]:
-    """All that differs from the defaults; `nodes` is the caller's part."""
+    """The top-level values, and every other setting that differs from its default. `nodes` is left out."""
     tree: dict[str, Any] = {name: getattr(config, name) for name in SINGLE_VALUES}
     for name, struct in SECTIONS.items():
         section, defaults = getattr(config, name), struct()

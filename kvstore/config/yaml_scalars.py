@@ -1,7 +1,7 @@
-"""What a scalar without quotes means.
+"""Decides what an unquoted YAML scalar means.
 
-YAML 1.1 reads `NO` as false, `01067` as 567 and `1.10` as 1.1, wherever they stand. We read them by the kind
-of value that the file has in that place, which a `Schema` says.
+YAML 1.1 reads `NO` as false, `01067` as 567 and `1.10` as 1.1, wherever they appear. We instead read each
+scalar by the kind of value that a `Schema` expects at its position.
 """
 
 import re
@@ -13,29 +13,29 @@ from msgspec import inspect
 
 
 class Expected(Enum):
-    """The kind of value in one place of a file. `true`, `false` and `null` mean the same in all of them."""
+    """The kind of value expected at one position. `true`, `false` and `null` mean the same for every kind."""
 
     SETTING = auto()
     """A number or a boolean: `yes` is true, and `0100` is a hundred."""
     TEXT = auto()
-    """Text, however it looks."""
+    """Text, even if it looks like a number or a boolean."""
     ANY = auto()
-    """Data that is passed on. An ambiguous spelling gets a warning."""
+    """Arbitrary data that is passed through. An ambiguous spelling gets a warning."""
     EQUAL = auto()
-    """Text, a number or a boolean that is compared for equality. An ambiguous spelling is refused, but `yes`,
-    `on` and `off` get a warning."""
+    """Text, a number or a boolean that is compared for equality. An ambiguous spelling is an error, except
+    that `yes`, `on` and `off` only get a warning."""
     ORDERED = auto()
     """Text or a number that is compared by order. A leading zero is refused."""
 
 
 Schema = Expected | Mapping[str, "Schema"]
-"""A mapping gives the schemas of fields, and under `*` that of all other fields. The schema of a list is that
-of its elements."""
+"""A mapping gives the schema of each field, with `*` for all other fields. A list has the schema of its
+elements."""
 
 _LEADING_ZERO: Final = re.compile(r"[-+]?0[0-9_]+")
 _THOUSANDS: Final = re.compile(r"-?[1-9][0-9]{0,2}(_[0-9]{3})+")
 _CODES: Final = {"NO": "YES", "ON": "OFF"}
-"""Norway and Ontario, unless the file also has the opposite word."""
+"""`NO` and `ON` are read as the codes of Norway and Ontario, unless the file also has `YES` or `OFF`."""
 
 
 def schema_of(struct: type) -> Schema:
@@ -63,10 +63,10 @@ def _schema_of(kind: inspect.Type) -> Schema:
 def meant(
     text: str, value: bool | float, expected: Expected, words: frozenset[str], *, is_among_text: bool
 ) -> tuple[Any, bool]:
-    """What `text` means, which YAML 1.1 reads as `value`, and whether it may as well mean something else.
+    """Return the intended value of `text`, which YAML 1.1 reads as `value`, and whether `text` is ambiguous.
 
-    `words` are those of `YES` and `OFF` that the file has.
-    `is_among_text`: it stands in a list that has text."""
+    `words` holds `YES` and `OFF` if they occur in the file. `is_among_text` is True in a list that has
+    strings."""
     is_boolean, has_zero = isinstance(value, bool), _LEADING_ZERO.fullmatch(text) is not None
     if is_boolean and text.lower() in ("true", "false"):
         return value, False
@@ -81,7 +81,7 @@ def meant(
         return text if is_code or has_zero else value, True
     if expected is Expected.ORDERED:
         return text if is_code or is_boolean else value, has_zero
-    # Nobody who writes 01067 means 567, but 07 may be the seventh month.
+    # 01067 is surely a code and not octal for 567, but 07 may mean the number 7, as for a month.
     if is_code or is_among_text or (has_zero and int(text.replace("_", "")) != value):
         return text, False
     return value, True

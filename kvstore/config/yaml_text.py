@@ -1,4 +1,4 @@
-"""From the bytes of a YAML file to a tree of plain values, or to a `ConfigError` that can be acted on."""
+"""Parses YAML into a tree of plain values. Every failure is a `ConfigError` with a helpful message."""
 
 import codecs
 import json
@@ -13,11 +13,11 @@ from kvstore.config.errors import ConfigError
 from kvstore.config.yaml_scalars import Expected, Schema, meant
 
 DEPTH_MAX: Final = 210
-"""Levels of lists and mappings: room for the deepest document that a node can be set to take."""
+"""Maximum nesting of lists and mappings. It leaves room for the highest `limits.document_depth_max`."""
 ALIASED_BYTES_MAX: Final = 32 << 20
-"""What aliases may add to a file when they are written out."""
+"""Maximum growth of a file when its aliases are expanded."""
 _VALUE_BYTES: Final = 8
-"""What a value counts besides its text."""
+"""Size that is charged for each value, in addition to its text."""
 
 _TAG: Final = "tag:yaml.org,2002:"
 _TYPED: Final = frozenset(_TAG + name for name in ("null", "bool", "int", "float"))
@@ -32,17 +32,17 @@ def read_yaml(
     schema: Schema = Expected.SETTING,
     warn: Callable[[str], None] = lambda warning: None,
 ) -> Any:
-    """A tree that JSON can hold: keys are text, given once each; numbers are finite; dates are text.
+    """Return a tree that JSON can represent: keys are unique strings, numbers are finite, dates are strings.
 
-    `file` is only named in messages. `schema` says where text is expected, and `warn` is called for each
-    value that may not be read as it was meant. Raises `ConfigError`."""
+    `file` is only used in messages. `schema` marks the positions where text is expected. `warn` is called for
+    each value that may not be read as intended. Raises `ConfigError`."""
     text = content if isinstance(content, str) else _decoded(content, file)
     root = _composed(text, file)
     return None if root is None else _Builder(text, file, warn).build(root, schema, "", 0).value
 
 
 def shown(value: Any) -> str:
-    """A value as messages quote it."""
+    """Describe a value briefly, for an error message."""
     if value is None:
         return "nothing"
     if isinstance(value, dict):
@@ -57,7 +57,7 @@ def shown(value: Any) -> str:
 
 
 def _decoded(content: bytes, file: str) -> str:
-    """Text as its byte-order mark says, UTF-8 without one."""
+    """Decode as UTF-16 if there is such a byte-order mark, otherwise as UTF-8."""
     marks = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
     try:
         return content.decode("utf-16" if content.startswith(marks) else "utf-8-sig")
@@ -70,7 +70,7 @@ _SAVE_AS = "save the file again as UTF-8"
 
 
 class _Composer(yaml.SafeLoader):
-    """Stops at a depth that Python's stack still has room for."""
+    """A loader that limits the nesting depth, so that Python's stack cannot overflow."""
 
     depth = 0
 
@@ -91,7 +91,7 @@ def _composed(text: str, file: str) -> yaml.Node | None:
         root: yaml.Node | None = yaml.compose(text, _Composer)
     except yaml.reader.ReaderError as error:
         line, found = text.count("\n", 0, error.position) + 1, text[error.position]
-        # UTF-16 without its mark is text with a NUL after, or before, every letter.
+        # UTF-16 without a byte-order mark looks like text with a NUL beside every letter.
         remedy = _SAVE_AS if found == "\0" else "remove it"
         raise ConfigError(
             file, "", f"expected YAML: line {line} holds U+{ord(found):04X}: {remedy}"
@@ -99,7 +99,7 @@ def _composed(text: str, file: str) -> yaml.Node | None:
     except yaml.MarkedYAMLError as error:
         problem = f"{error.problem}{_hint(text, error.problem or '')}"
         if error.context and error.context_mark and error.problem_mark:
-            # An open quote or bracket is noticed only lines later.
+            # An unclosed quote or bracket is detected only lines later, so also name the line where it opens.
             began = error.context_mark.line
             problem += f" ({error.context} in line {began + 1})" if began != error.problem_mark.line else ""
         raise ConfigError(file, "", f"expected YAML: {_place(error.problem_mark)}: {problem}") from None
@@ -113,7 +113,7 @@ def _place(mark: Any) -> str:
 
 
 def _hint(text: str, problem: str) -> str:
-    """What people can't see in their editor."""
+    """A hint about tabs and no-break spaces, which are invisible in an editor."""
     if r"'\t'" in problem:
         return ": use spaces instead of tabs"
     if "\u00a0" in text:
@@ -128,12 +128,13 @@ def _hint(text: str, problem: str) -> str:
 class _Built(NamedTuple):
     value: Any
     size: int
-    """Bytes, with all aliases written out."""
+    """The size in bytes with all aliases expanded."""
     depth: int
 
 
 class _Builder:
-    """Builds each node once for each schema, so that aliases cost no work until they are refused."""
+    """Builds each YAML node only once per schema, so that an alias bomb is rejected without being
+    expanded."""
 
     def __init__(self, text: str, file: str, warn: Callable[[str], None]) -> None:
         self._file = file
@@ -153,7 +154,7 @@ class _Builder:
         if node.tag not in _CONTAINERS:
             self._refuse(node, f"the tag {shown(node.tag)} is not supported")
         built = self._built.get((node, id(schema)))
-        # An alias inside of its own anchor ends here too.
+        # This check also stops an alias that refers to its own anchor.
         if depth + (1 if built is None else built.depth) > DEPTH_MAX:
             self._refuse(node, _TOO_DEEP)
         if built is None:
@@ -223,7 +224,8 @@ class _Builder:
         text: str = node.value
         if node.tag in _TEXT:
             try:
-                # JSON writes a character beyond 16 bits as two escapes, which PyYAML does not join.
+                # JSON writes a character above U+FFFF as a pair of surrogate escapes, which PyYAML does not
+                # join.
                 return text if text.isascii() else text.encode("utf-16", "surrogatepass").decode("utf-16")
             except UnicodeDecodeError:
                 self._refuse(node, f"{shown(text)} has half of a surrogate pair")
@@ -233,7 +235,7 @@ class _Builder:
             value = self._constructor.yaml_constructors[node.tag](self._constructor, node)
             if value is None:
                 return None
-            str(value)  # Python prints no integer of thousands of digits.
+            str(value)  # raises ValueError for an integer with thousands of digits
             value, is_ambiguous = meant(text, value, expected, self._words, is_among_text=is_among_text)
         except (ValueError, LookupError, OverflowError):
             self._refuse(node, f"{shown(text)} is no {node.tag.removeprefix(_TAG)}: put text in quotes")
@@ -246,7 +248,7 @@ class _Builder:
 
     def _ambiguous(self, node: yaml.Node, value: Any, expected: Expected, path: str) -> None:
         text, place = node.value, _place(node.start_mark)
-        # Of the words for booleans, only `no` is also a common code: that of Norway and of Norwegian.
+        # `no` is an error and not a warning, because it is also the code of Norway and of Norwegian.
         if expected is Expected.ANY or (isinstance(value, bool) and text.lower() != "no"):
             problem = f"{text} is read as {json.dumps(value)}: put text in quotes, or write it like that"
             self._warn(str(ConfigError(self._file, path, f"{place}: {problem}")))

@@ -1,1 +1,1 @@
-"""The API gateway: a program of its own that stands before other services."""
+"""The API gateway: a reverse proxy that authenticates and rate-limits requests to other services."""

@@ -22,7 +22,8 @@ STDERR = 2
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    # SIGHUP asks for files to be read again. It must not end a process that is still starting.
+    # SIGHUP means "reload". Ignore the signal until the server handles it, or it would kill a starting
+    # process.
     signal.signal(signal.SIGHUP, lambda number, frame: None)
     sys.exit(run(sys.argv[1:] if arguments is None else arguments))
 

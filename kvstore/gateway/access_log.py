@@ -1,8 +1,7 @@
-"""One line of JSON on standard output for each request. It holds no query, no header and no body: secrets
-travel in all of them.
+"""The access log: one line of JSON per request, on standard output.
 
-Lines are written together, by a thread: whoever reads them slowly holds up no request, and past a bound costs
-lines, which are counted.
+Queries, headers and bodies are left out, because they may hold secrets. A thread writes the lines in batches,
+so a slow reader of the log delays no request. Lines beyond `WAITING_MAX` are dropped and counted.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ class Line(msgspec.Struct, omit_defaults=True):
     backend: str = ""
     user: str = ""
     code: str = ""
-    """Of the problem that the gateway answered, or that cut the answer short."""
+    """The error code, if the gateway itself answered with an error or cut the response short."""
 
 
 class AccessLog:
@@ -48,7 +47,8 @@ class AccessLog:
         self._descriptor = descriptor
         self._writer = ThreadPoolExecutor(1, thread_name_prefix="access-log")
         self._failures = FailureLog(log)
-        # The loop changes the first two counts and the thread the others, so that none needs a lock.
+        # The event loop changes the first two counts and the writer thread the other two, so no lock is
+        # needed.
         self._taken_count = self._refused_count = 0
         self._done_count = self._failed_count = 0
 
@@ -64,14 +64,14 @@ class AccessLog:
             self._writer.submit(self._write_all, _encoded([_line(each) for each in taken]), len(taken))
 
     def close(self) -> None:
-        """Write what is left."""
+        """Wait until the queued lines are written."""
         self._writer.shutdown()
 
     def _write_all(self, content: bytes, line_count: int) -> None:
         try:
             while content:
                 content = content[os.write(self._descriptor, content) :]
-        except OSError as error:  # nobody reads it, or its disk is full: requests go on
+        except OSError as error:  # a closed pipe or a full disk must not stop requests
             self._failed_count += content.count(b"\n")
             self._failures.write(time.monotonic(), f"the access log cannot be written: {error}")
         self._done_count += line_count
@@ -85,7 +85,7 @@ def _encoded(lines: list[Line]) -> bytes:
 
 
 def _encodable(value: Any) -> Any:
-    """Text from a request or a token may hold lone surrogates, which UTF-8 has no bytes for."""
+    """Replace lone surrogates, which text from a request or a token may hold and UTF-8 cannot encode."""
     return value.encode("utf-8", "replace").decode() if isinstance(value, str) else value
 
 

@@ -1,4 +1,4 @@
-"""The second port, for those who run the gateway: health, readiness, metrics, its description."""
+"""The gateway's admin port: liveness, readiness, metrics and the OpenAPI document."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from kvstore.wire.api import flag_of, parse_query, problem, split_target
 
 
 class Readiness(NamedTuple):
-    """Whether balancers should send requests. `checks` are name and what is wrong, empty if nothing is;
-    `warnings` are what does not keep it from serving."""
+    """`checks` maps the name of each readiness check to its problem, or to "" if the check passes. `warnings`
+    do not make the gateway unready."""
 
     checks: dict[str, str]
     warnings: list[str]

@@ -1,4 +1,4 @@
-"""From settings to a chain that is ready to take requests."""
+"""Builds the chain of request steps from the settings."""
 
 from __future__ import annotations
 
@@ -30,36 +30,36 @@ _CREDENTIALS = frozenset({"authorization"})
 
 
 class Parts(NamedTuple):
-    """What all chains of one process share."""
+    """The objects that all chains of one process share. `tokens`, `limits` and `idempotency` are None if no
+    store is configured."""
 
     registry: Registry
     bodies: BodyHolder
     via: str
-    """By which this process finds itself in a Via field."""
+    """The name of this process in Via headers, by which forwarding loops are detected."""
     now: Callable[[], float]
     call_later: Callable[..., Any]
     getrandbits: Callable[[int], int]
     date_line: Callable[[], bytes]
     tokens: TokenAuthentication | None = None
-    """None if there is no store, as the next."""
     limits: SharedLimits | None = None
     idempotency: Idempotency | None = None
     scheme: str = "http"
-    """What callers speak."""
+    """The scheme of the port that callers connect to."""
 
 
 def assemble(settings: Settings, parts: Parts, jwt: Verifier | None) -> Chain:
-    """`jwt` judges JSON Web Tokens; None if no route asks for them."""
+    """`jwt` verifies JSON Web Tokens. It is None if the settings have no `jwt` section."""
     parts.registry.take_over(settings)
     places = parts.registry.places
-    wall_s = time.time  # noqa: TID251 - tokens and passports tell wall time
+    wall_s = time.time  # noqa: TID251 - tokens and passports expire by the wall clock
     authentications: dict[Auth, Step] = {"token": parts.tokens or Authentication(NoTokens(), wall_s)}
     if jwt is not None:
         authentications["jwt"] = Authentication(jwt, wall_s)
     keys = passport.parse_keys(settings.passport_keys) if settings.passport_keys else {}
 
     def steps(auth: Auth, dropped: frozenset[str], *, keeps_answers: bool = False) -> list[Step]:
-        """Those that a route has before its backend."""
+        """The steps that a request passes before it reaches its backend or page."""
         first: list[Step] = []
         if auth != "none":
             first.append(authentications[auth])

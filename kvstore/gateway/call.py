@@ -1,4 +1,4 @@
-"""One request on its way through the chain."""
+"""The state of one request, and the loop that runs the request through its steps."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from kvstore.runtime.promises import Promise
 
 
 class Principal(msgspec.Struct, frozen=True):
-    """Whoever was authenticated."""
+    """An authenticated caller."""
 
     subject: str
     kind: str
-    """How: `jwt` or `token`."""
+    """The method of authentication: `jwt` or `token`."""
     scope: str = ""
     tier: str = ""
     country: str = ""
@@ -109,20 +109,21 @@ class Call:
         self.request.respond(response)
 
     def respond_stream(self, response: Response) -> BodyStream:
-        """`response.body` is the first piece; whoever writes the others counts them in `sent_bytes`."""
+        """`response.body` is the first piece of the body. Add the size of each later piece to
+        `sent_bytes`."""
         self.status = response.status
         self.sent_bytes = len(response.body)
         return self.request.respond_stream(response)
 
     def at_end(self, undo: Callable[[], object]) -> None:
-        """Have `undo` called when the call is over, however it ends."""
+        """Register `undo` to run when the call ends, whether it succeeds or fails."""
         if self._undo is None:
             self._undo = [undo]
         else:
             self._undo.append(undo)
 
     def end(self) -> None:
-        # What points at each other would be left to the garbage collector.
+        # Break the reference cycles, so that the call is freed without the garbage collector.
         self.on_gone = self.on_doubt = self.request.on_gone = self.request.on_end_of_input = None
         if self._undo is not None:
             for undo in self._undo:
@@ -145,8 +146,8 @@ class Call:
 
 
 Step = Callable[[Call], Promise[Any] | None]
-"""Lets a call through by returning None, or a promise that is waited for; refuses it by a `KvError`, raised
-or in that promise; or answers it itself, and then it is the last."""
+"""A step passes a call on by returning None, or a promise that must resolve first. It rejects the call by
+raising a `KvError` or by failing that promise. A step that responds to the call is the last to run."""
 
 
 OnEnd = Callable[[Call, BaseException | None], None]
@@ -155,10 +156,10 @@ OnEnd = Callable[[Call, BaseException | None], None]
 def go_through(
     steps: Iterator[Step], call: Call, on_end: Callable[[Call, BaseException | None], None]
 ) -> None:
-    """Take a call through its steps. `on_end` is told once that it is over, and what stopped it on its way.
+    """Run the steps on a call, then call `on_end` once, with the error that stopped the call if there was
+    one.
 
-    No coroutine: what one costs for each request is a tenth of all that the gateway does with it.
-    """
+    Uses callbacks because a coroutine per request would add a tenth to the gateway's CPU time."""
     try:
         for step in steps:
             waiting = step(call)
@@ -169,7 +170,7 @@ def go_through(
                 waiting.result()
             if call.request.is_answered:
                 break
-    except Exception as error:  # noqa: BLE001 - handed to whoever answers the call
+    except Exception as error:  # noqa: BLE001 - on_end turns it into a response
         on_end(call, error)
     else:
         on_end(call, None)

@@ -1,4 +1,4 @@
-"""The certificates of a running gateway: read again, and watched for their end."""
+"""Reloads the certificates of a running gateway, and warns before they expire."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ log = logging.getLogger(__name__)
 
 
 class GatewayCertificates:
-    """`own` is shown to callers. `store` are the dates of `store_tls`, whose files are read only at the
-    start. Times are seconds since 1970."""
+    """`own` is the certificate that callers see. `store` has the validity dates of the `store_tls` files,
+    which are read only at startup. Times are seconds since 1970."""
 
     def __init__(self, own: Certificate | None, store: Dates | None) -> None:
         self.own = own
@@ -20,7 +20,7 @@ class GatewayCertificates:
         self._warned: list[str] = []
 
     def refresh(self, now: float, is_asked: bool) -> None:
-        """Take over renewed files, and log each new warning. Blocks."""
+        """Load renewed files and log new warnings, or all warnings if a reload `is_asked` for. Blocks."""
         if self.own is not None:
             self.own.refresh(now, is_asked=is_asked)
         warnings = self.warnings(now)
@@ -35,7 +35,7 @@ class GatewayCertificates:
         return [warning + remedies[setting] for setting, warning in found.items() if warning]
 
     def seconds_left(self, now: float) -> dict[str, float]:
-        """By the setting that names the files."""
+        """The time until expiry, by the name of the setting (`tls` or `store_tls`)."""
         return {setting: dates.seconds_left(now) for setting, dates in self._dates().items()}
 
     def _dates(self) -> dict[str, Dates]:

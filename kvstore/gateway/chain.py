@@ -1,17 +1,17 @@
-"""The way of a request through the gateway, made anew from each configuration.
+"""The chain of steps that a request passes. It is rebuilt whenever the configuration changes.
 
-    trace, the caller's address, and its limit in this process
-    one form of the path, route
-    who asks: JWT, or a token and whether it allows the route
-    all policies in one check
-    body, as far as it is held
-    idempotency: perhaps the answer is there already
-    fields for the backend, with the passport
-    a place at the backend (shedder)
-    breaker and backend, or a page of several
+1. Set the trace context, find the caller's address, and apply this process's limit per address.
+2. Normalize the path and find the route.
+3. Authenticate the caller by JWT, or by an API token that allows the route.
+4. Check all shared rate limits, in one request to the store.
+5. Buffer the body.
+6. Replay the stored response, if the Idempotency-Key has one.
+7. Build the headers for the backend, including the passport.
+8. Acquire a slot at the backend, or shed the request.
+9. Pass the circuit breaker and proxy to the backend, or compose a page from several backends.
 
-Cheap steps come first, nobody without a name uses up what is shared, and what was shed is no backend's
-failure.
+Cheap steps come first. Authentication comes before the shared limits, so anonymous callers cannot use them
+up. Shedding comes before the breaker, so shed requests do not count as failures of the backend.
 """
 
 from __future__ import annotations
@@ -36,11 +36,12 @@ _NONE: Final = ()
 _HOST: Final = istr("Host")
 _TRACEPARENT: Final = istr("traceparent")
 _HOST_FORM: Final = re.compile(r"(?:[A-Za-z0-9._~%!$&'()*+,;=-]*|\[[0-9A-Fa-f:.]+\])(?::[0-9]*)?")
-"""RFC 3986 3.2.2. Services make links of it."""
+"""A host and optional port (RFC 3986 3.2.2). Validated because backends build links from the forwarded
+host."""
 
 
 class Chain:
-    """What all requests go through first; the rest are the steps of their route."""
+    """Runs the steps that all requests share (1 and 2), and finds the remaining steps by the route."""
 
     def __init__(
         self,
@@ -57,7 +58,7 @@ class Chain:
         self._address_limit = address_limit
 
     def route(self, call: Call) -> Sequence[Step]:
-        """Find out where the call comes from and where it goes. Raises: KvError."""
+        """Set the call's address, path and route, and return the steps of that route. Raises: KvError."""
         if call.method == "TRACE":
             raise MethodNotAllowed("TRACE would show what is meant for backends only")
         path, query = split_target(call.request.target)
@@ -72,7 +73,7 @@ class Chain:
         return steps
 
     def _look_where_from(self, call: Call) -> None:
-        """Set the caller's address, and the fields that tell backends of it."""
+        """Set the caller's address and scheme, and the X-Forwarded and trace headers for the backend."""
         request, headers = call.request, call.request.headers
         hosts = headers.getall(_HOST, _NONE)
         if len(hosts) > 1:

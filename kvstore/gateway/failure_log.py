@@ -1,4 +1,4 @@
-"""Warnings about something that may fail with every request."""
+"""Throttled warnings, for failures that may repeat with every request."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ QUIET_S: Final = 10.0
 
 
 class FailureLog:
-    """Writes the first failure at once and then at most one every `QUIET_S`, with the number left out."""
+    """Logs at most one failure every `QUIET_S`, with the number of failures that were suppressed."""
 
     def __init__(self, log: logging.Logger) -> None:
         self._log = log

@@ -1,4 +1,4 @@
-"""Takes requests, sends each through the chain, and answers those that get stuck there."""
+"""The request handler: runs each request through the chain, and turns errors into responses."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ log = logging.getLogger(__name__)
 
 
 class Gateway:
-    """`chain` may be replaced at any time: a request ends by the one it began with. `note` is told of each
-    request when it is over."""
+    """`chain` may be replaced at any time: a running request keeps the steps that it started with. `note` is
+    called with each finished call and the current time."""
 
     def __init__(
         self,
@@ -49,7 +49,7 @@ class Gateway:
             go_through(iter(steps), call, self._on_end)
 
     def refusal(self, error: KvError, headers: Headers) -> Response:
-        """The answer to what the server could not read as a request."""
+        """The response to a request that the HTTP server could not parse."""
         return _problem(error, self._request_id(headers))
 
     def _on_end(self, call: Call, error: BaseException | None) -> None:
@@ -73,7 +73,7 @@ class Gateway:
         call.respond(_problem(error, call.id))
 
     def _request_id(self, headers: Headers) -> str:
-        """The caller's own, if it may safely be sent on and logged."""
+        """The caller's X-Request-Id if that is safe to forward and log, otherwise a new id."""
         told = headers.get(_REQUEST_ID)
         if told is not None and REQUEST_ID.fullmatch(told):
             return told
@@ -95,7 +95,7 @@ def _problem(error: KvError, request_id: str) -> Response:
 
 
 class DateLine:
-    """The present time as a header line, made once a second."""
+    """Returns the current Date header line, formatting it at most once a second."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now

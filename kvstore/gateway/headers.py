@@ -1,7 +1,7 @@
-"""Which header fields pass, in both directions (RFC 9110 7.6). Pure.
+"""Filters the headers of requests and responses on their way through the gateway (RFC 9110 7.6). Pure.
 
-What is between two neighbours only stays there, and so does whatever a `Connection` field names. What the
-gateway vouches for cannot come from the caller.
+Hop-by-hop headers are dropped, and so is every header named in `Connection`. Headers that the gateway sets
+itself are dropped from requests, so that callers cannot forge them.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _FROM_CALLERS: Final = BETWEEN_NEIGHBOURS | {
     "expect",
     "http2-settings",
     "via",
-    # Said by the gateway.
+    # The gateway sets or replaces these headers.
     "forwarded",
     "traceparent",
     "tracestate",
@@ -29,13 +29,13 @@ _FROM_CALLERS: Final = BETWEEN_NEIGHBOURS | {
     "x-proxy-state",
     "x-real-ip",
     "x-request-id",
-    # Another method or path than the one that was judged.
+    # These headers would make a backend use another method or path than the gateway authorized.
     "x-http-method",
     "x-http-method-override",
     "x-method-override",
     "x-original-url",
     "x-rewrite-url",
-    # CGI makes HTTP_PROXY of it, by which many programs choose where their own requests go.
+    # CGI turns this header into HTTP_PROXY, which redirects the outgoing requests of many programs.
     "proxy",
 }
 _CONNECTION: Final = istr("Connection")
@@ -44,10 +44,10 @@ NO_BODY: Final = frozenset({204, 304})
 
 
 def request_fields(headers: Headers, dropped: frozenset[str], via: str) -> str:
-    """The caller's fields as they go on, and Via. `dropped` are more names, in lower case.
+    """The caller's header lines to forward, plus Via. `dropped` has further names to leave out, in lower
+    case.
 
-    Raises: Loop, if `via` is among those the request came through.
-    """
+    Raises: Loop, if the request's Via header already contains `via`."""
     named = headers.get(_CONNECTION)
     if named is not None:
         dropped = dropped | _named_in(headers.getall("Connection"))
@@ -81,15 +81,14 @@ def _named_in(lines: list[str]) -> frozenset[str]:
 def answer_head(
     head: AnswerHead, own: bytes, date_line: Callable[[], bytes], length: int | None, *, is_to_head: bool
 ) -> tuple[bytes, bool]:
-    """Status line and fields of a backend's answer as they go to the caller, and whether its length is told.
+    """The response head to send to the caller, and whether that head determines the length of the body.
 
-    `own` are lines of the gateway, `date_line` makes one if the backend gave none, `length` is that of the
-    body if all of it is here.
-    """
+    `own` has the gateway's header lines. `date_line` is called if the backend sent no Date. `length` is the
+    size of the body if the complete body has arrived."""
     date = b"" if head.is_dated else date_line()
     is_bodiless = is_to_head or head.code in NO_BODY
     if is_bodiless:
-        # What the answer to a GET would have had, if the backend says so.
+        # Keep the backend's Content-Length, which here describes the body that a GET would get.
         length = head.length if head.code != 204 else None
     elif length is None:
         length = head.length

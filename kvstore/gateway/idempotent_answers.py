@@ -1,6 +1,7 @@
-"""Answers kept in the store under the caller's Idempotency-Key, so that no repeated request is done twice.
+"""Responses saved in the store under the caller's Idempotency-Key, so that a retry is not executed again.
 
-All that belongs to one principal lies in one shard: to claim a key, and to charge what it takes, is one step.
+All keys of one principal share a hash tag and thus a shard. Claiming a key and charging the principal's quota
+is therefore a transaction on a single shard.
 """
 
 from __future__ import annotations
@@ -20,19 +21,19 @@ from kvstore.gateway.problems import LimitReached
 PREFIX: Final = "_gateway/answers/"
 KEPT_S: Final = 86_400
 DAY_BYTES_MAX: Final = 8 * 1024 * 1024
-"""Of each principal's. Since answers are kept for a day, never more than twice as much is there."""
+"""Quota per principal and UTC day. Records live for a day, so a principal stores at most twice this much."""
 RECORD_BYTES: Final = 256
-"""What a record takes besides its answer, about."""
+"""Approximate size of a record without its response."""
 ATTEMPTS: Final = 3
 
 
 class Kept(msgspec.Struct, frozen=True, omit_defaults=True):
     request: bytes
-    """A hash of it: the key is good for no other."""
+    """Hash of the request. The Idempotency-Key must not be reused for a different request."""
     claim: bytes
-    """Tells this attempt from all others."""
+    """Random id of the attempt that claimed the key."""
     since_s: float
-    """Wall time."""
+    """Wall time of the claim."""
     state: Literal["running", "answered", "lost"] = "running"
     status: int = 0
     head: bytes = b""
@@ -40,7 +41,7 @@ class Kept(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Place(NamedTuple):
-    """Where the answer to one key of one principal is kept, and where is counted what the principal takes."""
+    """The store keys of one idempotency record, and of the counter of its principal's quota."""
 
     key: str
     used: str
@@ -60,10 +61,10 @@ class Answers:
         return Place(whose + _hash(f"{route}\0{key}"), f"{whose}used-{int(self._wall_s() // KEPT_S)}")
 
     async def claim(self, place: Place, mine: Kept) -> Kept | None:
-        """Take the key for a request that begins now; or what is kept under it already.
+        """Claim the key for a new request and return None, or return the record that the key already has.
 
-        Raises: LimitReached, if the principal has too much there; other KvErrors, after which the key may
-        be taken all the same."""
+        Raises: LimitReached, if the principal's quota is used up. After any other KvError the key may or may
+        not be claimed."""
         try:
             for _ in range(ATTEMPTS):
                 done = await self._kv.commit(
@@ -88,8 +89,7 @@ class Answers:
         raise Conflict("the key changes too fast")
 
     async def keep(self, place: Place, mine: Kept, answer: Kept) -> None:
-        """Put the answer in the place of the claim; only that there was one, if it is too much for the
-        principal."""
+        """Replace the claim by the response. If the response exceeds the quota, mark the record as lost."""
         ours = [when(place.key).value.eq(_encode(mine))]
         try:
             await self._kv.commit(
@@ -104,7 +104,7 @@ class Answers:
             await self._kv.commit(ours, then=[op.put(place.key, _encode(lost), ttl=KEPT_S)])
 
     async def release(self, place: Place, mine: Kept) -> None:
-        """Nothing has been done: the key is free again."""
+        """Delete the claim of a request that was not executed, so that the caller can retry."""
         await self._kv.commit(
             [when(place.key).value.eq(_encode(mine))],
             then=[op.delete(place.key), op.incr(place.used, -RECORD_BYTES)],

@@ -1,5 +1,5 @@
-"""What is to be told of requests that are over, gathered for a moment: to count and write many at once
-costs a third of doing it for each."""
+"""Collects finished requests for the metrics and the access log. Handling them in batches takes a third of
+the time of handling each alone."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ GATHER_S: Final = 0.1
 
 class Entry(NamedTuple):
     wall_s: float
-    """When it ended."""
+    """Wall time at which the request ended."""
     seconds: float
     id: str
     method: str
     path: str
-    """Without a query."""
+    """The path without the query."""
     status: int
     sent_bytes: int
     address: str
@@ -29,7 +29,7 @@ class Entry(NamedTuple):
 
 
 class Journal:
-    """`tell` is given the entries of each moment."""
+    """Passes the collected records to `publish`, at most `GATHER_S` after the first of them."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""The keys that tokens are judged by: from a file that comes with the configuration, or fresh from a URL."""
+"""The keys that verify JSON Web Tokens (a JWKS): read from a file, or fetched periodically from a URL."""
 
 from __future__ import annotations
 
@@ -23,14 +23,16 @@ if TYPE_CHECKING:
 REFRESH_S: Final = 600.0
 RETRY_S: Final = 5.0
 UNKNOWN_KEY_S: Final = 10.0
-"""Tokens with made-up keys make the gateway ask no more often than that."""
+"""Minimum time between the fetches that tokens with unknown keys trigger, so forged tokens cannot cause a
+flood."""
 TIMEOUT_S: Final = 5.0
 
 log = logging.getLogger(__name__)
 
 
 class TokenKeys:
-    """Over changes of the configuration: `target_of` makes the target of a URL."""
+    """Keeps the verifier and its keys across reloads of the configuration. `target_of` creates the target for
+    a URL."""
 
     def __init__(
         self,
@@ -46,7 +48,8 @@ class TokenKeys:
         self._refresher: _Refresher | None = None
 
     def take_over(self, wanted: settings.Jwt | None, jwks: bytes | None) -> JwtVerifier | None:
-        """The verifier of these settings; `jwks` are the keys, if they are in a file."""
+        """Return the verifier for these settings. `jwks` is the content of the key file, or None for a
+        URL."""
         if (wanted, jwks) == self._made_of:
             return self._verifier
         self.stop()
@@ -54,7 +57,7 @@ class TokenKeys:
         self._verifier = self._refresher = None
         if wanted is None:
             return None
-        # Only who uses tokens needs the package behind it.
+        # Imported late because PyJWT is an optional dependency.
         from kvstore.gateway.steps.jwt import JwtVerifier
 
         self._verifier = verifier = JwtVerifier(wanted.algorithms, wanted.issuer, wanted.audience)
@@ -66,7 +69,7 @@ class TokenKeys:
         return verifier
 
     def fetch(self) -> None:
-        """Begin to fetch the keys that `take_over` was given a URL for."""
+        """Start fetching the keys, if the settings name a URL."""
         if self._refresher is not None:
             self._refresher.start()
 
@@ -76,7 +79,7 @@ class TokenKeys:
 
     @property
     def problem(self) -> str:
-        """Why they could not be fetched when that was last tried; empty if they were."""
+        """The problem with the latest fetch of the keys, or "" if there was none."""
         return "" if self._refresher is None else self._refresher.problem
 
     def stop(self) -> None:
@@ -104,9 +107,9 @@ class _Refresher:
         self._timer: Timer | None = None
         self._is_stopped = False
         self._demanded_s = -math.inf
-        """When a token last caused a fetch."""
+        """The time at which a token last triggered a fetch."""
         self._fetched: Promise[None] | None = None
-        """Of the latest fetch."""
+        """Resolves when the latest fetch has ended."""
         self.problem = "not fetched yet"
 
     def start(self) -> None:
@@ -114,7 +117,7 @@ class _Refresher:
             self._refresh()
 
     def refresh_if_due(self) -> Promise[None] | None:
-        """The fetch that a token with an unknown key may wait for."""
+        """Start or join a fetch for a token with an unknown key. None if no fetch is allowed now."""
         if self._fetched is not None and not self._fetched.is_done:
             return self._fetched
         if self._is_stopped or self._now() - self._demanded_s < UNKNOWN_KEY_S:
@@ -133,7 +136,7 @@ class _Refresher:
         self._fetched = fetched = Promise[None]()
         accept = "Accept: application/json\r\n"
         call, answer = ask([self._proxy], self._path, accept, "jwks", self._now())
-        self._set_timer(TIMEOUT_S, call.time_out)  # requests wait for it, however slowly the answer trickles
+        self._set_timer(TIMEOUT_S, call.time_out)  # bounds the entire fetch, for which requests wait
         answer.on_done(self._take)
         answer.on_done(lambda _: fetched.resolve(None))
 

@@ -1,4 +1,4 @@
-"""Reads what the configuration consists of: its file, and the keys and certificates that it names."""
+"""Reads the gateway's configuration file, and the key and certificate files that the configuration names."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ FILE_BYTES_MAX: Final = 16 << 20
 
 
 class Source(NamedTuple):
-    """Where the configuration comes from. `file` is None if the environment is all."""
+    """Where the configuration comes from. `file` is None if only environment variables are used."""
 
     file: str | None
     environment: Mapping[str, str]
@@ -32,11 +32,11 @@ class Source(NamedTuple):
 class Loaded(NamedTuple):
     settings: Settings
     content: bytes | None
-    """Of the configuration's file."""
+    """The content of the configuration file."""
     jwks: bytes | None
-    """The keys of tokens, if they are in a file; known to be usable."""
+    """The validated content of the JWT key file, if `jwt.keys` names a file."""
     certificate: Certificate | None
-    """For callers."""
+    """The certificate that callers see."""
     store_tls: ssl.SSLContext | None
     store_dates: Dates | None
 
@@ -92,7 +92,7 @@ Contents = tuple[bytes | None, bytes | None]
 
 
 def contents(source: Source, settings: Settings) -> Contents:
-    """Of the configuration's file and of that with the keys; None for one that cannot be read. Blocks."""
+    """Read the configuration file and the JWT key file. An absent or unreadable file gives None. Blocks."""
     return _content_or_none(source.file), _content_or_none(_keys_file(settings))
 
 
@@ -110,7 +110,7 @@ def _keys_file(settings: Settings) -> str | None:
 
 
 def _resolved(settings: Settings, path: str) -> str:
-    """A path is relative to the configuration's file."""
+    """Relative paths start at the directory of the configuration file."""
     return os.path.join(os.path.dirname(settings.file), path)
 
 
@@ -129,7 +129,7 @@ def _content(path: str, name: str, where: str) -> bytes:
 
 @contextmanager
 def as_config_error(source: Source) -> Iterator[None]:
-    """Whatever fails while a configuration is loaded or built is an error of that configuration."""
+    """Turn any exception from loading or building a configuration into a ConfigError."""
     try:
         yield
     except ConfigError:

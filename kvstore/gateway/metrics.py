@@ -1,4 +1,4 @@
-"""What Prometheus reads of a gateway."""
+"""The gateway's Prometheus metrics."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ _METHODS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "O
 
 
 class GatewayMetrics:
-    """`on_scrape` is called before each export, to set what is kept elsewhere."""
 
     def __init__(self) -> None:
         self._families: list[Family[Number] | Family[Histogram]] = []
@@ -79,7 +78,8 @@ class GatewayMetrics:
             self.seconds.of(entry.route).observe(entry.seconds)
 
     def show(self, registry: Registry) -> None:
-        """Set the figures of backends, and drop the series of what the configuration no longer names."""
+        """Update the backend metrics, and drop the series of backends and routes that are no longer
+        configured."""
         for family in (self.running, self.shed, self.open, self.links):
             family.cells.clear()
         for backend, shedder in (*registry.places.values(), *registry.stream_places.values()):

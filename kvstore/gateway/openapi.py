@@ -1,4 +1,4 @@
-"""What a gateway serves, as an OpenAPI 3.1 document: its routes and pages, and its own endpoints."""
+"""Describes the configured routes and pages as an OpenAPI 3.1 document."""
 
 from __future__ import annotations
 
@@ -88,7 +88,8 @@ def _json(schema: Schema) -> Schema:
 
 
 def _template(path: str) -> tuple[str, list[Schema]]:
-    """`/users/*/x` and `/users/{id}/x` as `/users/{part1}/x`: OpenAPI allows one spelling of a path."""
+    """Write both `/users/*/x` and `/users/{id}/x` as `/users/{part1}/x`: OpenAPI allows one spelling per
+    path."""
     segments: list[str] = []
     parameters: list[Schema] = []
     for segment in path.split("/"):

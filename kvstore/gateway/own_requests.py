@@ -1,4 +1,4 @@
-"""Requests that the gateway itself makes of a backend: they go through the same steps as a caller's."""
+"""Requests that the gateway itself sends, for page sections and JWT keys. They use the ordinary steps."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ANSWER_BYTES_MAX: Final = 1_048_576
 
 
 class _Collector:
-    """Takes the place of a caller's connection and keeps what it would be sent."""
+    """Collects a response in memory, in place of a caller's connection."""
 
     def __init__(self) -> None:
         self.pieces: list[bytes] = []
@@ -35,7 +35,7 @@ class _Collector:
     def inform(self, request: Request, interim: bytes) -> None: ...
 
     def write(self, piece: bytes) -> bool:
-        """What is too large is not kept; `ask` refuses it then."""
+        """Stops collecting past `ANSWER_BYTES_MAX`. `fetch` then fails."""
         if sum(map(len, self.pieces)) <= ANSWER_BYTES_MAX:
             self.pieces.append(piece)
         return True
@@ -52,9 +52,8 @@ class _Collector:
 def ask(
     steps: Sequence[Step], path: str, fields: str, request_id: str, now_s: float
 ) -> tuple[Call, Promise[bytes]]:
-    """GET a path; `fields` are header lines. The promise gives the body of a successful answer, or JSON's
-    `null` for one that has no content by its status; or it fails with a `KvError`. To give up call the call's
-    `leave` or `time_out`."""
+    """GET `path` with the header lines `fields`. The promise gives the body of a successful response (JSON
+    `null` for 204 and 205), or fails with a `KvError`. To cancel, use `leave` or `time_out` of the call."""
     if not path.isascii():
         path = quote(path, safe=punctuation, errors="surrogateescape")
     collector = _Collector()
@@ -70,7 +69,7 @@ def ask(
             if error is not None:
                 raise error
             answer.resolve(_body_of(collector))
-        except Exception as problem:  # noqa: BLE001 - handed to whoever asked
+        except Exception as problem:  # noqa: BLE001 - passed on in the promise
             answer.fail(problem)
 
     go_through(iter(steps), call, on_end)

@@ -1,13 +1,13 @@
-"""The passport: what the gateway found out about a caller, signed, so that services need not ask again.
+"""The passport: the caller's identity, signed by the gateway, so that services need not authenticate again.
 
     from kvstore.gateway import passport
 
     who = passport.read(headers["X-Passport"], keys=os.environ["KVGATEWAY_PASSPORT_KEYS"], now_s=time.time())
     who["sub"]
 
-The header is `base64url(JSON).base64url(HMAC-SHA256 of the part before the dot)`. Its JSON has `sub`,
-`auth` (`jwt`, `token` or `none`), `iat` and `exp` in seconds since 1970, `kid`, the id of the key, `req`, the
-id of the request, and what is known of `scope`, `tier` and `country`. Needs nothing but the standard library.
+The header is `base64url(JSON).base64url(HMAC-SHA256 of the part before the dot)`. The JSON has `sub`, `auth`
+(`jwt`, `token` or `none`), `iat` and `exp` (seconds since 1970), `kid` (the id of the key), `req` (the id of
+the request) and, if known, `scope`, `tier` and `country`. This module needs only the standard library.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from typing import Any, Final
 
 LIFETIME_S: Final = 60
 LEEWAY_S: Final = 5
-"""How much the clocks of gateway and service may differ."""
+"""Allowed difference between the clocks of the gateway and the service."""
 _as_json = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
 
 
 class NoPassport(ValueError):
-    """The passport proves nothing. The text says why, for logs."""
+    """The passport is invalid. The message gives the reason, and is meant for logs."""
 
 
 def parse_keys(text: str) -> dict[str, bytes]:
-    """The keys in `id:secret,id:secret`, in their order: the first one signs and all are good for reading, so
-    that they can be changed without a gap. Raises: ValueError."""
+    """Parse `id:secret,id:secret`. The first key signs and every key verifies, so that keys can be rotated
+    without downtime. Raises: ValueError."""
     keys: dict[str, bytes] = {}
     for number, pair in enumerate(text.split(","), 1):
         name, colon, secret = pair.strip().partition(":")
@@ -44,7 +44,8 @@ def parse_keys(text: str) -> dict[str, bytes]:
 
 
 def sign(claims: Mapping[str, Any], keys: Mapping[str, bytes], now_s: float) -> str:
-    """A passport of these claims, good for a minute. `now_s` is wall time, in seconds since 1970."""
+    """Return a passport with these claims, valid for a minute. `now_s` is wall time, in seconds since
+    1970."""
     key_id, secret = next(iter(keys.items()))
     issued_s = int(now_s)
     whole = {**claims, "iat": issued_s, "exp": issued_s + LIFETIME_S, "kid": key_id}
@@ -53,7 +54,8 @@ def sign(claims: Mapping[str, Any], keys: Mapping[str, bytes], now_s: float) -> 
 
 
 def read(value: str, *, keys: str | Mapping[str, bytes], now_s: float) -> dict[str, Any]:
-    """The claims of a passport. Raises: NoPassport, if it was not signed by one of the keys, or is over."""
+    """Return the claims of a passport. Raises: NoPassport, if none of the keys signed it or it has
+    expired."""
     if isinstance(keys, str):
         keys = parse_keys(keys)
     content, dot, signature = value.partition(".")

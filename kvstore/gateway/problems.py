@@ -1,4 +1,4 @@
-"""What the gateway itself answers instead of a backend, beside the errors that all parts share."""
+"""The error responses that only the gateway gives. The shared errors are in `kvstore.errors`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""What outlasts a change of the configuration: connections, places, breakers, and the counts by address."""
+"""State that survives a reload of the configuration: connections, breakers, shedders and the address
+limit."""
 
 from __future__ import annotations
 
@@ -29,11 +30,11 @@ class Registry:
         self._loop = loop
         self._targets: dict[_Key, Target] = {}
         self.places: dict[str, Place] = {}
-        """By the name of the backend."""
+        """By backend name."""
         self.stream_places: dict[str, Place] = {}
-        """Of routes with `streams`, by their `match`."""
+        """For the routes that set `streams` and so have their own shedder, by the route's `match`."""
         self.route_names: set[str] = set()
-        """Of all routes and pages, as logs and metrics show them."""
+        """The patterns of all routes and pages, as they appear in logs and metrics."""
         self.address_limit: AddressLimit | None = None
 
     @property
@@ -41,7 +42,7 @@ class Registry:
         return list(self._targets.values())
 
     def take_over(self, wanted: settings.Settings) -> None:
-        """Make what a new configuration needs; what it does not name ends with its last request."""
+        """Apply new settings. Connections to a removed target close when their requests have finished."""
         self._take_over_backends(wanted.backends)
         self._take_over_streams(wanted.routes)
         if wanted.address_limit is None:
@@ -76,13 +77,14 @@ class Registry:
         self.stream_places = places
 
     def _target(self, url: str, breaker: settings.Breaker, timeout_s: float) -> Target:
-        # A long poll as the probe must not keep a recovered backend closed for all of a long timeout.
+        # Cap the probe time: if the probe is a long poll, a recovered backend would otherwise get no other
+        # request until the timeout.
         probe_s = min(2 * timeout_s, breaker.open)
         return Target(self._loop, url, Breaker(breaker.failures, breaker.open, probe_s))
 
 
 def _shedder(earlier: Place | None, name: str, limit: int) -> Shedder:
-    """Requests that began under the earlier configuration still count."""
+    """Reuse the earlier shedder, so that requests which started before a reload still count."""
     if earlier is None:
         return Shedder(name, limit)
     earlier.shedder.limit = limit

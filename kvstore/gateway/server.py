@@ -1,4 +1,4 @@
-"""A gateway as a process: sockets, signals, and a configuration that may change under it.
+"""The gateway process: listens, handles signals, and reloads the configuration.
 
 Exit codes: 0 after a clean stop, 1 after a failure, 2 when the command line or configuration is wrong.
 """
@@ -47,15 +47,15 @@ log = logging.getLogger(__name__)
 STDOUT = 1
 CONNECTIONS_MAX = 16_000
 FILES_BESIDE = 1000
-"""Open files that are no callers' connections: those to backends, logs."""
+"""File descriptors reserved for backend connections and logs."""
 LOOK_S = 1.0
-"""How often the configuration is read again, to find out whether it has changed."""
+"""Interval at which the configuration files are checked for changes."""
 SETTLE_S = 0.2
-"""How long a changed file must stay the same before it is taken over unasked."""
+"""A changed file must stay unchanged for this long before it is reloaded without a SIGHUP."""
 DRAIN_S = 5.0
-"""How long balancers have to notice that it is not ready."""
+"""Time for load balancers to notice that a stopping gateway is not ready."""
 STOP_S = 30.0
-"""How long running requests then have to end."""
+"""Time for running requests to finish, after `DRAIN_S`."""
 GC_THRESHOLDS = (50_000, 20, 50)
 
 
@@ -70,7 +70,7 @@ class Server:
         self._is_leaving = False
         self._config_problem = ""
         name = f"{random.getrandbits(32):08x}"
-        self._wall_s = wall_s = time.time  # noqa: TID251 - tokens and people tell it
+        self._wall_s = wall_s = time.time  # noqa: TID251 - for expiry dates and log lines
         self._certificates = GatewayCertificates(loaded.certificate, loaded.store_dates)
         endpoints = loaded.settings.store_endpoints
         self._store = Store(endpoints, loaded.settings.store_token, loaded.store_tls) if endpoints else None
@@ -78,7 +78,7 @@ class Server:
             registry=Registry(loop),
             bodies=BodyHolder(),
             via=f"kvgateway-{name}",
-            now=time.monotonic,  # uvloop's own time goes in steps of a millisecond
+            now=time.monotonic,  # uvloop's clock has a resolution of only one millisecond
             call_later=loop.call_later,
             getrandbits=random.getrandbits,
             date_line=DateLine(time.monotonic),
@@ -99,7 +99,7 @@ class Server:
         )
         if connections < CONNECTIONS_MAX:
             log.warning("at most %d connections: the process may open %d files", connections, files)
-        # Behind a balancer all callers have one address.
+        # Behind a load balancer all callers share one address, so there is no lower limit per address.
         limits = HttpLimits(connections_max=connections, connections_per_address_max=connections)
         self._http = HttpServer(
             self._gateway.handle, limits, refusal=self._gateway.refusal, takes_uploads=True
@@ -108,7 +108,7 @@ class Server:
         self._admin = HttpServer(admin.handle)
 
     async def run(self) -> int:
-        """Serve until a signal. Raises: Fatal, if an address cannot be listened on."""
+        """Serve until SIGTERM or SIGINT. Raises: Fatal, if an address cannot be listened on."""
         for number in (signal.SIGTERM, signal.SIGINT):
             self._loop.add_signal_handler(number, self._stopping.set)
         self._loop.add_signal_handler(signal.SIGHUP, self._hangup.set)
@@ -116,7 +116,7 @@ class Server:
         self._keys.fetch()
         tls = None if self._certificates.own is None else TlsPort(self._certificates.own.accepting)
         await _listen(self._http, "listen", settings.listen, is_shared=True, tls=tls)
-        # Last: who hears there that this is ready may come at once.
+        # The admin port opens last, because traffic may arrive as soon as /readyz answers.
         await _listen(self._admin, "admin", settings.admin, is_shared=False)
         gc.collect()
         gc.freeze()
@@ -161,7 +161,8 @@ class Server:
             self._hangup.clear()
             await asyncio.to_thread(self._certificates.refresh, self._wall_s(), is_asked)
             found = await self._contents()
-            # A mistake may be repaired where nobody looks: in a file that only the new configuration names.
+            # Keep retrying after an error: the fix may be in an unwatched file that only the rejected
+            # configuration names.
             is_due = found != seen or bool(self._config_problem)
             if is_asked or (is_due and await self._is_written(found)):
                 seen = found
@@ -171,7 +172,7 @@ class Server:
         return await asyncio.to_thread(contents, self._source, self._loaded.settings)
 
     async def _is_written(self, found: Contents) -> bool:
-        """Whether a change is whole: half of a file can be a good configuration, with half of the routes."""
+        """Whether the files have stopped changing. A half-written file may be valid but lack routes."""
         await asyncio.sleep(SETTLE_S)
         return await self._contents() == found
 
@@ -185,7 +186,7 @@ class Server:
             self._config_problem = problem
             return
         if not is_asked and loaded.content != seen[0]:
-            return  # it has changed again
+            return  # the file has changed again meanwhile
         self._config_problem = ""
         if (loaded.settings, loaded.jwks) == (self._loaded.settings, self._loaded.jwks):
             return
@@ -197,7 +198,7 @@ class Server:
             log.warning("%s", warning)
 
     def _load_and_try(self) -> Loaded:
-        """Build the chain once with keys and backends of its own, so that a failure changes nothing.
+        """Load the configuration and build a throwaway chain from it, so that a failure changes nothing.
 
         Blocks. Raises: ConfigError."""
         with as_config_error(self._source):
@@ -218,7 +219,7 @@ class Server:
                 found.append(f"{name} has changed: that takes a restart")
         return found
 
-    # --- what is told of it -----------------------------------------------------------------------
+    # --- readiness, metrics and the access log ---------------------------------------------------
 
     def _readiness(self) -> Readiness:
         warnings = self._warnings(self._loaded.settings) + self._certificates.warnings(self._wall_s())
@@ -278,12 +279,12 @@ async def _build(source: Source, loaded: Loaded) -> Server:
 
 
 def check(source: Source, loaded: Loaded) -> None:
-    """Build all that `run` builds, without listening or connecting. Raises: ConfigError."""
+    """Build the server as `run` does, without listening or connecting. Raises: ConfigError."""
     asyncio.run(_build(source, loaded))
 
 
 def run(source: Source, loaded: Loaded) -> int:
-    """Run the gateway until it is told to stop. Raises: ConfigError."""
+    """Run the gateway until SIGTERM or SIGINT, and return the exit code. Raises: ConfigError."""
     keep_large_blocks()
     try:
         import uvloop

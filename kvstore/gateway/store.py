@@ -1,4 +1,4 @@
-"""What the gateway asks of the store, for steps that wait by promises and not in tasks."""
+"""The gateway's client of the store. It wraps coroutines in promises, because steps do not run in tasks."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from kvstore.gateway.failure_log import FailureLog
 from kvstore.runtime.promises import Promise
 
 TOKENS_MAX: Final = 50_000
-"""Kept in memory, with those that do not exist."""
+"""Size of the token cache, including entries for tokens that do not exist."""
 TOKENS_OUTAGE: Final = "10m"
-"""For so long known tokens are good while the store cannot be asked."""
+"""Cached tokens stay valid for this long while the store is unreachable."""
 CLOSE_S: Final = 5.0
 HEALTH_S: Final = 2.0
-"""The pause between two checks of the store, and the time that it has to answer one."""
+"""Interval and timeout of the store's health check."""
 
 log = logging.getLogger(__name__)
 
@@ -40,8 +40,8 @@ class Store:
         self._failures = FailureLog(log)
 
     def run(self, asking: Coroutine[Any, Any, T]) -> Promise[T]:
-        """Have something asked. It goes on if nobody waits for the promise any more, and ends with the
-        deadline of its call."""
+        """Run a store request in a task. The task continues, up to the request's own deadline, even if the
+        promise is abandoned."""
         promise: Promise[T] = Promise()
 
         def settle(task: asyncio.Task[T]) -> None:
@@ -64,8 +64,8 @@ class Store:
         self._failures.write(asyncio.get_running_loop().time(), failure)
 
     async def watch_health(self) -> None:
-        """Log when an outage begins and ends, until cancelled. Requests alone would not show it, because
-        known tokens are judged from memory."""
+        """Log when an outage of the store begins and ends, until cancelled. Requests may not reveal an
+        outage, because known tokens are verified from the cache."""
         earlier = ""
         while True:
             await asyncio.sleep(HEALTH_S)
@@ -80,13 +80,14 @@ class Store:
         try:
             await self.kv.get(tokens.PREFIX, timeout=HEALTH_S)
         except Denied:
-            pass  # it has answered, and a gateway that checks no tokens can do without this grant
+            pass  # the store did answer; a gateway that checks no tokens does not need this grant
         except KvError as error:
             return str(error)
         return ""
 
     async def close(self) -> None:
-        """What is under way gets a moment: answers that are to be kept."""
+        """Give running requests, such as saves of idempotent responses, `CLOSE_S` to finish, then
+        disconnect."""
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=CLOSE_S)
         for task in self._tasks:

@@ -1,5 +1,5 @@
-"""Tokens as the store keeps them: keys `_gateway/tokens/SHA256` with a record each. Whoever reads the store
-finds hashes, and can use none of them."""
+"""API tokens, stored as one record each under `_gateway/tokens/SHA256`. Only the hash of a token is stored,
+so read access to the store reveals no usable token."""
 
 from __future__ import annotations
 
@@ -18,27 +18,27 @@ from kvstore.patterns import Pattern, canonical
 
 PREFIX: Final = "_gateway/tokens/"
 ID_CHARS: Final = 16
-"""So many digits of the hash name a token to people, in logs and to services."""
+"""A token's id, shown in logs and sent to backends, is this many leading digits of its hash."""
 SECRET_CHARS_MIN: Final = 16
-"""A shorter key could be found from its hash."""
+"""A shorter secret could be recovered from its hash by brute force."""
 ROUTES_MAX: Final = 100
 PERIOD: Final = "minute"
-"""Of a `rate_limit` that names none."""
+"""The period of a record that has a `rate_limit` but no `period`."""
 LIMIT: Final = "token"
-"""What the limit of a token is called in answers."""
+"""The policy name of a token's own rate limit, in responses."""
 _HASHED: Final = re.compile(r"sha256:([0-9a-f]{64})", re.ASCII)
 
 
 class Record(msgspec.Struct, frozen=True):
-    """What the store has of a token. Made by `parse_record`."""
+    """The stored form of a token, as `parse_record` returns it."""
 
     api_key: str
     """`sha256:` and 64 hexadecimal digits."""
     rate_limit: int | None
-    """Requests in each `period`, over all gateways; None: any number."""
+    """Requests allowed per `period`, across all gateways. None means no limit."""
     period: str | None
     expires_at: str | None
-    """UTC, like `2027-01-31T00:00:00Z`; None: never."""
+    """In UTC, like `2027-01-31T00:00:00Z`. None means that the token never expires."""
     allowed_routes: tuple[str, ...]
 
     @property
@@ -55,8 +55,8 @@ def hash_of(secret: str) -> str:
 
 
 def parse_record(document: Any, at: str = "") -> Record:
-    """A record as people write it, where `api_key` may be in clear: checked, and in the form that is stored.
-    `at` stands before the names of fields in errors. Raises: InvalidArgument."""
+    """Validate and normalize a record, hashing `api_key` if it is in clear text. `at` is the prefix of field
+    names in errors. Raises: InvalidArgument."""
     if not isinstance(document, Mapping):
         raise InvalidArgument(f"{at.rstrip('.') or 'a token'} must be an object with fields like api_key")
     fields = Record.__struct_fields__
@@ -82,7 +82,7 @@ def parse_record(document: Any, at: str = "") -> Record:
 
 
 def _hashed(key: Any, where: str) -> str:
-    """No error repeats the key."""
+    """Return the key as `sha256:...`. The error does not quote the key, which is a secret."""
     if isinstance(key, str):
         if _HASHED.fullmatch(key):
             return key
@@ -116,7 +116,7 @@ def _routes(patterns: Any, where: str) -> tuple[str, ...]:
 
 
 class Token:
-    """A record made ready to judge requests."""
+    """A record with its expiry, rate limit and routes parsed, ready to authorize requests."""
 
     def __init__(self, record: Record) -> None:
         self.record = record
@@ -125,7 +125,7 @@ class Token:
         )
         """Wall time, in seconds since 1970."""
         self.limits: tuple[OwnLimit, ...] = ()
-        """What a check of the cluster brings with it."""
+        """The token's own rate limit, which is sent to the store with each limit check."""
         if record.rate_limit is not None:
             limit = parse_rate({"rate": record.rate_limit, "period": record.period})
             self.limits = (OwnLimit(LIMIT, record.api_key, limit),)
@@ -137,7 +137,7 @@ class Token:
 
 
 def read_token(value: bytes) -> Token:
-    """From a value of the store. Raises: InvalidArgument."""
+    """Parse a record as the store holds it. Raises: InvalidArgument."""
     try:
         document = msgspec.json.decode(value)
     except (msgspec.DecodeError, ValueError, RecursionError):

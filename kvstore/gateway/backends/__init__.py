@@ -1,1 +1,1 @@
-"""Where requests are passed on to: pools of connections, breakers, slots."""
+"""The gateway's side of its backends: connection pools, response parsing and circuit breakers."""

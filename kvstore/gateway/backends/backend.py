@@ -1,4 +1,4 @@
-"""A service behind the gateway: one or more URLs that are equally good."""
+"""A service behind the gateway, with load balancing over its URLs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvstore.gateway.backends.links import OwnLinks
 from kvstore.gateway.backends.target import Target
 
 _TRIED_LOAD: Final = 2**29
-"""More than any number of running requests."""
+"""Added to the load of a URL that was already tried. Larger than any number of running requests."""
 
 
 class CircuitOpen(Unavailable):
@@ -25,11 +25,11 @@ class Backend:
         self.timeout_s = timeout_s
         self.links = OwnLinks(target.url for target in self.targets)
         self._in_turn = self.targets
-        """Begins behind the URL that was chosen last."""
+        """The targets in round-robin order, starting after the target that was chosen last."""
 
     def choose(self, now_s: float, tried: Container[Target] = ()) -> Target:
-        """Of the URLs whose breaker lets a request through, the one with the fewest running requests; equal
-        ones take turns. One of `tried` is chosen only if there is no other. Raises: CircuitOpen."""
+        """Choose the target with the fewest running requests among those that their breakers allow. Ties go
+        round-robin. A target in `tried` is chosen only as a last resort. Raises: CircuitOpen."""
         targets = self._in_turn
         if len(targets) == 1 and targets[0].breaker.is_closed:
             return targets[0]

@@ -1,13 +1,13 @@
-"""Keeps requests from a server that fails, until one of them has been answered well."""
+"""A circuit breaker: stops requests to a failing server until a probe request succeeds."""
 
 from __future__ import annotations
 
 
 class Breaker:
-    """Pure: `now_s` is any clock that does not go back.
+    """Pure: `now_s` comes from any monotonic clock.
 
-    After `failures_max` failures in a row nothing is let through for `open_s`; then one request at a time is.
-    If such a probe has no answer after `probe_s`, the next one is let through.
+    After `failures_max` consecutive failures the breaker opens and blocks all requests for `open_s`. Then it
+    allows one probe request at a time. If a probe has no result after `probe_s`, the next probe is allowed.
     """
 
     __slots__ = (
@@ -25,24 +25,24 @@ class Breaker:
         self._open_s = open_s
         self._probe_s = probe_s
         self.failures = 0
-        """In a row."""
+        """The number of consecutive failures."""
         self.is_closed = True
-        """It lets everything through: the usual state."""
+        """True in the normal state, in which all requests are allowed."""
         self._open_until_s = self._probe_until_s = 0.0
 
     def wait_s(self, now_s: float) -> float:
-        """How long until a request may be let through; 0: now."""
+        """Seconds until the next request is allowed, or 0 if a request is allowed now."""
         if self.is_closed:
             return 0.0
         return max(0.0, self._open_until_s - now_s, self._probe_until_s - now_s)
 
     def begin(self, now_s: float) -> None:
-        """A request is let through. Its end must be told: by one of the three below."""
+        """Record the start of a request. Report its result by `succeed`, `fail` or `abandon`."""
         if not self.is_closed:
             self._probe_until_s = now_s + self._probe_s
 
     def succeed(self, now_s: float) -> None:
-        """Answers to what was sent before it opened come late, and prove nothing."""
+        """A success within `open_s` is ignored: that request was sent before the breaker opened."""
         if self.is_closed or now_s >= self._open_until_s:
             self.failures = 0
             self.is_closed = True
@@ -60,5 +60,6 @@ class Breaker:
         self._probe_until_s = 0.0
 
     def abandon(self) -> None:
-        """It ended without telling anything of the server: the caller left."""
+        """Record that a request ended without showing whether the server is healthy, as when the caller
+        left."""
         self._probe_until_s = 0.0

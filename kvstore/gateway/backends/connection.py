@@ -1,7 +1,7 @@
-"""One connection to a backend: a request out, its answer in, then perhaps the next request.
+"""A keep-alive HTTP/1.1 connection to a backend, which carries one request at a time.
 
-There is no task, future or timer per request. What arrives is handed on in the same call, and one timer
-per connection watches over whatever it waits for.
+For speed there is no task, future or timer per request. Received data is passed on synchronously, and one
+timer per connection enforces all timeouts.
 """
 
 from __future__ import annotations
@@ -17,16 +17,17 @@ from kvstore.http.body import Body, ChunkedBody, SizedBody
 
 HEAD_BYTES_MAX: Final = 98_304
 IDLE_S: Final = 1.5
-"""Servers close idle connections after 2 s and more (gunicorn): one closed under a request costs an error."""
+"""Maximum idle time before reuse. Some servers close idle connections after 2 s (gunicorn), and a request
+that races with that close fails."""
 TIMER_STEP_S: Final = 0.002
-"""uvloop's timers may come so much early."""
+"""uvloop's timers may fire this much too early."""
 
 _NO_BODY: Final = frozenset({204, 304})
 
 
 class Receiver(Protocol):
-    """Gets one answer: heads of interim ones, the head with what came of the body, more pieces; or a failure,
-    at any point. Nothing comes after the last piece or a failure."""
+    """Receives one response: any 1xx heads, the final head with the start of the body, then further pieces of
+    the body. A failure may come at any point. Nothing follows the last piece or a failure."""
 
     def on_interim(self, head: AnswerHead) -> None: ...
 
@@ -38,7 +39,7 @@ class Receiver(Protocol):
 
 
 class _UntilClose:
-    """A body that ends with its connection."""
+    """A response body that is delimited by the close of the connection."""
 
     size = 0
     is_whole = False
@@ -57,8 +58,8 @@ class _UntilClose:
 
 
 class BackendConnection(asyncio.Protocol):
-    """`on_free` is called when another request may be sent, `on_lost` when none ever can. The connection is
-    not reused once it is older than `age_s_max`."""
+    """Calls `on_free` when the connection can take another request, and `on_lost` when it closes. A
+    connection older than `age_s_max` is not reused."""
 
     __slots__ = (
         "_body",
@@ -98,11 +99,11 @@ class BackendConnection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._receiver: Receiver | None = None
         self._body: Body | None = None
-        """Of the answer, once its head is here."""
+        """The body decoder of the current response, once its head has arrived."""
         self._partial_head = b""
         self._is_head = False
         self._is_last = False
-        """The backend closes after this answer."""
+        """Whether the backend closes the connection after the current response."""
         self._is_sent_whole = True
         self._is_paused = False
         self._is_reading = True
@@ -112,9 +113,9 @@ class BackendConnection(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at_s = 0.0
         self.has_answered = False
-        """Something came back for the present request."""
+        """Whether any bytes of the current response have arrived."""
         self.is_reused = False
-        """It has answered an earlier request: it may turn out to be closed."""
+        """Whether the connection carried an earlier request. The backend may have closed it since."""
 
     @property
     def is_open(self) -> bool:
@@ -122,7 +123,7 @@ class BackendConnection(asyncio.Protocol):
 
     @property
     def is_fresh(self) -> bool:
-        """Idle for so short a time that the backend has not closed it."""
+        """Whether the connection is open and has been idle for less than `IDLE_S`."""
         return self._transport is not None and self._loop.time() < self._due_s
 
     # --- requests ---------------------------------------------------------------------------------
@@ -137,11 +138,10 @@ class BackendConnection(asyncio.Protocol):
         is_head: bool,
         is_whole: bool,
     ) -> None:
-        """Begin a request; what is missing of its body follows by `write` and `end`.
+        """Start a request. Unless it `is_complete`, send the rest of its body by `write` and `end`.
 
-        `timeout_s` runs to the answer's head, less what was spent of it before, and then between its pieces;
-        what is written in between starts it anew.
-        """
+        `timeout_s` limits the wait for the response head, minus the `spent_s` already used to connect, and
+        then each wait for a piece of the body. Every write restarts the timeout."""
         assert self._transport is not None
         assert self._receiver is None, "one request at a time"
         self._receiver = receiver
@@ -153,7 +153,7 @@ class BackendConnection(asyncio.Protocol):
         self._transport.write(request)
 
     def write(self, piece: bytes) -> bool:
-        """False: the backend reads more slowly than we write; go on from `on_drain`."""
+        """Returns False if the send buffer is full. Wait for `on_drain` then."""
         if self._transport is None:
             return True
         self._watch()
@@ -164,24 +164,24 @@ class BackendConnection(asyncio.Protocol):
         self._on_drain = callback
 
     def end(self) -> None:
-        """The request has been written whole."""
+        """Mark the request as completely written."""
         self._is_sent_whole = True
         self._watch()
 
     def limit_waits(self, timeout_s: float) -> None:
-        """Lower the timeout of the present request, counted from now."""
+        """Shorten the timeout of the current request, counting from now."""
         if timeout_s < self._timeout_s:
             left_s = min(timeout_s, self._due_s - self._loop.time()) if self._is_reading else timeout_s
             self._timeout_s = timeout_s
             self._watch(timeout_s - left_s)
 
     def cancel(self) -> None:
-        """Nobody wants the answer any more."""
+        """Abort the current request without notifying its receiver."""
         self._receiver = None
         self.close()
 
     def pause_reading(self) -> None:
-        """Whoever gets the answer is slower than the backend: no timeout runs meanwhile."""
+        """Apply backpressure for a slow receiver. The timeout is suspended meanwhile."""
         if self._transport is not None and self._is_reading:
             self._is_reading = False
             self._transport.pause_reading()
@@ -193,7 +193,7 @@ class BackendConnection(asyncio.Protocol):
             self._transport.resume_reading()
 
     def close(self) -> None:
-        """At once for whoever looks for a connection: the transport itself tells of its end later."""
+        """Leave the pool at once, because the transport calls `connection_lost` only later."""
         transport, self._transport = self._transport, None
         if transport is not None:
             self._on_lost(self)
@@ -218,7 +218,7 @@ class BackendConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         receiver = self._receiver
         if receiver is None:
-            self.close()  # it speaks unasked: whatever it says could be taken for the next answer
+            self.close()  # unsolicited data could be mistaken for the next response
             return
         self.has_answered = True
         try:
@@ -269,7 +269,7 @@ class BackendConnection(asyncio.Protocol):
         self._is_last = head.is_last
         has_body = not self._is_head and head.code not in _NO_BODY
         if has_body and head.length is not None and head.end + head.length == len(data):
-            # As nearly all answers are: whole in one read.
+            # Fast path for nearly all responses: head and body arrived in one read.
             self._finish(is_reusable=True)
             receiver.on_answer(head, data[head.end :], True)
             return
@@ -305,7 +305,8 @@ class BackendConnection(asyncio.Protocol):
             self.close()
             return
         self.is_reused = True
-        # The timer rings when it would have rung anyway: to move it each time costs more than an open socket.
+        # The timer is not moved up to this deadline: that would cost more than keeping the socket open
+        # longer.
         self._due_s = now_s + IDLE_S
         self._on_free(self)
 
@@ -318,7 +319,7 @@ class BackendConnection(asyncio.Protocol):
     # --- time -------------------------------------------------------------------------------------
 
     def _watch(self, spent_s: float = 0.0) -> None:
-        """Let the present wait begin now. The timer is moved only if it would ring too late."""
+        """Restart the timeout. The timer is rescheduled only if it would otherwise fire too late."""
         due_s = self._due_s = self._loop.time() + self._timeout_s - spent_s
         if self._timer is not None:
             if self._timer_at_s <= due_s:

@@ -1,4 +1,4 @@
-"""How a request can end at a backend without an answer."""
+"""The errors of a request that got no valid response from its backend."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from kvstore.errors import KvError
 
 
 class BackendFailure(KvError):
-    """`is_sent` tells whether the backend may have got any of the request. `detail` is for the log only: it
-    may hold the backend's private address."""
+    """`is_sent` is True if the backend may have received part of the request. `detail` is only for the log,
+    because it may contain the backend's private address."""
 
     code, http_status, title = "bad-backend", 502, "The backend gave no valid answer"
 

@@ -1,7 +1,7 @@
-"""Heads of answers: what they say of their body and connection, and the lines that go on to the caller. Pure.
+"""Parses the head of a backend's response: its framing, and the header lines to forward to the caller. Pure.
 
-One regular expression knows all that a head may be (RFC 9112 4 and 5), so nothing else gets past it: no bare
-line end, no folded line, no control character. aiohttp's parser accepts some of that.
+One strict regular expression defines a valid head (RFC 9112 4 and 5). It rejects bare line feeds, folded
+lines and control characters, some of which aiohttp's parser accepts.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ BETWEEN_NEIGHBOURS: Final = frozenset(
         "upgrade",
     }
 )
-"""Fields that are for the next hop only (RFC 9110 7.6.1)."""
+"""Headers that apply to one connection only, and are never forwarded (RFC 9110 7.6.1)."""
 _KEPT_BACK: Final = frozenset(each.encode() for each in BETWEEN_NEIGHBOURS) | {
     b"content-length",
     b"x-request-id",
@@ -39,27 +39,27 @@ _USUAL_OPTIONS: Final = frozenset({b"", b"close", b"keep-alive"})
 _PASSES: Final = b""
 _DATE: Final = b"date"
 _KINDS: Final[dict[bytes, bytes]] = {}
-"""By name as it is written: backends send the same ones again and again."""
+"""Caches `_kind_of` by header name, because backends send the same names again and again."""
 _KINDS_MAX: Final = 1000
 
 
 class AnswerHead(NamedTuple):
     code: int
     end: int
-    """Where it ends in the bytes it was read from."""
+    """The offset just after the head, in the parsed bytes."""
     status_line: bytes
     lines: bytes
-    """The fields that pass, each line with its end."""
+    """The header lines to forward, each ending in CRLF."""
     length: int | None
-    """As Content-Length says."""
+    """The value of Content-Length, if there is one."""
     is_chunked: bool
     is_last: bool
-    """The connection closes after this answer."""
+    """Whether the backend closes the connection after this response."""
     is_dated: bool
 
 
 def read_head(data: bytes) -> AnswerHead | None:
-    """The head at the beginning of `data`; None if more of it must come. Raises: InvalidArgument."""
+    """Parse the head at the start of `data`, or return None if it is incomplete. Raises: InvalidArgument."""
     match = _HEAD.match(data)
     if match is None:
         if b"\n\r\n" in data or b"\n\n" in data or not b"HTTP/1.".startswith(data[:7]):

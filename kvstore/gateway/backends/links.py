@@ -1,7 +1,7 @@
-"""Links in the head of an answer that point at the backend's own address. Pure.
+"""Rewrites response headers that link to the backend's own address. Pure.
 
-Services build them from the `Host` that the gateway sends, which callers cannot reach. Without scheme and
-host they lead back to the gateway, under whatever name the caller knows it.
+Backends build links from the `Host` header that the gateway sends, but callers cannot reach that host. A link
+without scheme and host leads back to the gateway, under whichever name the caller uses.
 """
 
 from __future__ import annotations
@@ -12,25 +12,28 @@ from typing import Final
 
 _FIELD: Final = re.compile(rb"(?im)^(?:location|content-location|link|refresh):.*")
 _START: Final = rb"(^[a-z-]+:\s*+(?:[0-9]+\s*[;,]\s*(?:url\s*=\s*)?['\"]?)?|<)"
-"""Where a URL begins: at the start of the value, after the delay of a Refresh, or in a Link's brackets."""
+"""Matches the text before a URL: the header name, the delay of a Refresh header, or the `<` of a Link
+header."""
 _DEFAULT_PORTS: Final = {"http": "80", "https": "443"}
 
 
 class OwnLinks:
-    """`urls` are those of one backend, each as `scheme://host:port`."""
+    """`urls` are the URLs of one backend, each as `scheme://host:port`."""
 
     def __init__(self, urls: Iterable[str]) -> None:
         origins = tuple(urls)
         self._patterns = {scheme: _pattern(origins, scheme) for scheme in _DEFAULT_PORTS}
 
     def made_relative(self, lines: bytes, scheme: str) -> bytes:
-        """`lines` are header fields, and `scheme` is what the backend was sent as `X-Forwarded-Proto`."""
+        """Make the backend's links in the header `lines` relative. `scheme` is the request's
+        X-Forwarded-Proto."""
         pattern = self._patterns[scheme]
         return _FIELD.sub(lambda field: pattern.sub(_relative, field[0]), lines)
 
 
 def _pattern(urls: Iterable[str], forwarded_scheme: str) -> re.Pattern[bytes]:
-    """Any other scheme is left alone: made relative, a redirect from http to https would never end."""
+    """Matches only the backend's own scheme and the forwarded scheme. If a redirect from http to https were
+    made relative, it would loop forever."""
     origins = []
     for url in urls:
         scheme, _, authority = url.partition("://")
@@ -43,5 +46,5 @@ def _pattern(urls: Iterable[str], forwarded_scheme: str) -> re.Pattern[bytes]:
 
 def _relative(found: re.Match[bytes]) -> bytes:
     slashes = found[2] or b"/"
-    # Browsers would take what follows two slashes for a host.
+    # Browsers read a path that starts with two slashes as a host name, so put "/." before it.
     return found[1] + (slashes if slashes == b"/" else b"/." + slashes)

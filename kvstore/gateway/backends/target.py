@@ -1,4 +1,4 @@
-"""One URL of a backend: its open connections and its breaker."""
+"""One URL of a backend, with its connection pool and its circuit breaker."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from kvstore.gateway.failure_log import FailureLog
 from kvstore.tls.certificates import client_context
 
 NAME_S: Final = 5.0
-"""A connection to a host name is reused for this long. The next one looks the name up again, so that a busy
-gateway follows a changed address too."""
+"""A connection to a host name is reused only for this long. Each new connection resolves the name again, so
+even a busy gateway follows DNS changes."""
 
 log = logging.getLogger(__name__)
 
 
 class Target:
-    """`url` is `http://host:port` or `https://host:port`; the name of an `https` server is verified."""
+    """`url` is `http://host:port` or `https://host:port`. With https, the server's host name is verified."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, url: str, breaker: Breaker) -> None:
         scheme, _, authority = url.partition("://")
@@ -33,7 +33,7 @@ class Target:
         is_default = port == ("443" if scheme == "https" else "80")
         self.host_line = f"Host: {host if is_default else authority}\r\n".encode()
         self.running = 0
-        """Requests that are there now."""
+        """The number of requests in flight to this URL."""
         self._loop = loop
         self._host, self._port = host.strip("[]"), int(port)
         self._age_s_max = math.inf if _is_address(self._host) else NAME_S
@@ -49,7 +49,7 @@ class Target:
         return len(self._connections)
 
     def succeed(self, now_s: float) -> None:
-        """Report a good answer to the breaker."""
+        """Report a success to the breaker."""
         was_closed = self.breaker.is_closed
         self.breaker.succeed(now_s)
         if self.breaker.is_closed and not was_closed:
@@ -74,7 +74,7 @@ class Target:
         self._failures.write(now_s, f"{self.url} failed {what}")
 
     def idle_connection(self) -> BackendConnection | None:
-        """The one used last: those that are not needed grow old and close."""
+        """Take the most recently used idle connection, so that surplus connections time out and close."""
         while self._idle:
             connection = self._idle.pop()
             if connection.is_fresh:
@@ -88,7 +88,7 @@ class Target:
         on_open: Callable[[BackendConnection], None],
         on_failure: Callable[[BackendFailure], None],
     ) -> None:
-        """Open a connection and hand it on, or what kept it from opening."""
+        """Open a connection in the background, then call `on_open` or `on_failure`."""
 
         async def open_one() -> None:
             connection = BackendConnection(self._loop, self._free, self._forget, self._age_s_max)
@@ -99,7 +99,7 @@ class Target:
                     )
             except TimeoutError:
                 on_failure(BackendTimeout(f"it took no connection within {timeout_s:g} s", is_sent=False))
-            except (OSError, UnicodeError) as error:  # the latter for a name that DNS cannot carry
+            except (OSError, UnicodeError) as error:  # UnicodeError: the name is not valid in DNS
                 reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
                 on_failure(BackendFailure(f"it cannot be reached: {reason}", is_sent=False))
             else:
@@ -109,13 +109,13 @@ class Target:
                 else:
                     on_failure(BackendFailure("it closed the connection at once", is_sent=False))
 
-        # Held until done: the loop itself keeps only weak references to tasks.
+        # Keep a reference until the task is done, because the loop has only a weak reference.
         task = self._loop.create_task(open_one())
         self._openings.add(task)
         task.add_done_callback(self._openings.discard)
 
     def retire(self) -> None:
-        """No new request comes here; those that are running end."""
+        """Close the idle connections now, and each busy connection when its request ends."""
         self._is_closed = True
         for connection in tuple(self._idle):
             connection.close()

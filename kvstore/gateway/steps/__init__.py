@@ -1,1 +1,1 @@
-"""The steps of the chain, a file each; `chain.py` puts them in order."""
+"""The steps that a request passes, one per file. `chain.py` describes their order."""

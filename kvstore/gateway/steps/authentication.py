@@ -1,4 +1,4 @@
-"""Who asks, by the JSON Web Token that came with the request."""
+"""Authenticates the caller by the JSON Web Token in the request."""
 
 from __future__ import annotations
 
@@ -14,16 +14,17 @@ from kvstore.runtime.promises import Promise, spawn
 
 
 class UnknownKey(Unauthenticated):
-    """None of the known keys has signed the token. The issuer may have a new one."""
+    """No known key has signed the token. The issuer may have rotated its keys."""
 
 
 class Verifier(Protocol):
     def verify(self, token: str, now_s: float) -> Principal:
-        """`now_s` is wall time. Raises: Unauthenticated, StoreUnavailable while there are no keys."""
+        """`now_s` is wall time. Raises: Unauthenticated, or StoreUnavailable until the keys are loaded."""
         ...
 
     def fetch_keys(self) -> Promise[None] | None:
-        """Resolves when the keys were fetched again, or that has failed. None if they are not fetched now."""
+        """Fetch the keys again. The promise resolves even if the fetch fails. None if no fetch is possible
+        now."""
         ...
 
 
@@ -63,7 +64,7 @@ def bearer_token(headers: Headers) -> str:
 
 
 class NoTokens:
-    """Stands where tokens are looked up if there is no store: lets nobody through."""
+    """The verifier of routes with `auth: token` when no store is configured. It rejects every token."""
 
     def verify(self, token: str, now_s: float) -> Principal:
         raise StoreUnavailable("tokens cannot be looked up: the gateway has no store")

@@ -1,4 +1,4 @@
-"""Waits for a request's body before it takes a place at the backend, so that a slow sender holds none."""
+"""Buffers the request body before the request acquires a backend slot, so that slow senders hold no slots."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ ALL_HELD_BYTES_MAX: Final = 256 * 1024 * 1024
 
 
 class BodyHolder:
-    """What is larger than `each_max`, or comes while bodies of `all_max` bytes are held, goes on as it
-    arrives: `call.body` is then its beginning and `request.upload` has the rest."""
+    """A body is streamed instead if it exceeds `each_max` bytes, or if all buffered bodies together exceed
+    `all_max`. `call.body` then has the start of the body, and `request.upload` the rest."""
 
     def __init__(self, each_max: int = HELD_BYTES_MAX, all_max: int = ALL_HELD_BYTES_MAX) -> None:
         self._each_max = each_max

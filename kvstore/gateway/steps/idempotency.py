@@ -1,4 +1,4 @@
-"""A request with an Idempotency-Key is done once: who repeats it gets the first answer."""
+"""Executes a request with an Idempotency-Key at most once. A retry gets the saved response."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from kvstore.runtime.promises import Promise
 
 ANSWER_BYTES_MAX: Final = 256 * 1024
 RUNNING_S: Final = 300
-"""Who claimed a key longer ago, and has not answered, has died."""
+"""If a claim has no response after this long, the gateway that made the claim is assumed to have crashed."""
 _METHODS: Final = frozenset({"POST", "PUT", "PATCH", "DELETE"})
 _KEY: Final = re.compile(r"[\x21-\x7e]{1,255}")
 _NOT_DONE: Final = frozenset({429, 503})
-"""By these a backend says that it has done nothing."""
+"""Statuses that mean that the backend did not execute the request."""
 
 
 class Idempotency:
@@ -47,7 +47,7 @@ class Idempotency:
         place = self._answers.place(f"{who.kind}:{who.subject}", call.route, keys[0])
         mine = Kept(_fingerprint(call), self._getrandbits(128).to_bytes(16, "big"), self._wall_s())
         go_on: Promise[None] = Promise()
-        # If the caller leaves, the request goes on: who comes again gets the answer.
+        # Finish the request even if the caller disconnects, so that a retry finds the response.
         call.request.on_gone = call.request.on_end_of_input = None
         call.is_half_closed = False
         self._store.run(self._answers.claim(place, mine)).on_done(
@@ -69,7 +69,7 @@ class Idempotency:
                 call.at_end(lambda: self._end(call, place, mine, recorder))
             else:
                 self._answer(call, mine, kept)
-        except Exception as error:  # noqa: BLE001 - handed to whoever answers the call
+        except Exception as error:  # noqa: BLE001 - passed on in the promise
             go_on.fail(error)
         else:
             go_on.resolve(None)
@@ -102,13 +102,13 @@ class Idempotency:
 
 
 def without_store(call: Call) -> None:
-    """Stands where answers are to be kept and there is no store: what shall be done once is not begun."""
+    """Replaces this step if no store is configured: rejects requests that have an Idempotency-Key."""
     if _keys(call):
         raise StoreUnavailable("answers cannot be kept: the gateway has no store")
 
 
 def _keys(call: Call) -> Sequence[str]:
-    """What the caller gave as Idempotency-Key of a request that changes something."""
+    """The request's Idempotency-Key values. They are ignored for methods that change nothing."""
     return call.request.headers.getall("Idempotency-Key", ()) if call.method in _METHODS else ()
 
 
@@ -118,12 +118,12 @@ def _fingerprint(call: Call) -> bytes:
 
 
 def _own_fields(call: Call) -> bytes:
-    """What the gateway has put into the answer to this very request."""
+    """The response headers that the gateway adds for this request. They are not saved for replays."""
     return f"X-Request-Id: {call.id}\r\n{call.answer_fields}".encode()
 
 
 class _Recorder:
-    """Passes an answer on to `sink`, and keeps it unless it is too large."""
+    """Forwards a response to `sink` and keeps a copy, unless the body exceeds `ANSWER_BYTES_MAX`."""
 
     def __init__(self, sink: Sink) -> None:
         self.sink = sink

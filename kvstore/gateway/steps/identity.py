@@ -1,4 +1,4 @@
-"""Tells the backend who asks, and from where: the fields that only the gateway may write."""
+"""Builds the request headers for the backend: the caller's filtered headers, and the caller's identity."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _PLATFORMS: Final = (
 
 
 class Identity:
-    """`dropped` are fields of the caller's, in lower case, that are not for this backend."""
+    """`dropped` has the lower-case names of further caller headers that this backend must not get."""
 
     def __init__(
         self, via: str, keys: Mapping[str, bytes], wall_s: Callable[[], float], dropped: frozenset[str]
@@ -56,13 +56,14 @@ def _claims(call: Call) -> dict[str, Any]:
 
 @lru_cache(4096)
 def proxy_state(who: Principal | None, agent: str) -> str:
-    """`status:sub:country:platform` in base64: by what a cache may keep answers apart. Proves nothing."""
+    """The X-Proxy-State header, `status:sub:country:platform` in base64, on which caches can vary responses.
+    It is not signed, so it proves nothing."""
     status, subject, country = "anonymous", "", ""
     if who is not None:
         status, subject, country = "authenticated", who.subject, who.country
     agent = agent.lower()
     platform = next((name for mark, name in _PLATFORMS if mark in agent), "other")
-    # The JSON of a token may hold half of a surrogate pair.
+    # The claims of a JWT may contain lone surrogates.
     subject, country = quote(subject, "@", errors="surrogatepass"), quote(country, "", errors="surrogatepass")
     state = ":".join((status, subject, country, platform))
     return b64encode(state.encode()).decode()

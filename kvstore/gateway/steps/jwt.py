@@ -1,7 +1,6 @@
-"""JSON Web Tokens, judged by keys that the gateway has (RFC 8725). Pure: time is an argument.
+"""Verifies JSON Web Tokens (RFC 8725). Pure: the time is an argument.
 
-A signature takes far longer to check than everything else that the gateway does with a request. So what was
-found to be good is remembered until it expires.
+Checking a signature takes far longer than all other work on a request, so verified tokens are cached.
 """
 
 from __future__ import annotations
@@ -21,11 +20,12 @@ from kvstore.gateway.steps.authentication import UnknownKey
 from kvstore.runtime.promises import Promise
 
 LEEWAY_S: Final = 10
-"""How much the clocks of the issuer and the gateway may differ."""
+"""Allowed difference between the clocks of the issuer and the gateway."""
 REMEMBERED_MAX: Final = 10_000
 TOKEN_CHARS_MAX: Final = 8192
 _FAMILIES: Final = {"RSA": ("RS", "PS"), "EC": ("ES",), "OKP": ("Ed",), "oct": ("HS",)}
-"""How the algorithms for each type of key begin: a public key must never be taken for a shared secret."""
+"""The prefixes of the algorithms that each key type may use, so that a public key is never used as an HMAC
+secret."""
 
 
 class _Key(NamedTuple):
@@ -41,10 +41,10 @@ class JwtVerifier:
         self._issuer = issuer
         self._audience = audience
         self.fetch_keys: Callable[[], Promise[None] | None] = lambda: None
-        """As in the protocol `Verifier`. It is replaced if the keys come from a URL."""
+        """See `Verifier.fetch_keys`. `JwtKeys` replaces this default if the keys come from a URL."""
         self._keys: list[_Key] | None = None
         self._good: OrderedDict[bytes, tuple[Principal, float, float]] = OrderedDict()
-        """With the times from and until which each is good."""
+        """Verified tokens by their hash, each with its principal and its `nbf` and `exp` times."""
 
     @property
     def has_keys(self) -> bool:
@@ -52,7 +52,7 @@ class JwtVerifier:
 
     @property
     def flaw(self) -> str | None:
-        """Why the keys that were taken can verify no token; None if they can."""
+        """A message if none of the loaded keys fits the configured algorithms, otherwise None."""
         if self._keys is None or self._keys:
             return None
         return (
@@ -61,7 +61,7 @@ class JwtVerifier:
         )
 
     def set_keys(self, jwks: bytes) -> None:
-        """Take a JWKS document. Raises: ValueError, and then the earlier keys stay."""
+        """Load a JWKS document. Raises: ValueError, in which case the earlier keys stay in use."""
         try:
             document = json.loads(jwks)
         except (ValueError, RecursionError) as error:
@@ -76,7 +76,7 @@ class JwtVerifier:
         self._good.clear()
 
     def verify(self, token: str, now_s: float) -> Principal:
-        """Raises: Unauthenticated, StoreUnavailable while there are no keys."""
+        """Raises: Unauthenticated, or StoreUnavailable until the keys are loaded."""
         name = blake2b(token.encode("utf-8", "surrogateescape"), digest_size=16).digest()
         known = self._good.get(name)
         if known is None:
@@ -110,7 +110,8 @@ class JwtVerifier:
         return Principal(subject, "jwt", **told), from_s, until_s
 
     def _claims(self, token: str, keys: list[_Key]) -> dict[str, Any]:
-        """Try each key that the token may mean: a `kid` need not be unique, or present (RFC 7517 4.5)."""
+        """Try every key that may have signed the token: a `kid` can be missing or ambiguous (RFC 7517
+        4.5)."""
         header = jwt.get_unverified_header(token)
         key_id, algorithm = header.get("kid"), header.get("alg")
         if algorithm not in self._algorithms:
@@ -140,14 +141,14 @@ class JwtVerifier:
 
 
 def _read_key(jwk: Any, allowed: list[str]) -> _Key | None:
-    """None for a key that cannot be read, which does not spoil the others (RFC 7517 5)."""
+    """Return None for an unreadable key, which must not invalidate the other keys (RFC 7517 5)."""
     try:
         material = jwt.PyJWK(jwk).key
         is_for_signatures = jwk.get("use") in (None, "sig") and "verify" in (jwk.get("key_ops") or ["verify"])
         family = _FAMILIES.get(jwk["kty"], ()) if is_for_signatures else ()
     except (jwt.PyJWTError, ValueError, KeyError, TypeError, AttributeError):
         return None
-    if hasattr(material, "public_key"):  # the document has the private key
+    if hasattr(material, "public_key"):  # the JWKS contains a private key
         material = material.public_key()
     algorithms = [each for each in allowed if each[:2] in family and (jwk.get("alg") or each) == each]
     return _Key(jwk.get("kid"), material, algorithms)

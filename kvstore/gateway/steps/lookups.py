@@ -1,6 +1,7 @@
-"""Reads tokens from the store, so that nobody can find one by guessing, or keep the store busy.
+"""Looks up API tokens in the store, throttled so that guessing can neither find a token nor overload the
+store.
 
-Only tokens that turn out not to exist count against an address: an office may bring any number of valid ones.
+Only unknown tokens count against an address, because many valid tokens may share one address behind a NAT.
 """
 
 from __future__ import annotations
@@ -20,11 +21,13 @@ from kvstore.runtime.promises import Promise
 UNKNOWN_MAX: Final = 20_000
 UNKNOWN_S: Final = 10
 MISSES: Final = "10/second"
-"""How many unknown tokens an address may bring before its new tokens are refused without a look."""
+"""Allowed rate of unknown tokens per address. Above it, tokens not seen before are rejected without a
+lookup."""
 AT_ONCE: Final = 10
-"""Lookups of new tokens for one address. Others wait, so that a burst of guesses cannot outrun `MISSES`."""
+"""Concurrent lookups of new tokens per address. The rest wait, so that a burst of guesses cannot outrun
+`MISSES`."""
 TURN_S: Final = 5.0
-"""How long they wait at most."""
+"""Maximum wait for one of the `AT_ONCE` lookup slots."""
 
 
 class Lookups:
@@ -32,21 +35,23 @@ class Lookups:
         self._store = store
         self._unknown: Cache[str, bool] = Cache(UNKNOWN_MAX, ttl=UNKNOWN_S)
         self._seen: Cache[str, bool] = Cache(TOKENS_MAX, policy="sieve")
-        """Tokens that existed once: the near cache forgets all when its watch begins anew."""
+        """Tokens that an earlier lookup found. Kept here because the near cache is emptied when its watch
+        restarts."""
         self._misses = Limiter({"rate": MISSES, "algorithm": "fixed-window"})
         self._paused: Cache[str, bool] = Cache(UNKNOWN_MAX)
-        """Addresses that have used up their misses."""
+        """Addresses that have exceeded `MISSES`."""
         self._turns: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._running: dict[tuple[str, str | None], Promise[bytes | None]] = {}
 
     def is_unknown(self, digest: str) -> bool:
-        """Whether the store said a moment ago that there is no such token."""
+        """Whether a lookup within the last `UNKNOWN_S` found no such token."""
         return bool(self._unknown.get(digest))
 
     def look_up(self, digest: str, address: str) -> Promise[bytes | None]:
-        """The record of a token, or None. Requests that are alike wait for the same answer.
+        """Get the token's record, or None if there is none. Identical concurrent lookups share one promise.
 
-        Raises, or the promise fails with: LimitReached. It also fails if the store cannot be asked."""
+        Raises, or the promise fails with: LimitReached. The promise also fails if the store is unreachable.
+        """
         source = None if self._seen.get(digest) else subject_of("ip", caller(ip=address)) or ""
         running = self._running.get((digest, source))
         if running is None:

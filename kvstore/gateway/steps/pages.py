@@ -1,7 +1,7 @@
-"""Pages put together from several backends at once, so that a client needs one request for one screen.
+"""Composes a page from several backends, so that a client needs only one request per screen.
 
-All sections run side by side under one budget, each for itself: one that fails is replaced by its fallback or
-marked, and takes no other along.
+All sections are fetched concurrently within one time budget. A section that fails is replaced by its fallback
+or marked as failed, and the other sections are not affected.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ ASKED_FOR_WHOLE: Final = frozenset(
         "range",
     }
 )
-"""What the caller says of the page is not said of its sections."""
+"""Request headers that apply to the page itself, and so are not forwarded to the backends of its sections."""
 
 log = logging.getLogger(__name__)
 
@@ -52,11 +52,10 @@ class Section(NamedTuple):
     path: str
     is_required: bool
     fallback: Any
-    """UNSET if there is none."""
+    """The data to use if the section fails, or UNSET."""
 
 
 class Page:
-    """`call_later` takes seconds and a callback."""
 
     def __init__(
         self,
@@ -117,7 +116,7 @@ class Page:
             pass_on(Call.time_out)
 
         def pass_on(event: Callable[[Call], None]) -> None:
-            """Sections that are over ignore it."""
+            """Pass an event to the call of every section. Finished calls ignore it."""
             for each in running.values():
                 event(each)
 

@@ -1,6 +1,6 @@
-"""One form of each path, which is judged and sent on: two ways to read it are two ways around a route.
+"""Normalizes request paths, so that the gateway authorizes exactly the path that the backend will serve.
 
-Pure. What some servers fold and others don't is refused.
+Spellings that servers interpret differently are rejected, because they could bypass a route. Pure.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _SENT_AS_IT_IS: Final = "/%!$&'()*+,=:@"
 
 
 def one_form(path: str) -> str:
-    """The path without escapes that it does not need, and with all that it does. Raises: InvalidArgument."""
+    """Return the path with exactly the percent-escapes that it needs. Raises: InvalidArgument."""
     if path and _USUAL.fullmatch(path):
         return path
     if not path.startswith("/"):
@@ -28,7 +28,7 @@ def one_form(path: str) -> str:
     for mark in ("\\", ";"):
         if mark in path:
             raise InvalidArgument(f"the path holds {mark!r}, which servers read in different ways")
-    # What arrived as stray bytes is escaped as those bytes.
+    # Bytes that were not valid UTF-8 are percent-encoded unchanged.
     path = quote(path, safe=_SENT_AS_IT_IS, errors="surrogateescape")
     path = plain_path(_ESCAPE.sub(_checked_escape, path))
     segments = path[1:].split("/")
@@ -42,7 +42,7 @@ def one_form(path: str) -> str:
 
 
 def flaw_of(pattern: Pattern) -> str | None:
-    """`Pattern.problem` for a route or a token, which also cannot match what the gateway refuses."""
+    """Explain why no request that the gateway accepts can match the pattern, or return None if one can."""
     if pattern.problem:
         return pattern.problem
     if pattern.method in ("TRACE", "CONNECT"):
@@ -55,7 +55,7 @@ def flaw_of(pattern: Pattern) -> str | None:
 
 
 def host_of(target: str) -> str:
-    """The host that a target in absolute form names; empty if it has none."""
+    """The host in an absolute-form request target, or "" if there is none."""
     return target.partition("://")[2].partition("/")[0].partition("?")[0]
 
 

@@ -32,7 +32,8 @@ def is_preflight(call: Call) -> bool:
 
 
 def answer_options(call: Call) -> None:
-    """The step before a page. A preflight has passed no authentication, so OPTIONS never runs a section."""
+    """Answer OPTIONS for a page. Preflights skip authentication, so they must never fetch the page's
+    sections."""
     if call.method == "OPTIONS":
         head = f"Allow: GET, HEAD, OPTIONS\r\nX-Request-Id: {call.id}\r\n{call.answer_fields}"
         call.respond(Response(204, head.encode()))

@@ -1,4 +1,4 @@
-"""The last step: the request goes to a backend, and its answer to the caller as it comes."""
+"""The last step: sends the request to a backend, and streams the response to the caller."""
 
 from __future__ import annotations
 
@@ -20,12 +20,13 @@ from kvstore.runtime.promises import Promise
 REPEATABLE: Final = frozenset({"GET", "HEAD"})
 ATTEMPTS_MAX: Final = 3
 HALF_CLOSED_S: Final = 2.0
-"""A caller that has closed its side of the connection is given up when the backend is silent for so long."""
+"""After a caller has half-closed its connection, the call is abandoned if the backend is silent for this
+long."""
 
 
 class Proxy:
-    """`date_line` gives the present time as a header line. `offer_place` is given the calls that probably
-    nobody waits for. With `has_streams` all answers count as streams."""
+    """`date_line` returns the current Date header. `offer_slot` is called with calls whose caller has
+    probably left. With `has_streams`, every response is treated as a long-lived stream."""
 
     def __init__(
         self,
@@ -53,7 +54,8 @@ class Proxy:
 
 
 class _Relay:
-    """One call, in one attempt or more. `done` settles when an answer has been passed on, or fails."""
+    """Relays one call, with retries. `done` resolves when a response has been forwarded, or fails with the
+    error to answer."""
 
     __slots__ = (
         "_call",
@@ -77,7 +79,7 @@ class _Relay:
         self._is_chunked = False
         self._head: AnswerHead | None = None
         self._is_judged = False
-        """The breaker has had its verdict on this attempt."""
+        """Whether the result of the current attempt has been reported to the breaker."""
         self.done: Promise[None] = Promise()
 
     def begin(self, target: Target) -> None:
@@ -100,12 +102,11 @@ class _Relay:
         )
 
     def leave(self) -> None:
-        """Nobody waits for the answer any more."""
         self._give_up(CallerGone("the caller left before it was answered whole"))
 
     def doubt(self) -> None:
-        """The call is late or half closed. A late one goes on until its head comes or the backend's own
-        timeout is over, because only that shows whether the backend is slow or has failed."""
+        """The call is late or half-closed. A late call continues until the response head arrives or the
+        backend times out, because only that shows whether the backend is slow or has failed."""
         if self._call.is_late and self._head is not None:
             self.leave()
             return
@@ -149,7 +150,8 @@ class _Relay:
             self.done.fail(failure)
 
     def _is_stale(self, failure: KvError) -> bool:
-        """It failed on a kept connection, which the backend may have closed before: that says nothing."""
+        """Whether the failure may just mean that the backend had closed the reused connection while it was
+        idle."""
         connection = self._connection
         return (
             isinstance(failure, BackendFailure)
@@ -167,11 +169,11 @@ class _Relay:
             return False
         return not failure.is_sent or (call.method in REPEATABLE and call.request.upload is None)
 
-    # --- verdicts for the breaker -----------------------------------------------------------------
+    # --- reporting to the breaker ----------------------------------------------------------------
 
     def _judge_head(self, head: AnswerHead) -> None:
-        """Of an answer that is a 5xx or not whole yet. A stream is judged by its head alone: it may last for
-        hours, and all streams break at once when their backend restarts."""
+        """Report a response that is a 5xx or still incomplete. For a stream only the head counts: a stream
+        may last for hours, and all streams break at once when their backend restarts."""
         target, now_s = self._target, self._proxy.now()
         if head.code >= 500:
             self._is_judged = True
@@ -195,11 +197,11 @@ class _Relay:
             target.succeed(now_s)
 
     def _is_excused(self, failure: BackendFailure) -> bool:
-        """Whether a healthy backend can end like this."""
+        """Whether a healthy backend could also cause this failure."""
         if isinstance(failure, BackendTimeout):
-            return self._head is not None and self._head.length is None  # a quiet stream
+            return self._head is not None and self._head.length is None  # a stream that has nothing to send
         upload = self._call.request.upload
-        # Servers hang up on a body that is too large or too slow for them.
+        # Servers close the connection if a request body is too large or too slow.
         return failure.is_sent and upload is not None and not upload.is_whole
 
     def _described(self, reason: str) -> str:
@@ -252,7 +254,7 @@ class _Relay:
     # --- the answer -------------------------------------------------------------------------------
 
     def on_interim(self, head: AnswerHead) -> None:
-        if head.code != 100:  # the gateway itself has asked for the body
+        if head.code != 100:  # the gateway sends its own 100 Continue
             self._call.request.inform(b"".join((head.status_line, head.lines, b"\r\n")))
 
     def on_answer(self, head: AnswerHead, piece: bytes, is_last: bool) -> None:
@@ -290,7 +292,7 @@ class _Relay:
 
     def on_failure(self, failure: BackendFailure) -> None:
         if self.done.is_done:
-            return  # the caller left while a connection was opened
+            return  # the caller left while the connection was being opened
         if self._call.is_half_closed and isinstance(failure, BackendTimeout):
             self.leave()
             return

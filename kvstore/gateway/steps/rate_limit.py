@@ -1,4 +1,5 @@
-"""Who asks too often: by address in this process, and by the policies and tokens of the cluster."""
+"""Rate limits: per address within this process, and by the policies and token limits that the store
+shares."""
 
 from __future__ import annotations
 
@@ -19,7 +20,7 @@ from kvstore.runtime.promises import Promise
 
 
 class AddressLimit:
-    """Comes before everything that costs more, for callers who are nobody yet."""
+    """A cheap local limit per IP address, which is applied before authentication."""
 
     def __init__(self, limit: str) -> None:
         self.limit = limit
@@ -35,13 +36,13 @@ class AddressLimit:
 
 
 class SharedLimits:
-    """One check of the cluster for all policies that count the request, and the limit of its token."""
+    """Checks all matching policies and the token's own limit, with at most one request to the store."""
 
     def __init__(self, store: Store, call_later: Callable[..., Any]) -> None:
         self._store = store
         self._call_later = call_later
         self.knows_policies = True
-        """False while requests pass because the store has never answered."""
+        """False while requests pass unchecked because the policies could never be loaded."""
 
     def __call__(self, call: Call) -> Promise[None] | None:
         """Raises, or the promise fails with: LimitReached, StoreUnavailable."""
@@ -64,7 +65,7 @@ class SharedLimits:
     def _checked(self, call: Call, checked: Promise[Verdict], admitted: Promise[None]) -> None:
         if isinstance(checked.error, Unavailable):
             self.knows_policies = False
-            admitted.resolve(None)  # the policies were never read: there is nothing to judge by
+            admitted.resolve(None)  # the policies were never loaded, so let the request pass
             return
         self.knows_policies = True
         if not self._store.limiter.is_in_contact:
@@ -74,7 +75,7 @@ class SharedLimits:
         try:
             verdict = checked.result()
             _admit(call, verdict)
-        except Exception as error:  # noqa: BLE001 - handed to whoever answers the call
+        except Exception as error:  # noqa: BLE001 - passed on in the promise
             admitted.fail(error)
         else:
             if verdict.delay:
@@ -84,7 +85,7 @@ class SharedLimits:
 
 
 def _encodable(claim: str) -> str:
-    """The JSON of a token may hold half of a surrogate pair, which the store cannot be sent."""
+    """Escape lone surrogates, which a JWT claim may contain and which cannot be sent to the store."""
     return claim if claim.isascii() else claim.encode("utf-8", "backslashreplace").decode()
 
 
@@ -103,5 +104,5 @@ def _admit(call: Call, verdict: Verdict) -> None:
 
 @lru_cache(1024)
 def _header_lines(verdict: Verdict) -> str:
-    """All requests that are admitted from one allowance have the same verdict."""
+    """Cached because all requests admitted from one prefetched allowance share a verdict."""
     return "".join(f"{name}: {value}\r\n" for name, value in verdict.headers.items())

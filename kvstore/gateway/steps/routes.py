@@ -1,4 +1,4 @@
-"""Which route a request takes: the first whose pattern covers it. Pure."""
+"""Routing: a request takes the first route whose pattern matches. Pure."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ T = TypeVar("T")
 
 
 class Routes(Generic[T]):
-    """Pairs of a pattern, like `POST /api/*`, and what is behind it."""
+    """An ordered list of patterns, like `POST /api/*`, each with its destination."""
 
     def __init__(self, routes: Iterable[tuple[Pattern, T]]) -> None:
         self._routes = list(routes)
 
     def find(self, method: str, path: str, asked_method: str | None = None) -> tuple[Pattern, T]:
-        """A preflight takes the route of its `asked_method`, unless it meets a route that names OPTIONS.
+        """A CORS preflight takes the route of its `asked_method`, unless its first match names OPTIONS
+        explicitly.
 
         Raises: NoRoute, MethodNotAllowed."""
         if "%" in path:
@@ -34,7 +35,7 @@ class Routes(Generic[T]):
         if not others:
             raise NoRoute("no route of this gateway covers the path")
         if method == "OPTIONS" and (found := self._first(min(others), path)):
-            return found  # the backend knows which methods it allows
+            return found  # let the backend list the methods that it allows
         allow = ", ".join([*sorted(others - {"HEAD"}), *(["HEAD"] if others & {"GET", "HEAD"} else [])])
         raise MethodNotAllowed(f"no route covers {method} here; allowed: {allow}", allow=allow)
 

@@ -1,4 +1,5 @@
-"""Refuses at once what a backend has no room for, so that a slow one does not take the others along."""
+"""Load shedding: limits the concurrent requests per backend, so that a slow backend does not affect the
+rest."""
 
 from __future__ import annotations
 
@@ -7,7 +8,7 @@ from kvstore.gateway.problems import Shed
 
 
 class Shedder:
-    """`limit` calls at once. Nobody queues: who would wait is told to come again."""
+    """Has `limit` slots, one per running call. There is no queue: a call that finds no slot gets a 503."""
 
     __slots__ = ("_offered", "limit", "name", "running", "shed_count")
 
@@ -21,7 +22,7 @@ class Shedder:
     def take(self) -> None:
         """Raises: Shed."""
         while self.running >= self.limit and self._offered:
-            # The newest goes, so that the oldest can reach its timeout and count for the breaker.
+            # Evict the newest call, so that the oldest can reach its timeout and count for the breaker.
             self._offered.popitem()[0].leave()
         if self.running >= self.limit:
             self.shed_count += 1
@@ -32,7 +33,8 @@ class Shedder:
         self.running -= 1
 
     def offer(self, call: Call) -> None:
-        """Probably nobody waits for this call: it keeps its place only until another call needs one."""
+        """Mark a call whose caller has probably left. The call is aborted as soon as another call needs its
+        slot."""
         self._offered[call] = None
         call.at_end(lambda: self._offered.pop(call, None))
 

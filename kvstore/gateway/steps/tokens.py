@@ -1,4 +1,4 @@
-"""Who asks, by a token of the store, and whether the token is for this route."""
+"""Authenticates the caller by an API token from the store, and checks that the token allows the route."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Names by which a request is found again in the logs of all who handled it. Pure."""
+"""W3C Trace Context: the ids by which a request is traced across services. Pure."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ _TRACEPARENT: Final = re.compile(
 
 
 def next_traceparent(received: str | None, getrandbits: Callable[[int], int]) -> tuple[str, bool]:
-    """The `traceparent` of the request that goes on, and whether it belongs to the trace that came
-    (W3C Trace Context 3.2): one that cannot be read is started anew, and its `tracestate` goes."""
+    """Return the `traceparent` to forward, and whether it continues the received trace. A missing or invalid
+    header starts a new trace, and `tracestate` must then be dropped (W3C Trace Context 3.2)."""
     if received is None:
         return _new_trace(getrandbits), False
     match = _TRACEPARENT.fullmatch(received.strip())
@@ -27,6 +27,7 @@ def next_traceparent(received: str | None, getrandbits: Callable[[int], int]) ->
 
 
 def _new_trace(getrandbits: Callable[[int], int]) -> str:
-    """Marked as sampled: OpenTelemetry's default sampler records nothing below a parent that is not."""
+    """The trace is marked as sampled, because OpenTelemetry by default records nothing under an unsampled
+    parent."""
     ids = f"{getrandbits(192):048x}"
     return f"00-{ids[:32]}-{ids[32:]}-01"
