@@ -28,22 +28,16 @@ def contradictions(config: Config, *, is_founded: bool = False) -> Iterator[tupl
         if getattr(timeouts, name) % timeouts.tick_ms:
             yield f"timeouts.{name}", f"expected a multiple of tick_ms ({timeouts.tick_ms})"
     if timeouts.heartbeat_ms * 3 > timeouts.election_ms_min:
-        yield (
-            "timeouts.heartbeat_ms",
-            f"expected at most a third of election_ms_min ({timeouts.election_ms_min})",
-        )
+        yield "timeouts.heartbeat_ms", f"expected at most 1/3 of election_ms_min ({timeouts.election_ms_min})"
     if timeouts.lease_ms * 10 > timeouts.election_ms_min * 9:
         yield "timeouts.lease_ms", f"expected at most 9/10 of election_ms_min ({timeouts.election_ms_min})"
     if limits.value_bytes_max > limits.batch_bytes_max:
         yield "limits.batch_bytes_max", f"expected at least value_bytes_max ({limits.value_bytes_max})"
     largest = limits.batch_bytes_max + limits.key_bytes_max
     if limits.shard_queue_bytes_max < largest:
-        yield "limits.shard_queue_bytes_max", f"expected room for one whole batch: at least {largest}"
+        yield "limits.shard_queue_bytes_max", f"expected room for one batch: at least {largest}"
     if limits.header_bytes_max < 3 * limits.key_bytes_max + KIB:
-        yield (
-            "limits.header_bytes_max",
-            "expected at least 3 x key_bytes_max + 1024: keys travel percent-encoded",
-        )
+        yield "limits.header_bytes_max", "expected at least 3 x key_bytes_max + 1024, for percent-encoding"
 
 
 def _contradictions_of_nodes(config: Config) -> Iterator[tuple[str, str]]:
@@ -62,10 +56,8 @@ def _contradictions_of_nodes(config: Config) -> Iterator[tuple[str, str]]:
                 continue
             where = split_address(address)
             if where in used_addresses:
-                yield (
-                    f"{path}.{name}",
-                    f"expected an address of its own, found {address!r} as in {used_addresses[where]}",
-                )
+                problem = f"expected an address of its own, found {address!r} as in {used_addresses[where]}"
+                yield f"{path}.{name}", problem
             used_addresses[where] = f"{path}.{name}"
         if node.weight * config.virtual_nodes > RING_POINTS_MAX:
             yield f"{path}.weight", f"expected at most {RING_POINTS_MAX} points on the ring (x virtual_nodes)"

@@ -1,11 +1,12 @@
-"""Every setting of a node: type, bounds, default, unit and reason."""
+"""Every setting of a node, with its type, bounds and default. `kvctl init` prints the descriptions."""
 
 from collections.abc import Iterator
-from typing import Annotated, Any, Literal, get_type_hints
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
 
+from kvstore.config.conversion import SettingsGroup
 from kvstore.config.errors import ConfigError
 from kvstore.types import META_SHARD, NodeId
 
@@ -22,243 +23,177 @@ FilePath = Annotated[str, Meta(min_length=1, max_length=4096)]
 Address = Annotated[str, Meta(max_length=300)]
 
 
-class Section(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Fields carry their unit last in the name and their reason as description (`describe_settings`)."""
-
-
-class NodeConfig(Section, frozen=True):
-    """One seed node. `client` and `peer` are the addresses that others use to reach it."""
+class NodeConfig(SettingsGroup, frozen=True):
+    """One seed node. `client` and `peer` are the addresses at which clients and other nodes reach it."""
 
     id: Name
     client: Address
     peer: Address
     resp: Address | None = None
     host: Annotated[str, Meta(max_length=255)] = ""
-    """Machine the node runs on; no two replicas of a shard share one where that can be helped."""
+    """The machine that the node runs on. Replicas of a shard are placed on different machines if possible."""
     zone: Annotated[str, Meta(max_length=255)] = ""
     weight: Annotated[float, Meta(gt=0, le=1000)] = 1.0
     bind: str | None = None
-    """IP address to listen on where it differs from the announced one, for both listeners."""
+    """The IP address that both ports listen on, if it differs from `client` and `peer`."""
 
 
-class Limits(Section, frozen=True):
+class Limits(SettingsGroup, frozen=True):
     key_bytes_max: Annotated[
-        int, Meta(ge=1, le=16 * KIB, description="bytes; a key travels in a request line and in every index")
+        int, Meta(ge=1, le=16 * KIB), "bytes of a key; keys are part of request lines and of every index"
     ] = 4 * KIB
     value_bytes_max: Annotated[
-        int,
-        Meta(ge=1, le=15 * MIB, description="bytes; a value is held whole in memory and is one log entry"),
+        int, Meta(ge=1, le=15 * MIB), "bytes of a value; each is held in memory and is one log entry"
     ] = MIB
-    content_type_bytes_max: Annotated[Count, Meta(description="bytes; stored with each value")] = 256
-    batch_ops_max: Annotated[Count, Meta(description="operations in one batch request")] = 10_000
+    content_type_bytes_max: Annotated[Count, "bytes of a value's content type"] = 256
+    batch_ops_max: Annotated[Count, "operations in one batch request"] = 10_000
     batch_bytes_max: Annotated[
-        int,
-        Meta(ge=1, le=15 * MIB, description="bytes of a batch request's body; fits one 16 MiB peer frame"),
+        int, Meta(ge=1, le=15 * MIB), "bytes of a batch request's body; must fit a 16 MiB peer frame"
     ] = 8 * MIB
     answer_bytes_max: Annotated[
-        Bytes, Meta(description="bytes of values in the answer to one batch; operations past it get 413")
+        Bytes, "bytes of values in one batch response; further operations get 413"
     ] = 64 * MIB
     answers_bytes_max: Annotated[
-        Bytes, Meta(description="bytes of all unsent answers on this node; past it large ones get 429")
+        Bytes, "bytes of a node's unsent responses; above it, large responses get 429"
     ] = 256 * MIB
     header_bytes_max: Annotated[
-        int,
-        Meta(ge=KIB, le=MIB, description="bytes of a request's head; a key grows threefold percent-encoded"),
+        int, Meta(ge=KIB, le=MIB), "bytes of a request's head; percent-encoding can triple a key"
     ] = 32 * KIB
-    ttl_ms_min: Annotated[
-        int, Meta(ge=1, le=3_600_000, description="milliseconds; shortest time to live of a key or lease")
-    ] = 100
+    ttl_ms_min: Annotated[Millis, "milliseconds; shortest time to live of a key or lease"] = 100
     ttl_ms_max: Annotated[
-        int, Meta(ge=1000, le=1 << 50, description="milliseconds; longest time to live of a key or lease")
+        int, Meta(ge=1000, le=1 << 50), "milliseconds; longest time to live of a key or lease"
     ] = 315_360_000_000
     connections_max: Annotated[
-        Count, Meta(description="client connections; at the cap the slowest unfinished request goes first")
+        Count, "client connections; at the limit, the slowest unfinished request is dropped"
     ] = 16_384
-    connections_per_address_max: Annotated[
-        Count, Meta(description="client connections from one address, so that one caller leaves room")
-    ] = 14_336
-    shard_queue_ops_max: Annotated[
-        Count, Meta(description="commands a shard holds before it answers 429; bounds the wait of the last")
-    ] = 20_000
-    shard_queue_bytes_max: Annotated[
-        Bytes, Meta(description="bytes a shard holds before it answers 429; must take one whole batch")
-    ] = 32 * MIB
-    entry_commands_max: Annotated[
-        Count, Meta(description="commands in one log entry; bounds how long one apply holds the loop")
-    ] = 1000
-    entry_bytes_max: Annotated[
-        Bytes, Meta(description="bytes of one log entry; one larger command travels alone")
-    ] = 128 * KIB
-    txn_bytes_max: Annotated[Bytes, Meta(description="bytes of a transaction's body")] = MIB
-    txn_ops_max: Annotated[
-        Count, Meta(description="compares and operations of one transaction; bounds what it locks")
-    ] = 1024
-    txn_shards_max: Annotated[
-        int, Meta(ge=1, le=64, description="shards that one transaction may span; each adds a vote")
-    ] = 64
-    scan_page_items: Annotated[Count, Meta(description="items of one scan answer; more by cursor")] = 1000
-    scan_page_bytes: Annotated[Bytes, Meta(description="bytes of keys and values of one scan answer")] = MIB
-    watchers_max: Annotated[Count, Meta(description="open watches on this node before it answers 429")] = (
-        12_000
-    )
-    waiting_reads_max: Annotated[
-        Count, Meta(description="long polls and other waiting reads on this node before it answers 429")
-    ] = 10_000
+    connections_per_address_max: Annotated[Count, "client connections from one address"] = 14_336
+    shard_queue_ops_max: Annotated[Count, "commands queued per shard; more get 429"] = 20_000
+    shard_queue_bytes_max: Annotated[Bytes, "bytes queued per shard; more get 429"] = 32 * MIB
+    entry_commands_max: Annotated[Count, "commands in one log entry; bounds the time to apply it"] = 1000
+    entry_bytes_max: Annotated[Bytes, "bytes of a log entry with several commands"] = 128 * KIB
+    txn_bytes_max: Annotated[Bytes, "bytes of a transaction's body"] = MIB
+    txn_ops_max: Annotated[Count, "compares and operations of one transaction; bounds its locks"] = 1024
+    txn_shards_max: Annotated[int, Meta(ge=1, le=64), "shards that one transaction may span"] = 64
+    scan_page_items: Annotated[Count, "items in one page of a scan"] = 1000
+    scan_page_bytes: Annotated[Bytes, "bytes of keys and values in one page of a scan"] = MIB
+    watchers_max: Annotated[Count, "open watches per node; more get 429"] = 12_000
+    waiting_reads_max: Annotated[Count, "long polls and other waiting reads per node; more get 429"] = 10_000
     policy_bytes_max: Annotated[
-        Bytes, Meta(description="bytes of one rate limit's counters, all shards; the least charged go first")
+        Bytes, "bytes of one rate limit's counters over all shards; the least charged are evicted"
     ] = 256 * MIB
-    policies_max: Annotated[Count, Meta(description="policies of rate limits; each check tries all")] = 1000
-    experiments_max: Annotated[Count, Meta(description="experiments; one request may evaluate all")] = 1000
-    caches_max: Annotated[Count, Meta(description="caches; each has metrics of its own")] = 1000
+    policies_max: Annotated[Count, "rate limit policies; each check tries all of them"] = 1000
+    experiments_max: Annotated[Count, "experiments; one request may evaluate all of them"] = 1000
+    caches_max: Annotated[Count, "shared caches; each has its own metrics"] = 1000
     documents_bytes_max: Annotated[
-        Bytes, Meta(description="bytes of all policies, and of all experiments; every node keeps a copy")
+        Bytes, "bytes of all policies, and of all experiments; every node keeps a copy"
     ] = 64 * MIB
-    document_depth_max: Annotated[
-        int, Meta(ge=4, le=200, description="levels of lists and objects in an experiment; parsers recurse")
-    ] = 128
-    body_objects_max: Annotated[
-        Count, Meta(description="lists and objects in a document or a request with checks; slow to decode")
-    ] = 50_000
-    check_bytes_max: Annotated[
-        Bytes, Meta(description="bytes of the body of a request with checks; it is decoded in one go")
-    ] = 2 * MIB
-    checks_max: Annotated[Count, Meta(description="checks in one request; the clients send up to 1000")] = (
-        1000
-    )
-    check_counters_max: Annotated[
-        Count, Meta(description="counters that all checks of one request charge; bounds work and answer")
-    ] = 20_000
+    document_depth_max: Annotated[int, Meta(ge=4, le=200), "nesting depth of an experiment's document"] = 128
+    body_objects_max: Annotated[Count, "lists and objects in a document or a limit check request"] = 50_000
+    check_bytes_max: Annotated[Bytes, "bytes of the body of a limit check request"] = 2 * MIB
+    checks_max: Annotated[Count, "limit checks in one request; the clients send up to 1000"] = 1000
+    check_counters_max: Annotated[Count, "counters that one limit check request may charge"] = 20_000
     check_patterns_max: Annotated[
-        Count, Meta(description="comparisons with patterns for one request; a long endpoint counts more")
+        Count, "pattern comparisons per limit check request; a long endpoint counts as several"
     ] = 5_000_000
     evaluation_bytes_max: Annotated[
-        Bytes, Meta(description="bytes hashed to evaluate all experiments: the user's name once for each")
+        Bytes, "bytes hashed in one evaluation: the user's name, once per experiment"
     ] = MIB
-    cache_bytes_max: Annotated[
-        Bytes, Meta(description="bytes of memory that all caches together may have on this node")
-    ] = 256 * MIB
+    cache_bytes_max: Annotated[Bytes, "bytes of memory for all shared caches, per node"] = 256 * MIB
     peer_outbox_bytes_max: Annotated[
-        Bytes, Meta(description="bytes waiting for one peer; past it frames are dropped, Raft sends again")
+        Bytes, "bytes queued for one peer; further frames are dropped, and Raft resends"
     ] = 32 * MIB
 
 
-class Timeouts(Section, frozen=True):
-    request_s: Annotated[Seconds, Meta(description="seconds; deadline of a request without KV-Timeout")] = 5.0
-    tick_ms: Annotated[
-        int, Meta(ge=5, le=1000, description="milliseconds; the grain of every Raft timeout")
-    ] = 50
-    heartbeat_ms: Annotated[Millis, Meta(description="milliseconds between a leader's heartbeats")] = 100
+class Timeouts(SettingsGroup, frozen=True):
+    request_s: Annotated[Seconds, "seconds; deadline of a request without KV-Timeout"] = 5.0
+    tick_ms: Annotated[int, Meta(ge=5, le=1000), "milliseconds; the resolution of all Raft timeouts"] = 50
+    heartbeat_ms: Annotated[Millis, "milliseconds between a leader's heartbeats"] = 100
     election_ms_min: Annotated[
-        Millis,
-        Meta(description="milliseconds without a leader before anyone campaigns; the same on all nodes"),
+        Millis, "milliseconds without a leader before an election; the same on all nodes"
     ] = 1000
     election_ms_max: Annotated[
-        Millis, Meta(description="milliseconds; drawn between min and max, so that votes rarely split")
+        Millis, "milliseconds; election timeouts are random up to this value, so votes rarely split"
     ] = 2000
     lease_ms: Annotated[
-        Millis, Meta(description="milliseconds a leader may answer lease reads alone; below election_ms_min")
+        Millis, "milliseconds a leader serves lease reads without a quorum; below election_ms_min"
     ] = 700
     founding_s: Annotated[
         float,
-        Meta(
-            ge=0,
-            le=3600,
-            description="seconds that an empty seed listens for a living cluster before it founds another",
-        ),
+        Meta(ge=0, le=3600),
+        "seconds that an empty seed looks for an existing cluster before founding one",
     ] = 3.0
-    header_s: Annotated[Seconds, Meta(description="seconds for the whole head of a request")] = 10.0
-    body_s: Annotated[Seconds, Meta(description="seconds for the whole body, however it trickles")] = 30.0
-    idle_s: Annotated[Seconds, Meta(description="seconds a connection may rest between requests")] = 75.0
-    stop_s: Annotated[Seconds, Meta(description="seconds that running requests get at a clean stop")] = 10.0
+    header_s: Annotated[Seconds, "seconds to receive the complete head of a request"] = 10.0
+    body_s: Annotated[Seconds, "seconds to receive the complete body of a request"] = 30.0
+    idle_s: Annotated[Seconds, "seconds a connection may be idle between requests"] = 75.0
+    stop_s: Annotated[Seconds, "seconds for running requests to finish at a clean stop"] = 10.0
     drain_s: Annotated[
-        float,
-        Meta(ge=0, le=3600, description="seconds of service after /readyz has turned 503 at a clean stop"),
+        float, Meta(ge=0, le=3600), "seconds that a stopping node keeps serving after /readyz turns 503"
     ] = 0.0
-    disk_stall_ms: Annotated[
-        Millis, Meta(description="milliseconds of one unfinished log write before /readyz says 503")
-    ] = 1000
-    disk_dead_s: Annotated[
-        Seconds, Meta(description="seconds of one unfinished log write before this node exits")
-    ] = 30.0
+    disk_stall_ms: Annotated[Millis, "milliseconds a log write may hang before /readyz is 503"] = 1000
+    disk_dead_s: Annotated[Seconds, "seconds a log write may hang before the node exits"] = 30.0
 
 
-class History(Section, frozen=True):
+class History(SettingsGroup, frozen=True):
     revisions: Annotated[
-        int, Meta(ge=0, le=1 << 40, description="revisions per shard whose old versions stay readable")
+        int, Meta(ge=0, le=1 << 40), "revisions per shard whose old versions stay readable"
     ] = 100_000
     minutes: Annotated[
-        float,
-        Meta(ge=0, le=525_600, description="minutes of the shard clock that old versions stay readable"),
+        float, Meta(ge=0, le=525_600), "minutes of the shard clock that old versions stay readable"
     ] = 10.0
 
 
-class Sessions(Section, frozen=True):
-    lifetime_s: Annotated[
-        Seconds, Meta(description="seconds that the result of an identified write is kept for its retries")
-    ] = 600.0
-    window: Annotated[Count, Meta(description="sequence numbers of one session that may be open")] = 1024
-    bytes_max: Annotated[
-        Bytes, Meta(description="bytes of kept results per shard; past it new sessions get 429")
-    ] = 64 * MIB
+class Sessions(SettingsGroup, frozen=True):
+    lifetime_s: Annotated[Seconds, "seconds that a write's result is kept for retries"] = 600.0
+    window: Annotated[Count, "sequence numbers that one session may have outstanding"] = 1024
+    bytes_max: Annotated[Bytes, "bytes of results per shard; above it, new sessions get 429"] = 64 * MIB
 
 
-class Storage(Section, frozen=True):
-    engine: Annotated[
-        Literal["rocksdb", "memory"], Meta(description="memory: for tests and throw-away clusters")
-    ] = "rocksdb"
+class Storage(SettingsGroup, frozen=True):
+    engine: Annotated[Literal["rocksdb", "memory"], "memory is for tests and throwaway clusters"] = "rocksdb"
     wal_segment_bytes: Annotated[
-        int, Meta(ge=64 * KIB, le=GIB, description="bytes of one file of the log, preallocated")
+        int, Meta(ge=64 * KIB, le=GIB), "bytes of one preallocated file of the write-ahead log"
     ] = 64 * MIB
     inline_sync_ms: Annotated[
         float,
-        Meta(
-            ge=0,
-            le=100,
-            description="milliseconds; while log syncs are faster, a small one runs on the loop; 0 never",
-        ),
+        Meta(ge=0, le=100),
+        "milliseconds; while log syncs are faster, small syncs run on the event loop; 0: never",
     ] = 1.0
-    block_cache_bytes: Annotated[Bytes, Meta(description="bytes of read cache for all tablets")] = 64 * MIB
+    block_cache_bytes: Annotated[Bytes, "bytes of read cache for all tablets"] = 64 * MIB
     write_buffer_bytes: Annotated[
-        Bytes, Meta(description="bytes of unflushed writes for all tablets; more makes restarts slower")
+        Bytes, "bytes of unflushed writes for all tablets; more makes restarts slower"
     ] = 64 * MIB
     free_bytes_min: Annotated[
-        int, Meta(ge=0, le=1 << 50, description="bytes of free disk; below it writes that grow get 507")
+        int, Meta(ge=0, le=1 << 50), "bytes of free disk; below it, writes that add data get 507"
     ] = 256 * MIB
     reserve_bytes: Annotated[
-        int, Meta(ge=MIB, le=GIB, description="bytes the log keeps aside to tidy up when the disk is full")
+        int, Meta(ge=MIB, le=GIB), "bytes that the log reserves for cleaning up when the disk is full"
     ] = 8 * MIB
 
 
-class Snapshot(Section, frozen=True):
-    bytes_per_s: Annotated[
-        Bytes, Meta(description="bytes a second that one node sends, so that requests keep their share")
-    ] = 64 * MIB
+class Snapshot(SettingsGroup, frozen=True):
+    bytes_per_s: Annotated[Bytes, "bytes per second of snapshot data that a node sends"] = 64 * MIB
     chunk_bytes: Annotated[
-        int, Meta(ge=KIB, le=8 * MIB, description="bytes of one piece; a lost one is sent again")
+        int, Meta(ge=KIB, le=8 * MIB), "bytes of one snapshot chunk; a lost chunk is sent again"
     ] = 256 * KIB
-    keep_s: Annotated[Seconds, Meta(description="seconds an unused snapshot waits for its receiver")] = 120.0
+    keep_s: Annotated[Seconds, "seconds an unused snapshot is kept for its receiver"] = 120.0
 
 
-class PlacementSettings(Section, frozen=True):
-    """Used by the node that leads the meta shard."""
+class PlacementSettings(SettingsGroup, frozen=True):
+    """Settings of the balancer, which runs on the leader of the meta shard."""
 
     moves_max: Annotated[
-        int,
-        Meta(ge=0, le=1024, description="replicas that move at a time; 0: nothing moves by itself"),
+        int, Meta(ge=0, le=1024), "replicas that move at a time; 0 turns automatic moves off"
     ] = 4
     down_s: Annotated[
-        Seconds, Meta(description="seconds of silence after which a node gets no replicas or leaderships")
+        Seconds, "seconds of silence after which a node gets no new replicas or leaderships"
     ] = 10.0
     replace_s: Annotated[
-        Seconds,
-        Meta(description="seconds after which silent nodes are replaced, and damaged replicas rebuilt"),
+        Seconds, "seconds after which silent nodes are replaced, and damaged replicas rebuilt"
     ] = 600.0
-    transfer_s: Annotated[
-        Seconds, Meta(description="seconds between two hand-overs of one shard that spread leaders")
-    ] = 60.0
+    transfer_s: Annotated[Seconds, "seconds between leadership transfers that balance one shard"] = 60.0
 
 
-class TlsFiles(Section, frozen=True):
+class TlsFiles(SettingsGroup, frozen=True):
     """PEM files. Paths are relative to the configuration file, and `{node}` stands for the node's id."""
 
     certificate: FilePath
@@ -266,29 +201,29 @@ class TlsFiles(Section, frozen=True):
     ca: FilePath | None = None
 
 
-class PeerTlsFiles(Section, frozen=True):
-    """Between nodes both sides show a certificate, so that an authority is always needed."""
+class PeerTlsFiles(SettingsGroup, frozen=True):
+    """Nodes verify each other's certificates (mutual TLS), so `ca` is required."""
 
     certificate: FilePath
     key: FilePath
     ca: FilePath
 
 
-class Tls(Section, frozen=True):
+class Tls(SettingsGroup, frozen=True):
     client: TlsFiles | None = None
     peer: PeerTlsFiles | None = None
     allow_plain: bool = False
-    """Both ports take plain connections too, while a running cluster is switched over."""
+    """Both ports also accept plain connections. This allows switching a running cluster to TLS."""
 
 
-class Config(Section, frozen=True):
+class Config(SettingsGroup, frozen=True):
+    NOT_IN_FILE = ("file", "variables", "unused")
+
     cluster: Name
     nodes: tuple[NodeConfig, ...]
-    replication: Annotated[int, Meta(ge=1, le=9, description="replicas per shard, odd")] = 3
-    shards: Annotated[int, Meta(ge=1, le=4096, description="power of two, fixed at the first boot")] = 16
-    virtual_nodes: Annotated[
-        int, Meta(ge=1, le=4096, description="points on the ring per unit of weight; more spread more evenly")
-    ] = 64
+    replication: Annotated[int, Meta(ge=1, le=9), "replicas per shard, odd"] = 3
+    shards: Annotated[int, Meta(ge=1, le=4096), "power of two, fixed at the first boot"] = 16
+    virtual_nodes: Annotated[int, Meta(ge=1, le=4096), "points on the ring per unit of weight"] = 64
     limits: Limits = Limits()
     timeouts: Timeouts = Timeouts()
     history: History = History()
@@ -297,22 +232,20 @@ class Config(Section, frozen=True):
     snapshot: Snapshot = Snapshot()
     placement: PlacementSettings = PlacementSettings()
     tls: Tls = Tls()
-    auth: Any = None
-    """Refused when set: users and roles are kept in the cluster."""
     file: str = "cluster.yaml"
-    """Where it came from, for messages; not a setting, nor is what follows."""
+    """The name of the configuration file, for messages."""
     variables: dict[str, str] = {}
-    """Environment variable of each path that was set by one."""
+    """The environment variable that set a value, by the path of the value."""
     unused: tuple[str, ...] = ()
-    """Environment variables that look like a misspelt setting, each with what was probably meant."""
+    """Warnings about environment variables that look like settings but have no effect."""
 
     def origin(self, path: str) -> str:
-        """To be appended to a complaint about the value at `path`: what set it, where not the file did."""
+        """A suffix for errors about the value at `path`, which names the variable that set it, if any."""
         variable = self.variables.get(path)
         return f" (set by {variable})" if variable else ""
 
     def node(self, node: str) -> NodeConfig:
-        """Raises `ConfigError` that names the known ids."""
+        """Raises `ConfigError` if no seed has this id."""
         for each in self.nodes:
             if each.id == node:
                 return each
@@ -323,7 +256,7 @@ class Config(Section, frozen=True):
         return tuple(NodeId(each.id) for each in self.nodes)
 
     def warnings(self) -> list[str]:
-        """What works but is probably not meant, one sentence each."""
+        """Messages about settings that are accepted but probably not intended."""
         found = [f"environment variable {each}" for each in self.unused]
         hosts = {each.host for each in self.nodes}
         if len(hosts) < self.replication <= len(self.nodes):
@@ -345,7 +278,7 @@ class Config(Section, frozen=True):
 
 assert META_SHARD > 4096, "a data shard must never have the meta shard's number"
 
-SECTIONS: dict[str, type[Section]] = {
+SECTIONS: dict[str, type[SettingsGroup]] = {
     "limits": Limits,
     "timeouts": Timeouts,
     "history": History,
@@ -355,14 +288,10 @@ SECTIONS: dict[str, type[Section]] = {
     "placement": PlacementSettings,
 }
 SINGLE_VALUES = ("cluster", "replication", "shards", "virtual_nodes")
-NOT_SETTINGS = ("file", "variables", "unused")
-"""Fields of `Config` that tell where it came from."""
 
 
 def describe_settings() -> Iterator[tuple[str, Any, str]]:
-    """Path, default and description (unit first) of every setting of the sections."""
+    """Yield the path, default and description of every setting in `SECTIONS`."""
     for section, struct in SECTIONS.items():
-        hints = get_type_hints(struct, include_extras=True)
         for field in msgspec.structs.fields(struct):
-            texts = [each.description for each in hints[field.name].__metadata__ if each.description]
-            yield f"{section}.{field.name}", field.default, texts[-1]
+            yield f"{section}.{field.name}", field.default, field.type.__metadata__[-1]

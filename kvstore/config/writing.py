@@ -14,13 +14,8 @@ def as_tree(config: Config) -> dict[str, Any]:
     """The top-level values, and every other setting that differs from its default. `nodes` is left out."""
     tree: dict[str, Any] = {name: getattr(config, name) for name in SINGLE_VALUES}
     for name, struct in SECTIONS.items():
-        section, defaults = getattr(config, name), struct()
-        changed = {
-            key: value
-            for key, value in msgspec.structs.asdict(section).items()
-            if value != getattr(defaults, key)
-        }
-        if changed:
+        values, defaults = msgspec.structs.asdict(getattr(config, name)), struct()
+        if changed := {key: value for key, value in values.items() if value != getattr(defaults, key)}:
             tree[name] = changed
     if config.tls != Tls():
         tree["tls"] = {key: value for key, value in msgspec.to_builtins(config.tls).items() if value}

@@ -60,7 +60,7 @@ def _schema_of(kind: inspect.Type) -> Schema:
     return Expected.SETTING
 
 
-def meant(
+def intended_value(
     text: str, value: bool | float, expected: Expected, words: frozenset[str], *, is_among_text: bool
 ) -> tuple[Any, bool]:
     """Return the intended value of `text`, which YAML 1.1 reads as `value`, and whether `text` is ambiguous.

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 import yaml
 
 from kvstore.config.errors import ConfigError
-from kvstore.config.yaml_scalars import Expected, Schema, meant
+from kvstore.config.yaml_scalars import Expected, Schema, intended_value
 
 DEPTH_MAX: Final = 210
 """Maximum nesting of lists and mappings. It leaves room for the highest `limits.document_depth_max`."""
@@ -24,6 +24,8 @@ _TYPED: Final = frozenset(_TAG + name for name in ("null", "bool", "int", "float
 _TEXT: Final = frozenset(_TAG + name for name in ("str", "timestamp", "binary", "value", "merge"))
 _CONTAINERS: Final = frozenset(_TAG + name for name in ("map", "seq"))
 _CODE: Final = re.compile(r"0[0-9]+")
+_SAVE_AS: Final = "save the file again as UTF-8"
+_TOO_DEEP: Final = f"values are nested more than {DEPTH_MAX} levels deep"
 
 
 def read_yaml(
@@ -66,9 +68,6 @@ def _decoded(content: bytes, file: str) -> str:
         raise ConfigError(file, "", f"expected UTF-8 text, which line {line} is not: {_SAVE_AS}") from None
 
 
-_SAVE_AS = "save the file again as UTF-8"
-
-
 class _Composer(yaml.SafeLoader):
     """A loader that limits the nesting depth, so that Python's stack cannot overflow."""
 
@@ -81,9 +80,6 @@ class _Composer(yaml.SafeLoader):
 
     def ascend_resolver(self) -> None:
         self.depth -= 1
-
-
-_TOO_DEEP = f"values are nested more than {DEPTH_MAX} levels deep"
 
 
 def _composed(text: str, file: str) -> yaml.Node | None:
@@ -102,13 +98,13 @@ def _composed(text: str, file: str) -> yaml.Node | None:
             # An unclosed quote or bracket is detected only lines later, so also name the line where it opens.
             began = error.context_mark.line
             problem += f" ({error.context} in line {began + 1})" if began != error.problem_mark.line else ""
-        raise ConfigError(file, "", f"expected YAML: {_place(error.problem_mark)}: {problem}") from None
+        raise ConfigError(file, "", f"expected YAML: {_position(error.problem_mark)}: {problem}") from None
     except (RecursionError, ValueError, OverflowError) as error:
         raise ConfigError(file, "", f"expected YAML: {error}") from None
     return root
 
 
-def _place(mark: Any) -> str:
+def _position(mark: Any) -> str:
     return f"line {mark.line + 1}, column {mark.column + 1}"
 
 
@@ -173,7 +169,7 @@ class _Builder:
             for each, value in zip(node.value, values, strict=True):
                 if type(value) is int:
                     problem = f'{value} is a number among codes with leading zeros: write "{value}"'
-                    raise ConfigError(self._file, path, f"{_place(each.start_mark)}: {problem}")
+                    raise ConfigError(self._file, path, f"{_position(each.start_mark)}: {problem}")
         return self._container(node, values, parts)
 
     def _mapping(self, node: yaml.Node, schema: Schema, path: str, depth: int) -> _Built:
@@ -236,7 +232,9 @@ class _Builder:
             if value is None:
                 return None
             str(value)  # raises ValueError for an integer with thousands of digits
-            value, is_ambiguous = meant(text, value, expected, self._words, is_among_text=is_among_text)
+            value, is_ambiguous = intended_value(
+                text, value, expected, self._words, is_among_text=is_among_text
+            )
         except (ValueError, LookupError, OverflowError):
             self._refuse(node, f"{shown(text)} is no {node.tag.removeprefix(_TAG)}: put text in quotes")
         if isinstance(value, float) and not math.isfinite(value):
@@ -247,14 +245,14 @@ class _Builder:
         return value
 
     def _ambiguous(self, node: yaml.Node, value: Any, expected: Expected, path: str) -> None:
-        text, place = node.value, _place(node.start_mark)
+        text, position = node.value, _position(node.start_mark)
         # `no` is an error and not a warning, because it is also the code of Norway and of Norwegian.
         if expected is Expected.ANY or (isinstance(value, bool) and text.lower() != "no"):
             problem = f"{text} is read as {json.dumps(value)}: put text in quotes, or write it like that"
-            self._warn(str(ConfigError(self._file, path, f"{place}: {problem}")))
+            self._warn(str(ConfigError(self._file, path, f"{position}: {problem}")))
             return
         other = int(text) if _CODE.fullmatch(text) else json.dumps(value)
-        raise ConfigError(self._file, path, f'{place}: {text} is ambiguous: write "{text}" or {other}')
+        raise ConfigError(self._file, path, f'{position}: {text} is ambiguous: write "{text}" or {other}')
 
     def _refuse(self, node: yaml.Node, problem: str) -> NoReturn:
-        raise ConfigError(self._file, "", f"expected YAML: {_place(node.start_mark)}: {problem}") from None
+        raise ConfigError(self._file, "", f"expected YAML: {_position(node.start_mark)}: {problem}") from None

@@ -11,10 +11,9 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from kvstore import __version__
-from kvstore.config import ConfigError
+from kvstore.config.errors import ConfigError, printable
 from kvstore.gateway.certificates import GatewayCertificates
 from kvstore.gateway.loading import Source, as_config_error, load
-from kvstore.gateway.reading import printable
 from kvstore.runtime.log_lines import LogLines
 
 OK, USAGE = 0, 2
@@ -30,11 +29,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 def run(arguments: Sequence[str]) -> int:
     """Parse the command line, run the gateway, return the exit code."""
-    parser = argparse.ArgumentParser(prog="kvgateway", description="Run an API gateway before your services.")
-    parser.add_argument(
-        "--config", metavar="FILE", help="gateway.yaml; without it KVGATEWAY_ROUTES and others say all"
+    parser = argparse.ArgumentParser(
+        prog="kvgateway", description="Run an API gateway in front of your services."
     )
-    parser.add_argument("--check", action="store_true", help="only say whether the configuration is good")
+    parser.add_argument(
+        "--config", metavar="FILE", help="gateway.yaml; default: only the KVGATEWAY_ variables"
+    )
+    parser.add_argument("--check", action="store_true", help="validate the configuration and exit")
     parser.add_argument("--log-level", default="info", choices=["debug", "info", "warning", "error"])
     parser.add_argument("--version", action="version", version=f"kvgateway {__version__}")
     options = parser.parse_args(arguments)
@@ -56,8 +57,8 @@ def run(arguments: Sequence[str]) -> int:
     settings = loaded.settings
     certificates = GatewayCertificates(loaded.certificate, loaded.store_dates)
     for warning in settings.warnings() + certificates.warnings(datetime.now(UTC).timestamp()):
-        _complain(f"{settings.file}: {warning}" if warning in settings.flaws else f"warning: {warning}")
-    if settings.flaws:
+        _complain(f"{settings.file}: {warning}" if warning in settings.ineffective else f"warning: {warning}")
+    if settings.ineffective:
         return USAGE
     print(f"{settings.file}: good")  # noqa: T201
     return OK

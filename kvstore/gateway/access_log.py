@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from kvstore.gateway.failure_log import FailureLog
-from kvstore.gateway.journal import Entry
+from kvstore.gateway.journal import RequestRecord
 
 WAITING_MAX: Final = 50_000
 
@@ -56,10 +56,10 @@ class AccessLog:
     def lost_count(self) -> int:
         return self._refused_count + self._failed_count
 
-    def write(self, entries: Sequence[Entry]) -> None:
-        taken = entries[: WAITING_MAX - (self._taken_count - self._done_count)]
+    def write(self, records: Sequence[RequestRecord]) -> None:
+        taken = records[: WAITING_MAX - (self._taken_count - self._done_count)]
         self._taken_count += len(taken)
-        self._refused_count += len(entries) - len(taken)
+        self._refused_count += len(records) - len(taken)
         if taken:
             self._writer.submit(self._write_all, _encoded([_line(each) for each in taken]), len(taken))
 
@@ -89,18 +89,7 @@ def _encodable(value: Any) -> Any:
     return value.encode("utf-8", "replace").decode() if isinstance(value, str) else value
 
 
-def _line(entry: Entry) -> Line:
-    return Line(
-        datetime.fromtimestamp(entry.wall_s, UTC).isoformat(timespec="milliseconds"),
-        entry.id,
-        entry.method,
-        entry.path,
-        entry.status,
-        round(entry.seconds * 1000, 2),
-        entry.sent_bytes,
-        entry.address,
-        entry.route,
-        entry.backend,
-        entry.user,
-        entry.code,
-    )
+def _line(record: RequestRecord) -> Line:
+    wall_s, seconds, request_id, method, path, status = record[:6]
+    ended = datetime.fromtimestamp(wall_s, UTC).isoformat(timespec="milliseconds")
+    return Line(ended, request_id, method, path, status, round(seconds * 1000, 2), *record[6:])

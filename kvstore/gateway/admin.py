@@ -6,7 +6,6 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from kvstore.errors import KvError, MethodNotAllowed, NotFound
-from kvstore.gateway.metrics import GatewayMetrics
 from kvstore.http.messages import JSON, Request, Response
 from kvstore.runtime.metrics import CONTENT_TYPE
 from kvstore.wire.api import flag_of, parse_query, problem, split_target
@@ -22,7 +21,7 @@ class Readiness(NamedTuple):
 
 class Admin:
     def __init__(
-        self, readiness: Callable[[], Readiness], metrics: GatewayMetrics, document: Callable[[], bytes]
+        self, readiness: Callable[[], Readiness], metrics: Callable[[], bytes], document: Callable[[], bytes]
     ) -> None:
         self._readiness = readiness
         self._metrics = metrics
@@ -37,13 +36,13 @@ class Admin:
     def _answer(self, request: Request) -> Response:
         path, query = split_target(request.target)
         if path not in ("/livez", "/readyz", "/metrics", "/openapi.json"):
-            raise NotFound("known here are /livez, /readyz, /metrics and /openapi.json")
+            raise NotFound("the admin port serves /livez, /readyz, /metrics and /openapi.json")
         if request.method not in ("GET", "HEAD"):
-            raise MethodNotAllowed(f"{path} is only read", allow="GET, HEAD")
+            raise MethodNotAllowed(f"{path} is read-only", allow="GET, HEAD")
         if path == "/livez":
             return Response(200, b"Content-Type: text/plain\r\n", b"ok\n")
         if path == "/metrics":
-            return Response(200, CONTENT_TYPE, self._metrics.exposition())
+            return Response(200, CONTENT_TYPE, self._metrics())
         if path == "/openapi.json":
             return Response(200, JSON, self._document())
         return self._ready(flag_of(parse_query(query, {"verbose"}), "verbose"))

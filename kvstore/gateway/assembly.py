@@ -12,13 +12,13 @@ from kvstore.apps.callers import Callers, network_of
 from kvstore.gateway import passport
 from kvstore.gateway.call import Step
 from kvstore.gateway.chain import Chain
-from kvstore.gateway.registry import Place, Registry
+from kvstore.gateway.registry import Registry, Upstream
 from kvstore.gateway.settings import Auth, Settings
 from kvstore.gateway.steps.authentication import Authentication, NoTokens, Verifier
 from kvstore.gateway.steps.body import BodyHolder
 from kvstore.gateway.steps.idempotency import Idempotency, without_store
-from kvstore.gateway.steps.identity import Identity
-from kvstore.gateway.steps.pages import ASKED_FOR_WHOLE, Page, Section
+from kvstore.gateway.steps.identity_headers import IdentityHeaders
+from kvstore.gateway.steps.pages import PAGE_ONLY_HEADERS, PageComposer, PageSection
 from kvstore.gateway.steps.preflights import answer_options
 from kvstore.gateway.steps.proxy import Proxy
 from kvstore.gateway.steps.rate_limit import SharedLimits
@@ -40,7 +40,6 @@ class Parts(NamedTuple):
     now: Callable[[], float]
     call_later: Callable[..., Any]
     getrandbits: Callable[[int], int]
-    date_line: Callable[[], bytes]
     tokens: TokenAuthentication | None = None
     limits: SharedLimits | None = None
     idempotency: Idempotency | None = None
@@ -50,8 +49,8 @@ class Parts(NamedTuple):
 
 def assemble(settings: Settings, parts: Parts, jwt: Verifier | None) -> Chain:
     """`jwt` verifies JSON Web Tokens. It is None if the settings have no `jwt` section."""
-    parts.registry.take_over(settings)
-    places = parts.registry.places
+    parts.registry.configure(settings)
+    upstreams = parts.registry.upstreams
     wall_s = time.time  # noqa: TID251 - tokens and passports expire by the wall clock
     authentications: dict[Auth, Step] = {"token": parts.tokens or Authentication(NoTokens(), wall_s)}
     if jwt is not None:
@@ -69,29 +68,31 @@ def assemble(settings: Settings, parts: Parts, jwt: Verifier | None) -> Chain:
         first.append(parts.bodies)
         if keeps_answers:
             first.append(parts.idempotency or without_store)
-        first.append(Identity(parts.via, keys, wall_s, dropped))
+        first.append(IdentityHeaders(parts.via, keys, wall_s, dropped))
         return first
 
     routes: list[tuple[Pattern, Sequence[Step]]] = []
     for path, page in settings.pages.items():
         sections = {
-            name: Section(_through(places[each.backend], parts), each.path, each.required, each.fallback)
+            name: PageSection(
+                _through(upstreams[each.backend], parts), each.path, each.required, each.fallback
+            )
             for name, each in page.sections.items()
         }
-        last = Page(sections, page.budget, parts.now, parts.call_later)
-        before = steps(settings.auth_of(page), ASKED_FOR_WHOLE)
+        last = PageComposer(sections, page.budget, parts.now, parts.call_later)
+        before = steps(settings.auth_of(page), PAGE_ONLY_HEADERS)
         routes.append((Pattern(f"GET {path}"), [*before, answer_options, last]))
     for route in settings.routes:
         has_streams = route.streams is not UNSET
-        place = parts.registry.stream_places[route.match] if has_streams else places[route.backend]
+        upstream = parts.registry.stream_upstreams[route.match] if has_streams else upstreams[route.backend]
         before = steps(settings.auth_of(route), frozenset(), keeps_answers=route.idempotency is not None)
-        routes.append((Pattern(route.match), [*before, *_through(place, parts, has_streams=has_streams)]))
+        routes.append((Pattern(route.match), [*before, *_through(upstream, parts, has_streams=has_streams)]))
     parts.registry.route_names = {pattern.text for pattern, _ in routes}
     callers = Callers(map(network_of, settings.trusted_proxies))
     address_limit = parts.registry.address_limit
     return Chain(Routes(routes), callers, parts.getrandbits, parts.scheme, address_limit)
 
 
-def _through(place: Place, parts: Parts, *, has_streams: bool = False) -> list[Step]:
-    proxy = Proxy(place.backend, parts.now, parts.date_line, place.shedder.offer, has_streams=has_streams)
-    return [place.shedder, proxy]
+def _through(upstream: Upstream, parts: Parts, *, has_streams: bool = False) -> list[Step]:
+    proxy = Proxy(upstream.backend, parts.now, upstream.shedder.offer, has_streams=has_streams)
+    return [upstream.shedder, proxy]

@@ -24,83 +24,58 @@ class Principal(msgspec.Struct, frozen=True):
     country: str = ""
 
 
-class Call:
-    """Steps read what earlier ones found out, and set what they find out themselves."""
+class GatewayCall(msgspec.Struct, eq=False):
+    """One request to the gateway. Each step reads the fields that earlier steps set, and fills in its own."""
 
-    __slots__ = (
-        "_undo",
-        "address",
-        "answer_fields",
-        "backend",
-        "body",
-        "code",
-        "fields",
-        "id",
-        "is_half_closed",
-        "is_late",
-        "is_sent",
-        "method",
-        "on_doubt",
-        "on_gone",
-        "path",
-        "principal",
-        "query",
-        "request",
-        "route",
-        "scheme",
-        "sent_bytes",
-        "started_s",
-        "status",
-        "token",
-    )
+    request: Request
+    id: str
+    started_s: float
+    is_late: bool = False
+    """Whether the call fetches a section of a page whose time budget has run out."""
+    is_half_closed: bool = False
+    """Whether the caller has closed its side of the connection. The caller has probably left, but may still
+    be reading: TCP shows no difference until the gateway writes."""
+    method: str = ""
+    path: str = ""
+    """The normalized path (see `steps/paths.py`)."""
+    query: str = ""
+    """The query including its question mark, or empty."""
+    address: str = ""
+    """The caller's IP address. Behind a trusted proxy it comes from X-Forwarded-For."""
+    scheme: str = "http"
+    """The scheme that the caller used. Behind a trusted proxy it comes from X-Forwarded-Proto."""
+    body: bytes = b""
+    """The buffered part of the request body. `request.upload` has the rest."""
+    fields: str = ""
+    """The header lines to send to the backend."""
+    answer_fields: str = ""
+    """Header lines to add to the response, which show the caller's remaining rate limit."""
+    route: str = ""
+    """The pattern of the route, for logs and metrics."""
+    principal: Principal | None = None
+    token: Token | None = None
+    """The caller's API token, on routes with `auth: token`."""
+    backend: str = ""
+    is_sent: bool = False
+    """Whether a backend may have received part of the request. Valid once the call has ended."""
+    status: int = 0
+    code: str = ""
+    """The error code, if the gateway itself answered with an error or cut the response short."""
+    sent_bytes: int = 0
+    on_gone: Callable[[], None] | None = None
+    """Called if the caller disconnects. A step that waits sets this callback, to stop waiting."""
+    on_maybe_gone: Callable[[], None] | None = None
+    """Called when the call becomes late or half-closed."""
+    _undo: list[Callable[[], object]] | None = None
 
-    def __init__(self, request: Request, request_id: str, now_s: float) -> None:
-        self.request = request
-        self.id = request_id
-        self.started_s = now_s
-        self.is_late = False
-        """It is a section whose page has stopped waiting for it."""
-        self.is_half_closed = False
-        """The caller has closed its side of the connection. Most likely it has left, but it may still read:
-        TCP shows no difference until something is written."""
-        self.method = request.method
-        self.path = ""
-        """In its one form (`steps/paths.py`)."""
-        self.query = ""
-        """With its question mark, or empty."""
-        self.address = request.address
-        """The caller's, behind proxies that are trusted."""
-        self.scheme = "http"
-        """What the caller speaks, behind proxies that are trusted."""
-        self.body = request.body
-        """As far as it is held; `request.upload` has what is not."""
-        self.fields = ""
-        """Lines of the head that the gateway sends to the backend for itself."""
-        self.answer_fields = ""
-        """Lines for the head of the answer: what is left of the caller's limits."""
-        self.route = ""
-        """The pattern of the route, for logs and metrics."""
-        self.principal: Principal | None = None
-        self.token: Token | None = None
-        """If the caller came with a token of the store."""
-        self.backend = ""
-        self.is_sent = False
-        """A backend may have got some of it. Known when the call is over."""
-        self.status = 0
-        self.code = ""
-        """Of the problem, if the gateway itself answered one."""
-        self.sent_bytes = 0
-        self.on_gone: Callable[[], None] | None = None
-        """Set by whoever waits and can stop at once if the caller leaves."""
-        self.on_doubt: Callable[[], None] | None = None
-        """Called when the call becomes late or half closed."""
-        self._undo: list[Callable[[], object]] | None = None
-        request.on_gone = self.leave
-        request.on_end_of_input = self.half_close
+    def __post_init__(self) -> None:
+        request = self.request
+        self.method, self.address, self.body = request.method, request.address, request.body
+        request.on_gone, request.on_end_of_input = self.leave, self.half_close
 
     @property
     def endpoint(self) -> str:
-        """Method and path as they are sent on. Patterns cover its `canonical` form."""
+        """The method and the path as they are forwarded. Apply `canonical` before matching a pattern."""
         return f"{self.method} {self.path}"
 
     def respond(self, response: Response) -> None:
@@ -124,7 +99,7 @@ class Call:
 
     def end(self) -> None:
         # Break the reference cycles, so that the call is freed without the garbage collector.
-        self.on_gone = self.on_doubt = self.request.on_gone = self.request.on_end_of_input = None
+        self.on_gone = self.on_maybe_gone = self.request.on_gone = self.request.on_end_of_input = None
         if self._undo is not None:
             for undo in self._undo:
                 undo()
@@ -132,30 +107,27 @@ class Call:
 
     def time_out(self) -> None:
         self.is_late = True
-        if self.on_doubt is not None:
-            self.on_doubt()
+        if self.on_maybe_gone is not None:
+            self.on_maybe_gone()
 
     def half_close(self) -> None:
         self.is_half_closed = True
-        if self.on_doubt is not None:
-            self.on_doubt()
+        if self.on_maybe_gone is not None:
+            self.on_maybe_gone()
 
     def leave(self) -> None:
         if self.on_gone is not None:
             self.on_gone()
 
 
-Step = Callable[[Call], Promise[Any] | None]
+Step = Callable[[GatewayCall], Promise[Any] | None]
 """A step passes a call on by returning None, or a promise that must resolve first. It rejects the call by
 raising a `KvError` or by failing that promise. A step that responds to the call is the last to run."""
 
+OnEnd = Callable[[GatewayCall, BaseException | None], None]
 
-OnEnd = Callable[[Call, BaseException | None], None]
 
-
-def go_through(
-    steps: Iterator[Step], call: Call, on_end: Callable[[Call, BaseException | None], None]
-) -> None:
+def run_steps(steps: Iterator[Step], call: GatewayCall, on_end: OnEnd) -> None:
     """Run the steps on a call, then call `on_end` once, with the error that stopped the call if there was
     one.
 
@@ -165,7 +137,7 @@ def go_through(
             waiting = step(call)
             if waiting is not None:
                 if not waiting.is_done:
-                    waiting.on_done(partial(_go_on, steps, call, on_end))
+                    waiting.on_done(partial(_resume, steps, call, on_end))
                     return
                 waiting.result()
             if call.request.is_answered:
@@ -176,15 +148,10 @@ def go_through(
         on_end(call, None)
 
 
-def _go_on(
-    steps: Iterator[Step],
-    call: Call,
-    on_end: OnEnd,
-    settled: Promise[Any],
-) -> None:
+def _resume(steps: Iterator[Step], call: GatewayCall, on_end: OnEnd, settled: Promise[Any]) -> None:
     if settled.error is not None:
         on_end(call, settled.error)
     elif call.request.is_answered:
         on_end(call, None)
     else:
-        go_through(steps, call, on_end)
+        run_steps(steps, call, on_end)

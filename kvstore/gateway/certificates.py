@@ -30,7 +30,7 @@ class GatewayCertificates:
         self._warned = warnings
 
     def warnings(self, now: float) -> list[str]:
-        remedies = {"tls": "", "store_tls": " (store_tls: renewed files take a restart)"}
+        remedies = {"tls": "", "store_tls": " (store_tls: renewed files need a restart)"}
         found = {setting: dates.warning(now) for setting, dates in self._dates().items()}
         return [warning + remedies[setting] for setting, warning in found.items() if warning]
 

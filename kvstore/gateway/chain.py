@@ -24,8 +24,8 @@ from multidict import istr
 
 from kvstore.apps.callers import Callers
 from kvstore.errors import InvalidArgument, MethodNotAllowed
-from kvstore.gateway.call import Call, Step
-from kvstore.gateway.steps.paths import host_of, one_form
+from kvstore.gateway.call import GatewayCall, Step
+from kvstore.gateway.steps.paths import host_of, normalize_path
 from kvstore.gateway.steps.preflights import asked_method
 from kvstore.gateway.steps.rate_limit import AddressLimit
 from kvstore.gateway.steps.routes import Routes
@@ -57,22 +57,22 @@ class Chain:
         self._scheme = scheme
         self._address_limit = address_limit
 
-    def route(self, call: Call) -> Sequence[Step]:
+    def route(self, call: GatewayCall) -> Sequence[Step]:
         """Set the call's address, path and route, and return the steps of that route. Raises: KvError."""
         if call.method == "TRACE":
-            raise MethodNotAllowed("TRACE would show what is meant for backends only")
+            raise MethodNotAllowed("TRACE is not allowed: it would reveal headers meant for backends")
         path, query = split_target(call.request.target)
         if query:
             call.query = f"?{query}"
-        self._look_where_from(call)
+        self._set_origin(call)
         if self._address_limit is not None:
             self._address_limit(call)
-        call.path = path = one_form(path)
+        call.path = path = normalize_path(path)
         pattern, steps = self._routes.find(call.method, path, asked_method(call))
         call.route = pattern.text
         return steps
 
-    def _look_where_from(self, call: Call) -> None:
+    def _set_origin(self, call: GatewayCall) -> None:
         """Set the caller's address and scheme, and the X-Forwarded and trace headers for the backend."""
         request, headers = call.request, call.request.headers
         hosts = headers.getall(_HOST, _NONE)
@@ -82,13 +82,13 @@ class Chain:
         if request.target[0] != "/":
             host = host_of(request.target) or host
         if not _HOST_FORM.fullmatch(host):
-            raise InvalidArgument("malformed HTTP request: its host is no name or address")
+            raise InvalidArgument("malformed HTTP request: its host is not a valid name or address")
         hops = self._callers.peer(request.address)
         if hops.is_trusted:
             hops = self._callers.behind(hops, ",".join(headers.getall("X-Forwarded-For", _NONE)))
             host = headers.get("X-Forwarded-Host", host)
-            told = headers.get("X-Forwarded-Proto", "").lower()
-            scheme = told if told in ("http", "https") else scheme
+            forwarded = headers.get("X-Forwarded-Proto", "").lower()
+            scheme = forwarded if forwarded in ("http", "https") else scheme
         call.address, call.scheme = hops.caller, scheme
         traceparent, is_same = next_traceparent(headers.get(_TRACEPARENT), self._getrandbits)
         call.fields = (

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from email.utils import formatdate
 from typing import Final
 
 from multidict import istr
 
 from kvstore.errors import KvError, Unauthenticated
 from kvstore.gateway.backends.failures import BackendFailure
-from kvstore.gateway.call import Call, go_through
+from kvstore.gateway.call import GatewayCall, run_steps
 from kvstore.gateway.chain import Chain
 from kvstore.gateway.problems import CallerGone, LimitReached
 from kvstore.http.messages import Headers, Request, Response
@@ -23,45 +22,45 @@ log = logging.getLogger(__name__)
 
 
 class Gateway:
-    """`chain` may be replaced at any time: a running request keeps the steps that it started with. `note` is
-    called with each finished call and the current time."""
+    """`chain` may be replaced at any time: a running request keeps the steps that it started with.
+    `on_finished` is called with each finished call and the current time."""
 
     def __init__(
         self,
         chain: Chain,
         now: Callable[[], float],
-        note: Callable[[Call, float], None],
+        on_finished: Callable[[GatewayCall, float], None],
         id_prefix: str,
     ) -> None:
         self.chain = chain
         self._now = now
-        self._note = note
+        self._on_finished = on_finished
         self._id_prefix = id_prefix
         self._count = 0
 
     def handle(self, request: Request) -> None:
-        call = Call(request, self._request_id(request.headers), self._now())
+        call = GatewayCall(request, self._request_id(request.headers), self._now())
         try:
             steps = self.chain.route(call)
         except KvError as error:
             self._on_end(call, error)
         else:
-            go_through(iter(steps), call, self._on_end)
+            run_steps(iter(steps), call, self._on_end)
 
     def refusal(self, error: KvError, headers: Headers) -> Response:
         """The response to a request that the HTTP server could not parse."""
         return _problem(error, self._request_id(headers))
 
-    def _on_end(self, call: Call, error: BaseException | None) -> None:
+    def _on_end(self, call: GatewayCall, error: BaseException | None) -> None:
         if error is not None:
             if not isinstance(error, KvError):
-                log.error("request %s failed: a fault of the gateway's own", call.id, exc_info=error)
-                error = KvError("the gateway failed to handle this request; its log says more")
+                log.error("request %s failed: internal error", call.id, exc_info=error)
+                error = KvError("the gateway failed to handle this request; see its log")
             self._refuse(call, error)
         call.end()
-        self._note(call, self._now())
+        self._on_finished(call, self._now())
 
-    def _refuse(self, call: Call, error: KvError) -> None:
+    def _refuse(self, call: GatewayCall, error: KvError) -> None:
         call.code = error.code
         if call.request.is_answered:
             return
@@ -74,9 +73,9 @@ class Gateway:
 
     def _request_id(self, headers: Headers) -> str:
         """The caller's X-Request-Id if that is safe to forward and log, otherwise a new id."""
-        told = headers.get(_REQUEST_ID)
-        if told is not None and REQUEST_ID.fullmatch(told):
-            return told
+        given = headers.get(_REQUEST_ID)
+        if given is not None and REQUEST_ID.fullmatch(given):
+            return given
         self._count += 1
         return f"{self._id_prefix}-{self._count:x}"
 
@@ -92,19 +91,3 @@ def _problem(error: KvError, request_id: str) -> Response:
     if status == 429:
         head += b"Cache-Control: no-store\r\n"
     return Response(status, head, body)
-
-
-class DateLine:
-    """Returns the current Date header line, formatting it at most once a second."""
-
-    def __init__(self, now: Callable[[], float]) -> None:
-        self._now = now
-        self._made_s = -1.0
-        self._line = b""
-
-    def __call__(self) -> bytes:
-        now_s = self._now()
-        if now_s - self._made_s >= 1 or not self._line:
-            self._made_s = now_s
-            self._line = f"Date: {formatdate(usegmt=True)}\r\n".encode()
-        return self._line

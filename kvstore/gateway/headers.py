@@ -11,11 +11,11 @@ from typing import Final
 
 from multidict import istr
 
-from kvstore.gateway.backends.heads import BETWEEN_NEIGHBOURS, AnswerHead
+from kvstore.gateway.backends.heads import HOP_BY_HOP, NO_BODY, AnswerHead
 from kvstore.gateway.problems import Loop
 from kvstore.http.messages import Headers
 
-_FROM_CALLERS: Final = BETWEEN_NEIGHBOURS | {
+_DROPPED_FROM_REQUESTS: Final = HOP_BY_HOP | {
     "host",
     "content-length",
     "expect",
@@ -40,7 +40,6 @@ _FROM_CALLERS: Final = BETWEEN_NEIGHBOURS | {
 }
 _CONNECTION: Final = istr("Connection")
 _VIA: Final = istr("Via")
-NO_BODY: Final = frozenset({204, 304})
 
 
 def request_fields(headers: Headers, dropped: frozenset[str], via: str) -> str:
@@ -56,7 +55,7 @@ def request_fields(headers: Headers, dropped: frozenset[str], via: str) -> str:
         plain = name.lower()
         # Many servers read `X_Passport` as `X-Passport`.
         if (
-            plain in _FROM_CALLERS
+            plain in _DROPPED_FROM_REQUESTS
             or plain in dropped
             or "_" in plain
             or (plain[0] == "x" and plain.startswith("x-forwarded-"))
@@ -93,5 +92,5 @@ def answer_head(
     elif length is None:
         length = head.length
     length_line = b"" if length is None else b"Content-Length: %d\r\n" % length
-    whole = b"".join((head.status_line, head.lines, date, own, length_line))
-    return whole, is_bodiless or length is not None
+    complete = b"".join((head.status_line, head.lines, date, own, length_line))
+    return complete, is_bodiless or length is not None

@@ -13,13 +13,14 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
+from kvstore import reserved
 from kvstore.client import op, when
 from kvstore.client.aio.client import AsyncClient
 from kvstore.errors import Conflict, OutOfRange
 from kvstore.gateway.problems import LimitReached
 
-PREFIX: Final = "_gateway/answers/"
-KEPT_S: Final = 86_400
+PREFIX: Final = f"{reserved.GATEWAY.decode()}answers/"
+RETENTION_S: Final = 86_400
 DAY_BYTES_MAX: Final = 8 * 1024 * 1024
 """Quota per principal and UTC day. Records live for a day, so a principal stores at most twice this much."""
 RECORD_BYTES: Final = 256
@@ -27,7 +28,7 @@ RECORD_BYTES: Final = 256
 ATTEMPTS: Final = 3
 
 
-class Kept(msgspec.Struct, frozen=True, omit_defaults=True):
+class IdempotencyRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     request: bytes
     """Hash of the request. The Idempotency-Key must not be reused for a different request."""
     claim: bytes
@@ -40,27 +41,29 @@ class Kept(msgspec.Struct, frozen=True, omit_defaults=True):
     body: bytes = b""
 
 
-class Place(NamedTuple):
+class RecordKeys(NamedTuple):
     """The store keys of one idempotency record, and of the counter of its principal's quota."""
 
     key: str
-    used: str
+    quota: str
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode: Final = msgspec.msgpack.Decoder(Kept).decode
+_decode: Final = msgspec.msgpack.Decoder(IdempotencyRecord).decode
 
 
-class Answers:
+class SavedAnswers:
     def __init__(self, kv: AsyncClient, wall_s: Callable[[], float]) -> None:
         self._kv = kv
         self._wall_s = wall_s
 
-    def place(self, principal: str, route: str, key: str) -> Place:
-        whose = f"{PREFIX}{{{_hash(principal)[:32]}}}/"
-        return Place(whose + _hash(f"{route}\0{key}"), f"{whose}used-{int(self._wall_s() // KEPT_S)}")
+    def keys_of(self, principal: str, route: str, key: str) -> RecordKeys:
+        prefix = f"{PREFIX}{{{_hash(principal)[:32]}}}/"
+        return RecordKeys(
+            prefix + _hash(f"{route}\0{key}"), f"{prefix}used-{int(self._wall_s() // RETENTION_S)}"
+        )
 
-    async def claim(self, place: Place, mine: Kept) -> Kept | None:
+    async def claim(self, keys: RecordKeys, own: IdempotencyRecord) -> IdempotencyRecord | None:
         """Claim the key for a new request and return None, or return the record that the key already has.
 
         Raises: LimitReached, if the principal's quota is used up. After any other KvError the key may or may
@@ -68,46 +71,46 @@ class Answers:
         try:
             for _ in range(ATTEMPTS):
                 done = await self._kv.commit(
-                    [when(place.key).absent(), when(place.used).exists()],
+                    [when(keys.key).absent(), when(keys.quota).exists()],
                     then=[
-                        op.incr(place.used, RECORD_BYTES, max=DAY_BYTES_MAX),
-                        op.put(place.key, _encode(mine), ttl=KEPT_S),
+                        op.incr(keys.quota, RECORD_BYTES, max=DAY_BYTES_MAX),
+                        op.put(keys.key, _encode(own), ttl=RETENTION_S),
                     ],
-                    otherwise=[op.get(place.key)],
+                    otherwise=[op.get(keys.key)],
                 )
                 if done.succeeded:
                     return None
                 if (found := done.results[0]) is not None:
                     return _decode(found.value)
                 with suppress(Conflict):
-                    await self._kv.put(place.used, "0", ttl=2 * KEPT_S, if_absent=True)
+                    await self._kv.put(keys.quota, "0", ttl=2 * RETENTION_S, if_absent=True)
         except OutOfRange:
             raise LimitReached(
-                "too many answers are kept for this caller: send no Idempotency-Key, or come tomorrow",
-                {"Retry-After": str(KEPT_S - int(self._wall_s() % KEPT_S))},
+                "the caller's quota of saved responses is used up: omit Idempotency-Key, or retry tomorrow",
+                {"Retry-After": str(RETENTION_S - int(self._wall_s() % RETENTION_S))},
             ) from None
         raise Conflict("the key changes too fast")
 
-    async def keep(self, place: Place, mine: Kept, answer: Kept) -> None:
+    async def save(self, keys: RecordKeys, own: IdempotencyRecord, answer: IdempotencyRecord) -> None:
         """Replace the claim by the response. If the response exceeds the quota, mark the record as lost."""
-        ours = [when(place.key).value.eq(_encode(mine))]
+        is_own = [when(keys.key).value.eq(_encode(own))]
         try:
             await self._kv.commit(
-                ours,
+                is_own,
                 then=[
-                    op.incr(place.used, len(answer.head) + len(answer.body), max=DAY_BYTES_MAX),
-                    op.put(place.key, _encode(answer), ttl=KEPT_S),
+                    op.incr(keys.quota, len(answer.head) + len(answer.body), max=DAY_BYTES_MAX),
+                    op.put(keys.key, _encode(answer), ttl=RETENTION_S),
                 ],
             )
         except OutOfRange:
-            lost = msgspec.structs.replace(mine, state="lost")
-            await self._kv.commit(ours, then=[op.put(place.key, _encode(lost), ttl=KEPT_S)])
+            lost = msgspec.structs.replace(own, state="lost")
+            await self._kv.commit(is_own, then=[op.put(keys.key, _encode(lost), ttl=RETENTION_S)])
 
-    async def release(self, place: Place, mine: Kept) -> None:
+    async def release(self, keys: RecordKeys, own: IdempotencyRecord) -> None:
         """Delete the claim of a request that was not executed, so that the caller can retry."""
         await self._kv.commit(
-            [when(place.key).value.eq(_encode(mine))],
-            then=[op.delete(place.key), op.incr(place.used, -RECORD_BYTES)],
+            [when(keys.key).value.eq(_encode(own))],
+            then=[op.delete(keys.key), op.incr(keys.quota, -RECORD_BYTES)],
         )
 
 

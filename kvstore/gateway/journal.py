@@ -6,12 +6,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
-from kvstore.gateway.call import Call
+from kvstore.gateway.call import GatewayCall
 
 GATHER_S: Final = 0.1
 
 
-class Entry(NamedTuple):
+class RequestRecord(NamedTuple):
     wall_s: float
     """Wall time at which the request ended."""
     seconds: float
@@ -33,21 +33,21 @@ class Journal:
 
     def __init__(
         self,
-        tell: Callable[[Sequence[Entry]], None],
+        publish: Callable[[Sequence[RequestRecord]], None],
         wall_s: Callable[[], float],
         call_later: Callable[[float, Callable[[], None]], Any],
     ) -> None:
-        self._tell = tell
+        self._publish = publish
         self._wall_s = wall_s
         self._call_later = call_later
-        self._entries: list[Entry] = []
+        self._records: list[RequestRecord] = []
 
-    def note(self, call: Call, now_s: float) -> None:
-        if not self._entries:
+    def note(self, call: GatewayCall, now_s: float) -> None:
+        if not self._records:
             self._call_later(GATHER_S, self.flush)
-        who = call.principal
-        self._entries.append(
-            Entry(
+        principal = call.principal
+        self._records.append(
+            RequestRecord(
                 self._wall_s(),
                 now_s - call.started_s,
                 call.id,
@@ -58,12 +58,12 @@ class Journal:
                 call.address,
                 call.route,
                 call.backend,
-                "" if who is None else who.subject,
+                "" if principal is None else principal.subject,
                 call.code,
             )
         )
 
     def flush(self) -> None:
-        entries, self._entries = self._entries, []
-        if entries:
-            self._tell(entries)
+        records, self._records = self._records, []
+        if records:
+            self._publish(records)

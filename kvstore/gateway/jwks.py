@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
 from kvstore.errors import KvError
-from kvstore.gateway import settings
 from kvstore.gateway.backends.backend import Backend
 from kvstore.gateway.backends.target import Target
-from kvstore.gateway.own_requests import ask
+from kvstore.gateway.own_requests import fetch
+from kvstore.gateway.settings import JwtSettings
 from kvstore.gateway.steps.pages import Timer
 from kvstore.gateway.steps.proxy import Proxy
 from kvstore.runtime.promises import Promise
@@ -30,7 +30,7 @@ TIMEOUT_S: Final = 5.0
 log = logging.getLogger(__name__)
 
 
-class TokenKeys:
+class JwtKeys:
     """Keeps the verifier and its keys across reloads of the configuration. `target_of` creates the target for
     a URL."""
 
@@ -43,17 +43,17 @@ class TokenKeys:
         self._target_of = target_of
         self._now = now
         self._call_later = call_later
-        self._made_of: tuple[settings.Jwt | None, bytes | None] = (None, None)
+        self._source: tuple[JwtSettings | None, bytes | None] = (None, None)
         self._verifier: JwtVerifier | None = None
         self._refresher: _Refresher | None = None
 
-    def take_over(self, wanted: settings.Jwt | None, jwks: bytes | None) -> JwtVerifier | None:
+    def configure(self, wanted: JwtSettings | None, jwks: bytes | None) -> JwtVerifier | None:
         """Return the verifier for these settings. `jwks` is the content of the key file, or None for a
         URL."""
-        if (wanted, jwks) == self._made_of:
+        if (wanted, jwks) == self._source:
             return self._verifier
         self.stop()
-        self._made_of = (wanted, jwks)
+        self._source = (wanted, jwks)
         self._verifier = self._refresher = None
         if wanted is None:
             return None
@@ -74,7 +74,7 @@ class TokenKeys:
             self._refresher.start()
 
     @property
-    def are_here(self) -> bool:
+    def are_loaded(self) -> bool:
         return self._verifier is None or self._verifier.has_keys
 
     @property
@@ -100,7 +100,7 @@ class _Refresher:
         self._url = url
         self._path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
         self._target = target_of(f"{parts.scheme}://{parts.netloc}")
-        self._proxy = Proxy(Backend("jwks", [self._target], TIMEOUT_S), now, lambda: b"")
+        self._proxy = Proxy(Backend("jwks", [self._target], TIMEOUT_S), now)
         self._verifier = verifier
         self._now = now
         self._call_later = call_later
@@ -135,7 +135,7 @@ class _Refresher:
     def _refresh(self) -> None:
         self._fetched = fetched = Promise[None]()
         accept = "Accept: application/json\r\n"
-        call, answer = ask([self._proxy], self._path, accept, "jwks", self._now())
+        call, answer = fetch([self._proxy], self._path, accept, "jwks", self._now())
         self._set_timer(TIMEOUT_S, call.time_out)  # bounds the entire fetch, for which requests wait
         answer.on_done(self._take)
         answer.on_done(lambda _: fetched.resolve(None))
@@ -143,12 +143,12 @@ class _Refresher:
     def _take(self, answer: Promise[bytes]) -> None:
         try:
             self._verifier.set_keys(answer.result())
-            self.problem, pause_s = self._verifier.flaw or "", REFRESH_S
+            self.problem, pause_s = self._verifier.problem or "", REFRESH_S
         except (KvError, ValueError) as error:
             self.problem, pause_s = str(error), RETRY_S
         if not self._is_stopped:
             if self.problem:
-                log.warning("cannot get the keys of tokens from %s: %s", self._url, self.problem)
+                log.warning("cannot fetch the JWT keys from %s: %s", self._url, self.problem)
             self._set_timer(pause_s, self._refresh)
 
     def _set_timer(self, delay_s: float, callback: Callable[[], None]) -> None:

@@ -49,11 +49,11 @@ def load(source: Source) -> Loaded:
     jwks = None
     if (path := _keys_file(settings)) is not None:
         jwks = _content(path, name, "jwt.keys")
-        settings = _with_flaw_of_keys(settings, path, jwks)
+        settings = _check_jwks(settings, path, jwks)
     return Loaded(settings, content, jwks, _certificate(settings), *_store_tls(settings))
 
 
-def _with_flaw_of_keys(settings: Settings, path: str, jwks: bytes) -> Settings:
+def _check_jwks(settings: Settings, path: str, jwks: bytes) -> Settings:
     from kvstore.gateway.steps.jwt import JwtVerifier
 
     assert settings.jwt is not None
@@ -62,9 +62,10 @@ def _with_flaw_of_keys(settings: Settings, path: str, jwks: bytes) -> Settings:
         verifier.set_keys(jwks)
     except ValueError as error:
         raise ConfigError(settings.file, "jwt.keys", f"{path}: {error}") from None
-    if verifier.flaw is None:
+    if verifier.problem is None:
         return settings
-    return msgspec.structs.replace(settings, flaws=(*settings.flaws, f"jwt.keys: {path}: {verifier.flaw}"))
+    problem = f"jwt.keys: {path}: {verifier.problem}"
+    return msgspec.structs.replace(settings, ineffective=(*settings.ineffective, problem))
 
 
 def _certificate(settings: Settings) -> Certificate | None:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
 from prometheus_client.metrics_core import Metric
 
 from kvstore import __version__
-from kvstore.gateway.journal import Entry
+from kvstore.gateway.journal import RequestRecord
 from kvstore.gateway.registry import Registry
 from kvstore.runtime.measures import REQUEST_BOUNDS_S, Histogram
 from kvstore.runtime.metrics import Family, Number
@@ -18,13 +18,11 @@ _METHODS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "O
 
 
 class GatewayMetrics:
-
     def __init__(self) -> None:
         self._families: list[Family[Number] | Family[Histogram]] = []
-        self.on_scrape: Callable[[], None] = lambda: None
         self.requests = self._number(
             "kvgateway_requests_total",
-            "Requests that are over. problem: the gateway's own, empty if a backend answered.",
+            "Finished requests. problem is the gateway's error code, or empty if a backend answered.",
             "counter",
             ("route", "method", "code", "problem"),
         )
@@ -37,9 +35,9 @@ class GatewayMetrics:
         )
         self._families.append(self.seconds)
         backend, url = ("backend",), ("backend", "url")
-        self.running = self._number("kvgateway_backend_requests", "Requests there now.", "gauge", backend)
+        self.running = self._number("kvgateway_backend_requests", "Requests in flight.", "gauge", backend)
         self.shed = self._number(
-            "kvgateway_backend_shed_total", "Requests refused for want of a place.", "counter", backend
+            "kvgateway_backend_shed_total", "Requests shed for lack of a slot.", "counter", backend
         )
         self.open = self._number("kvgateway_backend_open", "1 while the breaker is open.", "gauge", url)
         self.links = self._number("kvgateway_backend_connections", "Open connections.", "gauge", url)
@@ -52,12 +50,12 @@ class GatewayMetrics:
         )
         self.certificate_expires = self._number(
             "kvgateway_certificate_expires_seconds",
-            "Until the first certificate or authority of this setting expires.",
+            "Seconds until the first certificate or authority of this setting expires.",
             "gauge",
             ("setting",),
         )
         self.is_config_good = self._number(
-            "kvgateway_config_good", "0 while the configuration file holds a mistake.", "gauge"
+            "kvgateway_config_good", "0 while the configuration file is invalid.", "gauge"
         )
         self.log_lost = self._number(
             "kvgateway_log_lines_lost_total", "Lines that the access log could not write.", "counter"
@@ -71,18 +69,18 @@ class GatewayMetrics:
             family.of()
         return family
 
-    def count(self, entries: Sequence[Entry]) -> None:
-        for entry in entries:
-            method = entry.method if entry.method in _METHODS else "other"
-            self.requests.of(entry.route, method, str(entry.status), entry.code).value += 1
-            self.seconds.of(entry.route).observe(entry.seconds)
+    def count(self, records: Sequence[RequestRecord]) -> None:
+        for record in records:
+            method = record.method if record.method in _METHODS else "other"
+            self.requests.of(record.route, method, str(record.status), record.code).value += 1
+            self.seconds.of(record.route).observe(record.seconds)
 
     def show(self, registry: Registry) -> None:
         """Update the backend metrics, and drop the series of backends and routes that are no longer
         configured."""
         for family in (self.running, self.shed, self.open, self.links):
             family.cells.clear()
-        for backend, shedder in (*registry.places.values(), *registry.stream_places.values()):
+        for backend, shedder in (*registry.upstreams.values(), *registry.stream_upstreams.values()):
             self.running.of(backend.name).value += shedder.running
             self.shed.of(backend.name).value += shedder.shed_count
             for target in backend.targets:
@@ -94,7 +92,6 @@ class GatewayMetrics:
 
     def collect(self) -> Iterable[Metric]:
         """prometheus_client's Collector protocol."""
-        self.on_scrape()
         return [family.export() for family in self._families]
 
     def exposition(self) -> bytes:

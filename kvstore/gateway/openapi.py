@@ -49,7 +49,8 @@ def document(settings: Settings) -> bytes:
             },
         }
         template, parameters = _template(path)
-        operation = _operation(f"The page {path}.", settings.auth_of(page), _json(answer))
+        response = {"description": "All sections.", "content": {"application/json": {"schema": answer}}}
+        operation = _operation(f"The page {path}.", settings.auth_of(page), response)
         paths[template] = {"get": operation | ({"parameters": parameters} if parameters else {})}
     for route in settings.routes:
         method, _, path = Pattern(route.match).text.rpartition(" ")
@@ -57,11 +58,9 @@ def document(settings: Settings) -> bytes:
         item = paths.setdefault(template, {})
         for each in [method.lower()] if method else _METHODS:
             summary = f"Passed on to {route.backend}."
-            operation = _operation(
-                summary, settings.auth_of(route), {"description": "What the backend says."}
-            )
+            operation = _operation(summary, settings.auth_of(route), {"description": "From the backend."})
             item.setdefault(each, operation | {"parameters": parameters})
-    whole = {
+    complete = {
         "openapi": "3.1.0",
         "info": {"title": "kvgateway", "version": __version__},
         "paths": paths,
@@ -70,7 +69,7 @@ def document(settings: Settings) -> bytes:
             "securitySchemes": {"bearer": {"type": "http", "scheme": "bearer"}},
         },
     }
-    return msgspec.json.encode(whole)
+    return msgspec.json.encode(complete)
 
 
 def _operation(summary: str, auth: str, answer: Schema) -> Schema:
@@ -81,10 +80,6 @@ def _operation(summary: str, auth: str, answer: Schema) -> Schema:
         "responses": {"200": answer, "default": refused},
         "security": [] if auth == "none" else [{"bearer": []}],
     }
-
-
-def _json(schema: Schema) -> Schema:
-    return {"description": "All sections.", "content": {"application/json": {"schema": schema}}}
 
 
 def _template(path: str) -> tuple[str, list[Schema]]:

@@ -8,7 +8,7 @@ from typing import Final
 from urllib.parse import quote
 
 from kvstore.gateway.backends.failures import BackendFailure
-from kvstore.gateway.call import Call, Step, go_through
+from kvstore.gateway.call import GatewayCall, Step, run_steps
 from kvstore.http.messages import NO_HEADERS, BodyStream, Request, Response
 from kvstore.runtime.promises import Promise
 
@@ -49,21 +49,21 @@ class _Collector:
         self.is_cut = True
 
 
-def ask(
+def fetch(
     steps: Sequence[Step], path: str, fields: str, request_id: str, now_s: float
-) -> tuple[Call, Promise[bytes]]:
+) -> tuple[GatewayCall, Promise[bytes]]:
     """GET `path` with the header lines `fields`. The promise gives the body of a successful response (JSON
     `null` for 204 and 205), or fails with a `KvError`. To cancel, use `leave` or `time_out` of the call."""
     if not path.isascii():
         path = quote(path, safe=punctuation, errors="surrogateescape")
     collector = _Collector()
-    call = Call(Request("GET", path, NO_HEADERS, b"", "", collector), request_id, now_s)
+    call = GatewayCall(Request("GET", path, NO_HEADERS, b"", "", collector), request_id, now_s)
     call.path, question, query = path.partition("?")
     call.query = question + query
     call.fields = fields
     answer: Promise[bytes] = Promise()
 
-    def on_end(call: Call, error: BaseException | None) -> None:
+    def on_end(call: GatewayCall, error: BaseException | None) -> None:
         call.end()
         try:
             if error is not None:
@@ -72,14 +72,14 @@ def ask(
         except Exception as problem:  # noqa: BLE001 - passed on in the promise
             answer.fail(problem)
 
-    go_through(iter(steps), call, on_end)
+    run_steps(iter(steps), call, on_end)
     return call, answer
 
 
 def _body_of(collector: _Collector) -> bytes:
     response, body = collector.response, b"".join(collector.pieces)
     if response is None or collector.is_cut:
-        raise BackendFailure("its answer broke off", is_sent=True)
+        raise BackendFailure("its answer was cut short", is_sent=True)
     if response.status in (204, 205):
         return b"null"
     if not 200 <= response.status <= 203:

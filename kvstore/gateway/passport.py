@@ -48,8 +48,8 @@ def sign(claims: Mapping[str, Any], keys: Mapping[str, bytes], now_s: float) -> 
     1970."""
     key_id, secret = next(iter(keys.items()))
     issued_s = int(now_s)
-    whole = {**claims, "iat": issued_s, "exp": issued_s + LIFETIME_S, "kid": key_id}
-    content = _encoded(_as_json(whole).encode())
+    complete = {**claims, "iat": issued_s, "exp": issued_s + LIFETIME_S, "kid": key_id}
+    content = _encoded(_as_json(complete).encode())
     return f"{content}.{_signature(content, secret)}"
 
 
@@ -64,13 +64,13 @@ def read(value: str, *, keys: str | Mapping[str, bytes], now_s: float) -> dict[s
         secret = keys.get(claims["kid"])
         issued_s, expires_s = float(claims["iat"]), float(claims["exp"])
     except (ValueError, KeyError, TypeError, RecursionError):
-        raise NoPassport("it is no passport") from None
+        raise NoPassport("the passport is malformed") from None
     if secret is None:
-        raise NoPassport("it was signed with a key that is not known here")
+        raise NoPassport("the passport was signed with an unknown key")
     if not dot or not hmac.compare_digest(signature.encode(), _signature(content, secret).encode()):
-        raise NoPassport("its signature is wrong")
+        raise NoPassport("the passport's signature is wrong")
     if not issued_s - LEEWAY_S <= now_s <= expires_s + LEEWAY_S:
-        raise NoPassport("it is over, or the clocks differ")
+        raise NoPassport("the passport has expired, or the clocks differ")
     assert isinstance(claims, dict)
     return claims
 

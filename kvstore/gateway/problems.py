@@ -21,7 +21,7 @@ class StoreUnavailable(Unavailable):
 
 
 class LimitReached(RateLimited):
-    """`headers` of the answer say when to come again."""
+    """`headers` are added to the response, and include the time after which to retry."""
 
     def __init__(self, detail: str, headers: Mapping[str, str], **fields: Any) -> None:
         super().__init__(detail, **fields)
@@ -41,6 +41,6 @@ class Loop(KvError):
 
 
 class CallerGone(KvError):
-    """The status is nginx's. Besides log and metrics, only a caller that has half closed can see it."""
+    """The caller disconnected. As in nginx, status 499 is meant for logs and metrics."""
 
     code, http_status, title = "caller-gone", 499, "The caller left"

@@ -24,15 +24,14 @@ from kvstore.gateway.backends.breaker import Breaker
 from kvstore.gateway.backends.target import Target
 from kvstore.gateway.certificates import GatewayCertificates
 from kvstore.gateway.chain import Chain
-from kvstore.gateway.gateway import DateLine, Gateway
-from kvstore.gateway.journal import Entry, Journal
-from kvstore.gateway.jwks import TokenKeys
+from kvstore.gateway.gateway import Gateway
+from kvstore.gateway.journal import Journal, RequestRecord
+from kvstore.gateway.jwks import JwtKeys
 from kvstore.gateway.loading import Contents, Loaded, Source, as_config_error, contents, load
 from kvstore.gateway.metrics import GatewayMetrics
 from kvstore.gateway.openapi import document
-from kvstore.gateway.reading import origin_of, printable
 from kvstore.gateway.registry import Registry
-from kvstore.gateway.settings import Settings
+from kvstore.gateway.settings import origin_of
 from kvstore.gateway.steps.body import BodyHolder
 from kvstore.gateway.steps.idempotency import Idempotency
 from kvstore.gateway.steps.rate_limit import SharedLimits
@@ -46,9 +45,9 @@ log = logging.getLogger(__name__)
 
 STDOUT = 1
 CONNECTIONS_MAX = 16_000
-FILES_BESIDE = 1000
+FILES_RESERVED = 1000
 """File descriptors reserved for backend connections and logs."""
-LOOK_S = 1.0
+POLL_S = 1.0
 """Interval at which the configuration files are checked for changes."""
 SETTLE_S = 0.2
 """A changed file must stay unchanged for this long before it is reloaded without a SIGHUP."""
@@ -81,7 +80,6 @@ class Server:
             now=time.monotonic,  # uvloop's clock has a resolution of only one millisecond
             call_later=loop.call_later,
             getrandbits=random.getrandbits,
-            date_line=DateLine(time.monotonic),
             tokens=None if self._store is None else TokenAuthentication(self._store, wall_s),
             limits=None if self._store is None else SharedLimits(self._store, loop.call_later),
             idempotency=None if self._store is None else Idempotency(self._store, wall_s, random.getrandbits),
@@ -89,13 +87,12 @@ class Server:
         )
         self._keys = _token_keys(loop)
         self._metrics = GatewayMetrics()
-        self._metrics.on_scrape = self._on_scrape
         self._access_log = AccessLog(STDOUT)
-        self._journal = Journal(self._tell, wall_s, loop.call_later)
+        self._journal = Journal(self._publish, wall_s, loop.call_later)
         self._gateway = Gateway(self._assemble(loaded), time.monotonic, self._journal.note, name)
-        files = raise_limit(CONNECTIONS_MAX + FILES_BESIDE)
+        files = raise_limit(CONNECTIONS_MAX + FILES_RESERVED)
         connections = (
-            CONNECTIONS_MAX if files is None else max(100, min(CONNECTIONS_MAX, files - FILES_BESIDE))
+            CONNECTIONS_MAX if files is None else max(100, min(CONNECTIONS_MAX, files - FILES_RESERVED))
         )
         if connections < CONNECTIONS_MAX:
             log.warning("at most %d connections: the process may open %d files", connections, files)
@@ -104,7 +101,7 @@ class Server:
         self._http = HttpServer(
             self._gateway.handle, limits, refusal=self._gateway.refusal, takes_uploads=True
         )
-        admin = Admin(self._readiness, self._metrics, lambda: document(self._loaded.settings))
+        admin = Admin(self._readiness, self._scrape, lambda: document(self._loaded.settings))
         self._admin = HttpServer(admin.handle)
 
     async def run(self) -> int:
@@ -121,8 +118,7 @@ class Server:
         gc.collect()
         gc.freeze()
         gc.set_threshold(*GC_THRESHOLDS)
-        for warning in self._warnings(settings):
-            log.warning("%s", warning)
+        self._log_warnings()
         log.info("serves on %s, admin on %s", settings.listen, settings.admin)
         async with asyncio.TaskGroup() as group:
             watching = [group.create_task(self._watch_config())]
@@ -155,18 +151,18 @@ class Server:
         seen = self._loaded.content, self._loaded.jwks
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_S):
+                async with asyncio.timeout(POLL_S):
                     await self._hangup.wait()
-            is_asked = self._hangup.is_set()
+            is_hangup = self._hangup.is_set()
             self._hangup.clear()
-            await asyncio.to_thread(self._certificates.refresh, self._wall_s(), is_asked)
+            await asyncio.to_thread(self._certificates.refresh, self._wall_s(), is_hangup)
             found = await self._contents()
             # Keep retrying after an error: the fix may be in an unwatched file that only the rejected
             # configuration names.
             is_due = found != seen or bool(self._config_problem)
-            if is_asked or (is_due and await self._is_written(found)):
+            if is_hangup or (is_due and await self._is_written(found)):
                 seen = found
-                await self._load_again(is_asked, seen)
+                await self._load_again(is_hangup, seen)
 
     async def _contents(self) -> Contents:
         return await asyncio.to_thread(contents, self._source, self._loaded.settings)
@@ -176,16 +172,16 @@ class Server:
         await asyncio.sleep(SETTLE_S)
         return await self._contents() == found
 
-    async def _load_again(self, is_asked: bool, seen: Contents) -> None:
+    async def _load_again(self, is_hangup: bool, seen: Contents) -> None:
         try:
             loaded = await asyncio.to_thread(self._load_and_try)
         except ConfigError as error:
-            problem = printable(str(error))
-            if is_asked or problem != self._config_problem:
-                log.error("the configuration stays as it was: %s", problem)
+            problem = str(error)
+            if is_hangup or problem != self._config_problem:
+                log.error("the configuration was not reloaded: %s", problem)
             self._config_problem = problem
             return
-        if not is_asked and loaded.content != seen[0]:
+        if not is_hangup and loaded.content != seen[0]:
             return  # the file has changed again meanwhile
         self._config_problem = ""
         if (loaded.settings, loaded.jwks) == (self._loaded.settings, self._loaded.jwks):
@@ -193,9 +189,8 @@ class Server:
         self._gateway.chain = self._assemble(loaded)
         self._keys.fetch()
         self._loaded = loaded
-        log.info("took over a changed configuration")
-        for warning in self._warnings(loaded.settings):
-            log.warning("%s", warning)
+        log.info("reloaded the configuration")
+        self._log_warnings()
 
     def _load_and_try(self) -> Loaded:
         """Load the configuration and build a throwaway chain from it, so that a failure changes nothing.
@@ -204,45 +199,50 @@ class Server:
         with as_config_error(self._source):
             loaded = load(self._source)
             if loaded.settings != self._loaded.settings:
-                verifier = _token_keys(self._loop).take_over(loaded.settings.jwt, loaded.jwks)
+                verifier = _token_keys(self._loop).configure(loaded.settings.jwt, loaded.jwks)
                 assemble(loaded.settings, self._parts._replace(registry=Registry(self._loop)), verifier)
         return loaded
 
     def _assemble(self, loaded: Loaded) -> Chain:
-        verifier = self._keys.take_over(loaded.settings.jwt, loaded.jwks)
+        verifier = self._keys.configure(loaded.settings.jwt, loaded.jwks)
         return assemble(loaded.settings, self._parts, verifier)
 
-    def _warnings(self, settings: Settings) -> list[str]:
+    def _log_warnings(self) -> None:
+        for warning in self._warnings():
+            log.warning("%s", warning)
+
+    def _warnings(self) -> list[str]:
+        settings = self._loaded.settings
         found = settings.warnings()
         for name in ("listen", "tls", "admin", "store", "store_tls", "store_token"):
             if getattr(settings, name) != getattr(self._started_with, name):
-                found.append(f"{name} has changed: that takes a restart")
+                found.append(f"{name} has changed, which needs a restart")
         return found
 
     # --- readiness, metrics and the access log ---------------------------------------------------
 
     def _readiness(self) -> Readiness:
-        warnings = self._warnings(self._loaded.settings) + self._certificates.warnings(self._wall_s())
+        warnings = self._warnings() + self._certificates.warnings(self._wall_s())
         if self._config_problem:
-            warnings.append(f"the configuration stays as it was: {self._config_problem}")
+            warnings.append(f"the configuration was not reloaded: {self._config_problem}")
         for target in self._parts.registry.targets:
             if not target.breaker.is_closed:
                 warnings.append(f"{target.url} has failed too often and gets no requests")
         if self._parts.limits is not None and not self._parts.limits.knows_policies:
-            warnings.append("the store has not answered since the start: no limits of the cluster are known")
-        if self._keys.problem and self._keys.are_here:
-            warnings.append(f"the keys of tokens are not fresh: {self._keys.problem}")
+            warnings.append("the store has not answered since the start: shared rate limits are not enforced")
+        if self._keys.problem and self._keys.are_loaded:
+            warnings.append(f"the JWT keys could not be refreshed: {self._keys.problem}")
         checks = {
             "running": "it is stopping" if self._is_leaving else "",
-            "jwt_keys": "" if self._keys.are_here else f"not here: {self._keys.problem}",
+            "jwt_keys": "" if self._keys.are_loaded else f"not loaded: {self._keys.problem}",
         }
         return Readiness(checks, warnings)
 
-    def _tell(self, entries: Sequence[Entry]) -> None:
-        self._metrics.count(entries)
-        self._access_log.write(entries)
+    def _publish(self, records: Sequence[RequestRecord]) -> None:
+        self._metrics.count(records)
+        self._access_log.write(records)
 
-    def _on_scrape(self) -> None:
+    def _scrape(self) -> bytes:
         self._journal.flush()
         metrics = self._metrics
         metrics.show(self._parts.registry)
@@ -253,10 +253,11 @@ class Server:
         metrics.refused.of().value = self._http.refused
         metrics.is_config_good.of().value = not self._config_problem
         metrics.log_lost.of().value = self._access_log.lost_count
+        return metrics.exposition()
 
 
-def _token_keys(loop: asyncio.AbstractEventLoop) -> TokenKeys:
-    return TokenKeys(
+def _token_keys(loop: asyncio.AbstractEventLoop) -> JwtKeys:
+    return JwtKeys(
         lambda url: Target(loop, origin_of(url), Breaker(failures_max=sys.maxsize, open_s=0, probe_s=0)),
         time.monotonic,
         loop.call_later,

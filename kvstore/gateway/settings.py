@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Annotated, Any, Final, Literal
+from urllib.parse import urlsplit
 
-import msgspec
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, Meta, UnsetType
 
+from kvstore.config.conversion import SettingsGroup
+from kvstore.errors import InvalidArgument
+from kvstore.units import duration_ms
+
+DURATION_MS_MAX: Final = 86_400_000
+
+Count = Annotated[int, Meta(ge=1)]
 Auth = Literal["token", "jwt", "none"]
 Algorithm = Literal[
     "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA", "HS256"
@@ -16,98 +23,103 @@ Algorithm = Literal[
 class Seconds(float):
     """Written as "750ms", "2s", "1m", or as a plain number of seconds."""
 
+    @classmethod
+    def parse(cls, value: object) -> Seconds:
+        try:
+            return cls(duration_ms(str(value), "a duration", 1, DURATION_MS_MAX) / 1000)
+        except InvalidArgument:
+            raise ValueError('expected a duration like "750ms", "2s" or "1m"') from None
 
-class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Base of all parts."""
 
-
-class Breaker(Section, frozen=True):
-    failures: int = 5
-    """In a row, until a URL gets no requests for a while."""
+class BreakerSettings(SettingsGroup, frozen=True):
+    failures: Count = 5
+    """Consecutive failures after which a URL gets no requests for the time `open`."""
     open: Seconds = Seconds(10)
 
 
-class Backend(Section, frozen=True):
+class BackendSettings(SettingsGroup, frozen=True):
     urls: tuple[str, ...]
     timeout: Seconds = Seconds(2)
-    """To the head of the answer, then between its pieces."""
-    concurrent: int = 50
-    breaker: Breaker = Breaker()
+    """Limits the wait for the response head, and then each wait for a piece of the body."""
+    concurrent: Count = 50
+    breaker: BreakerSettings = BreakerSettings()
 
 
-class Route(Section, frozen=True):
+class RouteSettings(SettingsGroup, frozen=True):
     match: str
     backend: str
     auth: Auth | UnsetType = UNSET
     idempotency: Literal["optional"] | None = None
-    """Whether answers are kept for callers who send an Idempotency-Key."""
-    streams: int | UnsetType = UNSET
-    """Places of its own for that many answers at once, so that long ones take none from the others."""
+    """If set, the response to a request with an Idempotency-Key is saved for retries."""
+    streams: Count | UnsetType = UNSET
+    """Gives the route its own limit of concurrent requests, so that long streams do not use the backend's."""
 
 
-class PageSection(Section, frozen=True):
+class SectionSettings(SettingsGroup, frozen=True):
     backend: str
     path: str
     required: bool = False
     fallback: Any = UNSET
 
 
-class Page(Section, frozen=True):
-    sections: dict[str, PageSection]
+class PageSettings(SettingsGroup, frozen=True):
+    sections: dict[str, SectionSettings]
     budget: Seconds = Seconds(0.5)
     auth: Auth | UnsetType = UNSET
 
 
-class Jwt(Section, frozen=True):
+class JwtSettings(SettingsGroup, frozen=True):
     keys: str
-    """A JWKS: a file, or a URL."""
+    """The path or the URL of a JWKS document."""
     issuer: str | None = None
     audience: str | None = None
     algorithms: tuple[Algorithm, ...] = ("RS256",)
 
 
-class Tls(Section, frozen=True):
-    """PEM files that callers are shown."""
+class TlsSettings(SettingsGroup, frozen=True):
+    """PEM files for the port that callers connect to."""
 
     certificate: str
     key: str
 
 
-class StoreTls(Section, frozen=True):
+class StoreTlsSettings(SettingsGroup, frozen=True):
     """PEM files for connections to the store."""
 
     ca: str | None = None
-    """Default: the authorities of the system."""
+    """The default is the system's certificate authorities."""
     certificate: str | None = None
-    """Names the gateway's user, in place of a token."""
+    """A client certificate that authenticates the gateway, in place of `store_token`."""
     key: str | None = None
 
 
-class Settings(Section, frozen=True):
+class Settings(SettingsGroup, frozen=True):
+    NOT_IN_FILE = ("file", "passport_keys", "unused", "ineffective")
+
     file: str = "gateway.yaml"
     listen: str = "0.0.0.0:8080"
-    tls: Tls | None = None
+    tls: TlsSettings | None = None
     admin: str = "0.0.0.0:8081"
     store: tuple[str, ...] = ()
-    """Addresses of some of its nodes."""
-    store_tls: StoreTls | None = None
+    """Addresses of some nodes of the store."""
+    store_tls: StoreTlsSettings | None = None
     store_token: str | None = None
-    """Of the gateway's user in the store."""
+    """Authenticates the gateway to the store."""
     trusted_proxies: tuple[str, ...] = ()
     address_limit: str | None = None
-    """Of requests from one address to this process, like "100/second"."""
+    """Rate limit per IP address within this process, like "100/second"."""
     auth: Auth = "token"
-    """What routes and pages ask for that don't say it."""
-    jwt: Jwt | None = None
-    backends: dict[str, Backend] = {}
-    routes: tuple[Route, ...] = ()
-    pages: dict[str, Page] = {}
+    """The default for routes and pages."""
+    jwt: JwtSettings | None = None
+    backends: dict[str, BackendSettings] = {}
+    routes: tuple[RouteSettings, ...] = ()
+    pages: dict[str, PageSettings] = {}
     passport_keys: str = ""
-    """Only from the environment: no secrets in the file."""
+    """Set only by an environment variable, to keep these secrets out of the file."""
     unused: tuple[str, ...] = ()
-    """Warnings from reading: ambiguous values, and variables that look like settings and are none."""
-    flaws: tuple[str, ...] = ()
-    """Settings that cannot take effect. `--check` refuses them; a gateway runs with them, and warns."""
+    """Warnings about ambiguous YAML values and misspelt environment variables."""
+    ineffective: tuple[str, ...] = ()
+    """Messages about settings that cannot take effect. They fail `--check`, but a gateway only warns."""
 
     @property
     def store_endpoints(self) -> list[str]:
@@ -116,17 +128,33 @@ class Settings(Section, frozen=True):
             return list(self.store)
         return [each if "://" in each else f"https://{each}" for each in self.store]
 
-    def auth_of(self, behind: Route | Page) -> Auth:
-        return self.auth if behind.auth is UNSET else behind.auth
+    def auth_of(self, route: RouteSettings | PageSettings) -> Auth:
+        return self.auth if route.auth is UNSET else route.auth
 
     def warnings(self) -> list[str]:
-        """What works, but perhaps not as meant."""
-        found = [*self.flaws, *self.unused]
-        places = [each.match for each in self.routes if self.auth_of(each) == "token"]
-        places += [path for path, each in self.pages.items() if self.auth_of(each) == "token"]
-        if places and not self.store:
+        """Messages about settings that are accepted but probably not intended."""
+        found = [*self.ineffective, *self.unused]
+        patterns = [each.match for each in self.routes if self.auth_of(each) == "token"]
+        patterns += [path for path, each in self.pages.items() if self.auth_of(each) == "token"]
+        if patterns and not self.store:
             found.append(
-                f"nobody gets through to {', '.join(places)}: tokens are looked up in the store; "
+                f"all requests are rejected at {', '.join(patterns)}: tokens are looked up in the store; "
                 f"set store, or auth to jwt or none"
             )
         return found
+
+
+def origin_of(url: str) -> str:
+    """Normalize a URL to `scheme://host:port`. Raises: ValueError."""
+    problem = f'expected a URL like "http://users:9000", found {url!r}'
+    try:
+        parts = urlsplit(url)
+        port = parts.port
+    except ValueError:
+        raise ValueError(problem) from None
+    if parts.scheme not in ("http", "https") or not parts.hostname or parts.username is not None:
+        raise ValueError(problem)
+    if parts.path not in ("", "/") or parts.query or parts.fragment:
+        raise ValueError(f"{problem}: the path comes from the request")
+    host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
+    return f"{parts.scheme}://{host}:{port or (443 if parts.scheme == 'https' else 80)}"

@@ -39,7 +39,7 @@ class Store:
         self._tasks = set[asyncio.Task[Any]]()
         self._failures = FailureLog(log)
 
-    def run(self, asking: Coroutine[Any, Any, T]) -> Promise[T]:
+    def run(self, request: Coroutine[Any, Any, T]) -> Promise[T]:
         """Run a store request in a task. The task continues, up to the request's own deadline, even if the
         promise is abandoned."""
         promise: Promise[T] = Promise()
@@ -55,7 +55,7 @@ class Store:
             else:
                 promise.resolve(task.result())
 
-        task = asyncio.get_running_loop().create_task(asking, name="kvgateway-store")
+        task = asyncio.get_running_loop().create_task(request, name="kvgateway-store")
         self._tasks.add(task)
         task.add_done_callback(settle)
         return promise
@@ -71,7 +71,7 @@ class Store:
             await asyncio.sleep(HEALTH_S)
             problem = await self._find_problem()
             if problem and not earlier:
-                log.error("the store cannot be asked: %s", problem)
+                log.error("the store cannot be used: %s", problem)
             elif earlier and not problem:
                 log.info("the store answers again")
             earlier = problem

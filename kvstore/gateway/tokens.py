@@ -11,12 +11,13 @@ from typing import Any, Final
 
 import msgspec
 
+from kvstore import reserved
 from kvstore.errors import InvalidArgument
 from kvstore.limiter.limit import RATE_MAX
 from kvstore.limiter.policy import OwnLimit, parse_rate
 from kvstore.patterns import Pattern, canonical
 
-PREFIX: Final = "_gateway/tokens/"
+PREFIX: Final = f"{reserved.GATEWAY.decode()}tokens/"
 ID_CHARS: Final = 16
 """A token's id, shown in logs and sent to backends, is this many leading digits of its hash."""
 SECRET_CHARS_MIN: Final = 16
@@ -141,5 +142,5 @@ def read_token(value: bytes) -> Token:
     try:
         document = msgspec.json.decode(value)
     except (msgspec.DecodeError, ValueError, RecursionError):
-        raise InvalidArgument("the record of the token is no JSON") from None
+        raise InvalidArgument("the record of the token is not valid JSON") from None
     return Token(parse_record(document))

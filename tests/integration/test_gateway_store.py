@@ -150,7 +150,7 @@ def test_a_gateway_started_in_an_outage_begins_to_judge_when_the_store_is_back(t
         with gateway(tmp_path, config(cluster, users.url).replace("routes: [", unnamed)) as running:
             assert [running.ask("/open")[0] for _ in range(3)] == [200] * 3
             assert post(running, secret) == 503
-            assert "no limits of the cluster are known" in running.readiness()["warnings"][0]
+            assert "shared rate limits are not enforced" in running.readiness()["warnings"][0]
             cluster.start()
             cluster.wait_until_served(60)
             until(lambda: post(running, secret) == 200)

@@ -11,8 +11,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 
 from kvstore.gateway.assembly import Parts, assemble
-from kvstore.gateway.call import Call
-from kvstore.gateway.gateway import DateLine, Gateway
+from kvstore.gateway.call import GatewayCall
+from kvstore.gateway.gateway import Gateway
 from kvstore.gateway.reading import parse
 from kvstore.gateway.registry import Registry
 from kvstore.gateway.steps.authentication import Verifier
@@ -108,7 +108,7 @@ def dead_port() -> Iterator[int]:
 
 
 class RunningGateway(Running):
-    def __init__(self, server: HttpServer, gateway: Gateway, parts: Parts, calls: list[Call]) -> None:
+    def __init__(self, server: HttpServer, gateway: Gateway, parts: Parts, calls: list[GatewayCall]) -> None:
         super().__init__(server)
         self.gateway = gateway
         self.parts = parts
@@ -137,12 +137,11 @@ async def gateway(
         now=loop.time,
         call_later=loop.call_later,
         getrandbits=random.Random(1).getrandbits,
-        date_line=DateLine(loop.time),
         tokens=None if store is None else TokenAuthentication(store, wall_s),
         limits=None if store is None else SharedLimits(store, loop.call_later),
         idempotency=None if store is None else Idempotency(store, wall_s, random.getrandbits),
     )
-    calls: list[Call] = []
+    calls: list[GatewayCall] = []
     chain = assemble(parse(config, "gateway.yaml", environment or {}), parts, jwt)
     serving = Gateway(chain, loop.time, lambda call, now_s: calls.append(call), "test")
     limits = HttpLimits(sweep_s=0.02, linger_s=0.3)

@@ -24,13 +24,13 @@ class Backend:
         self.targets = tuple(targets)
         self.timeout_s = timeout_s
         self.links = OwnLinks(target.url for target in self.targets)
-        self._in_turn = self.targets
+        self._rotation = self.targets
         """The targets in round-robin order, starting after the target that was chosen last."""
 
     def choose(self, now_s: float, tried: Container[Target] = ()) -> Target:
         """Choose the target with the fewest running requests among those that their breakers allow. Ties go
         round-robin. A target in `tried` is chosen only as a last resort. Raises: CircuitOpen."""
-        targets = self._in_turn
+        targets = self._rotation
         if len(targets) == 1 and targets[0].breaker.is_closed:
             return targets[0]
         chosen, least = None, math.inf
@@ -41,5 +41,5 @@ class Backend:
         if chosen is None:
             wait_s = min(target.breaker.wait_s(now_s) for target in targets)
             raise CircuitOpen(f"backend {self.name!r} has failed too often", retry_after=wait_s)
-        self._in_turn = targets[chosen + 1 :] + targets[: chosen + 1]
+        self._rotation = targets[chosen + 1 :] + targets[: chosen + 1]
         return targets[chosen]

@@ -10,16 +10,6 @@ class Breaker:
     allows one probe request at a time. If a probe has no result after `probe_s`, the next probe is allowed.
     """
 
-    __slots__ = (
-        "_failures_max",
-        "_open_s",
-        "_open_until_s",
-        "_probe_s",
-        "_probe_until_s",
-        "failures",
-        "is_closed",
-    )
-
     def __init__(self, failures_max: int, open_s: float, probe_s: float) -> None:
         self._failures_max = failures_max
         self._open_s = open_s

@@ -12,7 +12,7 @@ from typing import Final, Protocol, cast
 
 from kvstore.errors import InvalidArgument
 from kvstore.gateway.backends.failures import BackendFailure, BackendTimeout
-from kvstore.gateway.backends.heads import AnswerHead, read_head
+from kvstore.gateway.backends.heads import NO_BODY, AnswerHead, read_head
 from kvstore.http.body import Body, ChunkedBody, SizedBody
 
 HEAD_BYTES_MAX: Final = 98_304
@@ -21,8 +21,6 @@ IDLE_S: Final = 1.5
 that races with that close fails."""
 TIMER_STEP_S: Final = 0.002
 """uvloop's timers may fire this much too early."""
-
-_NO_BODY: Final = frozenset({204, 304})
 
 
 class Receiver(Protocol):
@@ -61,30 +59,6 @@ class BackendConnection(asyncio.Protocol):
     """Calls `on_free` when the connection can take another request, and `on_lost` when it closes. A
     connection older than `age_s_max` is not reused."""
 
-    __slots__ = (
-        "_body",
-        "_due_s",
-        "_head_bytes",
-        "_is_paused",
-        "_is_reading",
-        "_is_sent_whole",
-        "_is_head",
-        "_is_last",
-        "_loop",
-        "_on_drain",
-        "_on_free",
-        "_on_lost",
-        "_partial_head",
-        "_receiver",
-        "_reusable_until_s",
-        "_timeout_s",
-        "_timer",
-        "_timer_at_s",
-        "_transport",
-        "has_answered",
-        "is_reused",
-    )
-
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
@@ -104,7 +78,7 @@ class BackendConnection(asyncio.Protocol):
         self._is_head = False
         self._is_last = False
         """Whether the backend closes the connection after the current response."""
-        self._is_sent_whole = True
+        self._is_sent_completely = True
         self._is_paused = False
         self._is_reading = True
         self._on_drain: Callable[[], None] | None = None
@@ -136,7 +110,7 @@ class BackendConnection(asyncio.Protocol):
         spent_s: float = 0.0,
         *,
         is_head: bool,
-        is_whole: bool,
+        is_complete: bool,
     ) -> None:
         """Start a request. Unless it `is_complete`, send the rest of its body by `write` and `end`.
 
@@ -146,17 +120,17 @@ class BackendConnection(asyncio.Protocol):
         assert self._receiver is None, "one request at a time"
         self._receiver = receiver
         self._is_head = is_head
-        self._is_sent_whole = is_whole
+        self._is_sent_completely = is_complete
         self.has_answered = False
         self._timeout_s = timeout_s
-        self._watch(spent_s)
+        self._restart_timeout(spent_s)
         self._transport.write(request)
 
     def write(self, piece: bytes) -> bool:
         """Returns False if the send buffer is full. Wait for `on_drain` then."""
         if self._transport is None:
             return True
-        self._watch()
+        self._restart_timeout()
         self._transport.write(piece)
         return not self._is_paused
 
@@ -165,15 +139,15 @@ class BackendConnection(asyncio.Protocol):
 
     def end(self) -> None:
         """Mark the request as completely written."""
-        self._is_sent_whole = True
-        self._watch()
+        self._is_sent_completely = True
+        self._restart_timeout()
 
     def limit_waits(self, timeout_s: float) -> None:
         """Shorten the timeout of the current request, counting from now."""
         if timeout_s < self._timeout_s:
             left_s = min(timeout_s, self._due_s - self._loop.time()) if self._is_reading else timeout_s
             self._timeout_s = timeout_s
-            self._watch(timeout_s - left_s)
+            self._restart_timeout(timeout_s - left_s)
 
     def cancel(self) -> None:
         """Abort the current request without notifying its receiver."""
@@ -189,7 +163,7 @@ class BackendConnection(asyncio.Protocol):
     def resume_reading(self) -> None:
         if self._transport is not None and not self._is_reading:
             self._is_reading = True
-            self._watch()
+            self._restart_timeout()
             self._transport.resume_reading()
 
     def close(self) -> None:
@@ -210,7 +184,7 @@ class BackendConnection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._is_paused = False
-        self._watch()
+        self._restart_timeout()
         callback, self._on_drain = self._on_drain, None
         if callback is not None:
             callback()
@@ -261,13 +235,13 @@ class BackendConnection(asyncio.Protocol):
             return
         if head.code < 200:
             if head.code == 101:
-                raise InvalidArgument("it switched protocols unasked")
+                raise InvalidArgument("it switched protocols unexpectedly")
             receiver.on_interim(head)
             if head.end < len(data) and self._receiver is receiver:
                 self._read_head(data[head.end :], receiver)
             return
         self._is_last = head.is_last
-        has_body = not self._is_head and head.code not in _NO_BODY
+        has_body = not self._is_head and head.code not in NO_BODY
         if has_body and head.length is not None and head.end + head.length == len(data):
             # Fast path for nearly all responses: head and body arrived in one read.
             self._finish(is_reusable=True)
@@ -282,7 +256,7 @@ class BackendConnection(asyncio.Protocol):
         self._body = body
         end = body.feed(data, head.end)
         if not body.is_whole:
-            self._watch()
+            self._restart_timeout()
             receiver.on_answer(head, body.content(), False)
             return
         self._finish(is_reusable=end == len(data))
@@ -295,13 +269,18 @@ class BackendConnection(asyncio.Protocol):
         if body.is_whole:
             self._finish(is_reusable=end == len(data))
         else:
-            self._watch()
+            self._restart_timeout()
         receiver.on_piece(body.content(), body.is_whole)
 
     def _finish(self, *, is_reusable: bool) -> None:
         self._receiver = self._body = None
         now_s = self._loop.time()
-        if not is_reusable or self._is_last or not self._is_sent_whole or now_s >= self._reusable_until_s:
+        if (
+            not is_reusable
+            or self._is_last
+            or not self._is_sent_completely
+            or now_s >= self._reusable_until_s
+        ):
             self.close()
             return
         self.is_reused = True
@@ -318,7 +297,7 @@ class BackendConnection(asyncio.Protocol):
 
     # --- time -------------------------------------------------------------------------------------
 
-    def _watch(self, spent_s: float = 0.0) -> None:
+    def _restart_timeout(self, spent_s: float = 0.0) -> None:
         """Restart the timeout. The timer is rescheduled only if it would otherwise fire too late."""
         due_s = self._due_s = self._loop.time() + self._timeout_s - spent_s
         if self._timer is not None:
@@ -326,15 +305,15 @@ class BackendConnection(asyncio.Protocol):
                 return
             self._timer.cancel()
         self._timer_at_s = due_s
-        self._timer = self._loop.call_at(due_s, self._look)
+        self._timer = self._loop.call_at(due_s, self._on_timer)
 
-    def _look(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
         now_s = self._loop.time()
-        is_its_turn = self._is_reading and (self._is_sent_whole or self._is_paused)
-        if now_s < self._due_s - TIMER_STEP_S or not is_its_turn:
-            self._timer_at_s = self._due_s if is_its_turn else now_s + self._timeout_s
-            self._timer = self._loop.call_at(self._timer_at_s, self._look)
+        is_backends_turn = self._is_reading and (self._is_sent_completely or self._is_paused)
+        if now_s < self._due_s - TIMER_STEP_S or not is_backends_turn:
+            self._timer_at_s = self._due_s if is_backends_turn else now_s + self._timeout_s
+            self._timer = self._loop.call_at(self._timer_at_s, self._on_timer)
             return
         if self._receiver is None:
             self.close()

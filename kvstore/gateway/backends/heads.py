@@ -17,24 +17,13 @@ _HEAD: Final = re.compile(
     rb"((?:[0-9A-Za-z!#$%&'*+.^_`|~-]++:" + _TEXT + rb"\r\n)*+)\r\n"
 )
 
-BETWEEN_NEIGHBOURS: Final = frozenset(
-    {
-        "connection",
-        "keep-alive",
-        "proxy-connection",
-        "proxy-authenticate",
-        "proxy-authorization",
-        "te",
-        "trailer",
-        "transfer-encoding",
-        "upgrade",
-    }
+HOP_BY_HOP: Final = frozenset(
+    {"connection", "keep-alive", "te", "trailer", "transfer-encoding", "upgrade"}
+    | {"proxy-connection", "proxy-authenticate", "proxy-authorization"}
 )
 """Headers that apply to one connection only, and are never forwarded (RFC 9110 7.6.1)."""
-_KEPT_BACK: Final = frozenset(each.encode() for each in BETWEEN_NEIGHBOURS) | {
-    b"content-length",
-    b"x-request-id",
-}
+NO_BODY: Final = frozenset({204, 304})
+_NOT_FORWARDED: Final = frozenset(each.encode() for each in HOP_BY_HOP) | {b"content-length", b"x-request-id"}
 _USUAL_OPTIONS: Final = frozenset({b"", b"close", b"keep-alive"})
 _PASSES: Final = b""
 _DATE: Final = b"date"
@@ -92,7 +81,7 @@ def read_head(data: bytes) -> AnswerHead | None:
         if not named <= _USUAL_OPTIONS:
             kept = [line for line in kept if line.partition(b":")[0].lower() not in named]
     if codings and (codings.strip(b", \t") != b"chunked" or length is not None or minor == b"0"):
-        raise InvalidArgument("the end of its body cannot be told")
+        raise InvalidArgument("its Transfer-Encoding is unsupported or conflicts with its other headers")
     status_line = b"HTTP/1.1 %b\r\n" % (status if len(status) > 3 else status + b" ")
     return AnswerHead(
         int(status[:3]),
@@ -108,7 +97,7 @@ def read_head(data: bytes) -> AnswerHead | None:
 
 def _kind_of(name: bytes) -> bytes:
     plain = name.lower()
-    kind = plain if plain in _KEPT_BACK or plain == _DATE else _PASSES
+    kind = plain if plain in _NOT_FORWARDED or plain == _DATE else _PASSES
     if len(_KINDS) < _KINDS_MAX:
         _KINDS[name] = kind
     return kind
@@ -116,5 +105,5 @@ def _kind_of(name: bytes) -> bytes:
 
 def _checked_length(value: bytes, earlier: int | None) -> int:
     if not value.isdigit() or len(value) > 18 or (earlier is not None and earlier != int(value)):
-        raise InvalidArgument("the length of its body cannot be told")
+        raise InvalidArgument("its Content-Length is invalid")
     return int(value)

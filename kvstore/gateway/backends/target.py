@@ -98,7 +98,7 @@ class Target:
                         lambda: connection, self._host, self._port, ssl=self._tls
                     )
             except TimeoutError:
-                on_failure(BackendTimeout(f"it took no connection within {timeout_s:g} s", is_sent=False))
+                on_failure(BackendTimeout(f"connecting took more than {timeout_s:g} s", is_sent=False))
             except (OSError, UnicodeError) as error:  # UnicodeError: the name is not valid in DNS
                 reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
                 on_failure(BackendFailure(f"it cannot be reached: {reason}", is_sent=False))

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from kvstore.errors import Unauthenticated
-from kvstore.gateway.call import Call, Principal
+from kvstore.gateway.call import GatewayCall, Principal
 from kvstore.gateway.problems import CallerGone, StoreUnavailable
 from kvstore.gateway.steps.preflights import is_preflight
 from kvstore.http.messages import Headers
@@ -20,12 +20,10 @@ class UnknownKey(Unauthenticated):
 class Verifier(Protocol):
     def verify(self, token: str, now_s: float) -> Principal:
         """`now_s` is wall time. Raises: Unauthenticated, or StoreUnavailable until the keys are loaded."""
-        ...
 
     def fetch_keys(self) -> Promise[None] | None:
         """Fetch the keys again. The promise resolves even if the fetch fails. None if no fetch is possible
         now."""
-        ...
 
 
 class Authentication:
@@ -33,7 +31,7 @@ class Authentication:
         self._verifier = verifier
         self._wall_s = wall_s
 
-    def __call__(self, call: Call) -> Promise[None] | None:
+    def __call__(self, call: GatewayCall) -> Promise[None] | None:
         if is_preflight(call):
             return None
         token = bearer_token(call.request.headers)
@@ -48,7 +46,7 @@ class Authentication:
             return verified
         return None
 
-    async def _verify_after(self, fetched: Promise[None], call: Call, token: str) -> None:
+    async def _verify_after(self, fetched: Promise[None], call: GatewayCall, token: str) -> None:
         await fetched
         call.principal = self._verifier.verify(token, self._wall_s())
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.gateway.call import Call
+from kvstore.gateway.call import GatewayCall
 from kvstore.gateway.problems import CallerGone
 from kvstore.runtime.promises import Promise
 
@@ -21,7 +21,7 @@ class BodyHolder:
         self._all_max = all_max
         self.held_bytes = 0
 
-    def __call__(self, call: Call) -> Promise[None] | None:
+    def __call__(self, call: GatewayCall) -> Promise[None] | None:
         upload = call.request.upload
         if upload is None or (upload.size is not None and upload.size > self._each_max):
             return None
@@ -43,6 +43,6 @@ class BodyHolder:
             self.held_bytes -= held_bytes
 
         call.at_end(release)
-        call.on_gone = lambda: taken.fail(CallerGone("the caller left before its body was here"))
+        call.on_gone = lambda: taken.fail(CallerGone("the caller left before its request body was complete"))
         upload.start(take, taken.fail)
         return taken

@@ -8,8 +8,8 @@ from hashlib import sha256
 from typing import Final
 
 from kvstore.errors import IdempotencyMismatch, InvalidArgument, KvError, TooLarge
-from kvstore.gateway.call import Call
-from kvstore.gateway.idempotent_answers import Answers, Kept, Place
+from kvstore.gateway.call import GatewayCall
+from kvstore.gateway.idempotent_answers import IdempotencyRecord, RecordKeys, SavedAnswers
 from kvstore.gateway.problems import InProgress, LimitReached, NotReplayable, StoreUnavailable
 from kvstore.gateway.store import Store
 from kvstore.http.messages import BodyStream, RelayedResponse, Request, Response, Sink
@@ -27,97 +27,106 @@ _NOT_DONE: Final = frozenset({429, 503})
 class Idempotency:
     def __init__(self, store: Store, wall_s: Callable[[], float], getrandbits: Callable[[int], int]) -> None:
         self._store = store
-        self._answers = Answers(store.kv, wall_s)
+        self._answers = SavedAnswers(store.kv, wall_s)
         self._wall_s = wall_s
         self._getrandbits = getrandbits
 
-    def __call__(self, call: Call) -> Promise[None] | None:
+    def __call__(self, call: GatewayCall) -> Promise[None] | None:
         """Raises, or the promise fails with: InvalidArgument, TooLarge, IdempotencyMismatch, InProgress,
         NotReplayable, LimitReached, StoreUnavailable."""
-        keys = _keys(call)
-        if not keys:
+        given = _idempotency_keys(call)
+        if not given:
             return None
-        if len(keys) > 1 or not _KEY.fullmatch(keys[0]):
+        if len(given) > 1 or not _KEY.fullmatch(given[0]):
             raise InvalidArgument("Idempotency-Key must be given once, as 1 to 255 characters without blanks")
         upload = call.request.upload
         if upload is not None and (not upload.is_whole or upload.waiting_bytes):
             raise TooLarge("the body is too large for a request with Idempotency-Key")
-        who = call.principal
-        assert who is not None, "only routes with names keep answers"
-        place = self._answers.place(f"{who.kind}:{who.subject}", call.route, keys[0])
-        mine = Kept(_fingerprint(call), self._getrandbits(128).to_bytes(16, "big"), self._wall_s())
-        go_on: Promise[None] = Promise()
+        principal = call.principal
+        assert principal is not None, "only routes with authentication save responses"
+        keys = self._answers.keys_of(f"{principal.kind}:{principal.subject}", call.route, given[0])
+        own = IdempotencyRecord(
+            _fingerprint(call), self._getrandbits(128).to_bytes(16, "big"), self._wall_s()
+        )
+        proceed: Promise[None] = Promise()
         # Finish the request even if the caller disconnects, so that a retry finds the response.
         call.request.on_gone = call.request.on_end_of_input = None
         call.is_half_closed = False
-        self._store.run(self._answers.claim(place, mine)).on_done(
-            lambda claimed: self._claimed(call, place, mine, claimed, go_on)
+        self._store.run(self._answers.claim(keys, own)).on_done(
+            lambda claimed: self._claimed(call, keys, own, claimed, proceed)
         )
-        return go_on
+        return proceed
 
     def _claimed(
-        self, call: Call, place: Place, mine: Kept, claimed: Promise[Kept | None], go_on: Promise[None]
+        self,
+        call: GatewayCall,
+        keys: RecordKeys,
+        own: IdempotencyRecord,
+        claimed: Promise[IdempotencyRecord | None],
+        proceed: Promise[None],
     ) -> None:
         try:
             if isinstance(claimed.error, KvError) and not isinstance(claimed.error, LimitReached):
-                self._store.run(self._answers.release(place, mine))
+                self._store.run(self._answers.release(keys, own))
                 raise StoreUnavailable("the Idempotency-Key cannot be looked up at the moment", retry_after=1)
-            kept = claimed.result()
-            if kept is None:
+            record = claimed.result()
+            if record is None:
                 recorder = _Recorder(call.request.sink)
                 call.request.sink = recorder
-                call.at_end(lambda: self._end(call, place, mine, recorder))
+                call.at_end(lambda: self._end(call, keys, own, recorder))
             else:
-                self._answer(call, mine, kept)
+                self._answer(call, own, record)
         except Exception as error:  # noqa: BLE001 - passed on in the promise
-            go_on.fail(error)
+            proceed.fail(error)
         else:
-            go_on.resolve(None)
+            proceed.resolve(None)
 
-    def _answer(self, call: Call, mine: Kept, kept: Kept) -> None:
-        if kept.request != mine.request:
+    def _answer(self, call: GatewayCall, own: IdempotencyRecord, record: IdempotencyRecord) -> None:
+        if record.request != own.request:
             raise IdempotencyMismatch("this Idempotency-Key was used for another request")
-        if kept.state == "answered":
-            head = kept.head + _own_fields(call) + b"Idempotency-Replayed: true\r\n"
-            call.respond(RelayedResponse(kept.status, head, kept.body, True))
-        elif kept.state == "running" and mine.since_s - kept.since_s < RUNNING_S:
+        if record.state == "answered":
+            head = record.head + _own_fields(call) + b"Idempotency-Replayed: true\r\n"
+            call.respond(RelayedResponse(record.status, head, record.body, True))
+        elif record.state == "running" and own.since_s - record.since_s < RUNNING_S:
             raise InProgress("the first request with this Idempotency-Key is still running")
         else:
-            raise NotReplayable("the request was sent on before, and its answer is not known")
+            raise NotReplayable("the request was already forwarded, but its response was not saved")
 
-    def _end(self, call: Call, place: Place, mine: Kept, recorder: _Recorder) -> None:
+    def _end(self, call: GatewayCall, keys: RecordKeys, own: IdempotencyRecord, recorder: _Recorder) -> None:
         call.request.sink = recorder.sink
         answer = recorder.response
         if not call.is_sent or (answer is not None and answer.is_relayed and answer.status in _NOT_DONE):
-            self._store.run(self._answers.release(place, mine))
+            self._store.run(self._answers.release(keys, own))
             return
-        kept = Kept(mine.request, mine.claim, mine.since_s, "lost")
-        if isinstance(answer, RelayedResponse) and recorder.is_whole:
+        record = IdempotencyRecord(own.request, own.claim, own.since_s, "lost")
+        if isinstance(answer, RelayedResponse) and recorder.is_complete:
             body = b"".join(recorder.pieces)
             head = answer.head.replace(_own_fields(call), b"")
             if not answer.is_sized:
                 head += b"Content-Length: %d\r\n" % len(body)
-            kept = Kept(mine.request, mine.claim, mine.since_s, "answered", answer.status, head, body)
-        self._store.run(self._answers.keep(place, mine, kept))
+            record = IdempotencyRecord(
+                own.request, own.claim, own.since_s, "answered", answer.status, head, body
+            )
+        self._store.run(self._answers.save(keys, own, record))
 
 
-def without_store(call: Call) -> None:
+def without_store(call: GatewayCall) -> None:
     """Replaces this step if no store is configured: rejects requests that have an Idempotency-Key."""
-    if _keys(call):
+    if _idempotency_keys(call):
         raise StoreUnavailable("answers cannot be kept: the gateway has no store")
 
 
-def _keys(call: Call) -> Sequence[str]:
+def _idempotency_keys(call: GatewayCall) -> Sequence[str]:
     """The request's Idempotency-Key values. They are ignored for methods that change nothing."""
     return call.request.headers.getall("Idempotency-Key", ()) if call.method in _METHODS else ()
 
 
-def _fingerprint(call: Call) -> bytes:
+def _fingerprint(call: GatewayCall) -> bytes:
     asked = f"{call.method} {call.path}{call.query}\0".encode("utf-8", "surrogateescape")
     return sha256(asked + call.body).digest()
 
 
-def _own_fields(call: Call) -> bytes:
+def _own_fields(call: GatewayCall) -> bytes:
     """The response headers that the gateway adds for this request. They are not saved for replays."""
     return f"X-Request-Id: {call.id}\r\n{call.answer_fields}".encode()
 
@@ -129,7 +138,7 @@ class _Recorder:
         self.sink = sink
         self.response: Response | None = None
         self.pieces: list[bytes] = []
-        self.is_whole = False
+        self.is_complete = False
         self._size = 0
 
     def answer(self, request: Request, response: Response) -> None:
@@ -156,7 +165,7 @@ class _Recorder:
             self.pieces.clear()
 
     def end_of_answer(self) -> None:
-        self.is_whole = self._size <= ANSWER_BYTES_MAX
+        self.is_complete = self._size <= ANSWER_BYTES_MAX
 
 
 class _RecordedStream:

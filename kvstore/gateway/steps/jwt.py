@@ -43,7 +43,7 @@ class JwtVerifier:
         self.fetch_keys: Callable[[], Promise[None] | None] = lambda: None
         """See `Verifier.fetch_keys`. `JwtKeys` replaces this default if the keys come from a URL."""
         self._keys: list[_Key] | None = None
-        self._good: OrderedDict[bytes, tuple[Principal, float, float]] = OrderedDict()
+        self._verified: OrderedDict[bytes, tuple[Principal, float, float]] = OrderedDict()
         """Verified tokens by their hash, each with its principal and its `nbf` and `exp` times."""
 
     @property
@@ -51,7 +51,7 @@ class JwtVerifier:
         return self._keys is not None
 
     @property
-    def flaw(self) -> str | None:
+    def problem(self) -> str | None:
         """A message if none of the loaded keys fits the configured algorithms, otherwise None."""
         if self._keys is None or self._keys:
             return None
@@ -71,19 +71,19 @@ class JwtVerifier:
             raise ValueError('expected a JWKS document, which has a list "keys"')
         keys = [key for each in listed if (key := _read_key(each, self._algorithms))]
         if not keys:
-            raise ValueError(f"expected a JWKS document with usable keys: none of its {len(listed)} is one")
+            raise ValueError(f"expected a JWKS document with usable keys: found none among {len(listed)}")
         self._keys = [key for key in keys if key.algorithms]
-        self._good.clear()
+        self._verified.clear()
 
     def verify(self, token: str, now_s: float) -> Principal:
         """Raises: Unauthenticated, or StoreUnavailable until the keys are loaded."""
         name = blake2b(token.encode("utf-8", "surrogateescape"), digest_size=16).digest()
-        known = self._good.get(name)
+        known = self._verified.get(name)
         if known is None:
-            known = self._judge(token)
-            self._good[name] = known
-            if len(self._good) > REMEMBERED_MAX:
-                self._good.popitem(last=False)
+            known = self._verify_signature(token)
+            self._verified[name] = known
+            if len(self._verified) > REMEMBERED_MAX:
+                self._verified.popitem(last=False)
         principal, from_s, until_s = known
         if now_s >= until_s + LEEWAY_S:
             raise _refused("it has expired")
@@ -91,9 +91,9 @@ class JwtVerifier:
             raise _refused("it is not valid yet")
         return principal
 
-    def _judge(self, token: str) -> tuple[Principal, float, float]:
+    def _verify_signature(self, token: str) -> tuple[Principal, float, float]:
         if self._keys is None:
-            raise StoreUnavailable("the keys that tokens are signed with are not here yet")
+            raise StoreUnavailable("the JWT keys are not loaded yet")
         if len(token) > TOKEN_CHARS_MAX:
             raise _refused(f"it has more than {TOKEN_CHARS_MAX} characters")
         try:
@@ -106,8 +106,8 @@ class JwtVerifier:
         subject = claims["sub"]
         if not isinstance(subject, str) or not subject:
             raise _refused("it names no subject")
-        told = {name: _text(claims.get(name)) for name in ("scope", "tier", "country")}
-        return Principal(subject, "jwt", **told), from_s, until_s
+        optional = {name: _text(claims.get(name)) for name in ("scope", "tier", "country")}
+        return Principal(subject, "jwt", **optional), from_s, until_s
 
     def _claims(self, token: str, keys: list[_Key]) -> dict[str, Any]:
         """Try every key that may have signed the token: a `kid` can be missing or ambiguous (RFC 7517
@@ -137,7 +137,7 @@ class JwtVerifier:
                 )
             except (jwt.InvalidSignatureError, jwt.InvalidKeyError):
                 continue
-        raise UnknownKey("the token is not good: no key that is known here signed it", error="invalid_token")
+        raise UnknownKey("invalid token: it was not signed by a known key", error="invalid_token")
 
 
 def _read_key(jwk: Any, allowed: list[str]) -> _Key | None:
@@ -161,4 +161,4 @@ def _text(value: object) -> str:
 
 
 def _refused(why: str) -> Unauthenticated:
-    return Unauthenticated(f"the token is not good: {why}", error="invalid_token")
+    return Unauthenticated(f"invalid token: {why}", error="invalid_token")

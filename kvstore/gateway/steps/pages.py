@@ -16,27 +16,16 @@ from msgspec import UNSET
 
 from kvstore.errors import KvError, Unavailable
 from kvstore.gateway.backends.failures import BackendFailure, BackendTimeout
-from kvstore.gateway.call import Call, Step
+from kvstore.gateway.call import GatewayCall, Step
 from kvstore.gateway.failure_log import FailureLog
-from kvstore.gateway.own_requests import ask
+from kvstore.gateway.own_requests import fetch
 from kvstore.gateway.problems import CallerGone
 from kvstore.http.messages import JSON, Response
 from kvstore.runtime.promises import Promise, spawn
 
-ASKED_FOR_WHOLE: Final = frozenset(
-    {
-        "accept",
-        "accept-encoding",
-        "content-encoding",
-        "content-type",
-        "if-match",
-        "if-modified-since",
-        "if-none-match",
-        "if-range",
-        "if-unmodified-since",
-        "origin",
-        "range",
-    }
+PAGE_ONLY_HEADERS: Final = frozenset(
+    {"accept", "accept-encoding", "content-encoding", "content-type", "origin", "range"}
+    | {"if-match", "if-modified-since", "if-none-match", "if-range", "if-unmodified-since"}
 )
 """Request headers that apply to the page itself, and so are not forwarded to the backends of its sections."""
 
@@ -47,7 +36,7 @@ class Timer(Protocol):
     def cancel(self) -> None: ...
 
 
-class Section(NamedTuple):
+class PageSection(NamedTuple):
     steps: Sequence[Step]
     path: str
     is_required: bool
@@ -55,11 +44,10 @@ class Section(NamedTuple):
     """The data to use if the section fails, or UNSET."""
 
 
-class Page:
-
+class PageComposer:
     def __init__(
         self,
-        sections: Mapping[str, Section],
+        sections: Mapping[str, PageSection],
         budget_s: float,
         now: Callable[[], float],
         call_later: Callable[[float, Callable[[], None]], Timer],
@@ -70,10 +58,10 @@ class Page:
         self._call_later = call_later
         self._failures = {name: FailureLog(log) for name in sections}
 
-    def __call__(self, call: Call) -> Promise[None]:
+    def __call__(self, call: GatewayCall) -> Promise[None]:
         return spawn(self._answer(call))
 
-    async def _answer(self, call: Call) -> None:
+    async def _answer(self, call: GatewayCall) -> None:
         results = await self._run_all(call)
         missing = {
             name: results[name]["code"]
@@ -82,15 +70,15 @@ class Page:
         }
         if missing:
             names = ", ".join(missing)
-            raise Unavailable(f"the page cannot do without what failed: {names}", sections=missing)
+            raise Unavailable(f"required sections of the page failed: {names}", sections=missing)
         head = f"Cache-Control: no-store\r\nX-Request-Id: {call.id}\r\n{call.answer_fields}".encode()
         call.respond(Response(200, JSON + head, msgspec.json.encode({"sections": results})))
 
-    def _run_all(self, call: Call) -> Promise[dict[str, dict[str, Any]]]:
+    def _run_all(self, call: GatewayCall) -> Promise[dict[str, dict[str, Any]]]:
         began_s = self._now()
         done: Promise[dict[str, dict[str, Any]]] = Promise()
         found: dict[str, dict[str, Any]] = {}
-        running: dict[str, Call] = {}
+        running: dict[str, GatewayCall] = {}
 
         def settle(name: str, promise: Promise[bytes]) -> None:
             if name in found:
@@ -113,18 +101,21 @@ class Page:
             late.fail(BackendTimeout(f"it missed the page's budget of {self._budget_s:g} s", is_sent=True))
             for name in running:
                 settle(name, late)
-            pass_on(Call.time_out)
+            pass_on(GatewayCall.time_out)
 
-        def pass_on(event: Callable[[Call], None]) -> None:
+        def pass_on(event: Callable[[GatewayCall], None]) -> None:
             """Pass an event to the call of every section. Finished calls ignore it."""
             for each in running.values():
                 event(each)
 
         timer = self._call_later(self._budget_s, time_out)
-        call.on_gone, call.on_doubt = partial(pass_on, Call.leave), partial(pass_on, Call.half_close)
+        call.on_gone, call.on_maybe_gone = (
+            partial(pass_on, GatewayCall.leave),
+            partial(pass_on, GatewayCall.half_close),
+        )
         for number, (name, section) in enumerate(self._sections.items()):
             section_id = f"{call.id}.{number}"
-            running[name], promise = ask(section.steps, section.path, call.fields, section_id, began_s)
+            running[name], promise = fetch(section.steps, section.path, call.fields, section_id, began_s)
             promise.on_done(partial(settle, name))
         return done
 
@@ -137,7 +128,7 @@ def _json_error(body: bytes) -> BackendFailure | None:
     return None
 
 
-def _substitute(section: Section, error: BaseException) -> dict[str, Any]:
+def _substitute(section: PageSection, error: BaseException) -> dict[str, Any]:
     code = error.code if isinstance(error, KvError) else "internal"
     if section.fallback is not UNSET:
         return {"status": "fallback", "data": section.fallback, "code": code}

@@ -19,15 +19,15 @@ _AMBIGUOUS: Final = frozenset({"2F", "5C", "00"})
 _SENT_AS_IT_IS: Final = "/%!$&'()*+,=:@"
 
 
-def one_form(path: str) -> str:
+def normalize_path(path: str) -> str:
     """Return the path with exactly the percent-escapes that it needs. Raises: InvalidArgument."""
     if path and _USUAL.fullmatch(path):
         return path
     if not path.startswith("/"):
         raise InvalidArgument("the request target must be a path that begins with '/'")
-    for mark in ("\\", ";"):
-        if mark in path:
-            raise InvalidArgument(f"the path holds {mark!r}, which servers read in different ways")
+    for character in ("\\", ";"):
+        if character in path:
+            raise InvalidArgument(f"the path holds {character!r}, which servers read in different ways")
     # Bytes that were not valid UTF-8 are percent-encoded unchanged.
     path = quote(path, safe=_SENT_AS_IT_IS, errors="surrogateescape")
     path = plain_path(_ESCAPE.sub(_checked_escape, path))
@@ -48,7 +48,7 @@ def flaw_of(pattern: Pattern) -> str | None:
     if pattern.method in ("TRACE", "CONNECT"):
         return f"{pattern.text!r:.80} cannot match: the gateway refuses {pattern.method}"
     try:
-        one_form(pattern.path)
+        normalize_path(pattern.path)
     except InvalidArgument as error:
         return f"{pattern.text!r:.80} cannot match, because the gateway refuses such requests: {error.detail}"
     return None

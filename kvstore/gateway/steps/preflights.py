@@ -6,13 +6,13 @@ import re
 from typing import Final
 
 from kvstore.errors import InvalidArgument
-from kvstore.gateway.call import Call
+from kvstore.gateway.call import GatewayCall
 from kvstore.http.messages import Response
 
 _METHOD: Final = re.compile(r"[A-Za-z-]{1,32}")
 
 
-def asked_method(call: Call) -> str | None:
+def asked_method(call: GatewayCall) -> str | None:
     """The method that a preflight asks about; None for any other request. Raises: InvalidArgument.
 
     A request with a body is no preflight: a backend that ignores the method would act on that body."""
@@ -27,11 +27,11 @@ def asked_method(call: Call) -> str | None:
     return method.upper()
 
 
-def is_preflight(call: Call) -> bool:
+def is_preflight(call: GatewayCall) -> bool:
     return call.method == "OPTIONS" and asked_method(call) is not None
 
 
-def answer_options(call: Call) -> None:
+def answer_options(call: GatewayCall) -> None:
     """Answer OPTIONS for a page. Preflights skip authentication, so they must never fetch the page's
     sections."""
     if call.method == "OPTIONS":

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
+from email.utils import formatdate
+from functools import lru_cache
 from typing import Final
 
 from kvstore.errors import KvError
@@ -12,7 +15,7 @@ from kvstore.gateway.backends.connection import BackendConnection
 from kvstore.gateway.backends.failures import BackendFailure, BackendTimeout
 from kvstore.gateway.backends.heads import AnswerHead
 from kvstore.gateway.backends.target import Target
-from kvstore.gateway.call import Call
+from kvstore.gateway.call import GatewayCall
 from kvstore.gateway.problems import CallerGone
 from kvstore.http.messages import BodyStream, RelayedResponse
 from kvstore.runtime.promises import Promise
@@ -25,31 +28,29 @@ long."""
 
 
 class Proxy:
-    """`date_line` returns the current Date header. `offer_slot` is called with calls whose caller has
+    """`offer_slot` is called with calls whose caller has
     probably left. With `has_streams`, every response is treated as a long-lived stream."""
 
     def __init__(
         self,
         backend: Backend,
         now: Callable[[], float],
-        date_line: Callable[[], bytes],
-        offer_place: Callable[[Call], None] = lambda _: None,
+        offer_slot: Callable[[GatewayCall], None] = lambda _: None,
         *,
         has_streams: bool = False,
     ) -> None:
         self.backend = backend
         self.now = now
-        self.date_line = date_line
-        self.offer_place = offer_place
+        self.offer_slot = offer_slot
         self.has_streams = has_streams
 
-    def __call__(self, call: Call) -> Promise[None]:
+    def __call__(self, call: GatewayCall) -> Promise[None]:
         call.backend = self.backend.name
         relay = _Relay(call, self)
-        call.on_gone, call.on_doubt = relay.leave, relay.doubt
+        call.on_gone, call.on_maybe_gone = relay.leave, relay.on_maybe_gone
         relay.begin(self.backend.choose(self.now()))
         if call.is_half_closed:
-            relay.doubt()
+            relay.on_maybe_gone()
         return relay.done
 
 
@@ -57,20 +58,7 @@ class _Relay:
     """Relays one call, with retries. `done` resolves when a response has been forwarded, or fails with the
     error to answer."""
 
-    __slots__ = (
-        "_call",
-        "_connection",
-        "_head",
-        "_is_chunked",
-        "_is_judged",
-        "_proxy",
-        "_stream",
-        "_target",
-        "_tried",
-        "done",
-    )
-
-    def __init__(self, call: Call, proxy: Proxy) -> None:
+    def __init__(self, call: GatewayCall, proxy: Proxy) -> None:
         self._call = call
         self._proxy = proxy
         self._tried: tuple[Target, ...] = ()
@@ -78,13 +66,13 @@ class _Relay:
         self._stream: BodyStream | None = None
         self._is_chunked = False
         self._head: AnswerHead | None = None
-        self._is_judged = False
+        self._is_reported = False
         """Whether the result of the current attempt has been reported to the breaker."""
         self.done: Promise[None] = Promise()
 
     def begin(self, target: Target) -> None:
         self._target = target
-        self._is_judged = False
+        self._is_reported = False
         target.running += 1
         if not target.breaker.is_closed:
             target.breaker.begin(self._proxy.now())
@@ -102,15 +90,15 @@ class _Relay:
         )
 
     def leave(self) -> None:
-        self._give_up(CallerGone("the caller left before it was answered whole"))
+        self._give_up(CallerGone("the caller left before the response was complete"))
 
-    def doubt(self) -> None:
+    def on_maybe_gone(self) -> None:
         """The call is late or half-closed. A late call continues until the response head arrives or the
         backend times out, because only that shows whether the backend is slow or has failed."""
         if self._call.is_late and self._head is not None:
             self.leave()
             return
-        self._proxy.offer_place(self._call)
+        self._proxy.offer_slot(self._call)
         if self._call.is_half_closed and self._connection is not None:
             self._connection.limit_waits(HALF_CLOSED_S)
 
@@ -131,12 +119,12 @@ class _Relay:
         if not isinstance(failure, BackendFailure) or failure.is_sent:
             call.is_sent = True
         if failure is None:
-            if not self._is_judged:
+            if not self._is_reported:
                 target.succeed(self._proxy.now())
             self.done.resolve(None)
             return
         is_stale = self._is_stale(failure)
-        self._judge_failure(failure, is_stale)
+        self._report_failure(failure, is_stale)
         if call.request.is_answered:
             call.code = failure.code
             self.done.resolve(None)
@@ -171,29 +159,29 @@ class _Relay:
 
     # --- reporting to the breaker ----------------------------------------------------------------
 
-    def _judge_head(self, head: AnswerHead) -> None:
+    def _report_head(self, head: AnswerHead) -> None:
         """Report a response that is a 5xx or still incomplete. For a stream only the head counts: a stream
         may last for hours, and all streams break at once when their backend restarts."""
         target, now_s = self._target, self._proxy.now()
         if head.code >= 500:
-            self._is_judged = True
+            self._is_reported = True
             target.fail(now_s, self._described(f"it answered {head.code}"))
             return
-        self._is_judged = self._proxy.has_streams or b"text/event-stream" in head.lines
-        if self._is_judged or not target.breaker.is_closed:
+        self._is_reported = self._proxy.has_streams or b"text/event-stream" in head.lines
+        if self._is_reported or not target.breaker.is_closed:
             target.succeed(now_s)
 
-    def _judge_failure(self, failure: KvError, is_stale: bool) -> None:
+    def _report_failure(self, failure: KvError, is_stale: bool) -> None:
         target, now_s = self._target, self._proxy.now()
         if isinstance(failure, BackendFailure):
-            if not (self._is_judged or is_stale or self._is_excused(failure)):
+            if not (self._is_reported or is_stale or self._is_excused(failure)):
                 target.fail(now_s, self._described(failure.detail))
                 return
             if not (is_stale and self._may_repeat(failure, is_stale)):
                 target.report(now_s, self._described(failure.detail))
         if self._head is None:
             target.breaker.abandon()
-        elif not self._is_judged:
+        elif not self._is_reported:
             target.succeed(now_s)
 
     def _is_excused(self, failure: BackendFailure) -> bool:
@@ -216,10 +204,10 @@ class _Relay:
         self._connection = connection
         call, body = self._call, self._call.body
         upload = call.request.upload
-        is_whole = upload is None or (upload.is_whole and not upload.waiting_bytes)
+        is_complete = upload is None or (upload.is_whole and not upload.waiting_bytes)
         line = f"{call.method} {call.path}{call.query} HTTP/1.1\r\n".encode("utf-8", "surrogateescape")
         framing = b"\r\n"
-        if is_whole:
+        if is_complete:
             if body or call.method not in REPEATABLE:
                 framing = b"Content-Length: %d\r\n\r\n" % len(body)
         elif upload is not None and upload.size is not None:
@@ -232,10 +220,10 @@ class _Relay:
             (line, self._target.host_line, call.fields.encode("utf-8", "surrogateescape"), framing, body)
         )
         is_head = call.method == "HEAD"
-        connection.send(request, self, timeout_s, spent_s, is_head=is_head, is_whole=is_whole)
+        connection.send(request, self, timeout_s, spent_s, is_head=is_head, is_complete=is_complete)
         if call.is_half_closed:
             connection.limit_waits(HALF_CLOSED_S)
-        if not is_whole:
+        if not is_complete:
             assert upload is not None
             upload.start(self._pass_on, self._give_up)
 
@@ -263,12 +251,10 @@ class _Relay:
             head = head._replace(lines=self._proxy.backend.links.made_relative(head.lines, call.scheme))
         self._head = head
         if head.code >= 500 or not is_last:
-            self._judge_head(head)
+            self._report_head(head)
         own = f"X-Request-Id: {call.id}\r\n{call.answer_fields}".encode()
         length = len(piece) if is_last else None
-        lines, is_sized = headers.answer_head(
-            head, own, self._proxy.date_line, length, is_to_head=call.method == "HEAD"
-        )
+        lines, is_sized = headers.answer_head(head, own, _date_line, length, is_to_head=call.method == "HEAD")
         response = RelayedResponse(head.code, lines, piece, is_sized)
         if is_last:
             call.respond(response)
@@ -299,6 +285,15 @@ class _Relay:
         self._end(failure)
         if self._stream is not None:
             self._stream.cut()
+
+
+def _date_line() -> bytes:
+    return _date_line_at(int(time.time()))  # noqa: TID251 - the Date header shows wall time
+
+
+@lru_cache(1)
+def _date_line_at(wall_s: int) -> bytes:
+    return f"Date: {formatdate(wall_s, usegmt=True)}\r\n".encode()
 
 
 def _chunk(piece: bytes) -> bytes:

@@ -10,7 +10,7 @@ from typing import Any
 from kvstore.apps.limiter import Limiter
 from kvstore.apps.verdict import Verdict
 from kvstore.errors import Unavailable
-from kvstore.gateway.call import Call
+from kvstore.gateway.call import GatewayCall
 from kvstore.gateway.problems import CallerGone, LimitReached, StoreUnavailable
 from kvstore.gateway.store import Store
 from kvstore.limiter.limit import Algorithm
@@ -27,7 +27,7 @@ class AddressLimit:
         is_exact = parse_rate({"rate": limit}).algorithm is Algorithm.SLIDING_LOG
         self._limiter = Limiter(limit if is_exact else {"rate": limit, "algorithm": "sliding-counter"})
 
-    def __call__(self, call: Call) -> None:
+    def __call__(self, call: GatewayCall) -> None:
         """Raises: LimitReached."""
         verdict = self._limiter.judge(subject_of("ip", caller(ip=call.address)) or "")
         if not verdict.allowed:
@@ -44,10 +44,14 @@ class SharedLimits:
         self.knows_policies = True
         """False while requests pass unchecked because the policies could never be loaded."""
 
-    def __call__(self, call: Call) -> Promise[None] | None:
+    def __call__(self, call: GatewayCall) -> Promise[None] | None:
         """Raises, or the promise fails with: LimitReached, StoreUnavailable."""
-        who, token = call.principal, call.token
-        user, tier = (None, None) if who is None else (_encodable(who.subject), _encodable(who.tier) or None)
+        principal, token = call.principal, call.token
+        user, tier = (
+            (None, None)
+            if principal is None
+            else (_encodable(principal.subject), _encodable(principal.tier) or None)
+        )
         key, own = (None, ()) if token is None else (token.record.api_key, token.limits)
         limiter, endpoint = self._store.limiter, call.endpoint
         verdict = limiter.check_here(
@@ -62,16 +66,14 @@ class SharedLimits:
         self._store.run(checking).on_done(lambda checked: self._checked(call, checked, admitted))
         return admitted
 
-    def _checked(self, call: Call, checked: Promise[Verdict], admitted: Promise[None]) -> None:
+    def _checked(self, call: GatewayCall, checked: Promise[Verdict], admitted: Promise[None]) -> None:
         if isinstance(checked.error, Unavailable):
             self.knows_policies = False
             admitted.resolve(None)  # the policies were never loaded, so let the request pass
             return
         self.knows_policies = True
         if not self._store.limiter.is_in_contact:
-            self._store.report(
-                "the store gave no verdict on limits: each policy does what its on_outage says"
-            )
+            self._store.report("the store did not answer a limit check: each policy applies its on_outage")
         try:
             verdict = checked.result()
             _admit(call, verdict)
@@ -89,7 +91,7 @@ def _encodable(claim: str) -> str:
     return claim if claim.isascii() else claim.encode("utf-8", "backslashreplace").decode()
 
 
-def _admit(call: Call, verdict: Verdict) -> None:
+def _admit(call: GatewayCall, verdict: Verdict) -> None:
     if verdict.allowed:
         call.answer_fields = _header_lines(verdict)
         return

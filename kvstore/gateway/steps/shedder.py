@@ -3,7 +3,7 @@ rest."""
 
 from __future__ import annotations
 
-from kvstore.gateway.call import Call
+from kvstore.gateway.call import GatewayCall
 from kvstore.gateway.problems import Shed
 
 
@@ -17,27 +17,27 @@ class Shedder:
         self.name = name
         self.running = 0
         self.shed_count = 0
-        self._offered: dict[Call, None] = {}
+        self._offered: dict[GatewayCall, None] = {}
 
-    def take(self) -> None:
+    def acquire(self) -> None:
         """Raises: Shed."""
         while self.running >= self.limit and self._offered:
             # Evict the newest call, so that the oldest can reach its timeout and count for the breaker.
             self._offered.popitem()[0].leave()
         if self.running >= self.limit:
             self.shed_count += 1
-            raise Shed(f"{self.name} has {self.limit} requests at once, as many as it may", retry_after=1)
+            raise Shed(f"{self.name} has {self.limit} concurrent requests, which is its limit", retry_after=1)
         self.running += 1
 
-    def give_back(self) -> None:
+    def release(self) -> None:
         self.running -= 1
 
-    def offer(self, call: Call) -> None:
+    def offer(self, call: GatewayCall) -> None:
         """Mark a call whose caller has probably left. The call is aborted as soon as another call needs its
         slot."""
         self._offered[call] = None
         call.at_end(lambda: self._offered.pop(call, None))
 
-    def __call__(self, call: Call) -> None:
-        self.take()
-        call.at_end(self.give_back)
+    def __call__(self, call: GatewayCall) -> None:
+        self.acquire()
+        call.at_end(self.release)

@@ -8,7 +8,7 @@ from functools import lru_cache
 from hmac import compare_digest
 
 from kvstore.errors import Denied, InvalidArgument, KvError, Unauthenticated
-from kvstore.gateway.call import Call, Principal
+from kvstore.gateway.call import GatewayCall, Principal
 from kvstore.gateway.problems import CallerGone, LimitReached, StoreUnavailable
 from kvstore.gateway.steps.authentication import bearer_token
 from kvstore.gateway.steps.lookups import Lookups
@@ -28,50 +28,52 @@ class TokenAuthentication:
         self._wall_s = wall_s
         self._lookups = Lookups(store)
 
-    def __call__(self, call: Call) -> Promise[None] | None:
+    def __call__(self, call: GatewayCall) -> Promise[None] | None:
         """Raises, or the promise fails with: Unauthenticated, Denied, LimitReached, StoreUnavailable."""
         if is_preflight(call):
             return None
         digest = hash_of(bearer_token(call.request.headers))
         value, is_current = self._store.tokens.peek(PREFIX + digest)
         if value is not None and is_current:
-            self._judge(call, digest, value)
+            self._authorize(call, digest, value)
             return None
         if value is None and self._lookups.is_unknown(digest):
             raise _unknown()
-        judged: Promise[None] = Promise()
-        call.on_gone = lambda: judged.fail(CallerGone("the caller left while its token was looked up"))
+        authorized: Promise[None] = Promise()
+        call.on_gone = lambda: authorized.fail(CallerGone("the caller left while its token was looked up"))
         looked_up = self._lookups.look_up(digest, call.address)
-        looked_up.on_done(lambda found: self._found(call, digest, found, judged))
-        return judged
+        looked_up.on_done(lambda found: self._found(call, digest, found, authorized))
+        return authorized
 
-    def _found(self, call: Call, digest: str, found: Promise[bytes | None], judged: Promise[None]) -> None:
+    def _found(
+        self, call: GatewayCall, digest: str, found: Promise[bytes | None], authorized: Promise[None]
+    ) -> None:
         if isinstance(found.error, LimitReached):
-            judged.fail(found.error)
+            authorized.fail(found.error)
             return
         if found.error is not None:
             log.debug("a token cannot be looked up: %s", found.error)
-            judged.fail(StoreUnavailable("the token cannot be looked up at the moment", retry_after=1))
+            authorized.fail(StoreUnavailable("the token cannot be looked up at the moment", retry_after=1))
             return
         value = found.result()
         try:
             if value is None:
                 raise _unknown()
-            self._judge(call, digest, value)
+            self._authorize(call, digest, value)
         except KvError as error:
-            judged.fail(error)
+            authorized.fail(error)
         else:
-            judged.resolve(None)
+            authorized.resolve(None)
 
-    def _judge(self, call: Call, digest: str, value: bytes) -> None:
+    def _authorize(self, call: GatewayCall, digest: str, value: bytes) -> None:
         token = _token(value)
         if token is None or not compare_digest(token.record.api_key, f"sha256:{digest}"):
-            log.error("the record of the token %s is not as kvctl writes it", digest[:ID_CHARS])
+            log.error("the record of the token %s is malformed", digest[:ID_CHARS])
             raise _unknown()
         if token.expires_s is not None and self._wall_s() >= token.expires_s:
             raise Unauthenticated("the token has expired", error="invalid_token")
         if not token.allows(call.endpoint):
-            raise Denied("the token is not for this route")
+            raise Denied("the token does not allow this route")
         call.token = token
         call.principal = Principal(token.record.id, "token")
 
@@ -83,8 +85,8 @@ def _token(value: bytes) -> Token | None:
     except InvalidArgument:
         return None
     for route in token.record.allowed_routes:
-        if flaw := flaw_of(Pattern(route)):
-            log.warning("the token %s: %s", token.record.id, flaw)
+        if problem := flaw_of(Pattern(route)):
+            log.warning("the token %s: %s", token.record.id, problem)
     return token
 
 

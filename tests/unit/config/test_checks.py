@@ -47,10 +47,10 @@ def test_a_contradiction_in_the_cluster_is_named(old: str, new: str, told: str) 
     [
         ("timeouts", "election_ms_max", 1000, "expected more than election_ms_min (1000)"),
         ("timeouts", "election_ms_min", 1010, "expected a multiple of tick_ms (50)"),
-        ("timeouts", "heartbeat_ms", 500, "expected at most a third of election_ms_min (1000)"),
+        ("timeouts", "heartbeat_ms", 500, "expected at most 1/3 of election_ms_min (1000)"),
         ("timeouts", "lease_ms", 950, "expected at most 9/10 of election_ms_min (1000)"),
         ("limits", "batch_bytes_max", 1000, "expected at least value_bytes_max (1048576)"),
-        ("limits", "shard_queue_bytes_max", 1000, "expected room for one whole batch: at least 8392704"),
+        ("limits", "shard_queue_bytes_max", 1000, "expected room for one batch: at least 8392704"),
         ("limits", "header_bytes_max", 4096, "expected at least 3 x key_bytes_max + 1024"),
     ],
 )

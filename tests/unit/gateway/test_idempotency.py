@@ -155,7 +155,7 @@ async def test_what_was_not_done_may_be_sent_again(cluster, status):
 
 async def test_what_never_left_may_be_sent_again(cluster):
     async with keeping(cluster, CREATED) as running:
-        shedder = running.parts.registry.places["b"].shedder
+        shedder = running.parts.registry.upstreams["b"].shedder
         shedder.limit = 0
         assert await code_of(running) == (503, "shed")
         await settled(running)

@@ -19,9 +19,9 @@ from kvstore.gateway import passport, settings
 from kvstore.gateway.backends.breaker import Breaker
 from kvstore.gateway.backends.target import Target
 from kvstore.gateway.call import Principal
-from kvstore.gateway.jwks import TokenKeys
+from kvstore.gateway.jwks import JwtKeys
 from kvstore.gateway.problems import StoreUnavailable
-from kvstore.gateway.steps.identity import proxy_state
+from kvstore.gateway.steps.identity_headers import proxy_state
 from kvstore.gateway.steps.jwt import JwtVerifier
 from tests.support.gateway import backend, gateway, to
 from tests.support.http_socket import get, problem_of, status_of
@@ -242,9 +242,9 @@ def published(*keys):
 async def with_issuer(*answers):
     """A gateway whose keys come from a URL: gives the status for a token, and the issuer."""
     loop = asyncio.get_running_loop()
-    keys = TokenKeys(lambda url: Target(loop, url, Breaker(99, 0, 0)), loop.time, loop.call_later)
+    keys = JwtKeys(lambda url: Target(loop, url, Breaker(99, 0, 0)), loop.time, loop.call_later)
     async with backend(*answers) as issuer, backend() as behind:
-        verifier = keys.take_over(settings.Jwt(keys=issuer.url), None)
+        verifier = keys.configure(settings.JwtSettings(keys=issuer.url), None)
         config = to(behind.url).replace("auth: none", "auth: jwt") + "jwt: {keys: x}\n"
         async with gateway(config, verifier) as running:
 

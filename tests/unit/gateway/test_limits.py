@@ -90,7 +90,7 @@ async def test_in_an_outage_the_limit_of_a_token_is_judged_here(cluster, caplog,
         monkeypatch.setattr("kvstore.apps.contact.ELECTION_S", 0.2)
         monkeypatch.setattr("kvstore.apps.contact.SILENCE_S", 0.2)
         assert [status_of(await ask(running)) for _ in range(7)] == [200] * 5 + [429] * 2
-        assert caplog.text.count("the store gave no verdict on limits") == 1
+        assert caplog.text.count("the store did not answer a limit check") == 1
 
 
 async def test_the_log_says_why_a_token_cannot_be_looked_up(cluster, caplog):
@@ -107,7 +107,7 @@ async def test_the_log_says_when_an_outage_begins_and_ends_without_any_request(c
     cluster.before = lambda seen: problem(503, "unavailable")
     async with limited(cluster) as running:
         watching = asyncio.ensure_future(running.store.watch_health())
-        await until(lambda: "the store cannot be asked: " in caplog.text)
+        await until(lambda: "the store cannot be used: " in caplog.text)
         cluster.before = None
         await until(lambda: "the store answers again" in caplog.text)
         watching.cancel()

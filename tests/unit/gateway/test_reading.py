@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.config import ConfigError
-from kvstore.gateway.reading import origin_of, parse
+from kvstore.gateway.reading import parse
+from kvstore.gateway.settings import origin_of
 
 USERS = "backends: {users: {urls: ['http://users']}}\n"
 ROUTE = "routes: [{match: /a, backend: users, auth: none}]\n"
@@ -74,7 +75,7 @@ def test_durations_are_written_as_people_write_them():
         ("[]", "expected a mapping with backends and routes, found a list"),
         ("", "expected routes or pages: there is nothing to serve"),
         ("lisen: x", "no such setting 'lisen': did you mean 'listen'?"),
-        ("listen: true", "listen: expected a string, found True"),
+        ("listen: true", "listen: expected a string, found True: put it in quotes"),
         ("listen: x", 'listen: expected "host:port" or "[v6]:port", found \'x\''),
         (
             "address_limit: '5'",
@@ -130,7 +131,7 @@ def test_durations_are_written_as_people_write_them():
         ),
         (
             USERS + "routes: [{match: /a, backend: users, idempotency: optional}]",
-            "routes[0].idempotency: expected store, and auth: token or jwt: answers are kept for each caller",
+            "routes[0].idempotency: expected store, and auth: token or jwt: keys are per caller",
         ),
         (
             USERS + "pages: {/home: {sections: {a: {backend: users, path: x}}}}",

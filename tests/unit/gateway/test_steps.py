@@ -12,7 +12,7 @@ from kvstore.errors import InvalidArgument, MethodNotAllowed
 from kvstore.gateway.backends.breaker import Breaker
 from kvstore.gateway.headers import request_fields
 from kvstore.gateway.problems import Loop, NoRoute
-from kvstore.gateway.steps.paths import one_form
+from kvstore.gateway.steps.paths import normalize_path
 from kvstore.gateway.steps.routes import Routes
 from kvstore.gateway.steps.trace import next_traceparent
 from kvstore.patterns import Pattern
@@ -32,8 +32,8 @@ from kvstore.patterns import Pattern
     ],
 )
 def test_path_has_one_form(sent, judged):
-    assert one_form(sent) == judged
-    assert one_form(judged) == judged
+    assert normalize_path(sent) == judged
+    assert normalize_path(judged) == judged
 
 
 @pytest.mark.parametrize(
@@ -61,7 +61,7 @@ def test_path_has_one_form(sent, judged):
 )
 def test_path_that_servers_read_differently_is_refused(sent):
     with pytest.raises(InvalidArgument):
-        one_form(sent)
+        normalize_path(sent)
 
 
 def hops(trusted, peer, forwarded_for):

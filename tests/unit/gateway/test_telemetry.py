@@ -10,12 +10,12 @@ from contextlib import suppress
 import pytest
 
 from kvstore.gateway import access_log
-from kvstore.gateway.journal import Entry
+from kvstore.gateway.journal import RequestRecord
 from kvstore.gateway.metrics import GatewayMetrics
 from kvstore.gateway.openapi import document
 from kvstore.gateway.reading import parse
 
-ENTRY = Entry(1.5, 0.0123, "id", "GET", "/a\n\udcff", 200, 7, "1.1.1.1", "/*", "b", "", "")
+ENTRY = RequestRecord(1.5, 0.0123, "id", "GET", "/a\n\udcff", 200, 7, "1.1.1.1", "/*", "b", "", "")
 
 
 def test_each_request_is_one_line_of_json():

@@ -11,7 +11,7 @@ from urllib.parse import quote
 from multidict import istr
 
 from kvstore.gateway import passport
-from kvstore.gateway.call import Call, Principal
+from kvstore.gateway.call import GatewayCall, Principal
 from kvstore.gateway.headers import request_fields
 
 _USER_AGENT: Final = istr("User-Agent")
@@ -25,7 +25,7 @@ _PLATFORMS: Final = (
 )
 
 
-class Identity:
+class IdentityHeaders:
     """`dropped` has the lower-case names of further caller headers that this backend must not get."""
 
     def __init__(
@@ -36,7 +36,7 @@ class Identity:
         self._wall_s = wall_s
         self._dropped = dropped
 
-    def __call__(self, call: Call) -> None:
+    def __call__(self, call: GatewayCall) -> None:
         headers = call.request.headers
         state = proxy_state(call.principal, headers.get(_USER_AGENT, ""))
         passed = request_fields(headers, self._dropped, self._via)
@@ -45,24 +45,24 @@ class Identity:
             call.fields += f"X-Passport: {passport.sign(_claims(call), self._keys, self._wall_s())}\r\n"
 
 
-def _claims(call: Call) -> dict[str, Any]:
-    who = call.principal
-    if who is None:
+def _claims(call: GatewayCall) -> dict[str, Any]:
+    principal = call.principal
+    if principal is None:
         return {"sub": "", "auth": "none", "req": call.id}
-    told = {"scope": who.scope, "tier": who.tier, "country": who.country}
-    known = {name: value for name, value in told.items() if value}
-    return {"sub": who.subject, "auth": who.kind, "req": call.id, **known}
+    optional = {"scope": principal.scope, "tier": principal.tier, "country": principal.country}
+    known = {name: value for name, value in optional.items() if value}
+    return {"sub": principal.subject, "auth": principal.kind, "req": call.id, **known}
 
 
 @lru_cache(4096)
-def proxy_state(who: Principal | None, agent: str) -> str:
+def proxy_state(principal: Principal | None, agent: str) -> str:
     """The X-Proxy-State header, `status:sub:country:platform` in base64, on which caches can vary responses.
     It is not signed, so it proves nothing."""
     status, subject, country = "anonymous", "", ""
-    if who is not None:
-        status, subject, country = "authenticated", who.subject, who.country
+    if principal is not None:
+        status, subject, country = "authenticated", principal.subject, principal.country
     agent = agent.lower()
-    platform = next((name for mark, name in _PLATFORMS if mark in agent), "other")
+    platform = next((name for word, name in _PLATFORMS if word in agent), "other")
     # The claims of a JWT may contain lone surrogates.
     subject, country = quote(subject, "@", errors="surrogatepass"), quote(country, "", errors="surrogatepass")
     state = ":".join((status, subject, country, platform))

@@ -1,0 +1,175 @@
+"""Validates the gateway's settings. Each check yields the path and the problem of every wrong setting."""
+
+from __future__ import annotations
+
+import importlib.util
+import re
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+from kvstore.access.tokens import id_of
+from kvstore.apps.callers import network_of
+from kvstore.client.routes import addresses_of
+from kvstore.config import split_address
+from kvstore.errors import InvalidArgument
+from kvstore.gateway import passport
+from kvstore.gateway.settings import Auth, BackendSettings, PageSettings, Settings, origin_of
+from kvstore.gateway.steps.paths import flaw_of
+from kvstore.limiter.policy import parse_rate
+from kvstore.patterns import Pattern, is_placeholder
+
+_HOST: Final = re.compile(rb"[\w.:%-]+")
+"""A host name or an IP address. Rejects unexpanded templates like `${HOST}`."""
+
+
+def contradictions(parsed: Settings) -> Iterator[tuple[str, str]]:
+    """Find the settings with which the gateway cannot start."""
+    for name, address in (("listen", parsed.listen), ("admin", parsed.admin)):
+        try:
+            split_address(address)[0].encode("idna")
+        except UnicodeError:
+            yield name, f"expected a valid host name, found {address!r}"
+        except ValueError as error:
+            yield name, str(error)
+    yield from _wrong_in_store(parsed)
+    for number, network in enumerate(parsed.trusted_proxies):
+        if _error_of(network_of, network):
+            yield f"trusted_proxies[{number}]", f'expected a network like "10.0.0.0/8", found {network!r}'
+    if (rate := parsed.address_limit) is not None and (problem := _error_of(parse_rate, {"rate": rate})):
+        yield "address_limit", f'expected a limit like "100/second": {problem}'
+    if parsed.passport_keys and (problem := _error_of(passport.parse_keys, parsed.passport_keys)):
+        yield "passport_keys", problem
+    if parsed.jwt is not None and importlib.util.find_spec("jwt") is None:
+        yield "jwt", "needs the package PyJWT; in kvstore's source directory: pip install '.[auth]'"
+    if parsed.jwt is not None and "://" in parsed.jwt.keys:
+        try:
+            origin_of("{}://{}".format(*urlsplit(parsed.jwt.keys)))
+        except ValueError:
+            yield "jwt.keys", f"expected a file, or an http(s) URL without a user, found {parsed.jwt.keys!r}"
+    for name, backend in parsed.backends.items():
+        yield from _wrong_in_backend(f"backends.{name}", backend)
+    for number, route in enumerate(parsed.routes):
+        where = f"routes[{number}]"
+        if problem := _error_of(Pattern, route.match):
+            yield f"{where}.match", problem.replace("a pattern must be", "expected a pattern")
+        if route.idempotency is not None and (parsed.auth_of(route) == "none" or not parsed.store):
+            yield f"{where}.idempotency", "expected store, and auth: token or jwt: keys are per caller"
+        yield from _wrong_references(where, route.backend, parsed)
+        yield from _wrong_auth(f"{where}.auth", parsed.auth_of(route), parsed)
+    for path, page in parsed.pages.items():
+        yield from _wrong_in_page(f"pages.{path}", path, page, parsed)
+    if not parsed.routes and not parsed.pages:
+        yield "", "expected routes or pages: there is nothing to serve"
+
+
+def _wrong_in_store(parsed: Settings) -> Iterator[tuple[str, str]]:
+    try:
+        addresses, is_tls = addresses_of(parsed.store_endpoints)
+    except InvalidArgument as error:
+        yield "store", error.detail
+        return
+    if parsed.store and not addresses:
+        yield "store", 'expected addresses like "127.0.0.1:7401", found only empty ones'
+    if parsed.store_tls is not None:
+        if not is_tls:
+            yield "store_tls", "expected addresses in store, with https:// or without a scheme"
+        if parsed.store_tls.key is not None and parsed.store_tls.certificate is None:
+            yield "store_tls", "expected the certificate that belongs to the key"
+    if parsed.store_token is not None and id_of(parsed.store_token) is None:
+        yield "store_token", "expected a token like kv_..., as `kvctl user add` prints it"
+
+
+def _wrong_in_backend(where: str, backend: BackendSettings) -> Iterator[tuple[str, str]]:
+    if not backend.urls:
+        yield f"{where}.urls", "expected at least one URL"
+    for number, url in enumerate(backend.urls):
+        if problem := _error_of(origin_of, url):
+            yield f"{where}.urls[{number}]", problem
+
+
+def _wrong_in_page(where: str, path: str, page: PageSettings, parsed: Settings) -> Iterator[tuple[str, str]]:
+    if not path.startswith("/") or "*" in path or _error_of(Pattern, f"GET {path}"):
+        yield where, f'expected a path like "/home", found {path!r}'
+    if not page.sections:
+        yield f"{where}.sections", "expected at least one section"
+    yield from _wrong_auth(f"{where}.auth", parsed.auth_of(page), parsed)
+    for name, section in page.sections.items():
+        if not section.path.startswith("/"):
+            yield f"{where}.sections.{name}.path", f'expected a path like "/top", found {section.path!r}'
+        yield from _wrong_references(f"{where}.sections.{name}", section.backend, parsed)
+
+
+def _error_of(parse: Callable[[Any], object], value: object) -> str | None:
+    """The message with which `parse` rejects the value, or None if the value is valid."""
+    try:
+        parse(value)
+    except (InvalidArgument, ValueError) as error:
+        return error.detail if isinstance(error, InvalidArgument) else str(error)
+    return None
+
+
+def _wrong_references(where: str, backend: str, parsed: Settings) -> Iterator[tuple[str, str]]:
+    if backend not in parsed.backends:
+        known = ", ".join(parsed.backends) or "none"
+        yield f"{where}.backend", f"expected the name of a backend, found {backend!r}; there are: {known}"
+
+
+def _wrong_auth(where: str, auth: Auth, parsed: Settings) -> Iterator[tuple[str, str]]:
+    if auth == "jwt" and parsed.jwt is None:
+        yield where, "expected 'jwt' with its keys in this file, which is missing"
+
+
+def ineffective_settings(parsed: Settings) -> Iterator[tuple[str, str]]:
+    """Find the settings that do not stop the gateway but cannot take effect. Check `contradictions` first."""
+    yield from _unreachable_routes(parsed)
+    (host, port), (admin_host, admin_port) = split_address(parsed.listen), split_address(parsed.admin)
+    if port == admin_port and (host == admin_host or "0.0.0.0" in (host, admin_host)):
+        yield "admin", f"expected another port than that of listen, found {parsed.admin!r}"
+    for name, backend in parsed.backends.items():
+        if not name.isprintable():
+            yield "backends", f"expected names without invisible characters, found {name!r}"
+        for number, url in enumerate(backend.urls):
+            if not _is_reachable(url):
+                yield f"backends.{name}.urls[{number}]", f"expected a valid host and port, found {url!r}"
+    for path, page in parsed.pages.items():
+        for name, section in page.sections.items():
+            where = f"pages.{path}.sections.{name}.path"
+            if not _is_sendable(section.path):
+                yield where, f"expected a path with blanks written as %20, found {section.path!r}"
+            elif any(map(is_placeholder, section.path.partition("?")[0].split("/"))):
+                yield where, f"{section.path!r} is sent literally: a section has no parameters"
+    keys = "" if parsed.jwt is None else parsed.jwt.keys
+    if "://" in keys and not (_is_reachable(keys) and _is_sendable(keys)):
+        yield "jwt.keys", f"expected a URL with a valid host and port, and without blanks, found {keys!r}"
+    if parsed.jwt is not None and not parsed.jwt.algorithms:
+        yield "jwt.algorithms", "expected at least one algorithm"
+
+
+def _unreachable_routes(parsed: Settings) -> Iterator[tuple[str, str]]:
+    # Pages are tried before routes.
+    patterns = [(f"pages.{path}", f"GET {path}") for path in parsed.pages]
+    patterns += [(f"routes[{number}].match", route.match) for number, route in enumerate(parsed.routes)]
+    earlier: list[Pattern] = []
+    for where, text in patterns:
+        pattern = Pattern(text)
+        if problem := flaw_of(pattern):
+            yield where, problem
+        elif pattern.is_hidden_by(earlier):
+            first = next((repr(each.text) for each in earlier if pattern.is_hidden_by([each])), "others")
+            problem = f"{pattern.text!r} is never taken, because its requests go to {first}"
+            yield where, f"{problem}: pages are tried first, then routes in their order"
+        earlier.append(pattern)
+
+
+def _is_reachable(url: str) -> bool:
+    parts = urlsplit(url)
+    try:
+        host = (parts.hostname or "").encode("idna")
+    except UnicodeError:
+        return False
+    return parts.port != 0 and _is_sendable(parts.netloc) and _HOST.fullmatch(host) is not None
+
+
+def _is_sendable(text: str) -> bool:
+    return text.isprintable() and " " not in text
