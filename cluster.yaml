@@ -3,7 +3,7 @@ cluster: demo              # name; part of the cluster's identity
 replication: 3             # replicas per shard, odd
 shards: 16                 # power of two, fixed at the first boot
 virtual_nodes: 64          # points on the ring per unit of weight
-nodes:                     # seeds; after the first boot the cluster's own state is the truth
+nodes:                     # seed nodes; after the first boot the cluster keeps its own member list
   - {id: n1, client: "127.0.0.1:7401", peer: "127.0.0.1:7501", host: h1, zone: a, weight: 1}
   - {id: n2, client: "127.0.0.1:7402", peer: "127.0.0.1:7502", host: h2, zone: b}
   - {id: n3, client: "127.0.0.1:7403", peer: "127.0.0.1:7503", host: h3, zone: c}

@@ -1,5 +1,5 @@
 # Three nodes on one machine. `docker compose up -d` (older installations: `docker-compose`), then http://127.0.0.1:7401/v1/cluster
-# The data is in the volumes: `down` keeps it, `down --volumes` deletes it, of all nodes or of none.
+# The data is in volumes: `down` keeps it, `down --volumes` deletes it. Never delete the volumes of only some nodes.
 x-node: &node
   image: ${KVSTORE_IMAGE:-kvstore:latest}
   restart: unless-stopped
@@ -9,7 +9,7 @@ x-node: &node
 services:
   n1:
     <<: *node
-    # Only this service builds the image of all: builds of one tag that run side by side collide.
+    # Only this service builds the shared image, because parallel builds of one tag collide.
     build: .
     hostname: n1
     command: ["--node", "n1"]
@@ -29,13 +29,13 @@ services:
     ports: ["127.0.0.1:${KVSTORE_N3_PORT:-7403}:7401"]
     volumes: ["n3:/data"]
 
-  # An API gateway before a sample service: `docker compose --profile gateway up -d`, then
-  # `docker compose exec n1 kvctl --endpoints n1:7401 gateway token create`, and ask http://127.0.0.1:8080/ with that token.
+  # An API gateway in front of a sample service: `docker compose --profile gateway up -d`, then
+  # `docker compose exec n1 kvctl --endpoints n1:7401 gateway token create`, and request http://127.0.0.1:8080/ with that token.
   gateway:
     image: ${KVSTORE_IMAGE:-kvstore:latest}
     profiles: ["gateway"]
     restart: unless-stopped
-    # It tells balancers first, and then finishes its requests.
+    # A stopping gateway reports "not ready" for 5 s, then gives running requests up to 30 s.
     stop_grace_period: 40s
     entrypoint: ["kvgateway", "--config", "/etc/kvstore/gateway.yaml"]
     command: []

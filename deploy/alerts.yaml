@@ -1,7 +1,7 @@
-# Alerts for Prometheus (`rule_files`), each with what to do about it in docs/operations.md.
+# Alerts for Prometheus (`rule_files`). docs/operations.md explains what to do about each.
 # Checked by `promtool check rules alerts.yaml` and `promtool test rules alerts_test.yaml`.
 # Targets may have more labels, as in Kubernetes. In a job that is not named kvstore, nodes are recognized by
-# their kv_disk_full. Clusters are told apart by job and namespace.
+# their kv_disk_full metric. Clusters are distinguished by job and namespace.
 groups:
   - name: kvstore
     rules:

@@ -1,4 +1,4 @@
-# Run by `promtool test rules alerts_test.yaml`: what fires, and what must not.
+# Run by `promtool test rules alerts_test.yaml`. Checks which alerts fire and which must not.
 rule_files:
   - alerts.yaml
 evaluation_interval: 1m

@@ -1,4 +1,4 @@
-# Scrapes three nodes and a gateway on one machine; the jobs' names are part of alerts and dashboard.
+# Scrapes three nodes and a gateway on one machine. The alerts and the dashboard use these job names.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

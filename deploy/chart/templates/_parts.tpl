@@ -31,7 +31,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- toYaml $pod }}
 {{- end }}
 
-{{- /* Changes the first map by the second: maps are merged, lists are joined, and null removes a key. */}}
+{{- /* Merges the second map into the first: maps are merged, lists are joined, and null removes a key. */}}
 {{- define "kvstore.addTo" -}}
 {{- $own := first . }}
 {{- range $key, $added := last . }}

@@ -2,7 +2,7 @@
 {{- $name := printf "%s-gateway" (include "kvstore.name" .) }}
 {{- $ip := .Values.bind | contains ":" | ternary (printf "[%s]" .Values.bind) .Values.bind }}
 {{- $own := dict }}
-{{- /* While plain is allowed, some nodes may speak no TLS yet. */}}
+{{- /* While allowPlain is set, some nodes may not have TLS yet. */}}
 {{- $storeTls := and .Values.store.enabled .Values.store.tls.secret (not .Values.store.tls.allowPlain) }}
 {{- if .Values.store.enabled }}
 {{- $own = dict "store" (list (printf "%s:7401" (include "kvstore.clients" .))) }}
@@ -70,7 +70,7 @@ spec:
             failureThreshold: 1
           resources: {{- toYaml .resources | nindent 12 }}
           volumeMounts:
-            # The whole directory: a single file would never change in a running pod.
+            # Mount the directory, because Kubernetes never updates a single mounted file in a running pod.
             - {name: config, mountPath: /etc/kvgateway}
             {{- if $storeTls }}
             - {name: store-ca, mountPath: /etc/kvstore-ca}
@@ -82,7 +82,7 @@ spec:
         - name: config
           configMap: {name: {{ $name }}}
         {{- if $storeTls }}
-        # Without the keys of the nodes.
+        # Only the CA certificate: the gateway must not see the private keys of the nodes.
         - name: store-ca
           secret: {secretName: {{ $.Values.store.tls.secret }}, items: [{key: ca.crt, path: ca.crt}]}
         {{- end }}

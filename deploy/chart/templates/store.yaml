@@ -8,7 +8,7 @@ metadata:
 spec:
   replicas: {{ .Values.store.replicas }}
   serviceName: {{ $name }}-nodes
-  # None is ready before all founders run. Updates go pod by pod all the same.
+  # Start all pods at once, because no pod is ready before all founders run. Updates still go pod by pod.
   podManagementPolicy: Parallel
   minReadySeconds: 5
   selector:
@@ -43,13 +43,13 @@ spec:
           ports:
             - {name: client, containerPort: 7401}
             - {name: peer, containerPort: 7501}
-          # A log is read before the ports open; a new node may wait for the cluster.
+          # A start can be slow: a node replays its log before it opens its ports, and a new node waits for the cluster.
           startupProbe:
             httpGet: {path: /livez, port: client}
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 450
-          # Longer than a disk may hang: then the node ends by itself.
+          # Tolerates more than timeouts.disk_dead_s, after which a node with a hanging disk exits by itself.
           livenessProbe:
             httpGet: {path: /livez, port: client}
             periodSeconds: 10

@@ -1,6 +1,6 @@
 {{- if .Values.store.enabled }}
 {{- $name := include "kvstore.name" . }}
-# Names for each pod, also before it is ready: nodes must find each other to become so.
+# A DNS name for each pod, even an unready pod, because nodes must find each other to become ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -26,7 +26,7 @@ spec:
   ports:
     - {name: client, port: 7401, targetPort: client}
 ---
-# The port for nodes is for nodes only.
+# Only nodes may connect to the peer port.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
