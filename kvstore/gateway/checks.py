@@ -15,7 +15,7 @@ from kvstore.config import split_address
 from kvstore.errors import InvalidArgument
 from kvstore.gateway import passport
 from kvstore.gateway.settings import Auth, BackendSettings, PageSettings, Settings, origin_of
-from kvstore.gateway.steps.paths import flaw_of
+from kvstore.gateway.steps.paths import why_unmatchable
 from kvstore.limiter.policy import parse_rate
 from kvstore.patterns import Pattern, is_placeholder
 
@@ -153,7 +153,7 @@ def _unreachable_routes(parsed: Settings) -> Iterator[tuple[str, str]]:
     earlier: list[Pattern] = []
     for where, text in patterns:
         pattern = Pattern(text)
-        if problem := flaw_of(pattern):
+        if problem := why_unmatchable(pattern):
             yield where, problem
         elif pattern.is_hidden_by(earlier):
             first = next((repr(each.text) for each in earlier if pattern.is_hidden_by([each])), "others")

@@ -188,13 +188,13 @@ def _records(found: Any, file: str) -> list[Record]:
 
 def _new_record(document: Any, at: str = "") -> Record:
     """Parses a token's record. Raises InvalidArgument, also for a route that can never match."""
-    from kvstore.gateway.steps.paths import flaw_of
+    from kvstore.gateway.steps.paths import why_unmatchable
     from kvstore.gateway.tokens import parse_record
     from kvstore.patterns import Pattern
 
     record = parse_record(document, at)
     for route in record.allowed_routes:
-        if flaw := flaw_of(Pattern(route)):
+        if flaw := why_unmatchable(Pattern(route)):
             raise InvalidArgument(f"{at}allowed_routes: {flaw}")
     return record
 

@@ -10,7 +10,7 @@ from kvstore.apps.policy_copy import PREFIX as POLICIES
 from kvstore.cli.monitoring.doctor_checks import OK, WARNING, Finding
 from kvstore.documents import check_name
 from kvstore.errors import InvalidArgument, KvError
-from kvstore.gateway.steps.paths import flaw_of
+from kvstore.gateway.steps.paths import why_unmatchable
 from kvstore.gateway.tokens import PREFIX as TOKENS
 from kvstore.gateway.tokens import read_token
 from kvstore.limiter.policy import parse_policy
@@ -39,7 +39,7 @@ def check(client: Client) -> Finding:
 
     policies, tokens = read("policies", POLICIES, _of_policy), read("tokens", TOKENS, _of_token)
     unmatchable = [each for each in policies if each[1].problem] + [
-        each for each in tokens if flaw_of(each[1])
+        each for each in tokens if why_unmatchable(each[1])
     ]
     if unmatchable:
         step = "write them again: `kvctl limit apply` and `kvctl gateway token import` say what is wrong"

@@ -41,7 +41,7 @@ def normalize_path(path: str) -> str:
     return path
 
 
-def flaw_of(pattern: Pattern) -> str | None:
+def why_unmatchable(pattern: Pattern) -> str | None:
     """Explain why no request that the gateway accepts can match the pattern, or return None if one can."""
     if pattern.problem:
         return pattern.problem

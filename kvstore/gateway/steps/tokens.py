@@ -12,7 +12,7 @@ from kvstore.gateway.call import GatewayCall, Principal
 from kvstore.gateway.problems import CallerGone, LimitReached, StoreUnavailable
 from kvstore.gateway.steps.authentication import bearer_token
 from kvstore.gateway.steps.lookups import Lookups
-from kvstore.gateway.steps.paths import flaw_of
+from kvstore.gateway.steps.paths import why_unmatchable
 from kvstore.gateway.steps.preflights import is_preflight
 from kvstore.gateway.store import Store
 from kvstore.gateway.tokens import ID_CHARS, PREFIX, Token, hash_of, read_token
@@ -85,7 +85,7 @@ def _token(value: bytes) -> Token | None:
     except InvalidArgument:
         return None
     for route in token.record.allowed_routes:
-        if problem := flaw_of(Pattern(route)):
+        if problem := why_unmatchable(Pattern(route)):
             log.warning("the token %s: %s", token.record.id, problem)
     return token
 
