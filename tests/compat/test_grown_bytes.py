@@ -48,4 +48,4 @@ def test_raft_messages_of_the_second_release_are_not_from_a_lagging_replica() ->
         "a46e322f3391a46e312f3191a46e322f3390099608a46e312f31a46e322f3305cd012c05"
     )
     [envelope] = decode(bytes.fromhex(frame))
-    assert (len(envelope.messages), envelope.is_lagging) == (2, False)
+    assert (len(envelope.messages), envelope.defers_apply) == (2, False)

@@ -9,9 +9,9 @@ from unittest.mock import patch
 from kvstore.errors import Corrupt, DiskFailed, DiskFull
 from kvstore.node.disk.maintenance import Maintenance
 from kvstore.node.disk.tablets import Tablets
+from kvstore.node.replication.forwarding import Forwarder, ForwardReceiver
 from kvstore.node.replication.log_writer import LogWriter
 from kvstore.node.replication.replica import Replica
-from kvstore.node.replication.router import Router
 from kvstore.node.snapshots.sender import SnapshotSender
 from kvstore.raft import follower, output
 from kvstore.raft.core import Core
@@ -225,20 +225,20 @@ def sessions_not_in_snapshot() -> Iterator[None]:
 
 @planted(23, "a node sends a write without identity again when no answer comes")
 def unidentified_write_repeated() -> Iterator[None]:
-    sweep = Router._sweep_forwards
+    sweep = Forwarder.sweep
 
-    def again(self: Router, now: float) -> None:
+    def again(self: Forwarder, now: float) -> None:
         for forward in self._forwards.values():
             forward.call.identified = True
         sweep(self, now)
 
-    with patch.object(Router, "_sweep_forwards", again):
+    with patch.object(Forwarder, "sweep", again):
         yield
 
 
 @planted(23, "a forwarded write that the network repeats is executed twice")
 def repeated_forward_executed() -> Iterator[None]:
-    with patch.object(Router, "_is_first", lambda self, node, number: True):
+    with patch.object(ForwardReceiver, "_is_first", lambda self, node, number: True):
         yield
 
 

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from kvstore.config.settings import Limits, Sessions
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.forwarding import Forwarder, ForwardReceiver
 from kvstore.types import NodeId
 from kvstore.wire import peer
 from tests.sim.guards import execute_every_time
@@ -100,22 +100,22 @@ def unidentified_writes_are_passed_on() -> None:
 
 
 def _take_every_frame(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Router, "_is_first", lambda router, node, number: True)
+    patch.setattr(ForwardReceiver, "_is_first", lambda receiver, node, number: True)
 
 
 def _send_again_whatever_it_is(patch: pytest.MonkeyPatch) -> None:
-    sweep = Router._sweep_forwards
+    sweep = Forwarder.sweep
 
-    def sweep_eagerly(router: Router, now: float) -> None:
-        sweep(router, now)
-        for number, forward in list(router._forwards.items()):
+    def sweep_eagerly(forwarder: Forwarder, now: float) -> None:
+        sweep(forwarder, now)
+        for number, forward in list(forwarder._forwards.items()):
             call = forward.call
             if call.deadline - now < 1.5:
-                del router._forwards[number]
+                del forwarder._forwards[number]
                 call.deadline += 1.0
-                router.dispatch(call)
+                forwarder._dispatch(call)
 
-    patch.setattr(Router, "_sweep_forwards", sweep_eagerly)
+    patch.setattr(Forwarder, "sweep", sweep_eagerly)
 
 
 def test_pitfall_23_a_write_tried_again_with_its_identity_counts_once() -> None:

@@ -13,14 +13,14 @@ the leader has committed in its term, with a node of an older release, and when 
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 
 from kvstore.errors import WrongRoute
 from kvstore.node.replication.host import Host
+from kvstore.node.replication.leaders import KnownLeaders
 from kvstore.node.replication.replica import Replica
 from kvstore.runtime.protocols import Lane, Transport
-from kvstore.types import LogIndex, NodeId, ShardId, node_of
+from kvstore.types import LogIndex, NodeId, node_of
 from kvstore.wire.peer import IndexReply, IndexRequest
 
 RETRY_S = 0.25
@@ -43,20 +43,10 @@ class Ask:
 
 
 class ReadIndexes:
-    """`on_refusal(shard, node)` is called when a node says that it does not lead the shard, and
-    `is_deceived(replica)` tells whether a replica still takes such a node for its leader."""
-
-    def __init__(
-        self,
-        host: Host,
-        transport: Transport,
-        on_refusal: Callable[[ShardId, NodeId], None],
-        is_deceived: Callable[[Replica], bool],
-    ) -> None:
+    def __init__(self, host: Host, transport: Transport, leaders: KnownLeaders) -> None:
         self._host = host
         self._transport = transport
-        self._on_refusal = on_refusal
-        self._is_deceived = is_deceived
+        self._leaders = leaders
         self._asks: dict[int, Ask] = {}
         self._next_id = host.runtime.rng.getrandbits(48)
         host.register({IndexRequest: self._on_request, IndexReply: self._on_reply})
@@ -121,7 +111,7 @@ class ReadIndexes:
             index = reply.index
         else:
             # The router's next sweep finds out who leads now.
-            self._on_refusal(replica.shard, node)
+            self._leaders.on_not_leader(replica.shard, node)
             replica.reads.refused(ask.context)
             return
         replica.reads.confirmed([(ask.context, index)])
@@ -150,7 +140,7 @@ class ReadIndexes:
 
     def _follows(self, replica: Replica, node: NodeId) -> bool:
         leader = replica.core.leader
-        return leader is not None and node_of(leader) == node and not self._is_deceived(replica)
+        return leader is not None and node_of(leader) == node and not self._leaders.has_stale_leader(replica)
 
 
 def _index_with(replica: Replica, node: NodeId, message: IndexRequest | IndexReply) -> LogIndex | None:

@@ -116,7 +116,7 @@ def test_it_refuses_to_run_without_assertions(config: Path) -> None:
 
 FULL_FOR_A_WHILE = """
 import logging, os, sys
-from kvstore.server import main as command, server
+from kvstore.server import main as command, process
 
 def run(config, me, data):
     log = logging.getLogger("kvstore.node")
@@ -128,7 +128,7 @@ def run(config, me, data):
     log.warning("there is room again")
     return 0
 
-server.run = run
+process.run = run
 command.main(["--config", sys.argv[1], "--node", "n1"])
 """
 

@@ -18,7 +18,7 @@ from kvstore.errors import (
 )
 from kvstore.extensions.limits.service import REFUSE
 from kvstore.limiter.limit import Algorithm, Limit
-from kvstore.node.replication import router as router_module
+from kvstore.node.replication import forwarding
 from kvstore.node.replication.calls import Answer, Call, Stage
 from kvstore.node.replication.read_indexes import RETRY_S
 from kvstore.node.replication.replica import ReplicaLimits
@@ -114,7 +114,7 @@ class TestWrites:
     def test_a_refused_write_follows_the_leader_that_the_refusal_names(self) -> None:
         group = HostGroup(nodes=4, homes=3)
         group.lead(N2)
-        group[NodeId("n4")].router._hints[SHARD] = N1
+        group[NodeId("n4")].router.hear_leader(SHARD, N1)
         forwards = sent(group, peer.ForwardWrite)
         assert result_of(group.write(NodeId("n4"), INCR).wait()) == [0, 1, 1]
         assert len(forwards) == 2
@@ -195,15 +195,15 @@ class TestWrites:
         assert count(group) == 0
 
     def test_only_so_many_ids_are_remembered(self, group: HostGroup, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(router_module, "REMEMBERED_FORWARDS", 3)
-        router = group[N1].router
-        assert all(router._is_first(N2, number) for number in range(5))
-        assert len(router._seen) == 3
-        assert not router._is_first(N2, 4)
-        assert router._is_first(N2, 0)
+        monkeypatch.setattr(forwarding, "REMEMBERED_FORWARDS", 3)
+        receiver = group[N1].router._receiver
+        assert all(receiver._is_first(N2, number) for number in range(5))
+        assert len(receiver._seen) == 3
+        assert not receiver._is_first(N2, 4)
+        assert receiver._is_first(N2, 0)
 
     def test_ids_of_two_lives_do_not_meet(self) -> None:
-        numbers = {HostGroup(nodes=1)[N1].router._take_id(), 0}
+        numbers = {HostGroup(nodes=1)[N1].router._forwarder._last_id, 0}
         assert len(numbers) == 2
         assert max(numbers) > 1 << 32
 
@@ -226,7 +226,7 @@ class TestWrites:
         drop(group, peer.ForwardReply)
         outcome = group.write(N2, INCR)
         group.run(0.05)
-        [number] = group[N2].router._forwards
+        [number] = group[N2].router._forwarder._forwards
         group.deliver(N1, N2, peer.ForwardReply(number, "from-the-future", {"detail": "d", "x": 1}, b""))
         with pytest.raises(OutcomeUnknown, match="d"):
             outcome.wait()
@@ -302,7 +302,7 @@ class TestOtherReleases:
         drop(group, peer.ForwardReply)
         outcome = group.write(N2, INCR)
         group.run(0.05)
-        [number] = group[N2].router._forwards
+        [number] = group[N2].router._forwarder._forwards
         with pytest.raises(peer.PeerProtocolError, match="malformed answer"):
             group.deliver(N1, N2, peer.ForwardReply(number, None, {}, payload))
         with pytest.raises(OutcomeUnknown):
@@ -560,7 +560,7 @@ class TestSweeping:
         drop(group, peer.ForwardReply)
         group.write(N2, INCR, timeout_s=0.2)
         group.run(0.5)
-        assert group[N2].router._forwards == {}
+        assert group[N2].router._forwarder._forwards == {}
 
     def test_parked_calls_keep_their_stage(self, group: HostGroup) -> None:
         group.part(N2)
@@ -645,7 +645,7 @@ class TestCharges:
 
 
 def test_a_failure_that_is_no_answer_is_not_hidden_from_the_loop(group: HostGroup) -> None:
-    done = group[N1].router._replier(N2, 1, lambda answer: answer)
+    done = group[N1].router._receiver._replier(N2, 1, lambda answer: answer)
     with pytest.raises(ZeroDivisionError):
         done(None, ZeroDivisionError())
 
@@ -654,7 +654,7 @@ def test_replies_carry_results_as_the_machine_gave_them(group: HostGroup) -> Non
     replies = sent(group, peer.ForwardReply)
     group.write(N2, commands.put(b"a", b"1", prev=True)).wait()
     [reply] = replies
-    answer = router_module.decode_write(reply.payload)
+    answer = forwarding._decode_write(reply.payload)
     assert answer.result.results == [[0, 1, 1, True, None]]
     assert answer.clock_ms == msgspec.msgpack.decode(reply.payload)[1]
     assert group[N1].replica().me == ReplicaId("n1/1")

@@ -1,0 +1,261 @@
+"""Carries calls to another node and their answers back: `Forwarder` sends, `ForwardReceiver` receives.
+
+A write is sent again only if it was certainly not proposed, or if it has an identity. The other node may run
+another release, so everything that it sends is validated.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Any
+
+import msgpack
+import msgspec
+
+from kvstore.errors import BY_CODE, InvalidArgument, KvError, OutcomeUnknown, Unavailable, WrongRoute
+from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, Stage
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.leaders import KnownLeaders
+from kvstore.node.replication.shard_clocks import ShardClocks
+from kvstore.runtime.protocols import Lane, Transport
+from kvstore.store import queries
+from kvstore.store.results import CommandResult
+from kvstore.types import NodeId
+from kvstore.wire import peer
+
+REMEMBERED_FORWARDS = 8192
+"""How many ids of forwarded writes the receiver keeps, to recognise duplicate frames."""
+WAIT_SLICE_S = 5.0
+"""A waiting read waits at another node in slices of this length, so that a lost message is noticed."""
+WAIT_SLACK_S = 1.0
+DOUBT_S = 1.0
+"""If a node does not answer for this long, the hint that it leads the shard is dropped."""
+LARGE_REPLY_BYTES = 64 << 10
+"""A reply of this size gains nothing by sharing a frame. It goes straight to the link's bounded queue."""
+
+
+class WriteReply(msgspec.Struct, array_like=True):
+    """The payload of a `ForwardReply` to a write. A later release may append fields."""
+
+    result: CommandResult
+    clock_ms: int
+
+
+class ReadReply(msgspec.Struct, array_like=True):
+    value: Any
+    clock_ms: int
+    staleness_s: float | None
+
+
+_decode_write = msgspec.msgpack.Decoder(WriteReply).decode
+_decode_read = msgspec.msgpack.Decoder(ReadReply).decode
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class Forward(msgspec.Struct):
+    call: Call
+    node: NodeId
+    due: float
+    """When the request or its reply counts as lost."""
+    doubt_at: float
+
+
+class Forwarder:
+    """`dispatch` routes a call again at once. `park` keeps it until the next tick or change of leader."""
+
+    def __init__(
+        self,
+        host: Host,
+        clocks: ShardClocks,
+        transport: Transport,
+        leaders: KnownLeaders,
+        dispatch: Callable[[Call], None],
+        park: Callable[[Call], None],
+    ) -> None:
+        self._host = host
+        self._clocks = clocks
+        self._transport = transport
+        self._leaders = leaders
+        self._dispatch = dispatch
+        self._park = park
+        self._now = host.runtime.now
+        self._forwards: dict[int, Forward] = {}
+        self._last_id = host.runtime.rng.getrandbits(48)
+        host.register({peer.ForwardReply: self._on_reply})
+
+    def send(self, call: Call, node: NodeId) -> None:
+        number = self._last_id = self._last_id + 1
+        now = self._now()
+        timeout_ms = max(1, int((call.deadline - now) * 1000))
+        due, doubt_at = call.deadline, now + DOUBT_S
+        message: peer.PeerMessage
+        if call.wait_until is not None:
+            wait_s = min(call.wait_until - now, WAIT_SLICE_S)
+            wait_ms = max(0, int(wait_s * 1000))
+            due = doubt_at = min(due, now + wait_s + WAIT_SLACK_S)
+            message = peer.ForwardWait(number, call.shard, msgpack.packb(call.payload), wait_ms, timeout_ms)
+        elif call.shortcut is not None and call.shortcut.message is not None:
+            call.stage = Stage.PROPOSED
+            message = call.shortcut.message(number, call.shard, call.payload, timeout_ms)
+        elif call.is_write:
+            call.stage = Stage.PROPOSED
+            message = peer.ForwardWrite(number, call.shard, call.payload, call.identified, timeout_ms)
+        else:
+            query = msgpack.packb(call.payload)
+            message = peer.ForwardRead(number, call.shard, query, call.consistency or "", timeout_ms)
+        self._forwards[number] = Forward(call, node, due, doubt_at)
+        self._host.post(node, Lane.APPEND, message)
+
+    def _on_reply(self, node: NodeId, reply: peer.ForwardReply) -> None:
+        forward = self._forwards.pop(reply.id, None)
+        if forward is None:
+            return
+        call = forward.call
+        if reply.error is None:
+            if call.consistency != "stale":
+                self._leaders.set_hint(call.shard, forward.node)
+            self._finish(call, reply.payload)
+        elif reply.error == WrongRoute.code:
+            call.stage = Stage.WAITING
+            self._leaders.on_not_leader(call.shard, forward.node)
+            self._leaders.set_hint(call.shard, reply.fields.get("leader"))
+            self._park(call)
+        else:
+            fields = dict(reply.fields)
+            detail = str(fields.pop("detail", ""))
+            unknown = OutcomeUnknown if call.is_write else Unavailable
+            call.fail(BY_CODE.get(reply.error, unknown)(detail, **fields))
+
+    def _finish(self, call: Call, payload: bytes) -> None:
+        """Answer the call from a reply. A malformed reply fails the call and raises `PeerProtocolError`."""
+        try:
+            is_command = call.is_write and not call.is_unlogged
+            reply = _decode_write(payload) if is_command else _decode_read(payload)
+        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+            unknown = OutcomeUnknown if call.is_write else Unavailable
+            call.fail(unknown("another node's answer could not be read"))
+            raise peer.PeerProtocolError(f"malformed answer: {error}") from error
+        self._clocks.hear(call.shard, reply.clock_ms)
+        if isinstance(reply, WriteReply):
+            call.finish(Answer(call.shard, reply.result, reply.clock_ms))
+            return
+        has_time = call.wait_until is not None and self._now() < call.wait_until - WAIT_SLACK_S
+        if has_time and call.done is not None and not queries.waiting(list(call.payload)).is_met(reply.value):
+            self._dispatch(call)
+        else:
+            call.finish(ReadAnswer(call.shard, reply.value, reply.clock_ms, reply.staleness_s))
+
+    def sweep(self, now: float) -> None:
+        """Expire, resend or fail the calls whose reply is no longer expected."""
+        for number, forward in list(self._forwards.items()):
+            call, node = forward.call, forward.node
+            if forward.doubt_at <= now:
+                # The node may hang while its links stay up.
+                self._leaders.drop_hint(call.shard, node)
+            if call.deadline <= now or call.done is None:
+                del self._forwards[number]
+                call.expire()
+            elif (forward.due <= now or self._is_lost(call, node)) and (call.identified or not call.is_write):
+                del self._forwards[number]
+                call.is_doubtful = call.is_doubtful or call.is_write
+                self._dispatch(call)
+            elif not self._transport.is_connected(node) and self._leaders.leader_node(call.shard) != node:
+                # A write without an identity cannot be resent. Fail it now rather than at its deadline.
+                del self._forwards[number]
+                call.fail(OutcomeUnknown(f"{node} led shard {call.shard} and was lost before it answered"))
+
+    def _is_lost(self, call: Call, node: NodeId) -> bool:
+        """Whether the link to `node` is down, or another node leads the call's shard by now."""
+        if not self._transport.is_connected(node):
+            return True
+        return self._leaders.leader_node(call.shard) not in (None, node)
+
+
+class ForwardReceiver:
+    """Turns forwarded requests into calls, passes them to `accept`, and sends their answers back."""
+
+    def __init__(self, host: Host, accept: Callable[[Call], None]) -> None:
+        self._host = host
+        self._accept = accept
+        self._now = host.runtime.now
+        self._seen: OrderedDict[tuple[NodeId, int], None] = OrderedDict()
+        """Senders and ids of recent writes. A plain dict finds its first key slowly after many deletions."""
+        host.register({peer.ForwardWrite: self._on_write, peer.ForwardRead: self._on_read})
+        host.register({peer.ForwardWait: self._on_wait})
+
+    def on_unlogged(self, kind: type, handler: Callable[[Any, float, Done], None]) -> None:
+        """Pass each forwarded unlogged call (`Shortcut.message`) to `handler(message, deadline, done)`."""
+
+        def on_message(node: NodeId, message: Any) -> None:
+            if self._is_first(node, message.id):
+                deadline = self._now() + message.timeout_ms / 1000
+                handler(message, deadline, self._replier(node, message.id, _read_reply))
+
+        self._host.register({kind: on_message})
+
+    def _on_write(self, node: NodeId, write: peer.ForwardWrite) -> None:
+        # Drop duplicates even of idempotent writes: after the answer "not applied", no copy may be applied.
+        if not self._is_first(node, write.id):
+            return
+        deadline = self._now() + write.timeout_ms / 1000
+        done = self._replier(node, write.id, lambda answer: WriteReply(answer.result, answer.clock_ms))
+        call = Call(
+            write.shard, write.command, deadline, done, identified=write.identified, is_forwarded=True
+        )
+        self._accept(call)
+
+    def _is_first(self, node: NodeId, number: int) -> bool:
+        if (node, number) in self._seen:
+            return False
+        self._seen[node, number] = None
+        if len(self._seen) > REMEMBERED_FORWARDS:
+            self._seen.popitem(last=False)
+        return True
+
+    def _on_read(self, node: NodeId, read: peer.ForwardRead) -> None:
+        call = self._read_call(node, read, read.consistency)
+        if call is not None:
+            self._accept(call)
+
+    def _on_wait(self, node: NodeId, wait: peer.ForwardWait) -> None:
+        call = self._read_call(node, wait, "linearizable")
+        if call is None:
+            return
+        if queries.may_wait(call.payload):
+            call.wait_until = self._now() + wait.wait_ms / 1000
+            self._accept(call)
+        else:
+            call.fail(InvalidArgument(f"{self._host.me} cannot wait for the answer of {call.payload[0]!r}"))
+
+    def _read_call(
+        self, node: NodeId, read: peer.ForwardRead | peer.ForwardWait, consistency: str
+    ) -> Call | None:
+        """Build the call for a forwarded read. If its query is invalid, reply so and return None."""
+        deadline = self._now() + read.timeout_ms / 1000
+        done = self._replier(node, read.id, _read_reply)
+        try:
+            query = queries.decode(read.query)
+        except InvalidArgument as error:
+            done(None, InvalidArgument(f"{self._host.me} refuses it: {error.detail}"))
+            return None
+        return Call(read.shard, query, deadline, done, consistency=consistency, is_forwarded=True)
+
+    def _replier(self, node: NodeId, number: int, pack: Callable[..., object]) -> Done:
+        def done(answer: object, error: BaseException | None) -> None:
+            if error is None:
+                reply = peer.ForwardReply(number, None, {}, _encode(pack(answer)))
+            elif isinstance(error, KvError):
+                reply = peer.ForwardReply(number, error.code, {"detail": error.detail, **error.fields}, b"")
+            else:
+                raise error
+            if len(reply.payload) < LARGE_REPLY_BYTES or self._host.is_stopped:
+                self._host.post(node, Lane.APPEND, reply)
+            else:
+                self._host.frames.send(node, Lane.APPEND, [reply])
+
+        return done
+
+
+def _read_reply(answer: ReadAnswer) -> ReadReply:
+    return ReadReply(answer.value, answer.clock_ms, answer.staleness_s)

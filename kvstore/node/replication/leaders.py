@@ -1,0 +1,52 @@
+"""Which node leads each shard, as far as this node knows.
+
+A local replica is the best source. For other shards there are hints, taken from the replies of other nodes.
+"""
+
+from __future__ import annotations
+
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.replica import Replica
+from kvstore.types import NodeId, ShardId, Term, node_of
+
+
+class KnownLeaders:
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._hints: dict[ShardId, NodeId] = {}
+        self._deposed: dict[ShardId, tuple[NodeId, Term]] = {}
+        """The node and term that the local replica followed when that node answered "not the leader"."""
+
+    def leader_node(self, shard: ShardId) -> NodeId | None:
+        replica = self._host.replicas.get(shard)
+        if replica is None or replica.is_left_out:
+            return self._hints.get(shard)
+        if replica.core.leader is None:
+            return None
+        if self.has_stale_leader(replica) and (hint := self._hints.get(shard)) not in (None, self._host.me):
+            return hint
+        return node_of(replica.core.leader)
+
+    def has_stale_leader(self, replica: Replica) -> bool:
+        """Whether the replica still follows a node that has answered "not the leader". If the group has
+        removed the replica meanwhile, no new leader will contact it."""
+        deposed, core = self._deposed.get(replica.shard), replica.core
+        return (
+            deposed is not None and core.leader is not None and deposed == (node_of(core.leader), core.term)
+        )
+
+    def on_not_leader(self, shard: ShardId, node: NodeId) -> None:
+        replica = self._host.replicas.get(shard)
+        if replica is not None and replica.core.leader is not None and node_of(replica.core.leader) == node:
+            self._deposed[shard] = node, replica.core.term
+
+    def set_hint(self, shard: ShardId, node: object) -> None:
+        """Record that `node` led the shard a moment ago. Anything but a node id clears the hint."""
+        if isinstance(node, str):
+            self._hints[shard] = NodeId(node)
+        else:
+            self._hints.pop(shard, None)
+
+    def drop_hint(self, shard: ShardId, node: NodeId) -> None:
+        if self._hints.get(shard) == node:
+            del self._hints[shard]
