@@ -1,16 +1,24 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 from click.testing import Result
 
-from tests.support.fake_cluster import FakeCluster
 from tests.support.kvctl import run_kvctl
+from tests.support.live_cluster import LiveCluster
 from tests.support.processes import Work
 
 Run = Callable[..., Result]
+
+
+def cluster_of(node_count: int, **options: Any) -> pytest.MarkDecorator:
+    """Mark a test whose `cluster` has these arguments."""
+    make = partial(LiveCluster, node_count, **options)
+    return pytest.mark.parametrize("cluster", [make], indirect=True, ids=[f"{node_count} nodes"])
 
 
 @pytest.fixture
@@ -21,14 +29,15 @@ def work(tmp_path: Path) -> Iterator[Work]:
 
 
 @pytest.fixture
-def cluster() -> Iterator[FakeCluster]:
-    with FakeCluster(3) as made:
+def cluster(request: pytest.FixtureRequest) -> Iterator[LiveCluster]:
+    """One node, or what the test asks for with `cluster_of`."""
+    with getattr(request, "param", LiveCluster)() as made:
         yield made
 
 
 @pytest.fixture
-def run(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> Run:
-    """Call kvctl in this process, with the fake cluster as its endpoints."""
+def run(cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> Run:
+    """Call kvctl in this process, with the cluster as its endpoints."""
     for name in ("KVCTL_TIMEOUT", "KVCTL_OUTPUT", "KVCTL_CONTEXT", "NO_COLOR"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("KVCTL_ENDPOINTS", ",".join(cluster.endpoints))

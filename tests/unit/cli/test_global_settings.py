@@ -6,7 +6,7 @@ import click
 import pytest
 
 from kvstore.cli.global_settings import DEFAULT_ENDPOINTS, DURATION, Settings
-from tests.support.fake_cluster import FakeCluster
+from tests.support.live_cluster import LiveCluster
 from tests.unit.cli.conftest import Run
 
 
@@ -51,10 +51,10 @@ def contexts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.mark.parametrize("words", [("--context", "lab", "del", "a"), ("del", "a", "--context", "lab")])
 def test_the_option_context_wins_over_variables_with_its_token(
-    run: Run, cluster: FakeCluster, contexts: Path, monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...]
+    run: Run, cluster: LiveCluster, contexts: Path, monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...]
 ) -> None:
     monkeypatch.setenv("KVCTL_TOKEN", "exported")
-    with FakeCluster(1) as lab:
+    with LiveCluster(1) as lab:
         contexts.write_text(f'[lab]\nendpoints = ["{lab.endpoints[0]}"]\ntoken = "own"\n')
         assert run(*words).exit_code == 0
         assert not cluster.seen
@@ -65,7 +65,7 @@ def test_the_token_of_the_exported_cluster_is_not_sent_to_that_of_the_context(
     run: Run, contexts: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("KVCTL_TOKEN", "exported")
-    with FakeCluster(1) as lab:
+    with LiveCluster(1) as lab:
         contexts.write_text(f'[lab]\nendpoints = ["{lab.endpoints[0]}"]\n')
         assert run("--context", "lab", "del", "a").exit_code == 0
         assert {seen.headers.get("authorization") for seen in lab.seen} == {None}

@@ -13,8 +13,9 @@ from kvstore import __version__
 from kvstore.cli import exit_codes
 from kvstore.cli.main import _COMMANDS, cli
 from kvstore.errors import BY_CODE
-from tests.support.fake_cluster import FakeCluster, Stored
-from tests.unit.cli.conftest import Run
+from tests.support.kvctl import run_kvctl
+from tests.support.live_cluster import LiveCluster
+from tests.unit.cli.conftest import Run, cluster_of
 
 ROOT = Path(__file__).parents[3]
 
@@ -42,7 +43,7 @@ def test_global_options_are_taken_on_either_side_of_the_command(run: Run) -> Non
 
 
 def test_flags_win_over_the_environment(
-    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    run: Run, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     good = ",".join(cluster.endpoints)
     monkeypatch.setenv("KVCTL_ENDPOINTS", "127.0.0.1:1")
@@ -54,7 +55,7 @@ def test_flags_win_over_the_environment(
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_a_context_fills_in_what_is_not_given(
-    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, encoding: str
+    run: Run, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, encoding: str
 ) -> None:
     monkeypatch.delenv("KVCTL_ENDPOINTS")
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
@@ -71,9 +72,9 @@ def test_a_context_fills_in_what_is_not_given(
     assert "unknown settings: end" in run("get", "a", "--context", "odd").stderr
 
 
-def test_an_endpoint_that_refuses_is_named_with_one_next_step(run: Run, cluster: FakeCluster) -> None:
-    for server in cluster.servers:
-        server.stop()
+@cluster_of(3)
+def test_an_endpoint_that_refuses_is_named_with_one_next_step(run: Run, cluster: LiveCluster) -> None:
+    cluster.stop()
     begun = time.monotonic()
     refused = run("--timeout", "60s", "get", "a")
     assert refused.exit_code == 6
@@ -89,7 +90,7 @@ def test_an_endpoint_that_refuses_is_named_with_one_next_step(run: Run, cluster:
      ("get", "a", "--frobnicate"), ("frobnicate",)],
 )  # fmt: skip
 def test_wrong_usage_exits_2_and_sends_nothing(
-    run: Run, cluster: FakeCluster, arguments: tuple[str, ...]
+    run: Run, cluster: LiveCluster, arguments: tuple[str, ...]
 ) -> None:
     refused = run(*arguments)
     assert refused.exit_code == 2
@@ -116,8 +117,8 @@ def test_a_misspelt_command_is_guessed(run: Run) -> None:
 
 
 @pytest.mark.parametrize("path", all_commands(), ids=" ".join)
-def test_every_command_has_help_with_an_example(run: Run, path: tuple[str, ...]) -> None:
-    shown = run(*path, "--help")
+def test_every_command_has_help_with_an_example(path: tuple[str, ...]) -> None:
+    shown = run_kvctl(*path, "--help")
     assert shown.exit_code == 0
     is_group = isinstance(_command(path), click.Group)
     assert "Example" in shown.stdout or (is_group and path)
@@ -179,7 +180,7 @@ def test_completion_offers_commands() -> None:
 
 @pytest.mark.parametrize(("command", "found"), [("put a 1", 0), ("get a", 3)])
 def test_one_shot_commands_load_little_and_nothing_heavy(
-    cluster: FakeCluster, command: str, found: int
+    cluster: LiveCluster, command: str, found: int
 ) -> None:
     """They must start in under 150 ms; aiohttp alone takes longer. Counted, for a clock would tell more about
     the machine: Python and click come to about 94 modules, ours to 31."""
@@ -201,9 +202,8 @@ def test_one_shot_commands_load_little_and_nothing_heavy(
     assert done.stdout.strip() == "[]", done.stderr
 
 
-def test_output_that_nobody_reads_on_is_no_error(cluster: FakeCluster) -> None:
-    for number in range(3000):
-        cluster.keys[b"key%05d" % number] = _stored()
+def test_output_that_nobody_reads_on_is_no_error(cluster: LiveCluster) -> None:
+    cluster.fill({b"key%05d" % number: b"v" * 100 for number in range(3000)})
     environment = {**os.environ, "KVCTL_ENDPOINTS": cluster.endpoints[0]}
     command = f"{sys.executable} -m kvstore.cli ls -o jsonl | head -n 1; exit ${{PIPESTATUS[0]}}"
     done = subprocess.run(
@@ -223,9 +223,9 @@ def test_output_that_nobody_reads_on_is_no_error(cluster: FakeCluster) -> None:
     ],
 )
 def test_streams_that_fail_are_named_in_one_line(
-    cluster: FakeCluster, command: str, code: int, said: str
+    cluster: LiveCluster, command: str, code: int, said: str
 ) -> None:
-    cluster.keys[b"a"] = _stored()
+    cluster.fill({b"a": b"v" * 100})
     environment = {**os.environ, "KVCTL_ENDPOINTS": cluster.endpoints[0]}
     done = subprocess.run(
         ["bash", "-c", f"{sys.executable} -m kvstore.cli {command}"],
@@ -234,7 +234,3 @@ def test_streams_that_fail_are_named_in_one_line(
     assert done.returncode == code
     assert done.stderr.endswith(said)
     assert "Traceback" not in done.stderr
-
-
-def _stored() -> Stored:
-    return Stored(b"v" * 100, 1, 1, 1)

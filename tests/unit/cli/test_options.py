@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.fake_cluster import Answer, FakeCluster
+from tests.support.live_cluster import LiveCluster
 from tests.unit.cli.conftest import Run
 
 
@@ -21,7 +21,7 @@ from tests.unit.cli.conftest import Run
     ],
 )
 def test_a_second_value_of_an_option_is_refused(
-    run: Run, cluster: FakeCluster, typed: str, named: str
+    run: Run, cluster: LiveCluster, typed: str, named: str
 ) -> None:
     refused = run(*typed.split())
     assert (refused.exit_code, cluster.seen) == (2, [])
@@ -44,10 +44,7 @@ def test_a_second_value_of_an_option_is_refused(
         ("elect boss -- echo true", "is taken as VALUE"),
     ],
 )
-def test_what_does_not_do_what_it_seems_to_gets_a_warning(
-    run: Run, cluster: FakeCluster, typed: str, warning: str
-) -> None:
-    cluster.before = lambda seen: Answer(200, {}) if seen.target.startswith("/v1/users") else None
+def test_what_does_not_do_what_it_seems_to_gets_a_warning(run: Run, typed: str, warning: str) -> None:
     assert warning in run(*typed.split()).stderr
 
 

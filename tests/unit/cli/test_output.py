@@ -5,7 +5,7 @@ import json
 import pytest
 
 from kvstore.cli import output
-from tests.support.fake_cluster import Answer, FakeCluster
+from tests.support.live_cluster import LiveCluster
 from tests.unit.cli.conftest import Run
 
 
@@ -60,11 +60,10 @@ NASTY = "a\x1b]0;title\x07\x9b2J\rb\u202e"
 
 
 @pytest.fixture
-def nasty(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def nasty(cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(output, "is_terminal", lambda: True)
-    cluster._put(b"k", NASTY.encode())
-    elected = Answer(200, {"value": NASTY, "fence": 1})
-    cluster.before = lambda seen: elected if seen.target.startswith("/v1/elections/") else None
+    cluster.fill({b"k": NASTY.encode()})
+    cluster.ask("POST", "/v1/elections/boss", {"value": NASTY, "ttl": "60s"})
 
 
 @pytest.mark.usefixtures("nasty")

@@ -6,22 +6,15 @@ import json
 
 import pytest
 
-from tests.support.api_node import ApiNode
-from tests.support.cached import serve_caches
-from tests.support.fake_cluster import FakeCluster
+from tests.support.live_cluster import LiveCluster
 from tests.unit.cli.conftest import Run
 
 
-@pytest.fixture
-def node(cluster: FakeCluster) -> ApiNode:
-    return serve_caches(cluster)
-
-
-def test_a_cache_is_made_once_shown_and_removed(run: Run, node: ApiNode) -> None:
+def test_a_cache_is_made_once_shown_and_removed(run: Run, cluster: LiveCluster) -> None:
     made = run("cache", "create", "pages", "--capacity", "1MiB", "--policy", "sieve", "--ttl", "600")
     assert made.exit_code == 0, made.stderr
     assert run("cache", "create", "pages").exit_code == 4
-    node.ask("PUT", "/v1/caches/pages/k", b"v")
+    cluster.ask("PUT", "/v1/caches/pages/k", "v")
     shown = json.loads(run("cache", "get", "pages", "-o", "json").stdout)
     assert (shown["capacity"], shown["ttl"], shown["entries"]) == ("1MiB", "10m", 1)
     assert "sieve" in run("cache", "ls").stdout
@@ -30,7 +23,7 @@ def test_a_cache_is_made_once_shown_and_removed(run: Run, node: ApiNode) -> None
     assert run("cache", "get", "pages").exit_code == 3
 
 
-def test_caches_are_applied_from_a_file(run: Run, node: ApiNode) -> None:
+def test_caches_are_applied_from_a_file(run: Run) -> None:
     text = b"a: {capacity: 1MiB}\nb: {capacity: 2MiB, policy: lfu}"
     for expected in ("new", "same"):
         applied = run("cache", "apply", "-", "-o", "json", stdin=text)
@@ -45,12 +38,12 @@ def test_caches_are_applied_from_a_file(run: Run, node: ApiNode) -> None:
         (b"a b: {capacity: 1MiB}", "a name must have"),
     ],
 )
-def test_a_bad_file_names_what_is_wrong(run: Run, node: ApiNode, text: bytes, named: str) -> None:
+def test_a_bad_file_names_what_is_wrong(run: Run, text: bytes, named: str) -> None:
     refused = run("cache", "apply", "-", stdin=text)
     assert (refused.exit_code, named in refused.stderr) == (2, True), refused.stderr
 
 
-def test_more_than_the_nodes_have_is_refused(run: Run, node: ApiNode) -> None:
+def test_more_than_the_nodes_have_is_refused(run: Run) -> None:
     refused = run("cache", "create", "pages", "--capacity", "1GiB")
     assert refused.exit_code == 2
     assert "limits.cache_bytes_max" in refused.stderr

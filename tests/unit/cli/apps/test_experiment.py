@@ -4,34 +4,17 @@ from __future__ import annotations
 
 import json
 
-import msgspec
 import pytest
 
-from tests.support.api_node import ApiNode
-from tests.support.fake_cluster import Answer, FakeCluster, Seen
+from tests.support.live_cluster import LiveCluster
 from tests.unit.cli.conftest import Run
 
 BUTTON = b"button: {variants: {old: 0, green: {weight: 1, value: 7}}, target: {age: {ge: 18}}}"
 
 
-@pytest.fixture
-def node(cluster: FakeCluster) -> ApiNode:
-    """The API of a node behind the addresses of the fake cluster."""
-    node = ApiNode()
-
-    def answer(seen: Seen) -> Answer | None:
-        if not seen.target.startswith("/v1/experiments"):
-            return None
-        reply = node.ask(seen.method, seen.target, seen.body, dict(seen.headers))
-        return Answer(reply.status, msgspec.json.decode(reply.body), dict(reply.headers))
-
-    cluster.before = answer
-    return node
-
-
-def test_experiments_are_applied_listed_and_removed(run: Run, node: ApiNode) -> None:
+def test_experiments_are_applied_listed_and_removed(run: Run, cluster: LiveCluster) -> None:
     assert run("experiment", "apply", "-", "--dry-run", stdin=BUTTON).exit_code == 0
-    assert node.value("_experiments/button") is None
+    assert b"_experiments/button" not in cluster.keys
     assert run("experiment", "apply", "-", stdin=BUTTON).exit_code == 0
     again = run("experiment", "apply", "-", "-o", "json", stdin=BUTTON)
     assert [row["change"] for row in json.loads(again.stdout)["experiments"]] == ["same"]
@@ -41,7 +24,7 @@ def test_experiments_are_applied_listed_and_removed(run: Run, node: ApiNode) -> 
     assert run("experiment", "get", "button").exit_code == 3
 
 
-def test_eval_tells_what_a_user_gets(run: Run, node: ApiNode) -> None:
+def test_eval_tells_what_a_user_gets(run: Run) -> None:
     run("experiment", "apply", "-", stdin=BUTTON)
     for age, expected in (("18", ["green", 7, "split"]), ("17", ["old", "old", "target"])):
         shown = run("experiment", "eval", "button", "ann", f"age={age}", "-o", "json")
@@ -67,7 +50,7 @@ def test_eval_tells_what_a_user_gets(run: Run, node: ApiNode) -> None:
         (b"a b: {variants: {x: 1}}", "a name must have"),
     ],
 )
-def test_a_bad_file_names_what_is_wrong(run: Run, node: ApiNode, text: bytes, named: str) -> None:
+def test_a_bad_file_names_what_is_wrong(run: Run, text: bytes, named: str) -> None:
     refused = run("experiment", "apply", "-", stdin=text)
     assert refused.exit_code == 2
     assert named in refused.stderr
@@ -88,13 +71,13 @@ def evaluated(run: Run, *words: str) -> dict[str, object]:
         ("user: {not_in: [101, 007]}", ("007",)),
     ],
 )
-def test_a_target_means_the_text_that_was_written(run: Run, node: ApiNode, target: str, who) -> None:
+def test_a_target_means_the_text_that_was_written(run: Run, target: str, who) -> None:
     text = f"e: {{variants: {{a: 1}}, target: {{{target}}}}}"
     assert run("experiment", "apply", "-", stdin=text.encode()).exit_code == 0
     assert evaluated(run, *who)["reason"] == "target"
 
 
-def test_names_and_values_of_variants_are_kept_as_written(run: Run, node: ApiNode) -> None:
+def test_names_and_values_of_variants_are_kept_as_written(run: Run) -> None:
     text = b"e: {variants: {on: {weight: 1, value: {until: 2027-01-31, zip: 01067, new: yes}}, off: 0}}"
     applied = run("experiment", "apply", "-", stdin=text)
     assert applied.exit_code == 0
@@ -118,15 +101,15 @@ def test_names_and_values_of_variants_are_kept_as_written(run: Run, node: ApiNod
     ],
 )
 def test_apply_shows_every_difference_that_matters(
-    run: Run, node: ApiNode, before: str, after: str, shown: str
+    run: Run, cluster: LiveCluster, before: str, after: str, shown: str
 ) -> None:
     run("experiment", "apply", "-", stdin=f"e: {{{before}}}".encode())
-    stored = node.value("_experiments/e")
+    stored = cluster.keys[b"_experiments/e"].value
     assert shown in run("experiment", "apply", "-", stdin=f"e: {{{after}}}".encode()).stdout
-    assert (node.value("_experiments/e") == stored) == (shown == "same")
+    assert (cluster.keys[b"_experiments/e"].value == stored) == (shown == "same")
 
 
-def test_an_apply_that_ends_halfway_says_what_it_has_written(run: Run, node: ApiNode) -> None:
+def test_an_apply_that_ends_halfway_says_what_it_has_written(run: Run) -> None:
     deep = "[" * 150 + "]" * 150
     text = f"first: {{variants: {{a: 1}}}}\nsecond: {{variants: {{a: {{weight: 1, value: {deep}}}}}}}"
     refused = run("experiment", "apply", "-", stdin=text.encode())
@@ -135,13 +118,13 @@ def test_an_apply_that_ends_halfway_says_what_it_has_written(run: Run, node: Api
     assert "experiment second: the experiment has 153 levels" in refused.stderr
 
 
-def test_an_empty_traffic_gets_a_warning(run: Run, node: ApiNode) -> None:
+def test_an_empty_traffic_gets_a_warning(run: Run) -> None:
     applied = run("experiment", "apply", "-", "--dry-run", stdin=b"e:\n  variants: {a: 1}\n  traffic:\n")
     assert "e.traffic has no value, so all users take part" in applied.stderr
 
 
 @pytest.mark.parametrize("form", ["table", "json"])
-def test_text_of_an_experiment_does_not_control_the_terminal(run: Run, node: ApiNode, form: str) -> None:
+def test_text_of_an_experiment_does_not_control_the_terminal(run: Run, form: str) -> None:
     text = rb'e: {variants: {"\e]0;a\a": {weight: 1, value: "\x9b2J"}}, target: {"\e]0;b\a": {ne: "\r"}}}'
     for words in (("apply", "-"), ("ls",), ("get", "e"), ("eval", "e", "ann")):
         shown = run("experiment", *words, "-o", form, stdin=text).stdout

@@ -8,18 +8,11 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from kvstore.gateway.tokens import PREFIX, hash_of, parse_record
-from tests.support.fake_cluster import Answer, FakeCluster
+from tests.support.live_cluster import Answer, LiveCluster
 from tests.unit.cli.conftest import Run
 
 
-def at_level(level: int, cluster: FakeCluster) -> None:
-    cluster.before = lambda seen: (
-        Answer(200, {"feature_level": level}) if seen.target == "/v1/cluster" else None
-    )
-
-
-def test_create_prints_the_secret_alone_and_stores_its_hash(run: Run, cluster: FakeCluster) -> None:
-    at_level(1, cluster)
+def test_create_prints_the_secret_alone_and_stores_its_hash(run: Run, cluster: LiveCluster) -> None:
     made = run(
         "gateway", "token", "create", "--routes", "/api/*", "--routes", "get /x", "--rate", "100/minute",
         "--expires", "90d",
@@ -42,8 +35,7 @@ def test_create_prints_the_secret_alone_and_stores_its_hash(run: Run, cluster: F
     }
 
 
-def test_create_names_what_is_wrong_and_writes_nothing(run: Run, cluster: FakeCluster) -> None:
-    at_level(1, cluster)
+def test_create_names_what_is_wrong_and_writes_nothing(run: Run, cluster: LiveCluster) -> None:
     for arguments, named in (
         (("--rate", "100"), "--rate must be like 100/minute"),
         (("--rate", "100/fortnight"), "period"),
@@ -55,15 +47,15 @@ def test_create_names_what_is_wrong_and_writes_nothing(run: Run, cluster: FakeCl
         refused = run("gateway", "token", "create", *arguments)
         assert (refused.exit_code, refused.stdout) == (2, "")
         assert named in refused.stderr
-    at_level(0, cluster)
+    not_upgraded = Answer(200, {"feature_level": 0})
+    cluster.before = lambda seen: not_upgraded if seen.target == "/v1/cluster" else None
     refused = run("gateway", "token", "create")
     assert (refused.exit_code, refused.stdout) == (1, "")
     assert "kvctl cluster upgrade" in refused.stderr
     assert not cluster.keys
 
 
-def test_tokens_are_listed_revoked_and_taken_in_again(run: Run, cluster: FakeCluster) -> None:
-    at_level(1, cluster)
+def test_tokens_are_listed_revoked_and_taken_in_again(run: Run, cluster: LiveCluster) -> None:
     records = [{"api_key": f"api-key-in-clear-{number}", "allowed_routes": ["/*"]} for number in range(2)]
     assert run("gateway", "token", "import", "-", stdin=json.dumps(records).encode()).exit_code == 0
     assert b"api-key-in-clear" not in b"".join(each.value for each in cluster.keys.values())
@@ -82,8 +74,7 @@ def test_tokens_are_listed_revoked_and_taken_in_again(run: Run, cluster: FakeClu
     }
 
 
-def test_import_takes_all_or_nothing(run: Run, cluster: FakeCluster) -> None:
-    at_level(1, cluster)
+def test_import_takes_all_or_nothing(run: Run, cluster: LiveCluster) -> None:
     good = {"api_key": "api-key-in-clear-1", "allowed_routes": ["/*"]}
     for content, named in (
         (json.dumps([good, {**good, "api_key": "short"}]), "tokens[1].api_key"),
@@ -101,7 +92,7 @@ def test_import_takes_all_or_nothing(run: Run, cluster: FakeCluster) -> None:
     assert not cluster.keys
 
 
-def test_a_stored_record_cannot_command_the_terminal(run: Run, cluster: FakeCluster) -> None:
+def test_a_stored_record_cannot_command_the_terminal(run: Run, cluster: LiveCluster) -> None:
     run("put", PREFIX + "\x1b[2J", json.dumps({"period": "\x07", "allowed_routes": ["/\x1b]0;x"]}))
     listed = run("gateway", "token", "ls", "-o", "table").stdout
     assert r"/\x1b]0;x" in listed
@@ -109,7 +100,7 @@ def test_a_stored_record_cannot_command_the_terminal(run: Run, cluster: FakeClus
 
 
 def test_doctor_names_a_token_with_a_placeholder(
-    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    run: Run, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.cli.monitoring.doctor.INTERVAL_S", 0.0)
     record = {"api_key": "sha256:" + "a" * 64, "allowed_routes": ["/users/{id}"]}

@@ -5,11 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-import msgspec
-import pytest
-
-from tests.support.api_node import ApiNode
-from tests.support.fake_cluster import Answer, FakeCluster, Seen
+from tests.support.live_cluster import LiveCluster
 from tests.unit.cli.conftest import Run
 
 POLICIES = b"""
@@ -18,30 +14,15 @@ login: {by: ip, rate: 5, period: minute, endpoints: [POST /login]}
 """
 
 
-@pytest.fixture
-def node(cluster: FakeCluster) -> ApiNode:
-    """The API of a node behind the addresses of the fake cluster."""
-    node = ApiNode()
-
-    def answer(seen: Seen) -> Answer | None:
-        if not seen.target.startswith("/v1/limits/"):
-            return None
-        reply = node.ask(seen.method, seen.target, seen.body, dict(seen.headers))
-        return Answer(reply.status, msgspec.json.decode(reply.body), dict(reply.headers))
-
-    cluster.before = answer
-    return node
-
-
 def rows(output: str) -> dict[str, Any]:
     return {row["policy"]: row for row in json.loads(output)["policies"]}
 
 
-def test_apply_writes_what_differs_and_shows_how(run: Run, node: ApiNode) -> None:
+def test_apply_writes_what_differs_and_shows_how(run: Run, cluster: LiveCluster) -> None:
     dry = run("limit", "apply", "-", "--dry-run", "-o", "json", stdin=POLICIES)
     assert dry.exit_code == 0, dry.stderr
     assert [row["change"] for row in rows(dry.stdout).values()] == ["new", "new"]
-    assert node.value("_limits/api") is None
+    assert b"_limits/api" not in cluster.keys
     assert run("limit", "apply", "-", stdin=POLICIES).exit_code == 0
     changed = run("limit", "apply", "-", stdin=POLICIES.replace(b"100", b"200"))
     lines = [line.split(maxsplit=2) for line in changed.stdout.splitlines()]
@@ -53,7 +34,7 @@ def test_apply_writes_what_differs_and_shows_how(run: Run, node: ApiNode) -> Non
     assert json.loads(run("limit", "get", "api", "-o", "json").stdout)["rate"] == 200
 
 
-def test_a_bad_file_changes_nothing_and_names_the_field(run: Run, node: ApiNode) -> None:
+def test_a_bad_file_changes_nothing_and_names_the_field(run: Run, cluster: LiveCluster) -> None:
     for text, named in (
         (POLICIES + b"x: {by: user}", "x.rate"),
         (b"api: [", "-:"),
@@ -62,10 +43,10 @@ def test_a_bad_file_changes_nothing_and_names_the_field(run: Run, node: ApiNode)
         refused = run("limit", "apply", "-", stdin=text)
         assert refused.exit_code == 2
         assert named in refused.stderr
-    assert node.value("_limits/api") is None
+    assert b"_limits/api" not in cluster.keys
 
 
-def test_policies_are_listed_and_removed(run: Run, node: ApiNode) -> None:
+def test_policies_are_listed_and_removed(run: Run) -> None:
     run("limit", "apply", "-", stdin=POLICIES)
     assert [line.split()[0] for line in run("limit", "ls").stdout.splitlines()] == ["POLICY", "api", "login"]
     assert run("limit", "rm", "api").exit_code == 0
@@ -73,7 +54,7 @@ def test_policies_are_listed_and_removed(run: Run, node: ApiNode) -> None:
     assert run("limit", "get", "api").exit_code == 3
 
 
-def test_a_check_exits_4_when_it_is_refused(run: Run, node: ApiNode) -> None:
+def test_a_check_exits_4_when_it_is_refused(run: Run) -> None:
     run("limit", "apply", "-", stdin=b"api: {by: user, rate: 1/minute}")
     assert run("limit", "check", "--user", "ann").exit_code == 0
     assert run("limit", "check", "--user", "ann").exit_code == 4
@@ -86,13 +67,13 @@ def test_a_check_exits_4_when_it_is_refused(run: Run, node: ApiNode) -> None:
     assert run("limit", "check", "--ip", "nowhere").exit_code == 2
 
 
-def test_of_a_policy_that_does_not_exist_nothing_is_left_or_forgotten(run, node):
+def test_of_a_policy_that_does_not_exist_nothing_is_left_or_forgotten(run):
     for command in ("peek", "reset"):
         found = run("limit", command, "nope", "user:ann")
         assert (found.exit_code, found.stderr) == (3, "kvctl: policy not found: nope\n")
 
 
-def test_a_rate_of_none_is_shown_as_it_is_written(run, node):
+def test_a_rate_of_none_is_shown_as_it_is_written(run):
     run("limit", "apply", "-", stdin=b'x: {by: user, rate: 5/minute, rates: {"user:bob": none}}')
     assert "user:bob=none" in run("limit", "get", "x").stdout
 
@@ -104,12 +85,12 @@ def test_apply_refuses_a_pattern_that_cannot_match(run: Run) -> None:
     assert "write {name} or *" in refused.stderr
 
 
-def test_a_rate_with_a_leading_zero_is_not_octal(run: Run, node: ApiNode) -> None:
+def test_a_rate_with_a_leading_zero_is_not_octal(run: Run, cluster: LiveCluster) -> None:
     run("limit", "apply", "-", stdin=b"007: {by: user, rate: 0100, period: minute}")
-    assert node.ask("GET", "/v1/limits/policies/007").content.get("rate") == 100
+    assert cluster.ask("GET", "/v1/limits/policies/007")["rate"] == 100
 
 
-def test_text_of_a_policy_does_not_control_the_terminal(run: Run, node: ApiNode) -> None:
+def test_text_of_a_policy_does_not_control_the_terminal(run: Run) -> None:
     text = rb'p: {by: user, rate: 1/s, rates: {"user:\e]0;a\a": 2}}'
     for words in (("apply", "-"), ("get", "p")):
         assert "user:\\x1b]0;a\\x07" in run("limit", *words, stdin=text).stdout

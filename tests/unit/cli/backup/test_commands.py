@@ -4,27 +4,44 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterator
 from hashlib import sha256
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import Any
 
+import msgpack
 import pytest
+from click.testing import Result
 
 from kvstore.cli.backup import commands as backup
 from kvstore.cli.backup import files as backup_files
-from tests.support.fake_cluster import Answer, FakeCluster, Seen, problem
+from tests.support.live_cluster import Answer, LiveCluster, Seen, problem
 from tests.unit.cli.conftest import Run
 
 
 @pytest.fixture
-def filled(run: Run, cluster: FakeCluster) -> FakeCluster:
-    for number in range(40):
-        cluster._put(b"k%02d" % number, b"v")
+def filled(run: Run, cluster: LiveCluster) -> LiveCluster:
+    cluster.fill({b"k%02d" % number: b"v" for number in range(40)})
     run("lease", "grant", "90s", "--id", "w7")
     run("put", "leased", "here", "--lease", "w7", "--content-type", "a/b")
     return cluster
+
+
+@pytest.fixture
+def new() -> Iterator[LiveCluster]:
+    """An empty cluster to restore into."""
+    with LiveCluster() as made:
+        yield made
+
+
+def restore(run: Run, into: LiveCluster, directory: Path, *more: str) -> Result:
+    return run("backup", "restore", str(directory), "--endpoints", into.endpoints[0], *more)
+
+
+def restore_steps(cluster: LiveCluster) -> list[dict[str, Any]]:
+    return [msgpack.unpackb(seen.body) for seen in cluster.requests("POST", "/v1/restore")]
 
 
 def rows_of(directory: Path) -> list[Any]:
@@ -37,11 +54,11 @@ def rows_of(directory: Path) -> list[Any]:
     ]
 
 
-def test_a_backup_holds_everything(run: Run, filled: FakeCluster, tmp_path: Path) -> None:
+def test_a_backup_holds_everything(run: Run, filled: LiveCluster, tmp_path: Path) -> None:
     made = run("backup", "create", str(tmp_path / "b"), "-o", "json")
     assert made.exit_code == 0, made.stderr
     told = json.loads(made.stdout)
-    assert (told["keys"], told["leases"], told["cluster"]) == (41, 1, "fake")
+    assert (told["keys"], told["leases"], told["cluster"]) == (41, 1, "sim")
     assert json.loads(run("backup", "inspect", str(tmp_path / "b"), "-o", "json").stdout) == told
     assert run("backup", "verify", str(tmp_path / "b")).exit_code == 0
     rows = {key: rest for key, *rest in rows_of(tmp_path / "b")}
@@ -49,13 +66,12 @@ def test_a_backup_holds_everything(run: Run, filled: FakeCluster, tmp_path: Path
     assert rows == {b"k%02d" % number: [b"v", None, None, None] for number in range(40)}
 
 
-def test_an_interrupted_backup_goes_on_where_it_stood(run: Run, filled: FakeCluster, tmp_path: Path) -> None:
-    pages = 0
+def test_an_interrupted_backup_goes_on_where_it_stood(run: Run, filled: LiveCluster, tmp_path: Path) -> None:
+    filled.fill({b"more%d" % number: b"v" for number in range(2400)})
 
     def die_on_the_way(seen: Seen) -> Answer | None:
-        nonlocal pages
-        pages += "/v1/backup/" in seen.target
-        return problem(403, "denied") if pages == 12 else None
+        is_second_page = seen.target.startswith("/v1/backup/2?") and "after=" in seen.target
+        return problem(403, "denied") if is_second_page else None
 
     filled.before = die_on_the_way
     directory = tmp_path / "b"
@@ -66,32 +82,35 @@ def test_an_interrupted_backup_goes_on_where_it_stood(run: Run, filled: FakeClus
     torn = max(directory.glob("shard-*"), key=lambda path: path.name)
     torn.write_bytes(torn.read_bytes() + b"\x00\x00\x00\x09torn")
     filled.before = None
-    asked = len(filled.requests("GET", "/v1/backup/"))
+    *read, _refused = [seen.target for seen in filled.requests("GET", "/v1/backup/")]
+    asked = len(read) + 1
     done = run("backup", "create", str(directory), "-o", "json")
-    assert json.loads(done.stdout)["keys"] == 41
-    assert len(rows_of(directory)) == 41
+    assert json.loads(done.stdout)["keys"] == 2441
+    assert len(rows_of(directory)) == 2441
     assert len(filled.requests("POST", "/v1/backup")) == 1, "the revisions stay those of the beginning"
-    assert len(filled.requests("GET", "/v1/backup/")) - asked < 15, "what is there is not read again"
+    read_now = {seen.target for seen in filled.requests("GET", "/v1/backup/")[asked:]}
+    assert read_now & set(read) <= {"/v1/backup/meta"}, "what is there is not read again"
 
 
 def test_a_backup_whose_beginning_is_compacted_begins_anew(
-    run: Run, filled: FakeCluster, tmp_path: Path
+    run: Run, filled: LiveCluster, tmp_path: Path
 ) -> None:
     filled.before = lambda seen: problem(403, "denied") if "/v1/backup/2" in seen.target else None
     directory = str(tmp_path / "b")
     assert run("backup", "create", directory).exit_code == 5
-    filled.before = lambda seen: (
-        problem(410, "compacted")
-        if "/v1/backup/" in seen.target and len(filled.requests("POST", "/v1/backup")) == 1
-        else None
-    )
+    filled.before = None
+    for _ in range(3):
+        filled.fill({b"k%02d" % number: b"w" for number in range(40)})
+        filled.advance(3600)
+        run("lease", "grant", "90s", "--id", "w7")
+    run("put", "leased", "here", "--lease", "w7")
     done = run("backup", "create", directory, "-o", "json")
     assert done.exit_code == 0, done.stderr
     assert "starting over" in done.stderr
     assert json.loads(done.stdout)["keys"] == 41
 
 
-def test_damage_is_named_and_exits_7(run: Run, filled: FakeCluster, tmp_path: Path) -> None:
+def test_damage_is_named_and_exits_7(run: Run, filled: LiveCluster, tmp_path: Path) -> None:
     directory = tmp_path / "b"
     run("backup", "create", str(directory))
     whole = {path: path.read_bytes() for path in directory.iterdir()}
@@ -113,7 +132,7 @@ def test_damage_is_named_and_exits_7(run: Run, filled: FakeCluster, tmp_path: Pa
     assert "shard-0: missing" in run("backup", "verify", str(directory)).stderr
 
 
-def test_no_directory_is_written_over(run: Run, filled: FakeCluster, tmp_path: Path) -> None:
+def test_no_directory_is_written_over(run: Run, filled: LiveCluster, tmp_path: Path) -> None:
     (tmp_path / "mine").write_text("x")
     refused = run("backup", "create", str(tmp_path))
     assert (refused.exit_code, [path.name for path in tmp_path.iterdir()]) == (2, ["mine"])
@@ -128,38 +147,43 @@ def test_a_directory_without_a_backup_is_named(run: Run, tmp_path: Path) -> None
         assert "holds no backup" in found.stderr
 
 
-def test_a_backup_is_restored_step_by_step(run: Run, filled: FakeCluster, tmp_path: Path) -> None:
-    directory = str(tmp_path / "b")
-    run("backup", "create", directory)
-    kept = {key: (each.value, each.content_type) for key, each in filled.keys.items()}
-    filled.keys.clear()
-    done = run("backup", "restore", directory, "-o", "json")
+def test_a_backup_is_restored_step_by_step(
+    run: Run, filled: LiveCluster, new: LiveCluster, tmp_path: Path
+) -> None:
+    run("role", "set", "shop", "read shop/")
+    run("backup", "create", str(tmp_path))
+    done = restore(run, new, tmp_path, "-o", "json")
     assert done.exit_code == 0, done.stderr
     assert json.loads(done.stdout)["keys"] == 41
-    assert {key: (each.value, each.content_type) for key, each in filled.keys.items()} == kept
-    names = [step["step"] for step in filled.restore_steps]
+    kept = {key: (each.value, each.content_type) for key, each in filled.keys.items()}
+    assert {key: (each.value, each.content_type) for key, each in new.keys.items()} == kept
+    steps, shards = restore_steps(new), backup_files.read_manifest(tmp_path).shards
+    names = [step["step"] for step in steps]
     assert names[:2] == ["begin", "leases"]
     assert names[-2:] == ["leases", "end"], "leases begin when the store opens"
-    assert filled.restore_steps[0]["revision"] > max(filled.revisions)
-    assert filled.restore_steps[0]["clock_ms"] > filled.clock_ms
-    assert filled.restore_steps[1]["rows"] == [[b"w7", 90_000]]
-    assert filled.restore_steps[-1]["rows"] == [[b"access", b"{}"]]
-    again = run("backup", "restore", directory)
+    assert steps[0]["revision"] > max(shard.revision for shard in shards)
+    assert steps[0]["clock_ms"] > max(shard.clock_ms for shard in shards)
+    assert steps[1]["rows"] == [[b"w7", 90_000]]
+    assert [key for key, _ in steps[-1]["rows"]] == [b"access"]
+    assert new.ask("GET", "/v1/roles")["roles"] == filled.ask("GET", "/v1/roles")["roles"]
+    again = restore(run, new, tmp_path)
     assert again.exit_code == 0
     assert "nothing was changed" in again.stderr
-    assert len({step["id"] for step in filled.restore_steps}) == 1, "it is known again"
+    assert len({step["id"] for step in restore_steps(new) if step["step"] == "begin"}) == 1, (
+        "it is known again"
+    )
 
 
-def test_a_restore_that_fails_opens_nothing(run: Run, filled: FakeCluster, tmp_path: Path) -> None:
-    directory = str(tmp_path / "b")
-    run("backup", "create", directory)
-    filled.keys.clear()
-    filled.before = lambda seen: problem(507, "disk-full") if b"k17" in seen.body else None
-    assert run("backup", "restore", directory).exit_code == 1
-    assert "end" not in [step["step"] for step in filled.restore_steps]
+def test_a_restore_that_fails_opens_nothing(
+    run: Run, filled: LiveCluster, new: LiveCluster, tmp_path: Path
+) -> None:
+    run("backup", "create", str(tmp_path))
+    new.before = lambda seen: problem(507, "disk-full") if b"k17" in seen.body else None
+    assert restore(run, new, tmp_path).exit_code == 1
+    assert "end" not in [step["step"] for step in restore_steps(new)]
 
 
-def test_a_damaged_backup_is_not_restored(run: Run, filled: FakeCluster, tmp_path: Path) -> None:
+def test_a_damaged_backup_is_not_restored(run: Run, filled: LiveCluster, tmp_path: Path) -> None:
     directory = tmp_path / "b"
     run("backup", "create", str(directory))
     last = directory / "shard-3"
@@ -167,18 +191,24 @@ def test_a_damaged_backup_is_not_restored(run: Run, filled: FakeCluster, tmp_pat
     refused = run("backup", "restore", str(directory))
     assert refused.exit_code == 7
     assert "shard-3" in refused.stderr
-    assert filled.restore_steps == []
+    assert restore_steps(filled) == []
 
 
-def test_a_restore_can_be_given_up(run: Run, filled: FakeCluster, tmp_path: Path) -> None:
-    assert run("backup", "restore", "--abort").exit_code == 0
-    assert [step["step"] for step in filled.restore_steps] == ["abort"]
+def test_a_restore_can_be_given_up(run: Run, filled: LiveCluster, new: LiveCluster, tmp_path: Path) -> None:
+    run("backup", "create", str(tmp_path))
+    new.before = lambda seen: problem(507, "disk-full") if b"k17" in seen.body else None
+    restore(run, new, tmp_path)
+    new.seen.clear()
+    assert run("backup", "restore", "--abort", "--endpoints", new.endpoints[0]).exit_code == 0
+    assert [step["step"] for step in restore_steps(new)] == ["abort"]
+    assert not new.keys
+    assert run("backup", "restore", "--abort").exit_code == 1, "no restore is under way"
     assert run("backup", "restore").exit_code == 2
     assert run("backup", "restore", str(tmp_path), "--abort").exit_code == 2
 
 
 def test_shards_are_kept_alive_until_they_are_read(
-    run: Run, filled: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: Run, filled: LiveCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backup, "KEEPALIVE_S", 0.0)
     paths: list[str] = []
@@ -189,28 +219,29 @@ def test_shards_are_kept_alive_until_they_are_read(
     assert "/v1/backup/0/keepalive" not in paths[second:]
 
 
-def test_the_owners_of_leases_are_restored(run: Run, cluster: FakeCluster, tmp_path: Path) -> None:
+def test_the_owners_of_leases_are_restored(
+    run: Run, cluster: LiveCluster, new: LiveCluster, tmp_path: Path
+) -> None:
     leases = [{"lease": "a", "ttl_ms": 5000, "owner": "ann"}, {"lease": "b", "ttl_ms": 1000}]
     page = Answer(200, {"leases": leases, "next": None})
     cluster.before = lambda seen: page if seen.target == "/v1/leases" else None
-    for verb in ("create", "restore"):
-        assert run("backup", verb, str(tmp_path / "b")).exit_code == 0
-    assert cluster.restore_steps[1]["rows"] == [[b"a", 5000, b"ann"], [b"b", 1000]]
+    assert run("backup", "create", str(tmp_path)).exit_code == 0
+    assert restore(run, new, tmp_path).exit_code == 0
+    assert restore_steps(new)[1]["rows"] == [[b"a", 5000, b"ann"], [b"b", 1000]]
 
 
 def test_a_restore_keeps_its_rate(
-    run: Run, cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: Run, cluster: LiveCluster, new: LiveCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster._put(b"large", Random(1).randbytes(500_000))
-    run("backup", "create", str(tmp_path / "b"))
-    cluster.keys.clear()
+    cluster.fill({b"large": Random(1).randbytes(500_000)})
+    run("backup", "create", str(tmp_path))
     slept: list[float] = []
     monkeypatch.setattr("kvstore.cli.backup.restoring.time", SimpleNamespace(sleep=slept.append))
-    assert run("backup", "restore", str(tmp_path / "b"), "--rate", "0.1").exit_code == 0
+    assert restore(run, new, tmp_path, "--rate", "0.1").exit_code == 0
     assert sum(slept) == pytest.approx(5.0, rel=0.01)
 
 
-def test_an_overloaded_store_is_named_with_what_to_do(run: Run, cluster: FakeCluster, tmp_path: Path) -> None:
+def test_an_overloaded_store_is_named_with_what_to_do(run: Run, cluster: LiveCluster, tmp_path: Path) -> None:
     cluster.before = lambda seen: problem(504, "outcome-unknown") if seen.target == "/v1/backup" else None
     failed = run("backup", "create", str(tmp_path / "b"), "--timeout", "2s")
     assert failed.exit_code == 6
@@ -220,62 +251,55 @@ def test_an_overloaded_store_is_named_with_what_to_do(run: Run, cluster: FakeClu
 
 @pytest.mark.parametrize("change", [("del", "k07"), ("put", "k07", "other"), ("put", "new", "v")])
 def test_a_second_restore_into_a_changed_store_fails(
-    run: Run, filled: FakeCluster, tmp_path: Path, change: tuple[str, ...]
+    run: Run, filled: LiveCluster, new: LiveCluster, tmp_path: Path, change: tuple[str, ...]
 ) -> None:
-    run("backup", "create", str(tmp_path / "b"))
-    run(*change)
-    refused = run("backup", "restore", str(tmp_path / "b"))
+    run("backup", "create", str(tmp_path))
+    restore(run, new, tmp_path)
+    run(*change, "--endpoints", new.endpoints[0])
+    refused = restore(run, new, tmp_path)
     assert refused.exit_code == 2
     assert "has changed since: nothing was restored" in refused.stderr
 
 
-def with_roles(cluster: FakeCluster, *, merges: bool = True, **roles: list[str]) -> None:
-    def answer(seen: Seen) -> Answer | None:
-        if seen.target == "/v1/backup/meta":
-            return Answer(200, {"items": [[b"access", json.dumps({"roles": roles}).encode()]], "next": None})
-        if not merges and b"begin" in seen.body:
-            return Answer(200, {"id": b"r", "state": "filling"})
-        return None
-
-    cluster.before = answer
+@pytest.fixture
+def with_shop(run: Run, tmp_path: Path) -> Path:
+    """A backup that holds the role shop."""
+    run("role", "set", "shop", "read shop/")
+    run("backup", "create", str(tmp_path))
+    return tmp_path
 
 
-def test_a_second_restore_fails_if_a_role_is_gone(run: Run, filled: FakeCluster, tmp_path: Path) -> None:
-    with_roles(filled, shop=["read"])
-    run("backup", "create", str(tmp_path / "b"))
-    with_roles(filled)
-    assert run("backup", "restore", str(tmp_path / "b")).exit_code == 2
+@pytest.mark.usefixtures("filled")
+def test_a_second_restore_fails_if_a_role_is_gone(run: Run, new: LiveCluster, with_shop: Path) -> None:
+    assert restore(run, new, with_shop).exit_code == 0
+    run("role", "rm", "shop", "--endpoints", new.endpoints[0])
+    assert restore(run, new, with_shop).exit_code == 2
 
 
 def test_a_restore_names_the_roles_that_the_cluster_keeps(
-    run: Run, cluster: FakeCluster, tmp_path: Path
+    run: Run, new: LiveCluster, with_shop: Path
 ) -> None:
-    with_roles(cluster, shop=["read"])
-    run("backup", "create", str(tmp_path / "b"))
-    with_roles(cluster, shop=["read"], monitoring=["metrics"])
-    done = run("backup", "restore", str(tmp_path / "b"))
+    for role in (("shop", "read shop/"), ("monitoring", "metrics")):
+        run("role", "set", *role, "--endpoints", new.endpoints[0])
+    done = restore(run, new, with_shop)
     assert (done.exit_code, done.stderr) == (0, "kvctl: this cluster also keeps its own role monitoring\n")
 
 
 def test_a_role_with_other_grants_stops_a_restore_before_it_begins(
-    run: Run, cluster: FakeCluster, tmp_path: Path
+    run: Run, new: LiveCluster, with_shop: Path
 ) -> None:
-    with_roles(cluster, shop=["read"])
-    run("backup", "create", str(tmp_path / "b"))
-    with_roles(cluster, shop=["admin"])
-    refused = run("backup", "restore", str(tmp_path / "b"))
-    assert (refused.exit_code, cluster.restore_steps) == (7, [])
+    run("role", "set", "shop", "admin", "--endpoints", new.endpoints[0])
+    refused = restore(run, new, with_shop)
+    assert (refused.exit_code, restore_steps(new)) == (7, [])
     assert "role shop" in refused.stderr
 
 
-def test_a_node_that_would_drop_the_users_is_not_opened(
-    run: Run, cluster: FakeCluster, tmp_path: Path
-) -> None:
-    with_roles(cluster, shop=["read"])
-    run("backup", "create", str(tmp_path / "b"))
-    with_roles(cluster, merges=False, monitoring=["metrics"])
-    refused = run("backup", "restore", str(tmp_path / "b"))
-    assert (refused.exit_code, cluster.restore_steps) == (7, [])
+def test_a_node_that_would_drop_the_users_is_not_opened(run: Run, new: LiveCluster, with_shop: Path) -> None:
+    run("role", "set", "monitoring", "metrics", "--endpoints", new.endpoints[0])
+    of_an_earlier_release = Answer(200, {"id": b"r", "state": "filling"})
+    new.after = lambda seen: of_an_earlier_release if b"begin" in seen.body else None
+    refused = restore(run, new, with_shop)
+    assert (refused.exit_code, [step["step"] for step in restore_steps(new)]) == (7, ["begin"])
     assert "stays closed" in refused.stderr
 
 
@@ -306,7 +330,7 @@ def test_a_backup_in_a_directory_with_an_odd_name_can_be_read(
     ("pattern", "odd"),
     [
         (rb'"release"', b'"deep": ' + b"[" * 100_000 + b"]" * 100_000 + b', "release"'),
-        (rb'"fake"', b'"\xff"'),
+        (rb'"sim"', b'"\xff"'),
         (rb'"created": "[^"]*"', b'"created": "monday"'),
         (rb"\+00:00", b""),
         (rb'"shard-0"', b'"../shard-0"'),

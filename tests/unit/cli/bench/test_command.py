@@ -8,15 +8,15 @@ import threading
 import pytest
 
 from kvstore.cli.bench.load import KEY_FORMAT
-from tests.support.fake_cluster import FakeCluster, problem
+from tests.support.live_cluster import LiveCluster, problem
 from tests.support.processes import until
-from tests.unit.cli.conftest import Run
+from tests.unit.cli.conftest import Run, cluster_of
 
 QUICK = ("-c", "4", "-n", "60", "--keys", "20", "--keep")
 
 
 @pytest.mark.parametrize("operation", ["put", "get", "mixed", "batch"])
-def test_every_operation_is_measured(run: Run, cluster: FakeCluster, operation: str) -> None:
+def test_every_operation_is_measured(run: Run, cluster: LiveCluster, operation: str) -> None:
     done = run("bench", operation, *QUICK, "--batch", "5", "-o", "json")
     assert done.exit_code == 0, done.stderr
     figures = json.loads(done.stdout)
@@ -29,25 +29,26 @@ def test_every_operation_is_measured(run: Run, cluster: FakeCluster, operation: 
     assert {key[: len("bench/")] for key in cluster.keys} == {b"bench/"}
 
 
-def test_values_have_the_size_asked_for(run: Run, cluster: FakeCluster) -> None:
+def test_values_have_the_size_asked_for(run: Run, cluster: LiveCluster) -> None:
     run("bench", "put", *QUICK, "--value-bytes", "100")
     assert {len(stored.value) for stored in cluster.keys.values()} == {100}
 
 
-def test_direct_load_goes_to_each_keys_leader(run: Run, cluster: FakeCluster) -> None:
+@cluster_of(3)
+def test_direct_load_goes_to_each_keys_leader(run: Run, cluster: LiveCluster) -> None:
     assert run("bench", "put", *QUICK, "--direct").exit_code == 0
     for seen in cluster.requests("PUT"):
         key = seen.target.removeprefix("/v1/kv/").replace("%2F", "/").encode()
         assert seen.node == cluster.leaders[cluster.map.shard_of(key)]
 
 
-def test_reading_writes_the_keys_first(run: Run, cluster: FakeCluster) -> None:
+def test_reading_writes_the_keys_first(run: Run, cluster: LiveCluster) -> None:
     assert run("bench", "get", *QUICK).exit_code == 0
     assert sorted(cluster.keys) == [(KEY_FORMAT % number).encode() for number in range(20)]
 
 
 @pytest.mark.parametrize("operation", ["put", "mixed"])
-def test_the_keys_of_a_load_are_removed_and_no_others(run: Run, cluster: FakeCluster, operation: str) -> None:
+def test_the_keys_of_a_load_are_removed_and_no_others(run: Run, cluster: LiveCluster, operation: str) -> None:
     for name in ("bench/results", "bench/0000001", "benchmark"):
         run("put", name, "mine")
     assert run("bench", operation, "-c", "4", "-n", "60", "--keys", "20").exit_code == 0
@@ -55,7 +56,7 @@ def test_the_keys_of_a_load_are_removed_and_no_others(run: Run, cluster: FakeClu
     assert sorted(cluster.keys) == [b"bench/0000001", b"bench/results", b"benchmark"]
 
 
-def test_keys_that_cannot_be_removed_are_named(run: Run, cluster: FakeCluster) -> None:
+def test_keys_that_cannot_be_removed_are_named(run: Run, cluster: LiveCluster) -> None:
     cluster.before = lambda seen: problem(403, "denied") if seen.method == "DELETE" else None
     done = run("bench", "put", "-c", "4", "-n", "60", "--keys", "101", "-o", "json")
     assert (done.exit_code, json.loads(done.stdout)["requests"]) == (0, 60)
@@ -64,7 +65,7 @@ def test_keys_that_cannot_be_removed_are_named(run: Run, cluster: FakeCluster) -
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
 def test_an_interrupted_load_removes_its_keys_too(
-    run: Run, cluster: FakeCluster, number: int, code: int
+    run: Run, cluster: LiveCluster, number: int, code: int
 ) -> None:
     def interrupt() -> None:
         until(lambda: len(cluster.requests("PUT")) > 30)
@@ -104,7 +105,7 @@ def test_a_check_that_is_none_is_wrong_usage(run: Run, check: str) -> None:
     assert run("bench", "put", *QUICK, "--check", check).exit_code == 2
 
 
-def test_errors_are_counted_by_kind_and_never_as_latency(run: Run, cluster: FakeCluster) -> None:
+def test_errors_are_counted_by_kind_and_never_as_latency(run: Run, cluster: LiveCluster) -> None:
     count = iter(range(1000))
     cluster.before = lambda seen: problem(503, "no-leader") if next(count) % 2 else None
     figures = json.loads(run("bench", "put", *QUICK, "-o", "json").stdout)
@@ -112,9 +113,8 @@ def test_errors_are_counted_by_kind_and_never_as_latency(run: Run, cluster: Fake
     assert figures["requests"] == 30
 
 
-def test_no_answer_at_all_exits_6(run: Run, cluster: FakeCluster) -> None:
-    for server in cluster.servers:
-        server.stop()
+def test_no_answer_at_all_exits_6(run: Run, cluster: LiveCluster) -> None:
+    cluster.stop()
     done = run("bench", "put", "-c", "2", "-d", "200ms")
     assert done.exit_code == 6
     assert "refused=" in done.stdout

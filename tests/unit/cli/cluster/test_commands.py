@@ -1,18 +1,18 @@
 """cluster status, node ls, shard ls, shard transfer, explain."""
 
 import json
-from collections.abc import Callable
 
 import pytest
 
 from kvstore.cli.cluster import node
-from tests.support.fake_cluster import Answer, FakeCluster, Seen, problem
-from tests.unit.cli.conftest import Run
+from kvstore.config.settings import PlacementSettings
+from tests.support.live_cluster import Answer, LiveCluster, Seen, problem
+from tests.unit.cli.conftest import Run, cluster_of
 
 
 def test_the_status_is_facts_for_people_and_a_document_for_programs(run: Run) -> None:
     shown = run("cluster", "status").stdout
-    assert "name                   fake\n" in shown
+    assert "name                   sim\n" in shown
     assert "shards without leader  -\n" in shown
     assert json.loads(run("cluster", "status", "-o", "json").stdout)["health"] == "ok"
 
@@ -22,7 +22,7 @@ def test_an_upgrade_tells_the_level_in_force(run: Run) -> None:
     assert (done.exit_code, json.loads(done.stdout)) == (0, {"feature_level": 1})
 
 
-def test_an_upgrade_that_a_node_is_too_old_for_exits_7_and_names_it(run: Run, cluster: FakeCluster) -> None:
+def test_an_upgrade_that_a_node_is_too_old_for_exits_7_and_names_it(run: Run, cluster: LiveCluster) -> None:
     detail = "feature level 1 needs release 0.2.0 or later on all nodes: n3 runs release 0.1.0"
     cluster.before = lambda seen: problem(409, "not-upgradable", detail=detail, too_old={"n3": "0.1.0"})
     refused = run("cluster", "upgrade")
@@ -30,7 +30,8 @@ def test_an_upgrade_that_a_node_is_too_old_for_exits_7_and_names_it(run: Run, cl
     assert detail in refused.stderr
 
 
-def test_nodes_are_listed(run: Run, cluster: FakeCluster) -> None:
+@cluster_of(3)
+def test_nodes_are_listed(run: Run, cluster: LiveCluster) -> None:
     lines = run("node", "ls").stdout.splitlines()
     assert lines[0].split()[:2] == ["ID", "CLIENT"]
     assert [line.split()[1] for line in lines[1:]] == cluster.endpoints
@@ -41,51 +42,56 @@ def test_nodes_are_listed(run: Run, cluster: FakeCluster) -> None:
     ]
 
 
-def test_a_node_is_added_by_the_command_that_is_printed(run: Run) -> None:
-    assert run("node", "add", "n4").stdout == "kvstored --join a:1 --node n4\n"
+def test_a_node_is_added_by_the_command_that_is_printed(run: Run, cluster: LiveCluster) -> None:
+    assert (
+        run("node", "add", "n4").stdout
+        == f"kvstored --join {cluster.endpoints[0]} --node n4 --data data/n4\n"
+    )
     assert json.loads(run("node", "add", "n4", "-o", "json").stdout)["state"] == "joining"
 
 
-def replicas_on_n3(*left: int | None) -> Callable[[Seen], Answer]:
-    """Answers one after the other; None: n3 is not listed any more."""
-    coming = list(left)
-
-    def answer(seen: Seen) -> Answer:
-        if seen.method != "GET":
-            return Answer(202, {"moves": coming[0]})
-        replicas = coming.pop(0) if len(coming) > 1 else coming[0]
-        return Answer(200, {"nodes": [] if replicas is None else [{"id": "n3", "replicas": replicas}]})
-
-    return answer
+WITH_A_SPARE_NODE = cluster_of(4, replication=3, placement=PlacementSettings())
 
 
 @pytest.fixture
-def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+def quick(cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A second passes in the cluster between two looks of kvctl."""
     monkeypatch.setattr(node, "POLL_S", 0.001)
+    cluster.after = lambda seen: cluster.advance(1) if seen.target == "/v1/nodes" else None
 
 
+def replicas_by_node(cluster: LiveCluster) -> dict[str, int]:
+    return {row["id"]: row["replicas"] for row in cluster.ask("GET", "/v1/nodes")["nodes"]}
+
+
+@WITH_A_SPARE_NODE
 @pytest.mark.usefixtures("quick")
-def test_a_node_is_drained_when_it_holds_nothing(run: Run, cluster: FakeCluster) -> None:
-    cluster.before = replicas_on_n3(5, 2, 0)
+def test_a_node_is_drained_when_it_holds_nothing(run: Run, cluster: LiveCluster) -> None:
+    assert replicas_by_node(cluster)["n3"] > 0
     assert json.loads(run("node", "drain", "n3", "-o", "json").stdout) == {"node": "n3", "moves": 0}
     assert [(seen.method, seen.target) for seen in cluster.seen][0] == ("POST", "/v1/nodes/n3/drain")
+    assert replicas_by_node(cluster)["n3"] == 0
 
 
+@WITH_A_SPARE_NODE
 @pytest.mark.usefixtures("quick")
-def test_a_node_is_removed_when_it_is_listed_no_more(run: Run, cluster: FakeCluster) -> None:
-    cluster.before = replicas_on_n3(5, 0, 0, None)
+def test_a_node_is_removed_when_it_is_listed_no_more(run: Run, cluster: LiveCluster) -> None:
+    cluster.stop("n3")
+    cluster.advance(5)
     assert run("node", "rm", "--dead", "n3").exit_code == 0
     assert cluster.seen[0].target == "/v1/nodes/n3?dead=1"
-    assert len(cluster.seen) == 5
+    is_listed = [b'"n3"' in seen.response.body for seen in cluster.requests("GET", "/v1/nodes")]
+    assert is_listed == [True] * (len(is_listed) - 1) + [False]
 
 
-def test_nobody_has_to_wait_for_it(run: Run, cluster: FakeCluster) -> None:
-    cluster.before = replicas_on_n3(5)
-    assert json.loads(run("node", "rm", "n3", "--no-wait", "-o", "json").stdout) == {"node": "n3", "moves": 5}
+@cluster_of(4, replication=3)
+def test_nobody_has_to_wait_for_it(run: Run, cluster: LiveCluster) -> None:
+    expected = {"node": "n3", "moves": replicas_by_node(cluster)["n3"]}
+    assert json.loads(run("node", "rm", "n3", "--no-wait", "-o", "json").stdout) == expected
 
 
-def test_a_removal_that_is_refused_exits_with_7(run: Run, cluster: FakeCluster) -> None:
-    cluster.before = lambda seen: problem(409, "node-refused", detail="add a node first")
+@cluster_of(3)
+def test_a_removal_that_is_refused_exits_with_7(run: Run, cluster: LiveCluster) -> None:
     refused = run("node", "rm", "n3")
     assert (refused.exit_code, "add a node first" in refused.stderr) == (7, True)
 
@@ -93,7 +99,7 @@ def test_a_removal_that_is_refused_exits_with_7(run: Run, cluster: FakeCluster) 
 TROUBLE = {"node": "n2", "name": "disk_space", "detail": "nearly full"}
 
 
-def test_nodes_that_are_down_or_in_trouble_are_told_apart(run: Run, cluster: FakeCluster) -> None:
+def test_nodes_that_are_down_or_in_trouble_are_told_apart(run: Run, cluster: LiveCluster) -> None:
     rows = [{"id": "n1", "up": True, "troubles": []}, {"id": "n2", "up": True, "troubles": [TROUBLE]},
             {"id": "n3", "up": False, "troubles": []}]  # fmt: skip
     cluster.before = lambda seen: Answer(200, {"nodes": rows})
@@ -104,11 +110,12 @@ def test_nodes_that_are_down_or_in_trouble_are_told_apart(run: Run, cluster: Fak
     assert json.loads(run("node", "ls", "-o", "json").stdout)["nodes"] == rows
 
 
-def test_the_status_tells_what_nodes_say_of_themselves(run: Run, cluster: FakeCluster) -> None:
+def test_the_status_tells_what_nodes_say_of_themselves(run: Run, cluster: LiveCluster) -> None:
     cluster.before = lambda seen: Answer(200, {"health": "degraded", "troubles": [TROUBLE]})
     assert "troubles  n2 disk_space: nearly full\n" in run("cluster", "status").stdout
 
 
+@cluster_of(3)
 def test_shards_are_listed_with_their_leaders_marked(run: Run) -> None:
     lines = run("shard", "ls").stdout.splitlines()
     assert len(lines) == 5
@@ -116,21 +123,23 @@ def test_shards_are_listed_with_their_leaders_marked(run: Run) -> None:
     assert len(run("shard", "ls", "--leader", "n1", "-o", "jsonl").stdout.splitlines()) == 2
 
 
-def test_a_transfer_waits_until_the_target_leads(run: Run, cluster: FakeCluster) -> None:
+@cluster_of(3)
+def test_a_transfer_waits_until_the_target_leads(run: Run, cluster: LiveCluster) -> None:
     done = run("shard", "transfer", "1", "--to", "n3", "-o", "json")
     assert done.exit_code == 0
     assert json.loads(done.stdout) == {"shard": 1, "leader": "n3", "requested": "n3"}
     assert cluster.leaders[1] == "n3"
 
 
-def test_the_meta_shard_is_handed_over_by_its_name(run: Run, cluster: FakeCluster) -> None:
-    cluster.before = lambda seen: Answer(202, {})
+@cluster_of(3)
+def test_the_meta_shard_is_handed_over_by_its_name(run: Run, cluster: LiveCluster) -> None:
     assert run("shard", "transfer", "meta", "--to", "n3", "--no-wait").exit_code == 0
     assert (cluster.seen[-1].method, cluster.seen[-1].target) == ("POST", "/v1/shards/meta/transfer")
     assert run("shard", "transfer", "other", "--to", "n3").exit_code == 2
 
 
-def test_a_transfer_that_does_not_happen_exits_6_and_names_the_leader(run: Run, cluster: FakeCluster) -> None:
+@cluster_of(3)
+def test_a_transfer_that_does_not_happen_exits_6_and_names_the_leader(run: Run, cluster: LiveCluster) -> None:
     def accept(seen: Seen) -> Answer | None:
         return Answer(202, {}) if seen.method == "POST" else None
 
@@ -140,13 +149,13 @@ def test_a_transfer_that_does_not_happen_exits_6_and_names_the_leader(run: Run, 
     assert "still led by n2" in late.stderr
 
 
-def test_a_key_is_explained(run: Run, cluster: FakeCluster) -> None:
+def test_a_key_is_explained(run: Run, cluster: LiveCluster) -> None:
     shown = json.loads(run("explain", "user/1", "-o", "json").stdout)
     assert shown["shard"] == cluster.map.shard_of(b"user/1")
     assert "leader" in run("explain", "user/1").stdout
 
 
-def test_an_answer_of_another_shape_is_a_failure_and_no_traceback(run: Run, cluster: FakeCluster) -> None:
+def test_an_answer_of_another_shape_is_a_failure_and_no_traceback(run: Run, cluster: LiveCluster) -> None:
     cluster.before = lambda seen: Answer(200, ["odd"])
     for command in (("cluster", "status"), ("node", "ls"), ("shard", "ls"), ("explain", "a")):
         failed = run(*command)

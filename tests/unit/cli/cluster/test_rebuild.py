@@ -2,8 +2,8 @@
 
 import json
 
-from tests.support.fake_cluster import Answer, FakeCluster, Seen, problem
-from tests.unit.cli.conftest import Run
+from tests.support.live_cluster import Answer, LiveCluster, Seen
+from tests.unit.cli.conftest import Run, cluster_of
 
 STARTED = {"shard": 1, "node": "n1", "replica": "n1/2", "role": "learner"}
 
@@ -12,7 +12,7 @@ def rows(*roles: tuple[str, str]) -> Answer:
     return Answer(200, {"id": 1, "replicas": [{"node": node, "role": role} for node, role in roles]})
 
 
-def test_a_rebuild_waits_until_the_new_replica_votes(run: Run, cluster: FakeCluster) -> None:
+def test_a_rebuild_waits_until_the_new_replica_votes(run: Run, cluster: LiveCluster) -> None:
     seen_rows = [
         rows(("n1", "quarantined"), ("n1", "learner"), ("n2", "leader")),
         rows(("n1", "learner"), ("n2", "leader")),
@@ -35,7 +35,7 @@ def test_a_rebuild_waits_until_the_new_replica_votes(run: Run, cluster: FakeClus
     assert seen_rows == []
 
 
-def test_a_rebuild_that_takes_longer_exits_6_and_says_that_it_goes_on(run: Run, cluster: FakeCluster) -> None:
+def test_a_rebuild_that_takes_longer_exits_6_and_says_that_it_goes_on(run: Run, cluster: LiveCluster) -> None:
     def answer(seen: Seen) -> Answer | None:
         return (
             Answer(202, STARTED) if seen.method == "POST" else rows(("n1", "quarantined"), ("n1", "learner"))
@@ -48,16 +48,16 @@ def test_a_rebuild_that_takes_longer_exits_6_and_says_that_it_goes_on(run: Run, 
     assert "continues in the background" in late.stderr
 
 
-def test_a_rebuild_need_not_be_waited_for(run: Run, cluster: FakeCluster) -> None:
+def test_a_rebuild_need_not_be_waited_for(run: Run, cluster: LiveCluster) -> None:
     cluster.before = lambda seen: Answer(202, STARTED)
     done = run("shard", "rebuild", "meta", "n1", "--no-wait", "-o", "json")
     assert done.exit_code == 0
     assert json.loads(done.stdout)["role"] == "learner"
 
 
-def test_a_refused_rebuild_says_why(run: Run, cluster: FakeCluster) -> None:
+@cluster_of(3)
+def test_a_refused_rebuild_says_why(run: Run, cluster: LiveCluster) -> None:
     detail = "n1 holds a healthy replica of shard 1: n1/1"
-    cluster.before = lambda seen: problem(400, "invalid-argument", detail=detail)
     refused = run("shard", "rebuild", "1", "n1")
     assert refused.exit_code == 2
     assert detail in refused.stderr

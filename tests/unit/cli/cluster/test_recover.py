@@ -6,8 +6,8 @@ import json
 from typing import Any
 
 from kvstore.types import META_SHARD
-from tests.support.fake_cluster import Answer, FakeCluster, Seen, problem
-from tests.unit.cli.conftest import Run
+from tests.support.live_cluster import Answer, LiveCluster, Seen
+from tests.unit.cli.conftest import Run, cluster_of
 
 LOST = [
     {"shard": META_SHARD, "node": "n1", "keys": 4, "silent_s": None, "aside": []},
@@ -19,7 +19,7 @@ TORN = {"txn": "00ff", "done": [1], "lost": [0], "keys": ["account-7"], "certain
 class Steps:
     """Answers the steps and keeps them."""
 
-    def __init__(self, cluster: FakeCluster, lost: list[Any] = LOST, torn: list[Any] | None = None) -> None:
+    def __init__(self, cluster: LiveCluster, lost: list[Any] = LOST, torn: list[Any] | None = None) -> None:
         self.seen: list[dict[str, Any]] = []
         self._lost, self._torn = lost, torn or []
         cluster.before = self._answer
@@ -38,7 +38,7 @@ class Steps:
         return [step["step"] for step in self.seen]
 
 
-def test_without_yes_the_plan_is_told_and_nothing_is_done(run: Run, cluster: FakeCluster) -> None:
+def test_without_yes_the_plan_is_told_and_nothing_is_done(run: Run, cluster: LiveCluster) -> None:
     steps = Steps(cluster)
     told = run("cluster", "recover", "--dead", "n2,n3")
     assert (told.exit_code, steps.names()) == (0, ["plan"])
@@ -50,7 +50,7 @@ def test_without_yes_the_plan_is_told_and_nothing_is_done(run: Run, cluster: Fak
     assert "switch off n2, n3 for good, then add --yes" in told.stderr
 
 
-def test_with_yes_it_is_done_and_torn_transactions_are_listed(run: Run, cluster: FakeCluster) -> None:
+def test_with_yes_it_is_done_and_torn_transactions_are_listed(run: Run, cluster: LiveCluster) -> None:
     steps = Steps(cluster, torn=[TORN])
     done = run("cluster", "recover", "--dead", "n2,n3", "--yes")
     assert (done.exit_code, steps.names()) == (0, ["plan", "take", "settle", "open"])
@@ -61,28 +61,31 @@ def test_with_yes_it_is_done_and_torn_transactions_are_listed(run: Run, cluster:
     assert (document["shards"], document["torn"]) == (LOST, [TORN])
 
 
-def test_where_nothing_is_lost_nothing_is_settled(run: Run, cluster: FakeCluster) -> None:
-    steps = Steps(cluster, lost=[])
+@cluster_of(3)
+def test_where_nothing_is_lost_nothing_is_settled(run: Run, cluster: LiveCluster) -> None:
+    cluster.stop("n2")
+    cluster.advance(15)
     told = run("cluster", "recover", "--dead", "n2", "--yes")
-    assert (told.exit_code, told.stdout, steps.names()) == (0, "", ["plan"])
+    steps = [json.loads(seen.body)["step"] for seen in cluster.requests("POST", "/v1/cluster/recover")]
+    assert (told.exit_code, told.stdout, steps) == (0, "", ["plan"])
     assert "every shard has a majority" in told.stderr
 
 
-def test_a_refusal_exits_7(run: Run, cluster: FakeCluster) -> None:
-    cluster.before = lambda seen: problem(409, "node-refused", detail="n2 answers")
+@cluster_of(3)
+def test_a_refusal_exits_7(run: Run, cluster: LiveCluster) -> None:
     refused = run("cluster", "recover", "--dead", "n2", "--yes")
     assert refused.exit_code == 7
     assert "n2 answers" in refused.stderr
     assert run("cluster", "recover").exit_code == 2
 
 
-def test_all_nodes_of_a_repeated_option_are_dead(run: Run, cluster: FakeCluster) -> None:
+def test_all_nodes_of_a_repeated_option_are_dead(run: Run, cluster: LiveCluster) -> None:
     steps = Steps(cluster)
     run("cluster", "recover", "--dead", "n2", "--dead", "n3, n4")
     assert steps.seen[0]["dead"] == ["n2", "n3", "n4"]
 
 
-def test_a_shard_without_a_copy_is_refused_and_points_to_a_backup(run: Run, cluster: FakeCluster) -> None:
+def test_a_shard_without_a_copy_is_refused_and_points_to_a_backup(run: Run, cluster: LiveCluster) -> None:
     steps = Steps(cluster, lost=[*LOST, {"shard": 3, "node": None, "keys": 0, "silent_s": None, "aside": []}])
     refused = run("cluster", "recover", "--dead", "n2", "--yes")
     assert (refused.exit_code, steps.names()) == (7, ["plan"])

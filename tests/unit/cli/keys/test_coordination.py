@@ -1,4 +1,4 @@
-"""txn, watch, lease, lock, elect, against a fake cluster."""
+"""txn, watch, lease, lock, elect."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ import pytest
 
 from kvstore.cli import output, waiting
 from kvstore.client import Client
-from tests.support.fake_cluster import Answer, Drop, FakeCluster, Seen
+from tests.support.live_cluster import Answer, Drop, LiveCluster, Seen
 from tests.support.processes import Work, is_alive, until
-from tests.unit.cli.conftest import Run
+from tests.unit.cli.conftest import Run, cluster_of
 
 ROOT = Path(__file__).parents[4]
 SHOW_FENCE = "echo $KVCTL_LOCK$KVCTL_ELECTION $KVCTL_FENCE"
 
 
-def start(cluster: FakeCluster, *arguments: str) -> subprocess.Popen[bytes]:
+def start(cluster: LiveCluster, *arguments: str) -> subprocess.Popen[bytes]:
     return subprocess.Popen(
         [sys.executable, "-m", "kvstore.cli", "--endpoints", ",".join(cluster.endpoints), *arguments],
         stdout=subprocess.PIPE,
@@ -72,12 +72,12 @@ def test_the_text_of_a_compare_is_never_taken_for_another(
     assert run("txn", "--if", compare, "--then", "incr n").exit_code == (0 if holds else 4)
 
 
-def test_stdin_is_the_same_for_all_operations(run: Run, cluster: FakeCluster) -> None:
+def test_stdin_is_the_same_for_all_operations(run: Run, cluster: LiveCluster) -> None:
     run("txn", "--then", "put a -", "--then", "put b -", stdin=b"x")
     assert [cluster.keys[key].value for key in (b"a", b"b")] == [b"x", b"x"]
 
 
-def test_operations_of_a_transaction_take_quotes_options_and_numbers(run: Run, cluster: FakeCluster) -> None:
+def test_operations_of_a_transaction_take_quotes_options_and_numbers(run: Run, cluster: LiveCluster) -> None:
     done = run("txn", "--then", "put 'a b' 'x y' --ttl 30s", "--then", "incr n -5", "--then", "del a",
                "-o", "json")  # fmt: skip
     assert done.exit_code == 0, done.stderr
@@ -109,7 +109,7 @@ def test_a_transaction_may_come_as_a_document(run: Run, tmp_path: Path) -> None:
     ],
 )  # fmt: skip
 def test_a_transaction_that_is_not_understood_is_wrong_usage(
-    run: Run, cluster: FakeCluster, arguments: list[str]
+    run: Run, cluster: LiveCluster, arguments: list[str]
 ) -> None:
     assert run("txn", *arguments).exit_code == 2
     assert not cluster.seen
@@ -131,13 +131,13 @@ def test_a_transaction_that_is_not_understood_is_wrong_usage(
     ],
 )
 def test_a_document_that_is_not_understood_is_wrong_usage(
-    run: Run, cluster: FakeCluster, document: bytes
+    run: Run, cluster: LiveCluster, document: bytes
 ) -> None:
     assert run("txn", "-", stdin=document).exit_code == 2
     assert not cluster.seen
 
 
-def test_a_document_has_all_that_the_api_takes(run: Run, cluster: FakeCluster) -> None:
+def test_a_document_has_all_that_the_api_takes(run: Run, cluster: LiveCluster) -> None:
     compares = [{"key": "a", "revision": {"eq": 0}, "version": {"lt": 1}}, {"key": "a", "value": {"ne": "x"}}]
     then = [{"op": "incr", "key": "n", "by": 0, "min": 0}, {"op": "put", "key": "b", "value": "", "ttl": 30}]
     document = json.dumps({"if": compares, "then": then, "else": []})
@@ -159,65 +159,78 @@ def test_no_error_of_a_transaction_repeats_what_it_holds(run: Run, wrong: str) -
 # watch
 
 
-def changes(cluster: FakeCluster) -> None:
+def changes(cluster: LiveCluster) -> str:
+    """Change keys of one shard, so that a watch keeps their order. Returns the position before."""
+    assert cluster.map.shard_of(b"w/a") == cluster.map.shard_of(b"w/c")
+    before = cluster.ask("GET", "/v1/kv")["pos"]
     with Client(*cluster.endpoints) as kv:
         kv.put("w/a", "1")
-        kv.put("w/b", b"\xff")
+        kv.put("w/c", b"\xff")
         kv.delete("w/a")
         kv.put("other", "x")
+    return before
 
 
-def test_changes_are_printed_from_a_position_on(run: Run, cluster: FakeCluster) -> None:
-    changes(cluster)
-    seen = run("watch", "--prefix", "w/", "--from", "p0", "-n", "3", "--prev", "-o", "jsonl")
+def first_position(run: Run, before: str) -> str:
+    """The position of the first change."""
+    return json.loads(run("watch", "--prefix", "w/", "--from", before, "-n", "1", "-o", "jsonl").stdout)[
+        "pos"
+    ]
+
+
+def test_changes_are_printed_from_a_position_on(run: Run, cluster: LiveCluster) -> None:
+    before = changes(cluster)
+    seen = run("watch", "--prefix", "w/", "--from", before, "-n", "3", "--prev", "-o", "jsonl")
     assert seen.exit_code == 0, seen.stderr
     rows = [json.loads(line) for line in seen.stdout.splitlines()]
-    assert [(row["type"], row["key"]) for row in rows] == [("put", "w/a"), ("put", "w/b"), ("delete", "w/a")]
+    assert [(row["type"], row["key"]) for row in rows] == [("put", "w/a"), ("put", "w/c"), ("delete", "w/a")]
     assert rows[1]["value_b64"] == "/w=="
     assert rows[2]["prev"] == {"value": "1"}
     rest = run("watch", "--prefix", "w/", "--from", rows[1]["pos"], "--idle", "0.2s", "-o", "raw")
     assert (rest.exit_code, rest.stdout) == (0, "")
-    assert run("watch", "w/b", "--from", "p0", "-n", "1", "-o", "raw").stdout_bytes == b"\xff\n"
-    assert "delete" in run("watch", "--prefix", "w/", "--from", "p0", "-n", "3").stdout
+    assert run("watch", "w/c", "--from", before, "-n", "1", "-o", "raw").stdout_bytes == b"\xff\n"
+    assert "delete" in run("watch", "--prefix", "w/", "--from", before, "-n", "3").stdout
 
 
-def test_a_snapshot_is_printed_first(run: Run, cluster: FakeCluster) -> None:
+def test_a_snapshot_is_printed_first(run: Run, cluster: LiveCluster) -> None:
     changes(cluster)
     seen = run("watch", "--prefix", "w/", "--snapshot", "-n", "1", "-o", "jsonl")
     first, item = (json.loads(line) for line in seen.stdout.splitlines())
     assert (first["type"], first["count"]) == ("resynced", 1)
-    assert (item["type"], item["key"]) == ("item", "w/b")
+    assert (item["type"], item["key"]) == ("item", "w/c")
 
 
-def test_a_command_runs_for_each_change(run: Run, cluster: FakeCluster, tmp_path: Path) -> None:
-    changes(cluster)
+def test_a_command_runs_for_each_change(run: Run, cluster: LiveCluster, tmp_path: Path) -> None:
+    before = changes(cluster)
     command = f'echo "$KVCTL_EVENT $KVCTL_KEY $KVCTL_REVISION $(cat | wc -c)" >> {tmp_path / "seen"}'
-    done = run("watch", "--prefix", "w/", "--from", "p0", "-n", "3", "--exec", command)
+    done = run("watch", "--prefix", "w/", "--from", before, "-n", "3", "--exec", command)
     assert (done.exit_code, done.stdout) == (0, "")
     lines = [line.split() for line in (tmp_path / "seen").read_text().splitlines()]
     assert [(line[0], line[1], line[3]) for line in lines] == [
-        ("put", "w/a", "1"), ("put", "w/b", "1"), ("delete", "w/a", "0")]  # fmt: skip
+        ("put", "w/a", "1"), ("put", "w/c", "1"), ("delete", "w/a", "0")]  # fmt: skip
 
 
-def test_a_command_that_fails_ends_the_watch_and_says_where_to_go_on(run: Run, cluster: FakeCluster) -> None:
-    changes(cluster)
-    done = run("watch", "--prefix", "w/", "--from", "p0", "--exec", "exit 9")
+def test_a_command_that_fails_ends_the_watch_and_says_where_to_go_on(run: Run, cluster: LiveCluster) -> None:
+    before = changes(cluster)
+    done = run("watch", "--prefix", "w/", "--from", before, "--exec", "exit 9")
     assert done.exit_code == 9
-    assert "--from p1" in done.stderr
+    assert f"--from {first_position(run, before)}" in done.stderr
 
 
-def test_a_watch_that_is_ended_leaves_nothing_of_its_command_behind(cluster: FakeCluster, work: Work) -> None:
-    changes(cluster)
+def test_a_watch_that_is_ended_leaves_nothing_of_its_command_behind(
+    run: Run, cluster: LiveCluster, work: Work
+) -> None:
+    before = changes(cluster)
     command = f"{work.script}; echo more"
-    process = start(cluster, "watch", "--prefix", "w/", "--from", "p0", "--exec", command)
+    process = start(cluster, "watch", "--prefix", "w/", "--from", before, "--exec", command)
     worker = work.process()
     process.terminate()
     out, complaint = process.communicate(timeout=30)
     assert (process.returncode, is_alive(worker), out) == (143, False, b"")
-    assert b"--from p1" in complaint
+    assert f"--from {first_position(run, before)}" in complaint.decode()
 
 
-def test_a_watch_needs_to_know_what_and_a_form_that_flows(run: Run, cluster: FakeCluster) -> None:
+def test_a_watch_needs_to_know_what_and_a_form_that_flows(run: Run, cluster: LiveCluster) -> None:
     for wrong in ([], ["k", "--prefix", "p"], ["k", "-o", "json"], ["k", "--from", "p0", "--snapshot"]):
         assert run("watch", *wrong).exit_code == 2
     assert not cluster.seen
@@ -226,7 +239,7 @@ def test_a_watch_needs_to_know_what_and_a_form_that_flows(run: Run, cluster: Fak
 # lease
 
 
-def test_a_lease_is_made_shown_renewed_and_ended(run: Run, cluster: FakeCluster) -> None:
+def test_a_lease_is_made_shown_renewed_and_ended(run: Run, cluster: LiveCluster) -> None:
     made = run("lease", "grant", "30s", "--id", "mine").stdout.strip()
     assert made == "mine"
     assert run("put", "a", "1", "--lease", "mine").exit_code == 0
@@ -243,7 +256,7 @@ def test_a_lease_is_made_shown_renewed_and_ended(run: Run, cluster: FakeCluster)
         assert run("lease", *command, "mine").exit_code == 3
 
 
-def test_a_lease_is_kept_until_it_is_gone(run: Run, cluster: FakeCluster) -> None:
+def test_a_lease_is_kept_until_it_is_gone(run: Run, cluster: LiveCluster) -> None:
     with Client(*cluster.endpoints) as kv:
         lease = kv.grant(2.0)
         ended = threading.Thread(target=lambda: (until(lambda: renewals(cluster) > 1), kv.revoke(lease.id)))
@@ -252,20 +265,21 @@ def test_a_lease_is_kept_until_it_is_gone(run: Run, cluster: FakeCluster) -> Non
         ended.join()
 
 
-def renewals(cluster: FakeCluster) -> int:
+def renewals(cluster: LiveCluster) -> int:
     return len([seen for seen in cluster.requests("PUT", "/v1/") if seen.target.endswith("/keepalive")])
 
 
-def test_a_key_with_a_ttl_goes_by_itself(run: Run, cluster: FakeCluster) -> None:
+def test_a_key_with_a_ttl_goes_by_itself(run: Run, cluster: LiveCluster) -> None:
     run("put", "a", "1", "--ttl", "2s")
     assert 0 < json.loads(run("get", "a", "-o", "json").stdout)["ttl_ms"] <= 2000
+    cluster.advance(2)
     until(lambda: run("get", "a").exit_code == 3)
 
 
 # lock and elect
 
 
-def test_a_command_runs_with_the_fence_while_the_lock_is_held(cluster: FakeCluster) -> None:
+def test_a_command_runs_with_the_fence_while_the_lock_is_held(cluster: LiveCluster) -> None:
     fences = []
     for _ in range(2):
         done = start(cluster, "lock", "jobs", "--ttl", "5s", "--", "sh", "-c", SHOW_FENCE)
@@ -275,20 +289,20 @@ def test_a_command_runs_with_the_fence_while_the_lock_is_held(cluster: FakeClust
         assert name == b"jobs"
         fences.append(int(fence))
     assert fences[0] < fences[1]
-    assert not cluster.coordination.queues["locks/jobs"], "given back"
+    assert b"_locks/jobs" not in cluster.keys, "given back"
 
 
-def test_a_lock_that_is_not_taken_exits_4_and_the_commands_own_code_is_kept(cluster: FakeCluster) -> None:
+def test_a_lock_that_is_not_taken_exits_4_and_the_commands_own_code_is_kept(cluster: LiveCluster) -> None:
     with Client(*cluster.endpoints) as kv, kv.lock("jobs"):
         refused = start(cluster, "lock", "jobs", "--wait", "0", "--", "touch", "/nowhere/at/all")
         assert refused.wait(30) == 4
     assert start(cluster, "lock", "jobs", "--", "sh", "-c", "exit 9").wait(30) == 9
     assert start(cluster, "lock", "jobs", "--", "/no/such/command").wait(30) == 1
-    assert not cluster.coordination.queues["locks/jobs"]
+    assert b"_locks/jobs" not in cluster.keys
 
 
 def test_a_person_hears_what_is_waited_for(
-    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    run: Run, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(output, "is_interactive", lambda *, is_quiet: not is_quiet)
     monkeypatch.setattr(waiting, "INTERVAL_S", 0.02)
@@ -299,18 +313,18 @@ def test_a_person_hears_what_is_waited_for(
         assert "waiting" not in run("lock", "jobs", "--wait", "0.2s", "-q", "--", "true").stderr
 
 
+@cluster_of(3)
 def test_a_lock_that_nobody_answers_for_is_given_up_with_what_was_tried(
-    run: Run, cluster: FakeCluster
+    run: Run, cluster: LiveCluster
 ) -> None:
-    for server in cluster.servers:
-        server.stop()
+    cluster.stop()
     refused = run("lock", "jobs", "--timeout", "0.1s", "--", "true")
     assert refused.exit_code == 6
     assert "no answer within 0.1 s\n" in refused.stderr
-    assert refused.stderr.count("not sent: refused") == len(cluster.servers)
+    assert refused.stderr.count("not sent: refused") == len(cluster.endpoints)
 
 
-def test_a_command_is_ended_when_its_lock_is_lost(cluster: FakeCluster) -> None:
+def test_a_command_is_ended_when_its_lock_is_lost(cluster: LiveCluster) -> None:
     process = start(cluster, "lock", "jobs", "--ttl", "1s", "--", "sh", "-c", "echo ready; exec sleep 60")
     assert process.stdout is not None
     assert process.stdout.readline() == b"ready\n"
@@ -324,26 +338,26 @@ def test_a_command_is_ended_when_its_lock_is_lost(cluster: FakeCluster) -> None:
     assert b"lock jobs was lost" in complaint
 
 
-def test_a_stubborn_command_is_killed_after_its_grace(cluster: FakeCluster) -> None:
+def test_a_stubborn_command_is_killed_after_its_grace(cluster: LiveCluster) -> None:
     script = "trap '' TERM; echo ready; while :; do sleep 0.1; done"
     process = start(cluster, "lock", "jobs", "--ttl", "1s", "--grace", "0.2s", "--", "sh", "-c", script)
     assert process.stdout is not None
     assert process.stdout.readline() == b"ready\n"
-    cluster.coordination.queues["locks/jobs"].clear()
+    cluster.advance(60)
     assert process.wait(30) == 1
 
 
-def test_signals_are_handed_on_to_the_command_and_the_lock_is_given_back(cluster: FakeCluster) -> None:
+def test_signals_are_handed_on_to_the_command_and_the_lock_is_given_back(cluster: LiveCluster) -> None:
     script = "trap 'exit 7' TERM; echo ready; while :; do sleep 0.05; done"
     process = start(cluster, "lock", "jobs", "--", "sh", "-c", script)
     assert process.stdout is not None
     assert process.stdout.readline() == b"ready\n"
     process.send_signal(signal.SIGTERM)
     assert process.wait(30) == 7
-    assert not cluster.coordination.queues["locks/jobs"]
+    assert b"_locks/jobs" not in cluster.keys
 
 
-def test_the_lock_is_given_back_when_all_of_its_command_is_gone(cluster: FakeCluster, work: Work) -> None:
+def test_the_lock_is_given_back_when_all_of_its_command_is_gone(cluster: LiveCluster, work: Work) -> None:
     process = start(cluster, "lock", "jobs", "--", "sh", "-c", f"{work.script}; echo more")
     worker = work.process()
     alive = []
@@ -359,25 +373,25 @@ def test_the_lock_is_given_back_when_all_of_its_command_is_gone(cluster: FakeClu
     assert alive == [False]
 
 
-def test_a_lock_that_is_lost_ends_what_its_command_has_started(cluster: FakeCluster, work: Work) -> None:
+def test_a_lock_that_is_lost_ends_what_its_command_has_started(cluster: LiveCluster, work: Work) -> None:
     process = start(cluster, "lock", "jobs", "--ttl", "1s", "--", "sh", "-c", f"{work.script}; echo more")
     worker = work.process()
-    cluster.coordination.queues["locks/jobs"].clear()
+    cluster.advance(60)
     assert process.wait(30) == 1
     assert not is_alive(worker)
 
 
-def test_without_a_command_the_lock_is_held_until_interrupted(cluster: FakeCluster) -> None:
+def test_without_a_command_the_lock_is_held_until_interrupted(cluster: LiveCluster) -> None:
     process = start(cluster, "lock", "jobs", "-o", "jsonl")
     assert process.stdout is not None
     assert json.loads(process.stdout.readline())["fence"] >= 1
     process.send_signal(signal.SIGINT)
     process.communicate(timeout=30)
     assert process.returncode == 130
-    assert not cluster.coordination.queues["locks/jobs"]
+    assert b"_locks/jobs" not in cluster.keys
 
 
-def test_one_leads_and_others_can_see_who(run: Run, cluster: FakeCluster) -> None:
+def test_one_leads_and_others_can_see_who(run: Run, cluster: LiveCluster) -> None:
     assert run("elect", "svc").exit_code == 3
     with Client(*cluster.endpoints) as kv, kv.elect("svc", "me"):
         assert run("elect", "svc").stdout == "me\n"

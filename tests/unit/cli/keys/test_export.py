@@ -9,8 +9,7 @@ from typing import Any
 import pytest
 
 from kvstore.cli.keys import export
-from tests.support.api_node import ApiNode
-from tests.support.fake_cluster import Answer, FakeCluster, Seen, problem
+from tests.support.live_cluster import SHARDS, LiveCluster, Seen, problem
 from tests.unit.cli.conftest import Run
 
 
@@ -41,14 +40,14 @@ def test_control_characters_beyond_ascii_are_escaped(run: Run) -> None:
     assert exported(run) == [{"key": text, "value": text}]
 
 
-def test_what_was_exported_comes_back_whole(run: Run, cluster: FakeCluster) -> None:
+def test_what_was_exported_comes_back_whole(run: Run, cluster: LiveCluster) -> None:
     run("put", "a", "-", "--content-type", "text/plain", stdin=b"\xff\x00")
     run("put", "b", "", "--ttl", "60s")
     run("lease", "grant", "90s", "--id", "w7")
     run("put", "c", "here", "--lease", "w7")
     taken = run("export").stdout_bytes
     run("del", "--prefix", "", "--yes")
-    cluster.coordination.leases.clear()
+    run("lease", "revoke", "w7")
     assert run("import", stdin=taken).exit_code == 0
     found = {key: (each.value, each.content_type, each.lease) for key, each in cluster.keys.items()}
     assert found == {
@@ -56,34 +55,36 @@ def test_what_was_exported_comes_back_whole(run: Run, cluster: FakeCluster) -> N
         b"b": (b"", None, None),
         b"c": (b"here", None, "w7"),
     }
-    assert set(cluster.coordination.due) == {b"b"}
-    assert cluster.coordination.leases["w7"].ttl_s == 90
+    assert [key for key, each in cluster.keys.items() if each.ttl_s is not None] == [b"b"]
+    assert cluster.ask("GET", "/v1/leases/w7")["ttl_ms"] == 90_000
 
 
-def test_who_holds_a_lock_is_not_exported(run: Run, cluster: FakeCluster) -> None:
-    for key in (b"_locks/jobs", b"_elections/boss", b"_limits/x"):
-        cluster._put(key, b"1")
+def test_who_holds_a_lock_is_not_exported(run: Run, cluster: LiveCluster) -> None:
+    cluster.ask("POST", "/v1/locks/jobs", {"ttl": "60s"})
+    cluster.ask("POST", "/v1/elections/boss", {"ttl": "60s", "value": "me"})
+    cluster.put_policy("x", {"by": "all", "rate": "1/hour"})
+    assert list(cluster.keys) == [b"_elections/boss", b"_limits/x", b"_locks/jobs"]
     assert [each["key"] for each in exported(run)] == ["_limits/x"]
 
 
-def test_an_export_goes_on_where_history_was_compacted(run: Run, cluster: FakeCluster) -> None:
-    for number in range(1200):
-        cluster._put(b"k%04d" % number, b"1")
-    cluster._put(b"l", b"behind the prefix")
+def test_an_export_goes_on_where_history_was_compacted(run: Run, cluster: LiveCluster) -> None:
+    cluster.fill({b"k%04d" % number: b"1" for number in range(1200)} | {b"l": b"behind the prefix"})
 
-    def compacted(seen: Seen) -> Answer | None:
-        if "cursor=1000" not in seen.target:
-            return None
-        return problem(410, "compacted")
+    def compact(seen: Seen) -> None:
+        if "cursor=" in seen.target:
+            cluster.before = None
+            for _ in range(3):
+                cluster.fill({cluster.key_of_shard(shard, "other"): b"1" for shard in range(SHARDS)})
+                cluster.advance(3600)
 
-    cluster.before = compacted
+    cluster.before = compact
     done = run("export", "k")
     assert done.exit_code == 0
     assert [json.loads(line)["key"] for line in done.stdout.splitlines()] == [f"k{n:04}" for n in range(1200)]
     assert "a later time" in done.stderr
 
 
-def test_bad_lines_are_named_and_the_others_stored(run: Run, cluster: FakeCluster) -> None:
+def test_bad_lines_are_named_and_the_others_stored(run: Run, cluster: LiveCluster) -> None:
     bad = {
         2: b"{nope",
         3: b"[1]",
@@ -110,12 +111,7 @@ def test_bad_lines_are_named_and_the_others_stored(run: Run, cluster: FakeCluste
     assert {key: each.value for key, each in cluster.keys.items()} == {b"a": b"1", b"b": b"2"}
 
 
-def test_a_line_that_the_server_refuses_takes_no_other_with_it(run: Run, cluster: FakeCluster) -> None:
-    def refuse(seen: Seen) -> Answer | None:
-        is_reserved = b"_locks/" in seen.body or "_locks" in seen.target
-        return problem(400, "invalid-argument") if is_reserved and seen.method != "GET" else None
-
-    cluster.before = refuse
+def test_a_line_that_the_server_refuses_takes_no_other_with_it(run: Run, cluster: LiveCluster) -> None:
     given = [{"key": name, "value": "1"} for name in ("a", "_locks/x", "b")]
     done = run("import", stdin=lines(*given))
     assert done.exit_code == 1
@@ -123,25 +119,25 @@ def test_a_line_that_the_server_refuses_takes_no_other_with_it(run: Run, cluster
     assert set(cluster.keys) == {b"a", b"b"}
 
 
-def test_the_last_of_several_lines_of_one_key_wins(run: Run, cluster: FakeCluster) -> None:
+def test_the_last_of_several_lines_of_one_key_wins(run: Run, cluster: LiveCluster) -> None:
     assert run("import", stdin=lines(*({"key": "a", "value": str(n)} for n in range(5)))).exit_code == 0
     assert cluster.keys[b"a"].value == b"4"
 
 
-def test_a_time_to_live_of_almost_nothing_is_one_the_store_takes(run: Run, cluster: FakeCluster) -> None:
+def test_a_time_to_live_of_almost_nothing_is_one_the_store_takes(run: Run, cluster: LiveCluster) -> None:
     assert run("import", stdin=lines({"key": "a", "value": "1", "ttl_ms": 0})).exit_code == 0
-    [put] = cluster.requests("POST", "/v1/batch")
+    put, _end_of_session = cluster.requests("POST", "/v1/batch")
     assert b"1000ms" in put.body
 
 
-def test_what_ls_prints_can_be_imported(run: Run, cluster: FakeCluster) -> None:
+def test_what_ls_prints_can_be_imported(run: Run, cluster: LiveCluster) -> None:
     run("put", "a", "1")
     listed = run("ls", "-o", "jsonl").stdout_bytes
     assert run("import", stdin=listed).exit_code == 0
     assert cluster.keys[b"a"].version == 2
 
 
-def test_an_import_says_how_to_go_on_and_does(run: Run, cluster: FakeCluster, tmp_path: Path) -> None:
+def test_an_import_says_how_to_go_on_and_does(run: Run, cluster: LiveCluster, tmp_path: Path) -> None:
     file = tmp_path / "all.jsonl"
     file.write_bytes(lines(*({"key": f"k{n:04}", "value": "1"} for n in range(2500))))
     cluster.before = lambda seen: problem(503, "no-leader") if b"k2100" in seen.body else None
@@ -164,46 +160,37 @@ def test_a_line_without_end_is_not_held_in_memory(run: Run, monkeypatch: pytest.
     assert json.loads(done.stdout) == {"imported": 1, "refused": 1}
 
 
-def test_a_file_that_is_not_there_is_wrong_usage(run: Run, cluster: FakeCluster) -> None:
+def test_a_file_that_is_not_there_is_wrong_usage(run: Run, cluster: LiveCluster) -> None:
     assert run("import", "/nowhere/at/all").exit_code == 2
     assert not cluster.seen
 
 
-def test_policies_experiments_and_caches_come_back(run: Run, cluster: FakeCluster) -> None:
+def test_policies_experiments_and_caches_come_back(run: Run, cluster: LiveCluster) -> None:
     documents = {
         "/v1/limits/policies/api": {"by": "user", "rate": 3, "period": "hour"},
         "/v1/experiments/button": {"variants": {"old": 50, "green": 50}},
         "/v1/caches/pages": {"capacity": "1MiB"},
     }
-    old, new = ApiNode(), ApiNode()
     for target, document in documents.items():
-        assert old.ask_json("PUT", target, document).status == 200
-    keys = [b"_limits/api", b"_experiments/button", b"_caches/pages"]
-    for key in keys:
-        cluster._put(key, old.value(key.decode()))
-    cluster._put(b"_limits/wrong", b'{"by": "nobody"}')
+        cluster.ask("PUT", target, document)
+    stored = {key: each.value for key, each in cluster.keys.items()}
+    assert list(stored) == [b"_caches/pages", b"_experiments/button", b"_limits/api"]
+    cluster.fill({b"_limits/wrong": b'{"by": "nobody"}'})
     taken = run("export").stdout_bytes
-
-    def answer(seen: Seen) -> Answer:
-        if seen.target == "/v1/cluster":
-            return Answer(200, {"feature_level": 1})
-        reply = new.ask(seen.method, seen.target, seen.body, dict(seen.headers))
-        return Answer(reply.status, reply.content, dict(reply.headers))
-
-    cluster.before = lambda seen: None if seen.target == "/v1/routes" else answer(seen)
-    done = run("import", "-o", "json", stdin=taken)
-    assert json.loads(done.stdout) == {"imported": 3, "refused": 1}
-    assert done.stderr.startswith("line 4: ")
-    assert [new.value(key.decode()) for key in keys] == [old.value(key.decode()) for key in keys]
+    with LiveCluster() as new:
+        done = run("import", "--endpoints", new.endpoints[0], "-o", "json", stdin=taken)
+        assert json.loads(done.stdout) == {"imported": 3, "refused": 1}
+        assert done.stderr.startswith("line 4: ")
+        assert {key: each.value for key, each in new.keys.items()} == stored
 
 
-def test_an_export_asks_for_nothing_beyond_its_prefix(run: Run, cluster: FakeCluster) -> None:
+def test_an_export_asks_for_nothing_beyond_its_prefix(run: Run, cluster: LiveCluster) -> None:
     exported(run, "shop/")
     assert all("end=shop0" in seen.target for seen in cluster.requests("GET", "/v1/kv"))
 
 
 @pytest.mark.parametrize("field", [{"\ud800": 1}, {"lease": "\ud800", "lease_ttl_ms": 5000}])
-def test_half_a_character_costs_only_its_line(run: Run, cluster: FakeCluster, field: dict[str, Any]) -> None:
+def test_half_a_character_costs_only_its_line(run: Run, cluster: LiveCluster, field: dict[str, Any]) -> None:
     stale = {"key": "b", "value": "2", "staleness_ms": 3}
     done = run("import", stdin=lines({"key": "a", "value": "1", **field}, stale))
     assert (done.exit_code, done.stderr[:8], set(cluster.keys)) == (1, "line 1: ", {b"b"})

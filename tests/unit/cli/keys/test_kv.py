@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.fake_cluster import FakeCluster, problem
+from tests.support.live_cluster import LiveCluster, problem
 from tests.unit.cli.conftest import Run
 
 
@@ -25,7 +25,7 @@ def test_a_value_can_come_from_stdin_or_a_file(run: Run, tmp_path: Path) -> None
     assert run("get", "c").stdout_bytes == b"@home"
 
 
-def test_a_file_that_is_not_there_is_wrong_usage(run: Run, cluster: FakeCluster) -> None:
+def test_a_file_that_is_not_there_is_wrong_usage(run: Run, cluster: LiveCluster) -> None:
     refused = run("put", "a", "@/nowhere/at/all")
     assert refused.exit_code == 2
     assert "No such file" in refused.stderr
@@ -36,7 +36,7 @@ PEM = "-----BEGIN KEY-----\ns3cret\n-----END KEY-----"
 
 
 @pytest.mark.parametrize("value", ["-5", PEM, "---\nport: 80", "-Xmx2g -Xms1g", "--"])
-def test_a_value_may_begin_with_a_dash(run: Run, cluster: FakeCluster, value: str) -> None:
+def test_a_value_may_begin_with_a_dash(run: Run, cluster: LiveCluster, value: str) -> None:
     typed = ["--", value] if value == "--" else [value]
     assert run("put", "a", *typed).exit_code == 0
     assert run("put", "--ttl", "5m", "b", *typed).exit_code == 0
@@ -44,7 +44,7 @@ def test_a_value_may_begin_with_a_dash(run: Run, cluster: FakeCluster, value: st
 
 
 @pytest.mark.parametrize("arguments", [("a", PEM, "x"), ("a", "x", PEM), (PEM, "a", "--if-absnt")])
-def test_no_error_repeats_a_value(run: Run, cluster: FakeCluster, arguments: tuple[str, ...]) -> None:
+def test_no_error_repeats_a_value(run: Run, cluster: LiveCluster, arguments: tuple[str, ...]) -> None:
     refused = run("put", *arguments)
     assert refused.exit_code == 2
     assert "s3cret" not in refused.stderr
@@ -105,7 +105,7 @@ def test_deleting_what_is_absent_is_no_error_and_says_so_in_json(run: Run) -> No
     assert json.loads(gone.stdout)["deleted"] == 0
 
 
-def test_a_prefix_delete_from_a_script_needs_yes(run: Run, cluster: FakeCluster) -> None:
+def test_a_prefix_delete_from_a_script_needs_yes(run: Run, cluster: LiveCluster) -> None:
     for name in ("p/1", "p/2", "q"):
         run("put", name, "1")
     refused = run("del", "--prefix", "p/")
@@ -164,23 +164,23 @@ def test_counters_print_their_value(run: Run) -> None:
     run("put", "t", "x")
     refused = run("incr", "t")
     assert refused.exit_code == 1
-    assert "not-a-number" in refused.stderr
+    assert "not a decimal integer" in refused.stderr
 
 
-def test_keys_are_bytes_whatever_the_terminal_thinks(run: Run, cluster: FakeCluster) -> None:
+def test_keys_are_bytes_whatever_the_terminal_thinks(run: Run, cluster: LiveCluster) -> None:
     run("put", "\udcff/ü", "1")
     assert list(cluster.keys) == ["\udcff/ü".encode("utf-8", "surrogateescape")]
     assert run("get", "\udcff/ü").stdout == "1"
 
 
-def test_refusals_name_the_request(run: Run, cluster: FakeCluster) -> None:
+def test_refusals_name_the_request(run: Run, cluster: LiveCluster) -> None:
     cluster.before = lambda seen: problem(403, "denied", detail="not yours")
     refused = run("get", "a")
     assert refused.exit_code == 5
     assert "not yours [request r-1]" in refused.stderr
 
 
-def test_a_write_that_surely_did_not_happen_says_so(run: Run, cluster: FakeCluster) -> None:
+def test_a_write_that_surely_did_not_happen_says_so(run: Run, cluster: LiveCluster) -> None:
     cluster.before = lambda seen: problem(503, "no-leader", detail="shard 1 has no leader")
     refused = run("put", "a", "1", "--timeout", "300ms")
     assert refused.exit_code == 6
@@ -188,7 +188,7 @@ def test_a_write_that_surely_did_not_happen_says_so(run: Run, cluster: FakeClust
     assert "nothing" not in run("get", "a", "--timeout", "300ms").stderr
 
 
-def test_an_unknown_outcome_exits_6_and_says_what_to_do(run: Run, cluster: FakeCluster) -> None:
+def test_an_unknown_outcome_exits_6_and_says_what_to_do(run: Run, cluster: LiveCluster) -> None:
     cluster.before = lambda seen: problem(504, "outcome-unknown")
     unknown = run("put", "a", "1", "--timeout", "300ms")
     assert unknown.exit_code == 6

@@ -16,8 +16,8 @@ from kvstore.cli.monitoring import doctor
 from kvstore.cli.monitoring import doctor_checks as checkup
 from kvstore.cli.monitoring.doctor_checks import FAILED, OK, WARNING, Finding
 from kvstore.cli.monitoring.samples import ClusterSample, Metrics, NodeScrape, quantile
-from tests.support.fake_cluster import FakeCluster
-from tests.unit.cli.conftest import Run
+from tests.support.live_cluster import Answer, LiveCluster
+from tests.unit.cli.conftest import Run, cluster_of
 
 HEALTHY = """
 kv_disk_free_bytes 5e10
@@ -156,42 +156,47 @@ def test_a_quantile_of_nothing_is_none() -> None:
     assert quantile(0.99, "no_such", same, same) is None
 
 
+def script_metrics(cluster: LiveCluster, text: str) -> None:
+    """The figures of disks, files and the loop belong to a process, which these nodes do not have."""
+    cluster.before = lambda seen: Answer(200, raw=text.encode()) if seen.target == "/metrics" else None
+
+
+@cluster_of(3)
 def test_doctor_prints_a_line_for_each_check(
-    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    run: Run, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(doctor, "INTERVAL_S", 0.0)
-    cluster.metrics = HEALTHY
+    script_metrics(cluster, HEALTHY)
     done = run("doctor")
     assert done.exit_code == 0
     assert done.stdout.splitlines()[0].split() == ["ok", "nodes", "all", "3", "answer"]
-    cluster.metrics = HEALTHY.replace("5e10", "1e8")
+    script_metrics(cluster, HEALTHY.replace("5e10", "1e8"))
     assert run("doctor").exit_code == 0, "a warning is no failure"
 
 
 def test_doctor_exits_7_if_a_check_fails(
-    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    run: Run, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(doctor, "INTERVAL_S", 0.0)
-    cluster.metrics = HEALTHY + lag(5000)
+    script_metrics(cluster, HEALTHY + lag(5000))
     done = run("doctor", "-o", "json")
     assert done.exit_code == 7
     failed = [each for each in json.loads(done.stdout)["checks"] if each["state"] == FAILED]
     assert [each["check"] for each in failed] == ["lag"]
 
 
-def test_doctor_without_any_node_is_told_who_was_asked(run: Run, cluster: FakeCluster) -> None:
-    for server in cluster.servers:
-        server.stop()
+def test_doctor_without_any_node_is_told_who_was_asked(run: Run, cluster: LiveCluster) -> None:
+    cluster.stop()
     done = run("doctor")
     assert done.exit_code == 6
     assert cluster.endpoints[0] in done.stderr
 
 
 def test_doctor_knows_the_age_of_the_newest_backup(
-    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    run: Run, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(doctor, "INTERVAL_S", 0.0)
-    cluster.metrics = HEALTHY
+    script_metrics(cluster, HEALTHY)
     assert "none in" in run("doctor", "--backups", str(tmp_path)).stdout
     assert run("backup", "create", str(tmp_path / "monday")).exit_code == 0
     assert run("doctor", "--backups", str(tmp_path)).exit_code == 0
@@ -218,10 +223,12 @@ def test_no_check_passes_for_lack_of_answers() -> None:
 
 
 def test_doctor_looks_at_the_meta_shard(
-    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    run: Run, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(doctor, "INTERVAL_S", 0.0)
-    cluster.meta_replicas.append({"node": "n3", "role": "quarantined"})
+    meta = cluster.ask("GET", "/v1/shards/meta")
+    meta["replicas"].append({"node": "n3", "role": "quarantined"})
+    cluster.before = lambda seen: Answer(200, meta) if seen.target == "/v1/shards/meta" else None
     done = run("doctor")
     assert done.exit_code == 7
     assert "kvctl shard rebuild meta n3" in done.stdout

@@ -10,7 +10,7 @@ from kvstore.cli.monitoring import stored_patterns
 from kvstore.cli.monitoring.doctor_checks import OK, WARNING
 from kvstore.client import Client
 from kvstore.gateway.tokens import PREFIX
-from tests.support.fake_cluster import problem
+from tests.support.live_cluster import problem
 
 
 @pytest.fixture
@@ -19,8 +19,10 @@ def client(cluster):
         yield made
 
 
-def put_policy(client, name, *patterns):
-    client.put(f"_limits/{name}", json.dumps({"by": "ip", "rate": "1/hour", "endpoints": patterns}))
+def put_policy(cluster, name, *patterns):
+    """As an earlier release stored it: the API now refuses a pattern that cannot match."""
+    policy = {"by": "ip", "rate": "1/hour", "endpoints": patterns}
+    cluster.fill({f"_limits/{name}".encode(): json.dumps(policy).encode()})
 
 
 def put_token(client, digit, *patterns):
@@ -29,8 +31,8 @@ def put_token(client, digit, *patterns):
     )
 
 
-def test_doctor_warns_of_widened_tokens_and_of_patterns_that_cannot_match(client):
-    put_policy(client, "old", "/users/:id", "/fine")
+def test_doctor_warns_of_widened_tokens_and_of_patterns_that_cannot_match(client, cluster):
+    put_policy(cluster, "old", "/users/:id", "/fine")
     put_token(client, "a", "GET /users/{id}", "/fine")
     put_token(client, "b", "TRACE /x")
     client.put(PREFIX + "c", b"\xff")
@@ -42,8 +44,8 @@ def test_doctor_warns_of_widened_tokens_and_of_patterns_that_cannot_match(client
     )
 
 
-def test_doctor_names_a_policy_with_a_placeholder_without_a_warning(client):
-    put_policy(client, "users", "/users/{id}")
+def test_doctor_names_a_policy_with_a_placeholder_without_a_warning(client, cluster):
+    put_policy(cluster, "users", "/users/{id}")
     finding = stored_patterns.check(client)
     assert finding.state == OK
     assert "policy users '/users/{id}'" in finding.found
