@@ -4,8 +4,7 @@ import re
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Return the host and port of `host:port` or `[v6]:port`. Raises ValueError with a message for the
-    user."""
+    """Split `host:port` or `[v6]:port`. Raises ValueError with a message for the user."""
     bracketed = re.fullmatch(r"\[([0-9A-Fa-f:.]+)\]:(\d{1,5})", address)
     match = bracketed or re.fullmatch(r"([A-Za-z0-9._-]+):(\d{1,5})", address)
     if match is None:

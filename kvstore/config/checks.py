@@ -7,8 +7,7 @@ from kvstore.config.addresses import split_address
 from kvstore.config.settings import KIB, Config
 
 RING_POINTS_MAX = 20_000
-"""Maximum points of one node on the hash ring. More points slow placement down without improving the
-balance."""
+"""Maximum points of one node on the hash ring. More would slow placement down without improving balance."""
 
 
 def contradictions(config: Config, *, is_founded: bool = False) -> Iterator[tuple[str, str]]:

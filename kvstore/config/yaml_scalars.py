@@ -29,8 +29,7 @@ class Expected(Enum):
 
 
 Schema = Expected | Mapping[str, "Schema"]
-"""A mapping gives the schema of each field, with `*` for all other fields. A list has the schema of its
-elements."""
+"""A mapping has the schema of each field, with `*` for all others. A list has the schema of its elements."""
 
 _LEADING_ZERO: Final = re.compile(r"[-+]?0[0-9_]+")
 _THOUSANDS: Final = re.compile(r"-?[1-9][0-9]{0,2}(_[0-9]{3})+")

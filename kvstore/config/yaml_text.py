@@ -129,8 +129,7 @@ class _Built(NamedTuple):
 
 
 class _Builder:
-    """Builds each YAML node only once per schema, so that an alias bomb is rejected without being
-    expanded."""
+    """Builds each YAML node once per schema, so that an alias bomb is rejected without being expanded."""
 
     def __init__(self, text: str, file: str, warn: Callable[[str], None]) -> None:
         self._file = file

@@ -84,8 +84,7 @@ class GatewayCall(msgspec.Struct, eq=False):
         self.request.respond(response)
 
     def respond_stream(self, response: Response) -> BodyStream:
-        """`response.body` is the first piece of the body. Add the size of each later piece to
-        `sent_bytes`."""
+        """`response.body` is the first piece. Add the size of each later piece to `sent_bytes`."""
         self.status = response.status
         self.sent_bytes = len(response.body)
         return self.request.respond_stream(response)

@@ -36,8 +36,7 @@ _NONE: Final = ()
 _HOST: Final = istr("Host")
 _TRACEPARENT: Final = istr("traceparent")
 _HOST_FORM: Final = re.compile(r"(?:[A-Za-z0-9._~%!$&'()*+,;=-]*|\[[0-9A-Fa-f:.]+\])(?::[0-9]*)?")
-"""A host and optional port (RFC 3986 3.2.2). Validated because backends build links from the forwarded
-host."""
+"""A host and optional port (RFC 3986 3.2.2). Validated because backends build links from the host."""
 
 
 class Chain:

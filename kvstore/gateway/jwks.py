@@ -23,16 +23,14 @@ if TYPE_CHECKING:
 REFRESH_S: Final = 600.0
 RETRY_S: Final = 5.0
 UNKNOWN_KEY_S: Final = 10.0
-"""Minimum time between the fetches that tokens with unknown keys trigger, so forged tokens cannot cause a
-flood."""
+"""Tokens with unknown keys trigger at most one fetch in this time, so forged tokens cannot cause a flood."""
 TIMEOUT_S: Final = 5.0
 
 log = logging.getLogger(__name__)
 
 
 class JwtKeys:
-    """Keeps the verifier and its keys across reloads of the configuration. `target_of` creates the target for
-    a URL."""
+    """Keeps the verifier and its keys across reloads. `target_of` creates the target for a URL."""
 
     def __init__(
         self,
@@ -48,8 +46,7 @@ class JwtKeys:
         self._refresher: _Refresher | None = None
 
     def configure(self, wanted: JwtSettings | None, jwks: bytes | None) -> JwtVerifier | None:
-        """Return the verifier for these settings. `jwks` is the content of the key file, or None for a
-        URL."""
+        """Return the verifier for these settings. `jwks` is the key file's content, or None for a URL."""
         if (wanted, jwks) == self._source:
             return self._verifier
         self.stop()

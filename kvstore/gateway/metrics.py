@@ -76,8 +76,7 @@ class GatewayMetrics:
             self.seconds.of(record.route).observe(record.seconds)
 
     def show(self, registry: Registry) -> None:
-        """Update the backend metrics, and drop the series of backends and routes that are no longer
-        configured."""
+        """Update the backend metrics, and drop the series of removed backends and routes."""
         for family in (self.running, self.shed, self.open, self.links):
             family.cells.clear()
         for backend, shedder in (*registry.upstreams.values(), *registry.stream_upstreams.values()):

@@ -83,8 +83,7 @@ def _operation(summary: str, auth: str, answer: Schema) -> Schema:
 
 
 def _template(path: str) -> tuple[str, list[Schema]]:
-    """Write both `/users/*/x` and `/users/{id}/x` as `/users/{part1}/x`: OpenAPI allows one spelling per
-    path."""
+    """Write `/users/*/x` and `/users/{id}/x` as `/users/{part1}/x`: OpenAPI allows one spelling per path."""
     segments: list[str] = []
     parameters: list[Schema] = []
     for segment in path.split("/"):

@@ -44,8 +44,7 @@ def parse_keys(text: str) -> dict[str, bytes]:
 
 
 def sign(claims: Mapping[str, Any], keys: Mapping[str, bytes], now_s: float) -> str:
-    """Return a passport with these claims, valid for a minute. `now_s` is wall time, in seconds since
-    1970."""
+    """Return a passport with these claims, valid for a minute. `now_s` is in seconds since 1970."""
     key_id, secret = next(iter(keys.items()))
     issued_s = int(now_s)
     complete = {**claims, "iat": issued_s, "exp": issued_s + LIFETIME_S, "kid": key_id}
@@ -54,8 +53,7 @@ def sign(claims: Mapping[str, Any], keys: Mapping[str, bytes], now_s: float) -> 
 
 
 def read(value: str, *, keys: str | Mapping[str, bytes], now_s: float) -> dict[str, Any]:
-    """Return the claims of a passport. Raises: NoPassport, if none of the keys signed it or it has
-    expired."""
+    """Return the claims of a passport. Raises: NoPassport, if it is forged, malformed or expired."""
     if isinstance(keys, str):
         keys = parse_keys(keys)
     content, dot, signature = value.partition(".")

@@ -1,5 +1,4 @@
-"""State that survives a reload of the configuration: connections, breakers, shedders and the address
-limit."""
+"""State that survives a configuration reload: connections, breakers, shedders and the address limit."""
 
 from __future__ import annotations
 

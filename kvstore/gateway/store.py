@@ -86,8 +86,7 @@ class Store:
         return ""
 
     async def close(self) -> None:
-        """Give running requests, such as saves of idempotent responses, `CLOSE_S` to finish, then
-        disconnect."""
+        """Give running requests, such as saves of responses, `CLOSE_S` to finish, then disconnect."""
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=CLOSE_S)
         for task in self._tasks:

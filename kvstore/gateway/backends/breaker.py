@@ -50,6 +50,5 @@ class Breaker:
         self._probe_until_s = 0.0
 
     def abandon(self) -> None:
-        """Record that a request ended without showing whether the server is healthy, as when the caller
-        left."""
+        """Record a request that showed nothing about the server's health, as when the caller left early."""
         self._probe_until_s = 0.0

@@ -12,8 +12,7 @@ from typing import Final
 
 _FIELD: Final = re.compile(rb"(?im)^(?:location|content-location|link|refresh):.*")
 _START: Final = rb"(^[a-z-]+:\s*+(?:[0-9]+\s*[;,]\s*(?:url\s*=\s*)?['\"]?)?|<)"
-"""Matches the text before a URL: the header name, the delay of a Refresh header, or the `<` of a Link
-header."""
+"""Matches the text before a URL: the header's name, the delay of a Refresh, or the `<` of a Link."""
 _DEFAULT_PORTS: Final = {"http": "80", "https": "443"}
 
 
@@ -25,8 +24,7 @@ class OwnLinks:
         self._patterns = {scheme: _pattern(origins, scheme) for scheme in _DEFAULT_PORTS}
 
     def made_relative(self, lines: bytes, scheme: str) -> bytes:
-        """Make the backend's links in the header `lines` relative. `scheme` is the request's
-        X-Forwarded-Proto."""
+        """Make the backend's links in the header `lines` relative. `scheme` is X-Forwarded-Proto."""
         pattern = self._patterns[scheme]
         return _FIELD.sub(lambda field: pattern.sub(_relative, field[0]), lines)
 

@@ -22,8 +22,7 @@ class Verifier(Protocol):
         """`now_s` is wall time. Raises: Unauthenticated, or StoreUnavailable until the keys are loaded."""
 
     def fetch_keys(self) -> Promise[None] | None:
-        """Fetch the keys again. The promise resolves even if the fetch fails. None if no fetch is possible
-        now."""
+        """Refetch the keys, or return None if that is not possible now. The promise never fails."""
 
 
 class Authentication:

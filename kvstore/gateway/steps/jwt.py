@@ -24,8 +24,7 @@ LEEWAY_S: Final = 10
 REMEMBERED_MAX: Final = 10_000
 TOKEN_CHARS_MAX: Final = 8192
 _FAMILIES: Final = {"RSA": ("RS", "PS"), "EC": ("ES",), "OKP": ("Ed",), "oct": ("HS",)}
-"""The prefixes of the algorithms that each key type may use, so that a public key is never used as an HMAC
-secret."""
+"""The algorithm prefixes that each key type allows, so that a public key is never used as an HMAC secret."""
 
 
 class _Key(NamedTuple):
@@ -110,8 +109,7 @@ class JwtVerifier:
         return Principal(subject, "jwt", **optional), from_s, until_s
 
     def _claims(self, token: str, keys: list[_Key]) -> dict[str, Any]:
-        """Try every key that may have signed the token: a `kid` can be missing or ambiguous (RFC 7517
-        4.5)."""
+        """Try every key that may have signed the token: `kid` can be missing or shared (RFC 7517 4.5)."""
         header = jwt.get_unverified_header(token)
         key_id, algorithm = header.get("kid"), header.get("alg")
         if algorithm not in self._algorithms:

@@ -21,11 +21,9 @@ from kvstore.runtime.promises import Promise
 UNKNOWN_MAX: Final = 20_000
 UNKNOWN_S: Final = 10
 MISSES: Final = "10/second"
-"""Allowed rate of unknown tokens per address. Above it, tokens not seen before are rejected without a
-lookup."""
+"""Allowed rate of unknown tokens per address. Above this rate, new tokens are rejected without a lookup."""
 AT_ONCE: Final = 10
-"""Concurrent lookups of new tokens per address. The rest wait, so that a burst of guesses cannot outrun
-`MISSES`."""
+"""Concurrent lookups of new tokens per address. Bounded so that a burst of guesses cannot outrun `MISSES`."""
 TURN_S: Final = 5.0
 """Maximum wait for one of the `AT_ONCE` lookup slots."""
 
@@ -35,8 +33,7 @@ class Lookups:
         self._store = store
         self._unknown: Cache[str, bool] = Cache(UNKNOWN_MAX, ttl=UNKNOWN_S)
         self._seen: Cache[str, bool] = Cache(TOKENS_MAX, policy="sieve")
-        """Tokens that an earlier lookup found. Kept here because the near cache is emptied when its watch
-        restarts."""
+        """Tokens known to exist. Kept here because the near cache is emptied when its watch restarts."""
         self._misses = Limiter({"rate": MISSES, "algorithm": "fixed-window"})
         self._paused: Cache[str, bool] = Cache(UNKNOWN_MAX)
         """Addresses that have exceeded `MISSES`."""

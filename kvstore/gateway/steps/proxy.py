@@ -23,8 +23,7 @@ from kvstore.runtime.promises import Promise
 REPEATABLE: Final = frozenset({"GET", "HEAD"})
 ATTEMPTS_MAX: Final = 3
 HALF_CLOSED_S: Final = 2.0
-"""After a caller has half-closed its connection, the call is abandoned if the backend is silent for this
-long."""
+"""A call whose caller has half-closed its connection is abandoned if the backend is silent for this long."""
 
 
 class Proxy:
@@ -55,8 +54,7 @@ class Proxy:
 
 
 class _Relay:
-    """Relays one call, with retries. `done` resolves when a response has been forwarded, or fails with the
-    error to answer."""
+    """Relays one call, with retries. `done` resolves once a response has been forwarded."""
 
     def __init__(self, call: GatewayCall, proxy: Proxy) -> None:
         self._call = call
@@ -138,8 +136,7 @@ class _Relay:
             self.done.fail(failure)
 
     def _is_stale(self, failure: KvError) -> bool:
-        """Whether the failure may just mean that the backend had closed the reused connection while it was
-        idle."""
+        """Whether the failure may just mean that the backend had closed an idle keep-alive connection."""
         connection = self._connection
         return (
             isinstance(failure, BackendFailure)

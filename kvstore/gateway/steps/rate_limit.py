@@ -1,5 +1,4 @@
-"""Rate limits: per address within this process, and by the policies and token limits that the store
-shares."""
+"""Rate limits: a local limit per address, and the limits that all gateways share through the store."""
 
 from __future__ import annotations
 

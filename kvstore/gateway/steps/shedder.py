@@ -1,5 +1,4 @@
-"""Load shedding: limits the concurrent requests per backend, so that a slow backend does not affect the
-rest."""
+"""Load shedding: limits concurrent requests per backend, so that a slow backend does not affect others."""
 
 from __future__ import annotations
 
@@ -33,8 +32,7 @@ class Shedder:
         self.running -= 1
 
     def offer(self, call: GatewayCall) -> None:
-        """Mark a call whose caller has probably left. The call is aborted as soon as another call needs its
-        slot."""
+        """Mark a call whose caller has probably left, to be aborted when another call needs its slot."""
         self._offered[call] = None
         call.at_end(lambda: self._offered.pop(call, None))
 

@@ -27,7 +27,6 @@ def next_traceparent(received: str | None, getrandbits: Callable[[int], int]) ->
 
 
 def _new_trace(getrandbits: Callable[[int], int]) -> str:
-    """The trace is marked as sampled, because OpenTelemetry by default records nothing under an unsampled
-    parent."""
+    """Sets the sampled flag, because OpenTelemetry by default records nothing under an unsampled parent."""
     ids = f"{getrandbits(192):048x}"
     return f"00-{ids[:32]}-{ids[32:]}-01"
