@@ -2,72 +2,54 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final
-
-from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
-from prometheus_client.metrics_core import Metric
 
 from kvstore import __version__
 from kvstore.gateway.journal import RequestRecord
 from kvstore.gateway.registry import Registry
-from kvstore.runtime.measures import REQUEST_BOUNDS_S, Histogram
-from kvstore.runtime.metrics import Family, Number
+from kvstore.runtime.measures import REQUEST_BOUNDS_S
+from kvstore.runtime.metrics import Metrics
 
 _METHODS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
 
 
-class GatewayMetrics:
+class GatewayMetrics(Metrics):
     def __init__(self) -> None:
-        self._families: list[Family[Number] | Family[Histogram]] = []
-        self.requests = self._number(
+        super().__init__()
+        self.requests = self.counter(
             "kvgateway_requests_total",
             "Finished requests. problem is the gateway's error code, or empty if a backend answered.",
-            "counter",
             ("route", "method", "code", "problem"),
         )
-        self.seconds: Family[Histogram] = Family(
+        self.seconds = self.histogram(
             "kvgateway_request_duration_seconds",
             "Seconds from a request's head to the end of its answer.",
+            REQUEST_BOUNDS_S,
             ("route",),
-            lambda: Histogram(REQUEST_BOUNDS_S),
-            "histogram",
         )
-        self._families.append(self.seconds)
         backend, url = ("backend",), ("backend", "url")
-        self.running = self._number("kvgateway_backend_requests", "Requests in flight.", "gauge", backend)
-        self.shed = self._number(
-            "kvgateway_backend_shed_total", "Requests shed for lack of a slot.", "counter", backend
+        self.running = self.gauge("kvgateway_backend_requests", "Requests in flight.", backend)
+        self.shed = self.counter("kvgateway_backend_shed_total", "Requests shed for lack of a slot.", backend)
+        self.open = self.gauge("kvgateway_backend_open", "1 while the breaker is open.", url)
+        self.links = self.gauge("kvgateway_backend_connections", "Open connections.", url)
+        self.connections = self.gauge("kvgateway_http_connections", "Open connections of callers.")
+        self.dropped = self.counter(
+            "kvgateway_http_connections_dropped_total", "Callers cut off by a deadline or a cap."
         )
-        self.open = self._number("kvgateway_backend_open", "1 while the breaker is open.", "gauge", url)
-        self.links = self._number("kvgateway_backend_connections", "Open connections.", "gauge", url)
-        self.connections = self._number("kvgateway_http_connections", "Open connections of callers.", "gauge")
-        self.dropped = self._number(
-            "kvgateway_http_connections_dropped_total", "Callers cut off by a deadline or a cap.", "counter"
-        )
-        self.refused = self._number(
-            "kvgateway_http_refused_total", "Requests that could not be read.", "counter"
-        )
-        self.certificate_expires = self._number(
+        self.refused = self.counter("kvgateway_http_refused_total", "Requests that could not be read.")
+        self.certificate_expires = self.gauge(
             "kvgateway_certificate_expires_seconds",
             "Seconds until the first certificate or authority of this setting expires.",
-            "gauge",
             ("setting",),
         )
-        self.is_config_good = self._number(
-            "kvgateway_config_good", "0 while the configuration file is invalid.", "gauge"
+        self.is_config_good = self.gauge(
+            "kvgateway_config_good", "0 while the configuration file is invalid."
         )
-        self.log_lost = self._number(
-            "kvgateway_log_lines_lost_total", "Lines that the access log could not write.", "counter"
+        self.log_lost = self.counter(
+            "kvgateway_log_lines_lost_total", "Lines that the access log could not write."
         )
-        self._number("kvgateway_build_info", "Always 1.", "gauge", ("version",)).of(__version__).value = 1
-
-    def _number(self, name: str, help_text: str, kind: str, labels: tuple[str, ...] = ()) -> Family[Number]:
-        family = Family(name, help_text, labels, Number, kind)
-        self._families.append(family)
-        if not labels:
-            family.of()
-        return family
+        self.gauge("kvgateway_build_info", "Always 1.", ("version",)).of(__version__).value = 1
 
     def count(self, records: Sequence[RequestRecord]) -> None:
         for record in records:
@@ -88,13 +70,3 @@ class GatewayMetrics:
         for cells in (self.requests.cells, self.seconds.cells):
             for labels in [each for each in cells if each[0] and each[0] not in registry.route_names]:
                 del cells[labels]
-
-    def collect(self) -> Iterable[Metric]:
-        """prometheus_client's Collector protocol."""
-        return [family.export() for family in self._families]
-
-    def exposition(self) -> bytes:
-        registry = CollectorRegistry(auto_describe=False)
-        registry.register(self)
-        ProcessCollector(registry=registry)
-        return generate_latest(registry)

@@ -74,7 +74,7 @@ def dashboard_expressions() -> list[str]:
 
 
 def test_the_dashboard_shows_only_what_a_gateway_tells() -> None:
-    labels = {family.name: {"job", "le", *family.label_names} for family in GatewayMetrics()._families}
+    labels = {family.name: {"job", "le", *family.label_names} for family in GatewayMetrics().families}
     shown = set()
     for expression in dashboard_expressions():
         names = {name.removesuffix("_bucket") for name in re.findall(r"\bkvgateway_\w+", expression)}
