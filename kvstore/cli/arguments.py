@@ -8,8 +8,7 @@ from collections.abc import Iterable, Sequence
 import click
 
 _OPTION = re.compile(r"--[A-Za-z][\w-]*(=.*)?|-[A-Za-z][A-Za-z-]*(=.*)?", re.DOTALL)
-"""Matches a word that looks like an option, even a misspelt one. Negative numbers, PEM blocks and YAML do not
-match."""
+"""Matches what looks like an option, even a misspelt one, but not negative numbers, PEM blocks or YAML."""
 
 
 def options_first(arguments: Sequence[str], parameters: Iterable[click.Parameter]) -> list[str]:

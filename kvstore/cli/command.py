@@ -259,8 +259,7 @@ class Root(LazyGroup):
 
 @contextmanager
 def _escaping_errors() -> Iterator[None]:
-    """Escapes control characters in usage errors, which click prints itself and which may quote user
-    input."""
+    """Escapes control characters in usage errors, which click prints itself and which may quote input."""
     try:
         yield
     except click.UsageError as error:

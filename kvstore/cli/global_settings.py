@@ -121,8 +121,7 @@ class Settings:
         return self._given("timeout", self.timeout_s) or self._from_context().get("timeout") or default_s
 
     def timeout_if_given(self) -> float | None:
-        """For work without a default deadline. Ignores the context's timeout, which is meant for single
-        requests."""
+        """For work without a default deadline. Ignores the context's timeout, which is per request."""
         return self._given("timeout", self.timeout_s)
 
     def client(self, *, is_long: bool = False) -> Client:

@@ -42,8 +42,7 @@ def prepare() -> None:
 
 
 def abandon() -> None:
-    """Redirects stdout to /dev/null after a failed write, so that Python's flush at exit does not fail
-    again."""
+    """Redirects stdout to /dev/null after a failed write, so that the flush at exit does not fail too."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 

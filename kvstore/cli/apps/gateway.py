@@ -30,7 +30,7 @@ TOKENS_LEVEL = 1
 """The feature level from which the key prefix of gateway tokens is reserved."""
 EXPIRES_MS_MAX = 100 * 365 * 86_400_000
 
-gateway = LazyGroup("gateway", no_args_is_help=True)
+gateway = LazyGroup("gateway", help="Manage the API gateway's tokens.", no_args_is_help=True)
 
 _HELP = """Manage the tokens that the API gateway accepts.
 
@@ -194,8 +194,8 @@ def _new_record(document: Any, at: str = "") -> Record:
 
     record = parse_record(document, at)
     for route in record.allowed_routes:
-        if flaw := why_unmatchable(Pattern(route)):
-            raise InvalidArgument(f"{at}allowed_routes: {flaw}")
+        if problem := why_unmatchable(Pattern(route)):
+            raise InvalidArgument(f"{at}allowed_routes: {problem}")
     return record
 
 

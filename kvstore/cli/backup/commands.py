@@ -68,7 +68,7 @@ def backup() -> None:
     """Back up the whole store to a directory, verify a backup, or restore one."""
 
 
-@backup.command("create")
+@backup.command("create", short_help="Write a backup into a directory.")
 @click.argument("directory", type=LocalDirectory(is_written=True))
 @_rate
 @pass_settings
@@ -201,8 +201,7 @@ class _Copier:
             return _summed(part, file)
 
     def _leases(self) -> Iterator[list[Any]]:
-        """Yields pages of the current leases. The keys of a lease that has expired by now are not
-        restored."""
+        """Yields pages of the current leases. A restore skips the keys of leases that are not among them."""
         cursor: str | None = None
         while True:
             found = self._driver.call(api_calls.fetch("GET", codec.query("/v1/leases", cursor=cursor)), None)
@@ -236,7 +235,7 @@ def _summed(part: _Part, file: PartFile) -> _Part:
     return replace(part, rows=file.sum.rows, bytes=file.sum.bytes, sha256=file.sum.sha256)
 
 
-@backup.command("restore")
+@backup.command("restore", short_help="Restore a backup into an empty cluster.")
 @click.argument("directory", type=_DIRECTORY, required=False)
 @click.option("--abort", is_flag=True, help="Abort the restore that is under way, and empty the store.")
 @_rate

@@ -122,8 +122,7 @@ class Restorer:
             send("leases", rows)
 
     def _holds_same_keys(self, stored: Iterable[Item]) -> bool:
-        """Compares the cluster's keys with the backup's. A restore skips keys whose lease is not in the
-        backup."""
+        """Compares the cluster's keys with the backup's, except keys whose lease is not in the backup."""
         leases = {None, *(row[0] for row in self._rows(self._manifest.leases))}
         wanted = (row[:3] for part in self._manifest.shards for row in self._rows(part) if row[3] in leases)
         found = (

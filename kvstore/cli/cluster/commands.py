@@ -17,7 +17,7 @@ def cluster() -> None:
     """Show the cluster's status, raise its feature level, or recover it."""
 
 
-@cluster.command("status")
+@cluster.command("status", short_help="Show the cluster's health.")
 @pass_settings
 def status(settings: Settings) -> None:
     """Show the cluster's name, id, health, leaderless shards and replica moves, as one node sees them.

@@ -28,7 +28,7 @@ def node() -> None:
     """List, add, drain and remove nodes."""
 
 
-@node.command("ls")
+@node.command("ls", short_help="List the nodes.")
 @pass_settings
 def ls(settings: Settings) -> None:
     """List the nodes with their addresses, hosts and zones, whether they are up, how many replicas they hold
@@ -46,7 +46,7 @@ def ls(settings: Settings) -> None:
     output.show_rows(settings.form(), "nodes", found, _COLUMNS)
 
 
-@node.command("add")
+@node.command("add", short_help="Print the command that starts a new node.")
 @click.argument("node_id", metavar="NODE")
 @pass_settings
 def add(settings: Settings, node_id: str) -> None:

@@ -28,7 +28,7 @@ def quarantine() -> None:
     is up, `kvctl shard rebuild` is simpler."""
 
 
-@quarantine.command("lift")
+@quarantine.command("lift", short_help="Lift a quarantine that was not caused by damage.")
 @_DIRECTORY
 @_YES
 @pass_settings

@@ -31,7 +31,7 @@ def shard() -> None:
     """List shards, move their replicas and leaders, and rebuild lost replicas."""
 
 
-@shard.command("ls")
+@shard.command("ls", short_help="List the shards.")
 @click.option("--leader", metavar="NODE", help="Only shards that NODE leads.")
 @pass_settings
 def shard_ls(settings: Settings, leader: str | None) -> None:
@@ -98,7 +98,7 @@ class ShardId(click.ParamType):  # type: ignore[type-arg]  # generic from click 
         return "meta" if value == "meta" else click.IntRange(0).convert(value, param, ctx)
 
 
-@shard.command("transfer")
+@shard.command("transfer", short_help="Transfer the leadership of a shard.")
 @click.argument("shard_id", metavar="SHARD", type=ShardId())
 @click.option("--to", required=True, metavar="NODE", help="The new leader.")
 @click.option("--no-wait", is_flag=True, help="Do not wait until NODE leads.")
@@ -126,7 +126,7 @@ def transfer(settings: Settings, shard_id: int | str, to: str, no_wait: bool) ->
     settings.hint(f"shard {shard_id}: {to} leads" if leader else "requested")
 
 
-@shard.command("rebuild")
+@shard.command("rebuild", short_help="Replace a quarantined or lost replica.")
 @click.argument("shard_id", metavar="SHARD")
 @click.argument("node_id", metavar="NODE")
 @click.option("--no-wait", is_flag=True, help="Do not wait until the new replica votes.")

@@ -19,7 +19,7 @@ def wal() -> None:
     """Inspect a node's write-ahead log, offline."""
 
 
-@wal.command("dump")
+@wal.command("dump", short_help="Print the log's records.")
 @click.argument("directory", type=click.Path(exists=True, file_okay=False))
 @click.option("--shard", type=click.IntRange(0), metavar="N", help="Only records of shard N.")
 @pass_settings

@@ -76,13 +76,13 @@ class _Service(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         try:
-            who = passport.read(self.headers["X-Passport"] or "", keys=PASSPORT_KEYS, now_s=time.time())  # noqa: TID251
+            claims = passport.read(self.headers["X-Passport"] or "", keys=PASSPORT_KEYS, now_s=time.time())  # noqa: TID251
         except passport.NoPassport:
-            who = {}
+            claims = {}
         content = {
             "method": self.command,
             "path": self.path,
-            "who": who.get("sub"),
+            "who": claims.get("sub"),
             "body": body.decode(errors="replace"),
         }
         answer = json.dumps(content, ensure_ascii=False).encode() + b"\n"

@@ -23,12 +23,12 @@ SETTINGS: Final = """tls:
 class DemoSecurity:
     def __init__(self, directory: Path, cluster: str, nodes: Iterable[str]) -> None:
         """Creates the certificate files that `SETTINGS` refers to, in `directory` beside cluster.yaml."""
-        made = {"ca": authority().make_ca(cluster, DAYS)}
+        pairs = {"ca": authority().make_ca(cluster, DAYS)}
         for node in nodes:
-            made[node] = authority().issue(*made["ca"], node, DAYS, ("127.0.0.1", "localhost"))
+            pairs[node] = authority().issue(*pairs["ca"], node, DAYS, ("127.0.0.1", "localhost"))
         place = directory / "certs"
         place.mkdir()
-        for name, (certificate, key) in made.items():
+        for name, (certificate, key) in pairs.items():
             (place / f"{name}.crt").write_bytes(certificate)
             (place / f"{name}.key").touch(mode=0o600)
             (place / f"{name}.key").write_bytes(key)

@@ -231,8 +231,7 @@ class _Writer:
         self._batch, self._batch_bytes = {}, 0
 
     def _put_alone(self, line: Line) -> KvError | None:
-        """Retries one put of a rejected batch. A single malformed operation makes the node reject all of
-        them."""
+        """Retries one put of a rejected batch: a single malformed put makes the node reject them all."""
         fields: dict[str, Any] = {name: value for name, value in line.put.fields.items() if name != "op"}
         try:
             self._client.put(**fields, timeout=self._timeout_s)

@@ -17,8 +17,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.wire.bodies import json_number
 
 TTL_MS_MIN = 1000
-"""Shorter times to live are raised to this. A key may have had only milliseconds left, which the store
-rejects."""
+"""Shorter times to live are raised to this, because the store rejects a TTL of a few milliseconds."""
 _TEXTS = ("key", "key_b64", "value", "value_b64", "content_type", "lease")
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
 _NUMBERS = ("ttl_ms", "lease_ttl_ms")

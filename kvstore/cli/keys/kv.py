@@ -20,8 +20,7 @@ _CONSISTENCY = click.Choice(["linearizable", "lease", "stale"])
 
 
 def value_of(argument: str) -> bytes:
-    """Returns the bytes of a VALUE argument: the text itself, stdin for "-", or a file's content for
-    "@file"."""
+    """Returns the bytes of a VALUE argument: its text, stdin for "-", or a file's content for "@file"."""
     if argument == "-":
         try:
             return sys.stdin.buffer.read()

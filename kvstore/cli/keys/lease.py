@@ -40,11 +40,11 @@ def grant(settings: Settings, ttl: float, lease_id: str | None) -> None:
       kvctl lease grant 1m --id worker-7 -o json
     """
     with settings.client() as client:
-        made = client.grant(ttl, lease_id)
+        granted = client.grant(ttl, lease_id)
     if settings.form("raw") == "raw":
-        click.echo(made.id)
+        click.echo(granted.id)
     else:
-        settings.show({"lease": made.id, "ttl_ms": round(made.ttl * 1000)})
+        settings.show({"lease": granted.id, "ttl_ms": round(granted.ttl * 1000)})
 
 
 @lease.command("keepalive", short_help="Keep renewing a lease.")

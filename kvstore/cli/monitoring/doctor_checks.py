@@ -402,7 +402,7 @@ def _leaderless(now: ClusterSample) -> list[int | str]:
 
 
 def _all_troubles(now: ClusterSample) -> list[Mapping[str, Any]]:
-    """Release 0.1 does not send the field."""
+    """Returns the troubles of all nodes. Older releases do not send the field."""
     return list(now.cluster.get("troubles") or [])
 
 

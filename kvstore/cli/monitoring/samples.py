@@ -32,8 +32,7 @@ class Metrics:
                 self._samples.setdefault(sample.name, []).append((sample.labels, sample.value))
 
     def of(self, name: str) -> list[tuple[Mapping[str, str], float]]:
-        """Returns (labels, value) of each series of a metric; empty if the node's release lacks the
-        metric."""
+        """Returns (labels, value) of each series of a metric; empty if the node lacks the metric."""
         return self._samples.get(name, [])
 
     def total(self, name: str) -> float:

@@ -24,8 +24,7 @@ NAMED_MAX: Final = 20
 
 
 def check(client: Client) -> Finding:
-    """Reports patterns that cannot match, and those with `{name}`, which earlier releases matched
-    literally."""
+    """Reports patterns that cannot match, and those with `{name}`, which older releases took literally."""
     problems: dict[str, str] = {}
     """Maps each problem to its remedy."""
 

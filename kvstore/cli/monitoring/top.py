@@ -32,8 +32,8 @@ def top(settings: Settings, every_s: float, count: int | None) -> None:
     previous update. On a terminal, only the shards that fit are shown.
 
     \b
-    Nodes: shards led, operations per second, p99 of requests and of log syncs, processor (100% is
-    one core), memory, free disk.
+    Nodes: shards led, operations per second, p99 of requests and of log syncs,
+    processor (100% is one core), memory, free disk.
     Shards: leader, term, log entries per second, keys, size, lag of the slowest replica in entries.
 
     \b

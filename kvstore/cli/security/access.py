@@ -209,9 +209,9 @@ def token(settings: Settings, name: str, removed: str | None) -> None:
         if removed is not None:
             _found(client, "DELETE", f"{_path('users', name)}?token={quote(removed, safe='')}")
             return
-        made, hashes = new_token(name)
+        secret, hashes = new_token(name)
         _found(client, "POST", _path("users", name), {"tokens": hashes})
-    _print_token(settings, made, hashes)
+    _print_token(settings, secret, hashes)
 
 
 @user.command("ls", short_help="List the users.")
@@ -297,6 +297,6 @@ def _found(client: Client, method: str, path: str, body: Any = None) -> Any:
         raise Failure(error.detail, exit_codes.NOT_FOUND) from error
 
 
-def _print_token(settings: Settings, made: str, hashes: dict[str, str]) -> None:
-    print_secret(settings, made)
+def _print_token(settings: Settings, secret: str, hashes: dict[str, str]) -> None:
+    print_secret(settings, secret)
     settings.hint(f"token {', '.join(hashes)}: it is not shown again")

@@ -50,7 +50,7 @@ def cert() -> None:
     """
 
 
-@cert.command("ca")
+@cert.command("ca", short_help="Create the cluster's certificate authority.")
 @click.option("--cluster", default="demo", show_default=True, help="The cluster's name, as in cluster.yaml.")
 @_days(3650)
 @_DIRECTORY
@@ -65,10 +65,10 @@ def ca(settings: Settings, cluster: str, days: int, directory: Path, force: bool
       kvctl cert ca --cluster orders
     """
     try:
-        made = authority().make_ca(cluster, days)
+        pair = authority().make_ca(cluster, days)
     except ValueError as error:
         raise click.UsageError(f"--cluster: {error}") from error
-    _write(settings, directory, "ca", made, force=force)
+    _write(settings, directory, "ca", pair, force=force)
 
 
 @cert.command("node")
@@ -156,21 +156,21 @@ def _issue(directory: Path, name: str, days: int, hosts: Sequence[str] = ()) -> 
     maker = authority()
     certificate, key = (Path(directory, f"ca.{kind}") for kind in ("crt", "key"))
     try:
-        made: KeyPair = maker.issue(certificate.read_bytes(), key.read_bytes(), name, days, hosts)
+        pair: KeyPair = maker.issue(certificate.read_bytes(), key.read_bytes(), name, days, hosts)
     except FileNotFoundError as error:
         raise Failure(
             f"{error.filename} is missing", exit_codes.USAGE, "create it with kvctl cert ca"
         ) from None
     except ValueError as error:
         raise Failure(str(error), exit_codes.USAGE) from error
-    return made
+    return pair
 
 
-def _write(settings: Settings, directory: Path, name: str, made: KeyPair, *, force: bool) -> None:
+def _write(settings: Settings, directory: Path, name: str, pair: KeyPair, *, force: bool) -> None:
     """Writes the key before the certificate, so that a new certificate never appears without its key."""
     if not name or Path(name).name != name:
         raise click.UsageError(f"{name!r}: expected a name that is valid as a file name")
-    files = {Path(directory, f"{name}.key"): made.key, Path(directory, f"{name}.crt"): made.certificate}
+    files = {Path(directory, f"{name}.key"): pair.key, Path(directory, f"{name}.crt"): pair.certificate}
     there = [str(path) for path in files if path.exists()]
     if there and not force:
         raise Failure(
@@ -180,7 +180,7 @@ def _write(settings: Settings, directory: Path, name: str, made: KeyPair, *, for
     for path, content in files.items():
         _replace(path, content, mode=0o600 if path.suffix == ".key" else 0o644)
     settings.hint(f"wrote {' and '.join(map(str, files))}")
-    _warn(Path(directory, f"{name}.crt"), made.certificate)
+    _warn(Path(directory, f"{name}.crt"), pair.certificate)
 
 
 def _warn(file: Path, pem: bytes) -> None:
