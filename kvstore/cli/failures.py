@@ -12,7 +12,7 @@ from kvstore.cli import exit_codes, output
 
 _UNKNOWN = "may have happened"
 _CERTAIN = "nothing was changed"
-_NEXT_STEPS = {
+_NEXT_STEPS: dict[type[errors.KvError], str] = {
     errors.OutcomeUnknown: "read the key back: kvctl get KEY",
     errors.Unauthenticated: "set KVCTL_TOKEN to a token: `kvctl user add NAME --role ROLE` creates one",
     errors.NoLeader: "see which nodes are up: kvctl cluster status; kvctl shard ls",
