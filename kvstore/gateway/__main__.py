@@ -32,9 +32,7 @@ def run(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(
         prog="kvgateway", description="Run an API gateway in front of your services."
     )
-    parser.add_argument(
-        "--config", metavar="FILE", help="gateway.yaml; default: only the KVGATEWAY_ variables"
-    )
+    parser.add_argument("--config", metavar="FILE", help="gateway.yaml; optional if KVGATEWAY_ROUTES is set")
     parser.add_argument("--check", action="store_true", help="validate the configuration and exit")
     parser.add_argument("--log-level", default="info", choices=["debug", "info", "warning", "error"])
     parser.add_argument("--version", action="version", version=f"kvgateway {__version__}")
