@@ -72,6 +72,11 @@ def spawn(coroutine: Coroutine[Any, Any, T]) -> Promise[T]:
     return run.outcome
 
 
+def then(coroutine: Coroutine[Any, Any, T], done: Callable[[T | None, BaseException | None], None]) -> None:
+    """Run a coroutine for a caller that takes a callback. `done` gets either the result or the error."""
+    spawn(coroutine).on_done(lambda outcome: done(None if outcome.error else outcome.result(), outcome.error))
+
+
 class _Run(Generic[T]):
     """An object, because a function that names itself would be left to the garbage collector each time."""
 
@@ -127,3 +132,14 @@ def gather(promises: Iterable[Promise[T]]) -> Promise[list[T]]:
     for promise in waiting:
         promise.on_done(settled)
     return outcome
+
+
+async def settled(promises: Iterable[Promise[T]]) -> list[T | Exception]:
+    """Wait for all promises, even if some fail, and return the value or the error of each in order."""
+    outcomes: list[T | Exception] = []
+    for promise in list(promises):
+        try:
+            outcomes.append(await promise)
+        except Exception as error:  # noqa: BLE001 - returned to the caller
+            outcomes.append(error)
+    return outcomes

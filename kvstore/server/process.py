@@ -27,12 +27,12 @@ from kvstore.node.node import Node, ProcessHooks
 from kvstore.node.peers.handshake import Addresses, Handshake
 from kvstore.node.peers.links import LinkSettings, LinkTls, PeerLinks
 from kvstore.node.telemetry.raft_trace import Observe, open_trace
-from kvstore.ports.http.dispatch import Api
 from kvstore.runtime.aio import AioRuntime
 from kvstore.runtime.allocator import keep_large_blocks, release_free_memory
 from kvstore.runtime.gc_pauses import GcPauses
 from kvstore.runtime.open_files import BACKLOG_MAX, Shares, files_advised, raise_limit, share
 from kvstore.server import certificates
+from kvstore.server.assembly import build_api
 from kvstore.server.scrape import scraper
 from kvstore.service.admin import NodeView
 from kvstore.store.engine.interface import Engines
@@ -94,7 +94,7 @@ class Server:
         self._node = self._make_node()
         node = self._node
         view = NodeView(node, self._links)
-        api = Api(node.router, view, config, self._runtime, node.watches, node.access)
+        api = build_api(node.router, view, config, self._runtime, node.watches, node.access)
         limits = _http_limits(config, self._share_files())
         self._http = HttpServer(api.handle, limits, api.body_limit, api.refusal)
         api.metrics.on_scrape(

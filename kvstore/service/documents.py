@@ -21,7 +21,7 @@ from kvstore.errors import KvError, NotReady
 from kvstore.node.replication.router import Router
 from kvstore.node.scans import scan_all
 from kvstore.node.watch import Interest, Watches
-from kvstore.node.watch.lines import Event
+from kvstore.node.watch.events import Event
 from kvstore.node.watch.watcher import Part
 from kvstore.runtime.promises import Promise, sleep
 from kvstore.runtime.protocols import Runtime
@@ -226,7 +226,7 @@ class Documents:
     def take(self, event: Event) -> None:
         name = event.key[len(self._prefix) :]
         if event.item is not None:
-            self._set(name, Document(event.item[0], event.revision))
+            self._set(name, Document(event.item.value or b"", event.revision))
             return
         held = self.held.get(name)
         if held is not None and held.revision <= event.revision:

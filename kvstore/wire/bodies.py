@@ -1,9 +1,7 @@
-"""Bodies of requests with a container: batches and counters, in JSON and in MessagePack.
+"""The bodies of requests, in JSON and in MessagePack. Decoding checks types, and refuses unknown fields.
 
-JSON and MessagePack differ in how they carry bytes, so each operation has two shapes: in JSON a key or
-value is text, or base64 under `key_b64`/`value_b64`; in MessagePack it is text or bytes under its own
-name, and base64 is understood too (msgspec has no type for "text or bytes": these fields are `Any` and
-`bytes_of` checks them). Decoding validates types and unknown fields and names the path.
+In JSON a key or value is text, or base64 under `key_b64` or `value_b64`. In MessagePack it may also be bytes.
+msgspec has no type for "text or bytes", so these fields are `Text`, and `bytes_of` checks them.
 """
 
 from __future__ import annotations
@@ -12,12 +10,15 @@ import binascii
 import json
 import math
 import re
-from typing import Annotated, Any, Literal
+from functools import cache
+from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 
 from kvstore.errors import InvalidArgument, UnsupportedMedia
-from kvstore.wire.api import INT64_MAX, INT64_MIN, MSGPACK_TYPES, HeaderLookup, text_or_base64
+from kvstore.wire.api import INT64_MAX, MSGPACK_TYPES, HeaderLookup, text_or_base64
+
+T = TypeVar("T")
 
 _JSON_TYPES = frozenset({"application/json", "application/x-www-form-urlencoded", "text/plain"})
 """curl -d sends its bodies as a form; refusing that would only teach people to add a header."""
@@ -30,125 +31,72 @@ _PLACE = re.compile(r" - at `\$\.?(.+)`$")
 _FIELD = re.compile(r"field `(.+?)`")
 
 
-class JsonPut(msgspec.Struct, forbid_unknown_fields=True, tag_field="op", tag="put", gc=False):
-    key: str | None = None
-    key_b64: bytes | None = None
-    value: str | None = None
-    value_b64: bytes | None = None
+Text = Annotated[Any, msgspec.Meta(extra_json_schema={"type": ["string", "null"]})]
+Duration = Annotated[
+    str | int | float | None, msgspec.Meta(description="Like 750ms, 30s or 1m. A number is seconds.")
+]
+
+
+class _KeyOp(msgspec.Struct, forbid_unknown_fields=True, tag_field="op", gc=False):
+    key: Text = None
+    key_b64: Text = None
+
+
+class PutOp(_KeyOp, tag="put"):
+    value: Text = None
+    value_b64: Text = None
     if_revision: int | None = None
     if_absent: bool = False
     prev: bool = False
     content_type: str | None = None
-    ttl: str | int | float | None = None
+    ttl: Duration = None
     lease: str | None = None
 
 
-class JsonGet(msgspec.Struct, forbid_unknown_fields=True, tag_field="op", tag="get", gc=False):
-    key: str | None = None
-    key_b64: bytes | None = None
+class GetOp(_KeyOp, tag="get"):
     revision: int | None = None
 
 
-class JsonDelete(msgspec.Struct, forbid_unknown_fields=True, tag_field="op", tag="delete", gc=False):
-    key: str | None = None
-    key_b64: bytes | None = None
+class DeleteOp(_KeyOp, tag="delete"):
     if_revision: int | None = None
     prev: bool = False
 
 
-class JsonIncr(msgspec.Struct, forbid_unknown_fields=True, tag_field="op", tag="incr", gc=False):
-    key: str | None = None
-    key_b64: bytes | None = None
+class IncrOp(_KeyOp, tag="incr"):
     by: int = 1
     min: int | None = None
     max: int | None = None
 
 
-class PackedPut(msgspec.Struct, forbid_unknown_fields=True, tag_field="op", tag="put", gc=False):
-    key: Any = None
-    value: Any = None
-    key_b64: Any = None
-    value_b64: Any = None
-    if_revision: int | None = None
-    if_absent: bool = False
-    prev: bool = False
-    content_type: str | None = None
-    ttl: str | int | float | None = None
-    lease: str | None = None
+BatchOp = PutOp | GetOp | DeleteOp | IncrOp
 
 
-class PackedGet(msgspec.Struct, forbid_unknown_fields=True, tag_field="op", tag="get", gc=False):
-    key: Any = None
-    key_b64: Any = None
-    revision: int | None = None
+class Batch(msgspec.Struct, forbid_unknown_fields=True):
+    ops: list[BatchOp]
+    shards: list[int] | None = None
+    """In a batch without operations: the shards that may delete the session's acknowledged results."""
 
 
-class PackedDelete(msgspec.Struct, forbid_unknown_fields=True, tag_field="op", tag="delete", gc=False):
-    key: Any = None
-    key_b64: Any = None
-    if_revision: int | None = None
-    prev: bool = False
+class PlainPut(msgspec.Struct, forbid_unknown_fields=True, tag_field="op", tag="put", gc=False):
+    """A put without options, which decodes faster than a `PutOp`."""
 
-
-class PackedIncr(msgspec.Struct, forbid_unknown_fields=True, tag_field="op", tag="incr", gc=False):
-    key: Any = None
-    key_b64: Any = None
-    by: int = 1
-    min: int | None = None
-    max: int | None = None
-
-
-class JsonPlainPut(msgspec.Struct, forbid_unknown_fields=True, tag_field="op", tag="put", gc=False):
-    """What most puts of a batch are."""
-
-    key: str
-    value: str
-
-
-class PackedPlainPut(msgspec.Struct, forbid_unknown_fields=True, tag_field="op", tag="put", gc=False):
     key: Any
     value: Any
 
 
-JsonOp = JsonPut | JsonGet | JsonDelete | JsonIncr
-PackedOp = PackedPut | PackedGet | PackedDelete | PackedIncr
-BatchOp = JsonOp | PackedOp
-
-PUTS = (JsonPut, PackedPut)
-GETS = (JsonGet, PackedGet)
-DELETES = (JsonDelete, PackedDelete)
+class _PlainBatch(msgspec.Struct, forbid_unknown_fields=True):
+    ops: list[PlainPut]
 
 
-class JsonBatch(msgspec.Struct, forbid_unknown_fields=True):
-    ops: list[JsonOp]
-    shards: list[int] | None = None
-    """Where the session's results are acknowledged; only without operations."""
-
-
-class PackedBatch(msgspec.Struct, forbid_unknown_fields=True):
-    ops: list[PackedOp]
-    shards: list[int] | None = None
-
-
-class JsonPlainBatch(msgspec.Struct, forbid_unknown_fields=True):
-    ops: list[JsonPlainPut]
-
-
-class PackedPlainBatch(msgspec.Struct, forbid_unknown_fields=True):
-    ops: list[PackedPlainPut]
-
-
-class PackedRequest(msgspec.Struct, forbid_unknown_fields=True, gc=False):
-    """One of several requests that travel in one."""
-
+class InnerRequest(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     method: str
     target: str
     headers: dict[str, str] = {}
     body: bytes = b""
 
 
-class PackedRequests(msgspec.Struct, forbid_unknown_fields=True):
-    requests: Annotated[list[PackedRequest], msgspec.Meta(min_length=1)]
+class Requests(msgspec.Struct, forbid_unknown_fields=True):
+    requests: Annotated[list[InnerRequest], msgspec.Meta(min_length=1)]
 
 
 class RestoreStep(msgspec.Struct, forbid_unknown_fields=True):
@@ -163,7 +111,7 @@ class RestoreStep(msgspec.Struct, forbid_unknown_fields=True):
     """Of leases, of keys, or to end of the meta shard's records: see `node.api.restore`."""
 
 
-class IncrBody(msgspec.Struct, forbid_unknown_fields=True):
+class Increment(msgspec.Struct, forbid_unknown_fields=True):
     """`by` is added; the result must stay within [`min`, `max`] where those are given."""
 
     by: int = 1
@@ -213,14 +161,7 @@ class RebuildBody(msgspec.Struct, forbid_unknown_fields=True):
     node: str
 
 
-_json_batch = msgspec.json.Decoder(JsonBatch)
-_packed_batch = msgspec.msgpack.Decoder(PackedBatch)
-_json_plain_batch = msgspec.json.Decoder(JsonPlainBatch)
-_packed_plain_batch = msgspec.msgpack.Decoder(PackedPlainBatch)
-_packed_requests = msgspec.msgpack.Decoder(PackedRequests)
 _packed_restore = msgspec.msgpack.Decoder(RestoreStep)
-_json_incr = msgspec.json.Decoder(IncrBody)
-_packed_incr = msgspec.msgpack.Decoder(IncrBody)
 _json_transfer = msgspec.json.Decoder(TransferBody)
 _packed_transfer = msgspec.msgpack.Decoder(TransferBody)
 _json_recover = msgspec.json.Decoder(RecoverBody)
@@ -248,6 +189,17 @@ def is_msgpack(headers: HeaderLookup) -> bool:
     if media in _JSON_TYPES or media.endswith("+json"):
         return False
     raise UnsupportedMedia(f"the body must be application/json or application/msgpack, not {media[:80]!r}")
+
+
+def decode(kind: type[T], headers: HeaderLookup, body: bytes, expected: str) -> T:
+    """Decode a body from JSON or MessagePack. `expected` describes a valid body in error messages."""
+    found: T = decoded(_decoder(kind, is_msgpack(headers)), body, expected)  # type: ignore[arg-type]
+    return found
+
+
+@cache
+def _decoder(kind: type, is_packed: bool) -> Any:
+    return msgspec.msgpack.Decoder(kind) if is_packed else msgspec.json.Decoder(kind)
 
 
 def decoded(decoder: Any, body: bytes, expected: str) -> Any:
@@ -308,46 +260,19 @@ def _named_in(error: msgspec.ValidationError) -> dict[str, str]:
     return {"field": field} if field else {}
 
 
-def batch_body(headers: HeaderLookup, body: bytes) -> tuple[list[BatchOp], list[int] | None]:
-    """The operations, or, where there are none, the shards that are told what is acknowledged."""
-    expected = 'an object with a list "ops"'
-    decoder: Any = _packed_batch if is_msgpack(headers) else _json_batch
-    batch: JsonBatch | PackedBatch = decoded(decoder, body, expected)
-    ops: list[BatchOp] = [*batch.ops]
-    if ops and batch.shards is not None:
-        raise InvalidArgument("$.shards is for a batch without operations")
-    return ops, batch.shards
-
-
-def plain_puts(headers: HeaderLookup, body: bytes) -> list[JsonPlainPut] | list[PackedPlainPut] | None:
-    """The operations of a batch of nothing but puts without options, whose keys and values are still to be
-    checked; None if it is anything else or nothing that can be understood."""
-    decoder: Any = _packed_plain_batch if is_msgpack(headers) else _json_plain_batch
+def plain_puts(headers: HeaderLookup, body: bytes) -> list[PlainPut]:
+    """Return the operations of a batch that has only puts without options, and else an empty list."""
+    decoder = _decoder(_PlainBatch, is_msgpack(headers))
     try:
-        puts: list[JsonPlainPut] | list[PackedPlainPut] = decoder.decode(body).ops
+        puts: list[PlainPut] = decoder.decode(body).ops
     except (msgspec.DecodeError, UnicodeDecodeError, ValueError, RecursionError):
-        return None
-    return puts or None
-
-
-def requests_body(body: bytes) -> list[PackedRequest]:
-    found: PackedRequests = decoded(_packed_requests, body, 'an object with a list "requests"')
-    return found.requests
+        return []
+    return puts
 
 
 def restore_step(body: bytes) -> RestoreStep:
     found: RestoreStep = decoded(_packed_restore, body, 'an object with a "step", in MessagePack')
     return found
-
-
-def incr_body(headers: HeaderLookup, body: bytes) -> IncrBody:
-    """An empty body means: by one, without bounds."""
-    if not body:
-        return IncrBody()
-    decoder: Any = _packed_incr if is_msgpack(headers) else _json_incr
-    parsed: IncrBody = decoded(decoder, body, 'an object with "by", "min", "max"')
-    check_incr(parsed.by, parsed.min, parsed.max, "$")
-    return parsed
 
 
 def transfer_body(headers: HeaderLookup, body: bytes) -> TransferBody:
@@ -392,20 +317,6 @@ def rebuild_body(headers: HeaderLookup, body: bytes) -> RebuildBody:
     return parsed
 
 
-def check_incr(by: int, low: int | None, high: int | None, where: str) -> None:
-    for name, number in (("by", by), ("min", low), ("max", high)):
-        if number is not None and not INT64_MIN <= number <= INT64_MAX:
-            raise InvalidArgument(f"{where}.{name} must be a 64-bit integer")
-    if low is not None and high is not None and low > high:
-        raise InvalidArgument(f"{where}.min is above {where}.max")
-
-
-def check_revision(revision: int, where: str) -> int:
-    if 0 <= revision <= INT64_MAX:
-        return revision
-    raise InvalidArgument(f"{where} must be an integer from 0 to {INT64_MAX}")
-
-
 def bytes_of(plain: Any, encoded: Any, name: str, where: str) -> bytes:
     """The bytes given as `name` or as `name_b64`, of which there must be exactly one."""
     if encoded is None:
@@ -415,14 +326,14 @@ def bytes_of(plain: Any, encoded: Any, name: str, where: str) -> bytes:
             return _utf8(plain, f"{where}.{name}")
         if plain is None:
             raise InvalidArgument(f"{where} needs {name!r} or '{name}_b64'")
-        raise InvalidArgument(f"Expected text or bytes - at `{where}.{name}`")
+        raise _bad_field(f"{where}.{name}", "must be text or bytes")
     if plain is not None:
         raise InvalidArgument(f"{where} gives both {name!r} and '{name}_b64'; expected one of them")
     if type(encoded) is bytes:
         return encoded
     if type(encoded) is str:
         return _base64(encoded, f"{where}.{name}_b64")
-    raise InvalidArgument(f"Expected base64 - at `{where}.{name}_b64`")
+    raise _bad_field(f"{where}.{name}_b64", "must be base64")
 
 
 def _utf8(text: str, where: str) -> bytes:
@@ -436,7 +347,11 @@ def _base64(text: str, where: str) -> bytes:
     try:
         return binascii.a2b_base64(text.encode("ascii"), strict_mode=True)
     except (ValueError, UnicodeEncodeError):
-        raise InvalidArgument(f"{where} is not base64") from None
+        raise _bad_field(where, "is not base64") from None
+
+
+def _bad_field(where: str, problem: str) -> InvalidArgument:
+    return InvalidArgument(f"{where} {problem}", field=where.removeprefix("$."))
 
 
 def named_bytes(name: str, value: bytes, into: dict[str, Any]) -> None:

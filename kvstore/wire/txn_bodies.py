@@ -9,14 +9,15 @@ Bytes are carried as in batches: in JSON as text or as base64 under `key_b64`, `
 
 from __future__ import annotations
 
-from typing import Any
+from typing import NamedTuple
 
 import msgspec
 
 from kvstore.errors import InvalidArgument
-from kvstore.wire.api import INT64_MAX, HeaderLookup
-from kvstore.wire.bodies import BatchOp, JsonOp, PackedOp, bytes_of, decoded, is_msgpack
+from kvstore.wire.api import INT64_MAX
+from kvstore.wire.bodies import BatchOp, Text, bytes_of
 
+EXPECTED = 'an object with lists "if", "then", "else"'
 OPERATORS = ("eq", "ne", "lt", "le", "gt", "ge")
 EQUALITY = ("eq", "ne")
 NUMBERS = ("revision", "version", "create_revision")
@@ -34,12 +35,12 @@ class NumberTest(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True)
 class BytesTest(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     """Operands are text, or in MessagePack bytes; under `value_b64` they are base64."""
 
-    eq: Any = None
-    ne: Any = None
-    lt: Any = None
-    le: Any = None
-    gt: Any = None
-    ge: Any = None
+    eq: Text = None
+    ne: Text = None
+    lt: Text = None
+    le: Text = None
+    gt: Text = None
+    ge: Text = None
 
 
 class LeaseTest(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
@@ -49,9 +50,9 @@ class LeaseTest(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     ne: str | None = None
 
 
-class _Compare(msgspec.Struct, forbid_unknown_fields=True):
-    key: Any = None
-    key_b64: Any = None
+class Compare(msgspec.Struct, forbid_unknown_fields=True):
+    key: Text = None
+    key_b64: Text = None
     revision: NumberTest | None = None
     version: NumberTest | None = None
     create_revision: NumberTest | None = None
@@ -60,20 +61,14 @@ class _Compare(msgspec.Struct, forbid_unknown_fields=True):
     lease: LeaseTest | None = None
 
 
-class JsonTxn(msgspec.Struct, forbid_unknown_fields=True):
-    compares: list[_Compare] = msgspec.field(name="if", default_factory=list)
-    then: list[JsonOp] = []
-    otherwise: list[JsonOp] = msgspec.field(name="else", default_factory=list)
+class Txn(msgspec.Struct, forbid_unknown_fields=True):
+    compares: list[Compare] = msgspec.field(name="if", default_factory=list)
+    then: list[BatchOp] = []
+    otherwise: list[BatchOp] = msgspec.field(name="else", default_factory=list)
 
 
-class PackedTxn(msgspec.Struct, forbid_unknown_fields=True):
-    compares: list[_Compare] = msgspec.field(name="if", default_factory=list)
-    then: list[PackedOp] = []
-    otherwise: list[PackedOp] = msgspec.field(name="else", default_factory=list)
-
-
-class Test(msgspec.Struct, frozen=True):
-    """One comparison: `operand` is a number, bytes, or None for no lease."""
+class Test(NamedTuple):
+    """One comparison. `operand` is a number, bytes, or None for "no lease"."""
 
     key: bytes
     field: str
@@ -81,30 +76,18 @@ class Test(msgspec.Struct, frozen=True):
     operand: int | bytes | None
 
 
-class Txn(msgspec.Struct, frozen=True):
-    tests: list[Test]
-    then: list[BatchOp]
-    otherwise: list[BatchOp]
-
-
-_json_txn = msgspec.json.Decoder(JsonTxn)
-_packed_txn = msgspec.msgpack.Decoder(PackedTxn)
-
-
-def txn_body(headers: HeaderLookup, body: bytes) -> Txn:
-    decoder: Any = _packed_txn if is_msgpack(headers) else _json_txn
-    parsed: JsonTxn | PackedTxn = decoded(decoder, body, 'an object with lists "if", "then", "else"')
+def tests_of(txn: Txn) -> list[Test]:
     tests: list[Test] = []
-    for number, compare in enumerate(parsed.compares):
+    for number, compare in enumerate(txn.compares):
         found = _tests_of(compare, f"$.if[{number}]")
         if not found:
             expected = ", ".join((*NUMBERS, "value", "lease"))
             raise InvalidArgument(f"$.if[{number}] compares nothing; expected one of {expected}")
         tests += found
-    return Txn(tests, list(parsed.then), list(parsed.otherwise))
+    return tests
 
 
-def _tests_of(compare: _Compare, where: str) -> list[Test]:
+def _tests_of(compare: Compare, where: str) -> list[Test]:
     key = bytes_of(compare.key, compare.key_b64, "key", where)
     tests = []
     for field in NUMBERS:

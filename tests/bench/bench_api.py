@@ -19,7 +19,7 @@ from kvstore.http.server import HttpServer
 from kvstore.node.replication.calls import Answer, Done, ReadAnswer
 from kvstore.node.watch import Watches
 from kvstore.placement import ShardMap
-from kvstore.ports.http.dispatch import Api
+from kvstore.server.assembly import build_api
 from kvstore.store.commands import decode
 from kvstore.store.results import CommandResult
 from kvstore.types import ShardId
@@ -92,7 +92,7 @@ async def main() -> None:
         runtime: Any = PaperRuntime()
         watches = Watches(router, {}, runtime, 1)  # type: ignore[arg-type]
         access = access_on(router, runtime)
-        api = Api(router, PaperCluster(router.shard_map), config_of(), runtime, watches, access)  # type: ignore[arg-type]
+        api = build_api(router, PaperCluster(router.shard_map), config_of(), runtime, watches, access)  # type: ignore[arg-type]
         server = HttpServer(api.handle, body_limit=api.body_limit)
         await server.start("127.0.0.1", 0)
         connection = Connection(server)

@@ -30,8 +30,8 @@ from kvstore.node.repair import verdicts
 from kvstore.node.replication.replica import Replica
 from kvstore.node.telemetry.raft_trace import Observe
 from kvstore.placement import ShardMap
-from kvstore.ports.http.dispatch import Api
 from kvstore.runtime.protocols import Lane
+from kvstore.server.assembly import build_api
 from kvstore.service.admin import NodeView
 from kvstore.store.engine.interface import Engines
 from kvstore.store.engine.memory import MemoryEngines
@@ -112,7 +112,9 @@ class Process:
         # Nobody but nodes is on the simulated network.
         self.node.access.check_peers = lambda: None  # type: ignore[method-assign]
         view = NodeView(self.node, self.transport)
-        self.api = Api(self.node.router, view, config, self.runtime, self.node.watches, self.node.access)
+        self.api = build_api(
+            self.node.router, view, config, self.runtime, self.node.watches, self.node.access
+        )
 
     def _note_touched(self) -> None:
         """Whatever changes a replica marks it dirty, takes its turn in a pass, or changes its role."""

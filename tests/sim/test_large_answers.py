@@ -11,7 +11,8 @@ import pytest
 
 from kvstore.extensions.caches import service as caches
 from kvstore.node.replication.host import READS_S
-from kvstore.ports.http import answers, ranges
+from kvstore.ports.http import ranges
+from kvstore.service import answer_budget
 from kvstore.store import answer_size
 from kvstore.types import NodeId
 from kvstore.wire import peer
@@ -49,7 +50,7 @@ def results(
 ) -> list[Any]:
     response = script.ask(node, "POST", path, msgspec.json.encode({"ops": ops}), headers)
     assert response.status == 200, response
-    assert script.process(node).api.context.answers_bytes == 0
+    assert script.process(node).api.service.backend.answers.held_bytes == 0
     return msgspec.json.decode(response.body)["results"]
 
 
@@ -92,10 +93,10 @@ def test_large_answers_wait_while_the_node_holds_too_many_and_small_ones_do_not(
 def test_a_node_that_holds_too_many_answers_takes_no_large_first_part_either(
     path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(answers, "SMALL_BYTES", 1 << 18)
+    monkeypatch.setattr(answer_budget, "SMALL_BYTES", 1 << 18)
     script = cached(filled())
-    context = script.process(N1).api.context
-    context.answers_bytes = held = context.limits.answers_bytes_max
+    budget = script.process(N1).api.service.backend.answers
+    budget.held_bytes = held = budget.limits.answers_bytes_max
 
     def statuses(ops: list[Any]) -> set[int]:
         body = msgspec.json.encode({"then" if path == "/v1/txn" else "ops": ops})
@@ -108,7 +109,7 @@ def test_a_node_that_holds_too_many_answers_takes_no_large_first_part_either(
     assert statuses(gets(KEYS[:4])) == {429}
     written = statuses([*gets(KEYS[:4]), {"op": "delete", "key": KEYS[-1]}])
     assert written == ({200} if path == "/v1/txn" else {200, 429}), "a write that was done is reported"
-    assert context.answers_bytes == held
+    assert budget.held_bytes == held
 
 
 @pytest.mark.parametrize("headers", [{}, SESSION], ids=["plain", "identified"])
@@ -177,26 +178,26 @@ def test_cache_gets_past_the_limit_are_refused() -> None:
 def test_a_streamed_scan_counts_among_the_answers_and_a_large_one_waits_for_room(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(answers, "SMALL_BYTES", 1 << 18)
+    monkeypatch.setattr(answer_budget, "SMALL_BYTES", 1 << 18)
     script = filled(scan_page_bytes=1 << 18)
-    context, counted = script.process(N1).api.context, []
-    item_fields = ranges.Scan.item_fields
+    budget, counted = script.process(N1).api.service.backend.answers, []
+    item_fields = ranges.item_fields
 
     def noted(*arguments: Any) -> dict[str, Any]:
-        counted.append(context.answers_bytes)
+        counted.append(budget.held_bytes)
         return item_fields(*arguments)
 
     def status(query: str) -> int:
         return script.ask(N1, "GET", f"/v1/kv?{query}", b"", {"Accept": "application/x-ndjson"}).status
 
-    monkeypatch.setattr(ranges.Scan, "item_fields", noted)
+    monkeypatch.setattr(ranges, "item_fields", noted)
     assert status("prefix=k") == 200
     assert len(counted) == len(KEYS)
     assert min(counted) >= len(VALUE)
-    assert context.answers_bytes == 0
-    context.answers_bytes = context.limits.answers_bytes_max
+    assert budget.held_bytes == 0
+    budget.held_bytes = budget.limits.answers_bytes_max
     assert (status("prefix=k"), status("prefix=k&keys_only=1")) == (429, 200)
-    assert context.answers_bytes == context.limits.answers_bytes_max
+    assert budget.held_bytes == budget.limits.answers_bytes_max
 
 
 def test_large_replies_to_another_node_are_not_piled_up_and_encoded_together(

@@ -18,12 +18,12 @@ from kvstore.http.messages import Request, Response
 from kvstore.node.disk.maintenance import MaintenanceSettings
 from kvstore.node.replication.router import Router
 from kvstore.node.watch import positions
+from kvstore.node.watch.events import Event
 from kvstore.node.watch.feed import Feed, Run
-from kvstore.node.watch.lines import Event
 from kvstore.node.watch.watcher import Watcher
-from kvstore.ports.http import ranges
-from kvstore.ports.http import watch as watch_api
 from kvstore.raft.messages import AppendRequest
+from kvstore.service.scans import Scan
+from kvstore.service.watch import Watching
 from kvstore.store.kv.queries import Changes
 from kvstore.types import NodeId
 from tests.sim.guards import Remove
@@ -325,28 +325,28 @@ def something_happens_between_the_list_and_the_watch() -> None:
 
 def _name_what_is_newest(patch: pytest.MonkeyPatch) -> None:
     """A list's position is where its shards are when it is answered, not where the list was taken."""
-    cursor = ranges.Scan.page
+    cursor = Scan.page
 
-    async def page(scan: Any, items_max: int, bytes_max: int) -> Any:
-        found = await cursor(scan, items_max, bytes_max)
+    async def page(scan: Any, limit: int | None = None) -> Any:
+        found = await cursor(scan, limit)
         answers = [
-            await scan._context.router.read(part.shard, ("revision",), "linearizable", scan.deadline)
+            await scan._backend.router.read(part.shard, ("revision",), "linearizable", scan._deadline)
             for part in scan._parts
         ]
-        scan.position = lambda: ranges.position_of([answer.value[0] for answer in answers])
+        scan.position = lambda: positions.seal_all([positions.behind(each.value[0]) for each in answers])
         return found
 
-    patch.setattr(ranges.Scan, "page", page)
+    patch.setattr(Scan, "page", page)
 
 
 def _begin_now(patch: pytest.MonkeyPatch) -> None:
     """A watch begins with what is newest, wherever it was asked to."""
-    begin = watch_api._begin
+    begin = Watching.open
 
-    def start(context: Any, request: Any, interest: Any, style: Any, shards: Any, starts: Any) -> Any:
-        return begin(context, request, interest, style, shards, None)
+    def start(watching: Any, context: Any, plan: Any, *arguments: Any) -> Any:
+        return begin(watching, context, plan._replace(starts=None), *arguments)
 
-    patch.setattr(watch_api, "_begin", start)
+    patch.setattr(Watching, "open", start)
 
 
 def _begin_a_little_earlier(patch: pytest.MonkeyPatch) -> None:

@@ -24,9 +24,9 @@ from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, Shortcut
 from kvstore.node.watch import Watches
 from kvstore.placement import ShardMap
-from kvstore.ports.http.dispatch import Api
 from kvstore.raft.messages import NORMAL, Configuration, Entry
 from kvstore.runtime.promises import Promise
+from kvstore.server.assembly import build_api
 from kvstore.service.cluster_state import (
     AddedNodeRow,
     Check,
@@ -548,7 +548,7 @@ class ApiNode:
             config.limits.watchers_max,
         )
         self.access = access_on(self.router, self.runtime)
-        self.api = Api(self.router, self.view, config, self.runtime, self.watches, self.access)  # type: ignore[arg-type]
+        self.api = build_api(self.router, self.view, config, self.runtime, self.watches, self.access)  # type: ignore[arg-type]
 
     def ask(
         self, method: str, target: str, body: bytes = b"", headers: dict[str, str] | None = None, **more: str

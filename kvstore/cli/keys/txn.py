@@ -160,12 +160,13 @@ def _op_of_words(words: list[str], value_of: Callable[[str], bytes]) -> Operatio
 
 def _of_document(content: bytes) -> _Parts:
     """Uses the node's own parser, so that kvctl accepts exactly the documents that a node does."""
-    from kvstore.wire.txn_bodies import txn_body
+    from kvstore.wire.bodies import decode
+    from kvstore.wire.txn_bodies import EXPECTED, Txn, tests_of
 
     try:
-        found = txn_body({}, text_of(content).encode())
+        found = decode(Txn, {}, text_of(content).encode(), EXPECTED)
         return (
-            [_document_compare(each) for each in found.tests],
+            [_document_compare(each) for each in tests_of(found)],
             [_document_op(each, f"$.then[{number}]") for number, each in enumerate(found.then)],
             [_document_op(each, f"$.else[{number}]") for number, each in enumerate(found.otherwise)],
         )

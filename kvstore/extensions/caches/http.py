@@ -18,12 +18,11 @@ from kvstore.errors import (
 from kvstore.extensions.caches.service import PREFIX, Counts, Pool, weight_of
 from kvstore.http.messages import Request, Response
 from kvstore.node.replication.calls import ReadAnswer
-from kvstore.ports.http.answers import ResultsAnswer
-from kvstore.ports.http.batch import check_batch_bytes, check_ops_count
-from kvstore.ports.http.context import Context
+from kvstore.ports.http.context import Context, check_batch_bytes, check_ops_count, ttl_ms_of, value_of
 from kvstore.ports.http.documents import DocumentRoutes
 from kvstore.ports.http.items import failure_fields
-from kvstore.ports.http.kv import VALUE_HEADERS, ttl_ms_of, value_of
+from kvstore.ports.http.kv import VALUE_HEADERS
+from kvstore.ports.http.legacy_answers import ResultsAnswer
 from kvstore.runtime.promises import Promise, gather
 from kvstore.service.reserved_keys import check_level
 from kvstore.store import answer_size

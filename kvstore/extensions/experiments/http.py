@@ -15,9 +15,9 @@ from kvstore.experiments.experiment import Variant
 from kvstore.experiments.validation import validate_definition
 from kvstore.extensions.experiments.service import PREFIX, Running
 from kvstore.http.messages import JSON, Request, Response
-from kvstore.ports.http.answers import respond_in_pieces
 from kvstore.ports.http.context import Context
 from kvstore.ports.http.documents import DocumentRoutes
+from kvstore.ports.http.legacy_answers import respond_in_pieces
 from kvstore.runtime.turns import Slices
 from kvstore.wire import api
 from kvstore.wire.limit_bodies import document_body

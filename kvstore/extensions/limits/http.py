@@ -20,8 +20,7 @@ from kvstore.limiter.matching import Match, Rule
 from kvstore.limiter.policy import LOG_COST_MAX, document_of, parse_new_policy, parse_own_limit
 from kvstore.limiter.subject import Caller, caller, parse_subject
 from kvstore.node.replication.calls import Answer
-from kvstore.ports.http.body_mark import mark_body
-from kvstore.ports.http.context import Context
+from kvstore.ports.http.context import Context, mark_body
 from kvstore.ports.http.documents import DocumentRoutes
 from kvstore.ports.http.items import failure_fields
 from kvstore.runtime.turns import Slices

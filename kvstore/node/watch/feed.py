@@ -14,11 +14,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import Compacted
+from kvstore.node.watch.events import Event
 from kvstore.node.watch.interests import Interests
-from kvstore.node.watch.lines import Event
 from kvstore.node.watch.positions import At, before, revision_of
 from kvstore.node.watch.source import Arrived, Source
 from kvstore.node.watch.watcher import Part
+from kvstore.store.kv.ops import Item
+from kvstore.store.kv.queries import ChangePage, ChangeRow
 from kvstore.types import ShardId
 
 if TYPE_CHECKING:
@@ -136,14 +138,14 @@ class Feed:
             self._failed(live, error)
         elif answer is not None:
             if asked == live.options():
-                self._advance_live(*answer)
+                self._advance_live(ChangePage(*answer))
             # Else somebody came who wants more than was asked for: once more.
             self.wake()
 
-    def _advance_live(self, events: list[Any], following: int) -> None:
+    def _advance_live(self, page: ChangePage) -> None:
         live = self.live
-        self._tell(live, events)
-        live.at = before(following)
+        self._deliver(live, page.rows)
+        live.at = before(page.next_revision)
         for part in [part for part in self._ahead if part.at <= live.at]:
             del self._ahead[part]
             part.be_live()
@@ -196,8 +198,9 @@ class Feed:
             # This replica is further behind than the replay: the next apply wakes it.
             return
         if asked == replay.options():
-            self._tell(replay, answer[0])
-            replay.at = before(answer[1])
+            page = ChangePage(*answer)
+            self._deliver(replay, page.rows)
+            replay.at = before(page.next_revision)
             self._watches.flush()
         if replay.at >= self.live.at or not replay.interests:
             self._end_replay(replay)
@@ -210,22 +213,21 @@ class Feed:
             part.unfollow()
             self.join(part)
 
-    # ---- telling ---------------------------------------------------------------------------------
+    # ---- delivery --------------------------------------------------------------------------------
 
-    def _tell(self, run: Run, events: list[Any]) -> None:
+    def _deliver(self, run: Run, rows: list[Any]) -> None:
         of = run.interests.of
-        for revision, kind, key, item, prev, place, left in events:
-            parts = of(key)
+        for packed in rows:
+            row = ChangeRow(*packed)
+            parts = of(row.key)
             if not parts:
                 continue
-            at = before(revision, place)
-            event = Event(
-                self.shard, revision, kind, key, item, prev, at, at + 1 if left else before(revision + 1)
-            )
-            told = 0
+            at = before(row.revision, row.before)
+            after = at + 1 if row.after else before(row.revision + 1)
+            item, prev = row.item and Item(*row.item), row.prev and Item(*row.prev)
+            event = Event(self.shard, row.revision, row.kind, row.key, item or None, prev or None, after)
             for part in parts:
                 if at >= part.at:
-                    part.at = event.after
+                    part.at = after
                     part.watcher.take(event)
-                    told += 1
-            self._watches.event_count += told
+                    self._watches.event_count += 1

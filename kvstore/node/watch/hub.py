@@ -7,17 +7,15 @@ from itertools import islice
 from typing import Any, Final
 
 from kvstore.errors import Overloaded, Unavailable
-from kvstore.http.messages import BodyStream
 from kvstore.node.replication.router import Router
+from kvstore.node.watch.events import Encoding, Event, Stream
 from kvstore.node.watch.feed import Feed
 from kvstore.node.watch.interests import Interest
-from kvstore.node.watch.lines import Event, Style
-from kvstore.node.watch.positions import At, behind, seal_all
+from kvstore.node.watch.positions import At, behind, seal_all, seal_one
 from kvstore.node.watch.source import Source
 from kvstore.node.watch.watcher import Listener, Part, Watcher
 from kvstore.runtime.protocols import Runtime
 from kvstore.types import ShardId
-from kvstore.wire.api import problem_document
 
 PROGRESS_S: Final = 10.0
 BUCKETS: Final = 100
@@ -72,17 +70,17 @@ class Watches:
     def open(
         self,
         interest: Interest,
-        style: Style,
+        encoding: Encoding,
         starts: Mapping[ShardId, At],
         newest: Mapping[ShardId, int],
-        stream: BodyStream,
+        stream: Stream,
         hidden: tuple[bytes, ...] = (),
     ) -> Watcher:
         """Begin a watch. `starts` says where in each shard that it looks at, one or all of them in token
         order; `newest` is a revision that each of those has reached; `hidden`, how keys begin that it must
         not be told of."""
         shards = self._shards()
-        watcher = Watcher(self, interest, style, stream, is_single=len(starts) < len(shards))
+        watcher = Watcher(self, interest, encoding, stream, is_single=len(starts) < len(shards))
         watcher.hidden = hidden
         self.watchers[watcher] = None
         # The bucket that comes last: the first progress line is due in a whole period.
@@ -122,10 +120,8 @@ class Watches:
     def stop(self) -> None:
         """This node stops: its watchers must go on at another."""
         self._is_stopped = True
-        problem = problem_document(Unavailable("this node stops: go on at another", retry_after=0))
-        del problem["type"]
         for watcher in list(self.watchers):
-            watcher.fail(problem)
+            watcher.fail(Unavailable("this node is stopping: resume at another", retry_after=0))
 
     def _feed(self, shard: ShardId, newest: int) -> Feed:
         feed = self.feeds.get(shard)
@@ -155,13 +151,19 @@ class Watches:
         self._is_flushing = False
         self.flush()
 
-    def shared_line(self, style: Style, event: Event) -> bytes:
-        """For watches over all shards that are up to date in each: they all stand where the feeds do."""
-        line = event.lines.get((style, True))
+    def shared_line(self, encoding: Encoding, event: Event, is_single: bool) -> bytes:
+        """Encode an event once for all watches that have the same position after it: those of its shard
+        alone, and those of all shards that are up to date in each."""
+        line = event.encoded.get((encoding, is_single))
         if line is None:
-            feeds = self.feeds
-            ats = [event.after if shard == event.shard else feeds[shard].live.at for shard in self._shards()]
-            line = event.lines[style, True] = style.event(event, seal_all(ats))
+            if is_single:
+                position = seal_one(event.shard, event.after)
+            else:
+                feeds, shards = self.feeds, self._shards()
+                position = seal_all(
+                    [event.after if each == event.shard else feeds[each].live.at for each in shards]
+                )
+            line = event.encoded[encoding, is_single] = encoding.change(event, position)
         return line
 
     # ---- replays ---------------------------------------------------------------------------------
@@ -225,15 +227,15 @@ class Watches:
             watcher.tell_progress(self._progress_line(watcher, lines))
 
     def _progress_line(self, watcher: Watcher, lines: dict[Any, bytes]) -> bytes:
-        style = watcher.style
+        encoding = watcher.encoding
         if watcher.parts_not_live:
-            return style.line("progress", watcher.position())
+            return encoding.notice("progress", watcher.position())
         if watcher.is_single:
             [shard] = watcher.parts
-            name: Any = (style, shard)
+            name: Any = (encoding, shard)
         else:
-            name = style
+            name = encoding
         line = lines.get(name)
         if line is None:
-            line = lines[name] = style.line("progress", watcher.position())
+            line = lines[name] = encoding.notice("progress", watcher.position())
         return line

@@ -7,11 +7,11 @@ but reads of its log, and misses nothing unless the log itself has been compacte
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Protocol
 
-from kvstore.http.messages import BodyStream
+from kvstore.errors import KvError
+from kvstore.node.watch.events import Encoding, Event, Stream
 from kvstore.node.watch.interests import Interest
-from kvstore.node.watch.lines import Event, Style
 from kvstore.node.watch.positions import At, before, seal_all, seal_one
 from kvstore.types import ShardId
 
@@ -91,15 +91,15 @@ class Watcher:
         "parts",
         "parts_not_live",
         "stream",
-        "style",
+        "encoding",
     )
 
     def __init__(
-        self, watches: Watches, interest: Interest, style: Style, stream: BodyStream, is_single: bool
+        self, watches: Watches, interest: Interest, encoding: Encoding, stream: Stream, is_single: bool
     ) -> None:
         self._watches = watches
         self.interest = interest
-        self.style = style
+        self.encoding = encoding
         self.stream = stream
         self.is_single = is_single
         """Looks at one shard only, and its positions name only that one."""
@@ -117,7 +117,7 @@ class Watcher:
 
     @property
     def wants_prev(self) -> bool:
-        return self.style.wants_prev
+        return self.encoding.wants_prev
 
     def add(self, feed: Feed, at: At) -> None:
         self.parts[feed.shard] = Part(self, feed, at)
@@ -126,7 +126,7 @@ class Watcher:
 
     def begin(self) -> None:
         """Say where the watch begins, and join the feeds there."""
-        self._write(self.style.line("start", self.position()))
+        self._write(self.encoding.notice("start", self.position()))
         if not (self.is_paused or self.is_closed):
             self._join()
 
@@ -136,13 +136,10 @@ class Watcher:
         """Put an event into the next piece of the stream."""
         if self.hidden and event.key.startswith(self.hidden):
             return
-        style = self.style
-        if self.is_single:
-            line = style.of_shard(event)
-        elif self.parts_not_live:
-            line = style.event(event, self.position())
+        if self.parts_not_live and not self.is_single:
+            line = self.encoding.change(event, self.position())
         else:
-            line = self._watches.shared_line(style, event)
+            line = self._watches.shared_line(self.encoding, event, self.is_single)
         self._batch.append(line)
         self._watches.touched[self] = None
 
@@ -202,8 +199,8 @@ class Watcher:
         self.flush()
         position = self.position()
         self.end(
-            self.style.line("compacted", position, shard=part.feed.shard, compacted=oldest),
-            self.style.line("end", position),
+            self.encoding.notice("compacted", position, shard=part.feed.shard, compacted=oldest),
+            self.encoding.notice("end", position),
         )
 
     def end(self, *lines: bytes) -> None:
@@ -213,10 +210,10 @@ class Watcher:
         self.stream.end()
         self.close()
 
-    def fail(self, problem: dict[str, Any]) -> None:
+    def fail(self, error: KvError) -> None:
         self.flush()
         if not self.is_closed:
-            self.end(self.style.line("error", self.position(), **problem))
+            self.end(self.encoding.error(error, self.position()))
 
     def close(self) -> None:
         """The reader has gone, or was told everything."""

@@ -1,99 +1,69 @@
-"""Long answers: how much they may hold, and how they are sent without holding the loop."""
+"""Sends long answers piece by piece, so that they do not block the loop."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgpack
 import msgspec
 
-from kvstore.errors import KvError, Overloaded, TooLarge
-from kvstore.http.messages import JSON, MSGPACK, BodyStream, Request, Response
+from kvstore.http.messages import JSON, MSGPACK, BodyStream, Response
+from kvstore.ports.http.exchange import Exchange
 from kvstore.runtime.promises import Promise
 from kvstore.runtime.turns import Slices
-from kvstore.wire import api
+from kvstore.service import answer_budget
+from kvstore.service.answer_budget import AnswerBytes
 
-if TYPE_CHECKING:
-    from kvstore.ports.http.context import Context
-
-SMALL_BYTES: Final = 1 << 20
-"""Up to this size an answer is sent in one piece, and is never refused because of other answers."""
 RESULTS_AT_ONCE: Final = 2000
-"""More results than this take several milliseconds to make."""
+"""Formatting more results than this takes several milliseconds, so it is done in slices."""
 
 _encode_json = msgspec.json.Encoder().encode
 _encode_msgpack = msgspec.msgpack.Encoder().encode
 
 
-class ResultsAnswer:
-    """The answer to one request while its values are gathered. `send` or `hold(0)` must be called in the end,
-    because the values count against the node's `answers_bytes_max` until then."""
+def send_results(
+    exchange: Exchange,
+    content: dict[str, Any],
+    count: int,
+    held: AnswerBytes,
+    head: bytes,
+    clock_ms: int | None,
+) -> None:
+    """Answer 200, and release `held` when the answer is sent. `content["results"]` yields `count` entries."""
+    if (held.count > answer_budget.SMALL_BYTES or count > RESULTS_AT_ONCE) and exchange.request.may_stream:
+        exchange.answer_by(_send_in_pieces(exchange, content, count, held, head + exchange.head(clock_ms)))
+    else:
+        held.hold(0)
+        content["results"] = list(content["results"])
+        exchange.reply(content, 200, head, clock_ms)
 
-    __slots__ = ("_byte_count", "_context", "_request")
 
-    def __init__(self, context: Context, request: Request) -> None:
-        self._context = context
-        self._request = request
-        self._byte_count = 0
-
-    def add(self, byte_count: int) -> None:
-        self._byte_count += byte_count
-        self._context.answers_bytes += byte_count
-
-    def hold(self, byte_count: int) -> None:
-        """For an answer that is sent page by page: the size of the values that it holds now."""
-        self.add(byte_count - self._byte_count)
-
-    def refusal(self, coming_bytes: int = 0) -> KvError | None:
-        """Why the answer takes no further values, which have `coming_bytes` if that is known."""
-        limits = self._context.limits
-        if self._byte_count >= limits.answer_bytes_max:
-            return TooLarge(
-                f"the answer is full, answer_bytes_max is {limits.answer_bytes_max}: ask for this again",
-                limit="answer_bytes_max",
-                max=limits.answer_bytes_max,
-            )
-        is_large = self._byte_count + coming_bytes > SMALL_BYTES
-        if is_large and self._context.answers_bytes >= limits.answers_bytes_max:
-            detail = f"this node holds {self._context.answers_bytes} bytes of answers that are not sent yet"
-            return Overloaded(detail, limit="answers_bytes_max", retry_after=1)
-        return None
-
-    def send(self, content: dict[str, Any], count: int, head: bytes) -> None:
-        """Answer 200. The field `results` of `content` is an iterator that makes `count` entries."""
-        context, request = self._context, self._request
-        if (self._byte_count > SMALL_BYTES or count > RESULTS_AT_ONCE) and request.may_stream:
-            context.answer_by(request, self._send_in_pieces(content, count, head))
+async def _send_in_pieces(
+    exchange: Exchange, fields: dict[str, Any], count: int, held: AnswerBytes, head: bytes
+) -> None:
+    results = fields.pop("results")
+    try:
+        if exchange.wants_msgpack:
+            await respond_in_pieces(exchange, MSGPACK + head, _msgpack_parts(fields, results, count))
         else:
-            context.answers_bytes -= self._byte_count
-            content["results"] = list(content["results"])
-            context.respond_content(request, 200, content, head)
-
-    async def _send_in_pieces(self, fields: dict[str, Any], count: int, head: bytes) -> None:
-        results = fields.pop("results")
-        if api.wants_msgpack(self._request.headers):
-            head, parts = MSGPACK + head, _msgpack_parts(fields, results, count)
-        else:
-            head, parts = JSON + head, _json_parts(fields, results)
-        try:
-            await respond_in_pieces(self._context, self._request, head, parts)
-        finally:
-            self._context.answers_bytes -= self._byte_count
+            await respond_in_pieces(exchange, JSON + head, _json_parts(fields, results))
+    finally:
+        held.hold(0)
 
 
-async def respond_in_pieces(context: Context, request: Request, head: bytes, parts: Iterable[bytes]) -> None:
-    """Answer 200 with the parts as the body: a short one at once, a long one as fast as the caller reads.
-    Making one part must be a short step."""
+async def respond_in_pieces(exchange: Exchange, head: bytes, parts: Iterable[bytes]) -> None:
+    """Answer 200 with `parts` as the body: a short body at once, a long one as fast as the caller reads it.
+    Producing one part must take little time. `head` must include `exchange.head()`."""
     stream: BodyStream | None = None
-    slices, piece = Slices(context.turns), bytearray()
+    slices, piece = Slices(exchange.service.backend.turns), bytearray()
     try:
         for part in parts:
             await slices.pause()
             piece += part
-            if len(piece) < SMALL_BYTES:
+            if len(piece) < answer_budget.SMALL_BYTES:
                 continue
-            stream = stream or request.respond_stream(Response(200, head))
+            stream = stream or exchange.respond_stream(head)
             if not stream.write(bytes(piece)):
                 await drained(stream)
             piece.clear()
@@ -104,11 +74,11 @@ async def respond_in_pieces(context: Context, request: Request, head: bytes, par
             stream.cut()
         raise
     if stream is None:
-        context.respond(request, Response(200, head, bytes(piece)))
+        exchange.respond(Response(200, head, bytes(piece)))
         return
     stream.write(bytes(piece))
     stream.end()
-    context.metrics.observe_request(request.route, request.method, 200, context.now() - request.started_s)
+    exchange.count_stream()
 
 
 def _json_parts(fields: dict[str, Any], results: Iterable[Any]) -> Iterator[bytes]:
@@ -119,13 +89,13 @@ def _json_parts(fields: dict[str, Any], results: Iterable[Any]) -> Iterator[byte
 
 
 def _msgpack_parts(fields: dict[str, Any], results: Iterable[Any], count: int) -> Iterator[bytes]:
-    # The last byte is the empty array.
+    # Replace the last byte, which is the empty array, by the header of the real one.
     yield _encode_msgpack({**fields, "results": []})[:-1] + msgpack.Packer().pack_array_header(count)
     yield from map(_encode_msgpack, results)
 
 
 def drained(stream: BodyStream) -> Promise[None]:
-    """Resolves in a later turn of the loop, when the caller has read enough for more to be written."""
+    """Resolves in a later turn of the loop, when the caller has read enough that more can be written."""
     promise: Promise[None] = Promise()
     stream.on_drain(lambda: promise.resolve(None))
     return promise

@@ -2,30 +2,28 @@
 
 from __future__ import annotations
 
-import hashlib
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from typing import Any
 
 import msgspec
 from multidict import istr
 
-from kvstore import config
+from kvstore import __version__, config, units
 from kvstore.access.tokens import claimed_user
 from kvstore.errors import KvError, NotReady, OutcomeUnknown, Unauthenticated, WrongRoute
 from kvstore.extensions.caches.service import Caches
 from kvstore.extensions.experiments.service import Experiments
 from kvstore.extensions.limits.service import Limits
-from kvstore.http.messages import JSON, MSGPACK, Headers, Request, Response
-from kvstore.node.backup.cut import CutPoint
+from kvstore.http.messages import JSON, MSGPACK, Request, Response
+from kvstore.node.backup.cut import CutPoint, cut
 from kvstore.node.leases.keepalive import Leases
 from kvstore.node.meta.access import Access, Credentials
 from kvstore.node.replication.router import Router
 from kvstore.node.telemetry.metrics import NodeMetrics
-from kvstore.node.txn.coordinator import Transactions
-from kvstore.node.watch import Watches
+from kvstore.ports.http.kv import content_type_of
 from kvstore.runtime.promises import Promise, spawn
-from kvstore.runtime.protocols import Runtime
 from kvstore.runtime.turns import Turns
 from kvstore.service.cluster_state import ClusterView
 from kvstore.store import commands
@@ -63,96 +61,46 @@ class ApiSettings(msgspec.Struct, frozen=True):
 class Context:
     """One per node. `now` is `Runtime.now`: deadlines are absolute in it."""
 
-    __slots__ = (
-        "_fresh",
-        "_next_id",
-        "_prefix",
-        "_secret",
-        "access",
-        "answers_bytes",
-        "caches",
-        "call_soon",
-        "cut",
-        "deadline_s",
-        "experiments",
-        "handle",
-        "key_bytes_max",
-        "leases",
-        "limits",
-        "metrics",
-        "now",
-        "rate_limits",
-        "router",
-        "settings",
-        "shard_of",
-        "transactions",
-        "turns",
-        "view",
-        "watches",
-    )
-
-    def __init__(
-        self,
-        router: Router,
-        view: ClusterView,
-        runtime: Runtime,
-        settings: ApiSettings,
-        metrics: NodeMetrics,
-        id_prefix: str,
-        secret: bytes,
-        leases: Leases,
-        watches: Watches,
-        transactions: Transactions,
-        rate_limits: Limits,
-        experiments: Experiments,
-        caches: Caches,
-        cut: Callable[[float], Awaitable[dict[ShardId, CutPoint]]],
-        handle: Callable[[Request], None],
-        access: Access,
-    ) -> None:
-        self.router = router
-        self.watches = watches
-        self.shard_of = router.shard_of
-        self.leases = leases
-        self.view = view
-        self.now = runtime.now
+    def __init__(self, backend: Any, metrics: NodeMetrics) -> None:
+        given, runtime = backend.config, backend.runtime
+        self.backend = backend
+        self.router: Router = backend.router
+        self.shard_of: Callable[[bytes], ShardId] = self.router.shard_of
+        self.leases: Leases = backend.leases
+        self.view: ClusterView = backend.view
+        self.now: Callable[[], float] = runtime.now
         self.call_soon = runtime.call_soon
-        self.turns = Turns(runtime)
-        self.settings = settings
-        self.limits = settings.limits
-        self.key_bytes_max = settings.limits.key_bytes_max
-        self.deadline_s = settings.request_s
+        self.turns: Turns = backend.turns
+        self.limits: config.Limits = backend.limits
+        self.settings = ApiSettings(
+            self.limits,
+            given.timeouts.request_s,
+            given.sessions.window,
+            given.sessions.lifetime_s,
+            given.cluster,
+            __version__,
+            given.tls.client is not None,
+        )
+        self.key_bytes_max = self.limits.key_bytes_max
+        self.deadline_s = self.settings.request_s
         self.metrics = metrics
-        self._prefix = id_prefix.encode()
-        self._next_id = 0
-        self._secret = secret
-        self.transactions = transactions
-        self.rate_limits = rate_limits
-        self.experiments = experiments
-        self.caches = caches
-        self.cut = cut
-        """Takes the deadline; see `node.backup.cut`."""
-        self.handle = handle
-        """The entry for all requests, for those that come inside another."""
-        self.access = access
-        self.answers_bytes = 0
-        """Of values that were read for answers and are not sent yet (`answers.py`)."""
-        self._fresh = 0
+        self.rate_limits = Limits(self.router, backend.watches, runtime, self.limits.policy_bytes_max)
+        self.caches = Caches(self.router, backend.watches, runtime, self.limits.cache_bytes_max)
+        metrics.on_scrape(partial(self.caches.show, metrics))
+        self.experiments = Experiments(self.router, backend.watches, runtime)
+        self.cut: Callable[[float], Awaitable[dict[ShardId, CutPoint]]] = partial(cut, self.router, runtime)
+        self.access: Access = backend.access
+        self.fresh_bytes: Callable[[int], bytes] = backend.fresh_bytes
 
-    def fresh_bytes(self, count: int) -> bytes:
-        """Up to 64 bytes that nobody has seen or can guess."""
-        self._fresh += 1
-        return hashlib.blake2b(b"%d" % self._fresh, key=self._secret, digest_size=count).digest()
+    @property
+    def answers_bytes(self) -> int:
+        return int(self.backend.answers.held_bytes)
+
+    @answers_bytes.setter
+    def answers_bytes(self, count: int) -> None:
+        self.backend.answers.held_bytes = count
 
     # --- of a request -----------------------------------------------------------------------------
-
-    def take_request_id(self, headers: Headers) -> bytes:
-        """The caller's id if it is sane, else one of ours: unique by the process' prefix and a count."""
-        given = api.request_id_of(headers)
-        if given is not None:
-            return given.encode()
-        self._next_id += 1
-        return b"%b-%x" % (self._prefix, self._next_id)
 
     def deadline(self, request: Request) -> float:
         return request.started_s + api.timeout_s(request.headers, self.deadline_s)
@@ -285,3 +233,27 @@ def _path_of(target: str) -> bytes:
     """The target to repeat at another node, whose host the caller's own must not override."""
     path, query = api.split_target(target)
     return (path + ("?" + query if query else "")).encode("utf-8", "surrogateescape")
+
+
+def value_of(context: Context, request: Request) -> tuple[bytes, str | None]:
+    content_type = content_type_of(request.headers)
+    context.backend.guard.check_bytes("the value", "value_bytes_max", len(request.body))
+    if content_type is not None:
+        api.check_content_type(content_type, context.limits.content_type_bytes_max, "Content-Type")
+    return request.body, content_type
+
+
+def ttl_ms_of(context: Context, text: str, where: str) -> int:
+    return units.duration_ms(text, where, context.limits.ttl_ms_min, context.limits.ttl_ms_max)
+
+
+def check_batch_bytes(context: Context, request: Request) -> None:
+    context.backend.guard.check_bytes("the body", "batch_bytes_max", len(request.body))
+
+
+def check_ops_count(context: Context, count: int) -> None:
+    context.backend.guard.check_count("the batch", "batch_ops_max", count, "operations")
+
+
+async def mark_body(context: Context, identity: commands.Identity, deadline: float) -> None:
+    await context.backend.record_body_hash(identity, deadline)

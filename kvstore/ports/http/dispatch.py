@@ -1,284 +1,212 @@
-"""From a request to its handler: single keys first, then the table of routes."""
+"""The entry for all HTTP requests: authenticates the caller, finds the route, and calls its handler."""
 
 from __future__ import annotations
 
 import re
-from functools import partial
-from typing import NamedTuple
+from collections.abc import Iterable
+from typing import Any, Final, NamedTuple
 
 from kvstore import __version__
-from kvstore.access.caller import UNRESTRICTED, Caller
-from kvstore.access.grants import PLAIN
-from kvstore.config import Config
-from kvstore.errors import Denied, KvError, MethodNotAllowed, NotFound, Unsupported
-from kvstore.extensions.caches.service import Caches
-from kvstore.extensions.experiments.service import Experiments
-from kvstore.extensions.limits.service import Limits
-from kvstore.http.messages import Headers, Request, Response
-from kvstore.node.backup.cut import cut
-from kvstore.node.leases.keepalive import Leases
-from kvstore.node.meta.access import Access
-from kvstore.node.meta.audit import NO_CREDENTIALS
-from kvstore.node.replication.router import Router
+from kvstore.access.caller import UNRESTRICTED
+from kvstore.errors import Denied, KvError, MethodNotAllowed, NotFound
+from kvstore.http.messages import JSON, Headers, Request, Response
 from kvstore.node.telemetry.metrics import NodeMetrics
-from kvstore.node.txn.coordinator import Transactions
-from kvstore.node.watch import Watches
-from kvstore.ports.http import kv, openapi
-from kvstore.ports.http.context import ApiSettings, Context, credentials_of
-from kvstore.ports.http.table import NAME, NOTHING, OPERATIONS, Operation
-from kvstore.ports.http.watch import judge_watches
-from kvstore.runtime.protocols import Runtime
-from kvstore.service.cluster_state import ClusterView
+from kvstore.ports.http import batch, kv, legacy, openapi, ranges, requests, txn, watch
+from kvstore.ports.http.exchange import Exchange
+from kvstore.ports.http.routes import ANY_USER, PUBLIC, Route
+from kvstore.service.service import Service
 from kvstore.wire import api
 
-_KEY_PREFIX = "/v1/kv/"
-_CACHED = re.compile("/v1/caches/[^/]+/")
-"""How the path of an entry begins."""
-_NO_QUERY = api.Query({})
-_SMALL_BODY_BYTES = 65_536
-"""Limit on bodies of routes that take a few numbers, or none."""
+_SUBJECTS: Final = (kv, ranges, batch, requests, watch, txn)
 
-_HOT = {
-    "GET": (kv.get, "get"),
-    "PUT": (kv.put, "put"),
-    "DELETE": (kv.delete, "delete"),
-    "HEAD": (kv.get, "get"),
-}
+_KEY_PREFIX: Final = "/v1/kv/"
+_HOT: Final = {"GET": kv.get, "PUT": kv.put, "DELETE": kv.delete, "HEAD": kv.get}
+"""Requests for one key without a query string go to these handlers without a search of the routes."""
+_SMALL_BODY: Final = ("body_bytes_max", 65_536)
+"""The limit on the body of a route that declares none."""
 
 
-_FOR_ALL = frozenset(operation.path for operation in OPERATIONS if operation.grant == NOTHING)
+class _Path(NamedTuple):
+    template: str
+    routes: dict[str, Route]
+    """By method. HEAD is included if GET is."""
 
-
-class _Route(NamedTuple):
-    """One path: its operations by method, HEAD included where GET is."""
-
-    path: str
-    operations: dict[str, Operation]
-    parameters: dict[str, frozenset[str]]
-    allow: str
-
-
-def _routes(operations: tuple[Operation, ...]) -> dict[str, _Route]:
-    by_path: dict[str, dict[str, Operation]] = {}
-    for operation in operations:
-        by_path.setdefault(operation.path, {})[operation.method] = operation
-    found = {}
-    for path, methods in by_path.items():
-        if "GET" in methods:
-            methods["HEAD"] = methods["GET"]
-        known = {
-            method: frozenset(parameter.name for parameter in operation.parameters)
-            for method, operation in methods.items()
-        }
-        found[path] = _Route(path, methods, known, ", ".join(sorted((*methods, "OPTIONS"))))
-    return found
-
-
-def _pattern(path: str) -> re.Pattern[str]:
-    """A key may hold slashes; other arguments are one segment."""
-    pattern = re.sub(r"\{(\w+)\}", lambda match: "(.*)" if match[1] == "key" else "([^/]+)", path)
-    return re.compile(pattern, re.DOTALL)
+    def allow(self) -> str:
+        return ", ".join(sorted((*self.routes, "OPTIONS")))
 
 
 class Api:
-    """The entry for all requests. `handle` answers each one, now or later, and never raises a KvError."""
+    """`id_prefix` is unique to this process, and starts the ids of requests that bring none."""
 
     def __init__(
-        self,
-        router: Router,
-        view: ClusterView,
-        config: Config,
-        runtime: Runtime,
-        watches: Watches,
-        access: Access,
-        metrics: NodeMetrics | None = None,
+        self, service: Service, metrics: NodeMetrics, id_prefix: str, more_routes: Iterable[Route] = ()
     ) -> None:
-        self.metrics = metrics or NodeMetrics(__version__, view.me)
-        settings = ApiSettings(
-            limits=config.limits,
-            request_s=config.timeouts.request_s,
-            session_window=config.sessions.window,
-            session_lifetime_s=config.sessions.lifetime_s,
-            cluster=config.cluster,
-            version=__version__,
-            is_tls=config.tls.client is not None,
-        )
-        prefix = f"{view.me}-{runtime.rng.getrandbits(40):x}"
-        secret = runtime.rng.getrandbits(256).to_bytes(32, "big")
-        leases = Leases(router, runtime)
-        transactions = Transactions(router, runtime, leases)
-        rate_limits = Limits(router, watches, runtime, config.limits.policy_bytes_max)
-        caches = Caches(router, watches, runtime, config.limits.cache_bytes_max)
-        self.metrics.on_scrape(partial(caches.show, self.metrics))
-        self.context = Context(
-            router,
-            view,
-            runtime,
-            settings,
-            self.metrics,
-            prefix,
-            secret,
-            leases,
-            watches,
-            transactions,
-            rate_limits,
-            Experiments(router, watches, runtime),
-            caches,
-            partial(cut, router, runtime),
-            self.handle,
-            access,
-        )
-        self._access = access
-        access.on_change.append(partial(judge_watches, self.context))
-        openapi_operation = Operation(
+        backend = service.backend
+        self.service = service
+        self.metrics = metrics
+        self.now: Any = backend.runtime.now
+        self.request_s = backend.config.timeouts.request_s
+        self._access = backend.access
+        self._id_prefix = id_prefix.encode()
+        self._id_count = 0
+        self._document: bytes | None = None
+        described = Route(
             "GET",
             "/v1/openapi.json",
-            "openapi",
             self._openapi,
+            "openapi",
             "This description.",
-            answers=((200, "", "object"),),
+            ANY_USER,
+            answers={200: ("", dict[str, Any])},
             errors=(),
-            grant=NAME,
         )
-        self.operations = (*OPERATIONS, openapi_operation)
-        routes = _routes(self.operations)
-        self._fixed = {path: route for path, route in routes.items() if "{" not in path}
-        self._patterns = [(_pattern(path), route) for path, route in routes.items() if "{" in path]
-        self._document: bytes | None = None
+        own = (route for subject in _SUBJECTS for route in subject.routes)
+        self.routes = (*own, *legacy.routes(self), *more_routes, described)
+        self._public = frozenset(route.path for route in self.routes if route.grant == PUBLIC)
+        self.inner_targets = tuple(
+            {route.path.partition("{")[0]: 0 for route in self.routes if route.is_nestable}
+        )
+        paths: dict[str, _Path] = {}
+        for route in self.routes:
+            methods = paths.setdefault(route.path, _Path(route.path, {})).routes
+            assert route.method not in methods, f"{route.method} {route.path} is declared twice"
+            methods |= dict.fromkeys(("GET", "HEAD") if route.method == "GET" else (route.method,), route)
+        self._fixed = {template: path for template, path in paths.items() if "{" not in template}
+        self._patterns: dict[str, list[tuple[re.Pattern[str], _Path]]] = {}
+        for template, path in paths.items():
+            if "{" in template:
+                self._patterns.setdefault(_subject_of(template), []).append((_pattern(template), path))
 
     def handle(self, request: Request) -> None:
-        context = self.context
-        request.started_s = context.now()
-        request.id = context.take_request_id(request.headers)
-        request.shard = None
-        request.route = "unmatched"
+        """Answer the request, now or later. This never raises a `KvError`."""
+        exchange = Exchange(self, request, self._id_of(request.headers), self.now())
         access = self._access
-        if access.is_open:
-            request.caller = UNRESTRICTED
+        caller = UNRESTRICTED if access.is_open else access.callers.get(exchange.credentials)
+        if caller is None:
+            exchange.answer_by(self._authenticate(exchange))
         else:
-            caller = access.callers.get(credentials_of(request))
-            if caller is None:
-                context.answer_by(request, self._introduce(request))
-                return
-            request.caller = caller
-        self._dispatch(request)
-
-    async def _introduce(self, request: Request) -> None:
-        """Find out who asks. Supervisors, who say nothing of themselves, never wait for that."""
-        credentials = credentials_of(request)
-        if request.target.partition("?")[0] in _FOR_ALL:
-            request.caller = self._access.present(credentials)
-        else:
-            request.caller = await self._access.introduce(credentials)
-        self._dispatch(request)
-
-    def _dispatch(self, request: Request) -> None:
-        context = self.context
-        try:
-            target = request.target
-            if target.startswith(_KEY_PREFIX) and "?" not in target and "#" not in target:
-                hot = _HOT.get(request.method)
-                if hot is not None:
-                    request.route = hot[1]
-                    caller = request.caller
-                    if not caller.name and caller is not UNRESTRICTED:
-                        caller.refuse(caller, NO_CREDENTIALS)
-                    hot[0](context, request, target[len(_KEY_PREFIX) :], _NO_QUERY)
-                    return
-            self._route(request)
-        except KvError as error:
-            context.fail(request, error)
+            exchange.caller = caller
+            self._dispatch(exchange)
 
     def refusal(self, error: KvError, headers: Headers) -> Response:
-        """The answer to what the server could not read as a request."""
-        request_id = self.context.take_request_id(headers)
+        """Return the answer to input that the server could not parse as a request."""
+        request_id = self._id_of(headers)
         error.request_id = request_id.decode()
         status, head, body = api.problem(error)
         self.metrics.requests.of("refused", str(status)).value += 1
         return Response(status, head + b"KV-Request-Id: %b\r\n" % request_id, body)
 
     def body_limit(self, method: str, target: str) -> tuple[str, int]:
-        """Name and bytes of the limit on a body, for the server to ask before it reads one."""
-        limits = self.context.limits
-        path = api.origin_form(target).partition("?")[0]
-        if not path.startswith(_KEY_PREFIX):
-            path = api.plain_path(path)
-        if method == "PUT" and (path.startswith(_KEY_PREFIX) or _CACHED.match(path)):
+        """Return the name and size of the limit on a request's body. The server asks before it reads one."""
+        limits = self.service.backend.limits
+        if method == "PUT" and target.startswith(_KEY_PREFIX):
             return "value_bytes_max", limits.value_bytes_max
-        if path in ("/v1/batch", "/v1/requests", "/v1/restore", "/v1/leases/keepalive") or path.startswith(
-            ("/v1/limits/", "/v1/experiments/", "/v1/caches/")
-        ):
-            return "batch_bytes_max", limits.batch_bytes_max
-        if path == "/v1/txn":
-            return "txn_bytes_max", limits.txn_bytes_max
-        return "body_bytes_max", _SMALL_BODY_BYTES
+        found = self._match(api.origin_form(target).partition("?")[0])
+        route = found and found[0].routes.get(method)
+        return (
+            (route.body_limit, getattr(limits, route.body_limit))
+            if route and route.body_limit
+            else _SMALL_BODY
+        )
 
-    def _route(self, request: Request) -> None:
-        if request.target == "*" and request.method == "OPTIONS":
-            self._answer_options(request, "DELETE, GET, HEAD, OPTIONS, POST, PUT")
-            return
-        path, query_text = api.split_target(request.target)
-        route, arguments = self._match(path)
+    def _id_of(self, headers: Headers) -> bytes:
+        given = api.request_id_of(headers)
+        if given is not None:
+            return given.encode()
+        self._id_count += 1
+        return b"%b-%x" % (self._id_prefix, self._id_count)
+
+    async def _authenticate(self, exchange: Exchange) -> None:
+        """Unknown credentials need a read of the meta shard. Health checks never wait for that."""
+        if exchange.request.target.partition("?")[0] in self._public:
+            exchange.caller = self._access.present(exchange.credentials)
+        else:
+            exchange.caller = await self._access.introduce(exchange.credentials)
+        self._dispatch(exchange)
+
+    def _dispatch(self, exchange: Exchange) -> None:
+        request = exchange.request
+        target = request.target
+        try:
+            is_plain = target.startswith(_KEY_PREFIX) and "?" not in target and "#" not in target
+            if is_plain and (handler := _HOT.get(request.method)):
+                exchange.route = handler.__name__
+                if exchange.caller is not UNRESTRICTED:
+                    self.service.backend.guard.admit(exchange.caller)
+                handler(exchange, target[len(_KEY_PREFIX) :])
+            else:
+                self._route(exchange)
+        except KvError as error:
+            exchange.fail(error)
+
+    def _route(self, exchange: Exchange) -> None:
+        request = exchange.request
         method = request.method
-        if method == "OPTIONS":
-            self._answer_options(request, route.allow)
+        if request.target == "*" and method == "OPTIONS":
+            _answer_options(exchange, "DELETE, GET, HEAD, OPTIONS, POST, PUT")
             return
-        operation = route.operations.get(method)
-        if operation is None:
-            raise MethodNotAllowed(
-                f"{method} is not for {route.path}; allowed: {route.allow}", allow=route.allow
-            )
-        request.route = operation.name
+        path_text, query_text = api.split_target(request.target)
+        found = self._match(path_text)
+        if found is None:
+            raise NotFound("there is no such route; /v1/openapi.json lists all")
+        path, arguments = found
+        if method == "OPTIONS":
+            _answer_options(exchange, path.allow())
+            return
+        route = path.routes.get(method)
+        if route is None:
+            allow = path.allow()
+            raise MethodNotAllowed(f"{method} is not for {path.template}; allowed: {allow}", allow=allow)
+        exchange.route = route.name
         if method == "POST":
-            _refuse_foreign_page(request)
-        _admit(request.caller, operation.grant)
-        if operation.handler is None:
-            raise Unsupported(f"{method} {route.path} is not supported by this version")
-        query = api.parse_query(query_text, route.parameters[method], operation.repeatable)
-        operation.handler(self.context, request, *arguments, query)
+            _refuse_cross_origin(request.headers)
+        if route.grant != PUBLIC and exchange.caller is not UNRESTRICTED:
+            self.service.backend.guard.admit(exchange.caller, route.grant)
+        if query_text:
+            known = [each.name for each in route.parameters]
+            repeatable = [each.name for each in route.parameters if each.is_repeatable]
+            exchange.query = api.parse_query(query_text, known, repeatable)
+        work = route.handler(exchange, *arguments)
+        if work is not None:
+            exchange.answer_by(work)
 
-    def _match(self, path: str) -> tuple[_Route, tuple[str, ...]]:
-        route = self._fixed.get(path)
-        if route is not None:
-            return route, ()
-        for pattern, candidate in self._patterns:
-            match = pattern.fullmatch(path)
-            if match is not None:
-                return candidate, match.groups()
-        plain = api.plain_path(path)
-        if plain != path:
-            return self._match(plain)
-        raise NotFound("there is no such route; /v1/openapi.json lists all")
+    def _match(self, text: str) -> tuple[_Path, tuple[str, ...]] | None:
+        """Return the path that matches `text`, and the arguments in it."""
+        path = self._fixed.get(text)
+        if path is not None:
+            return path, ()
+        for pattern, path in self._patterns.get(_subject_of(text), ()):
+            if match := pattern.fullmatch(text):
+                return path, match.groups()
+        plain = api.plain_path(text)
+        return None if plain == text else self._match(plain)
 
-    def _answer_options(self, request: Request, allow: str) -> None:
-        request.route = "options"
-        head = b"Allow: %b\r\n%b" % (allow.encode(), self.context.head(request))
-        self.context.respond(request, Response(204, head))
-
-    def _openapi(self, context: Context, request: Request, query: api.Query) -> None:
+    def _openapi(self, exchange: Exchange) -> None:
         if self._document is None:
-            self._document = openapi.document(self.operations, context.settings.version)
-        head = b"Content-Type: application/json\r\n" + context.head(request)
-        context.respond(request, Response(200, head, self._document))
+            self._document = openapi.document(self.routes, __version__)
+        exchange.respond(Response(200, JSON + exchange.head(), self._document))
 
 
-def _admit(caller: Caller, grant: str) -> None:
-    """Judge what does not depend on keys. Raises: Unauthenticated, Denied."""
-    if grant == NOTHING:
-        return
-    if not caller.name:
-        caller.refuse(caller, NO_CREDENTIALS)
-    elif grant in PLAIN:
-        caller.use(grant)
+def _subject_of(path: str) -> str:
+    """Return the path up to its second segment, like `/v1/locks/`. No route has an argument that early."""
+    return path[: path.find("/", path.find("/", 1) + 1) + 1]
 
 
-def _refuse_foreign_page(request: Request) -> None:
-    """Browsers let any page send a POST with a plain body; they also say where it came from. PUT and
-    DELETE they ask about first, and this server never agrees."""
-    headers = request.headers
-    site = headers.get("Sec-Fetch-Site")
-    if site is not None and site not in ("same-origin", "none"):
-        raise Denied("a page of another origin must not write here")
-    origin = headers.get("Origin")
-    if origin is not None and origin.partition("://")[2] != headers.get("Host"):
+def _pattern(template: str) -> re.Pattern[str]:
+    """The argument `key` may contain slashes. Any other argument is one segment."""
+    pattern = re.sub(r"\{(\w+)\}", lambda match: "(.*)" if match[1] == "key" else "([^/]+)", template)
+    return re.compile(pattern, re.DOTALL)
+
+
+def _answer_options(exchange: Exchange, allow: str) -> None:
+    exchange.route = "options"
+    exchange.respond(Response(204, b"Allow: %b\r\n%b" % (allow.encode(), exchange.head())))
+
+
+def _refuse_cross_origin(headers: Headers) -> None:
+    """A browser lets any page send a POST with a plain body, but names the page's origin. PUT and DELETE need
+    a CORS preflight, which this server never approves."""
+    site, origin = headers.get("Sec-Fetch-Site"), headers.get("Origin")
+    is_other_origin = origin is not None and origin.partition("://")[2] != headers.get("Host")
+    if is_other_origin or site not in (None, "same-origin", "none"):
         raise Denied("a page of another origin must not write here")

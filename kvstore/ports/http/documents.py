@@ -12,8 +12,8 @@ from kvstore.config import Limits
 from kvstore.documents import check_name, depth_of
 from kvstore.errors import InvalidArgument, NotFound, TooLarge
 from kvstore.http.messages import JSON, MSGPACK, Request, Response
-from kvstore.ports.http.answers import respond_in_pieces
 from kvstore.ports.http.context import Context
+from kvstore.ports.http.legacy_answers import respond_in_pieces
 from kvstore.runtime.promises import gather, spawn
 from kvstore.runtime.turns import Slices
 from kvstore.service.documents import Document, Documents

@@ -1,76 +1,122 @@
-"""Stored items as they go out in containers."""
+"""Items and the results of writes, as they appear in JSON and MessagePack answers."""
 
 from __future__ import annotations
 
 import logging
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, Required, TypedDict
 
 from kvstore.errors import KvError, OutcomeUnknown
+from kvstore.service.key_ops import Outcome
+from kvstore.store.kv import ops
+from kvstore.store.kv.queries import Row
+from kvstore.store.results import RevisionResult
 from kvstore.wire import api
 from kvstore.wire.bodies import named_bytes
 
 log = logging.getLogger(__name__)
 
 
-def item_fields(item: list[Any], is_msgpack: bool, key: bytes | None = None) -> dict[str, Any]:
-    """A scan item, a batch get's result, or the `prev` of a write. `item` is the store's list.
+class ItemFields(TypedDict, total=False):
+    key: str
+    key_b64: str
+    value_b64: str
+    create_revision: int
+    version: int
+    lease: str | None
+    content_type: str
+    ttl_ms: int | None
 
-    In JSON, keys and values that are not UTF-8 appear as base64 under `key_b64` and `value_b64`. A scan
-    of keys only has None for the value, which is then left out.
-    """
-    value, revision, create_revision, version, content_type, lease, _deadline = item
-    fields: dict[str, Any] = {}
-    if is_msgpack:
-        if key is not None:
-            fields["key"] = key
-        if value is not None:
-            fields["value"] = value
+
+class Item(ItemFields, total=False):
+    """One version of a key. In JSON, a key or value that is not UTF-8 is base64 in `key_b64` or
+    `value_b64`."""
+
+    value: str
+    revision: Required[int]
+
+
+class Written(TypedDict, total=False):
+    revision: Required[int]
+    version: Required[int]
+    created: Required[bool]
+    prev: Item
+
+
+class Deleted(TypedDict, total=False):
+    deleted: Required[int]
+    revision: Required[int]
+    prev: Item
+
+
+class Incremented(TypedDict):
+    value: int
+    revision: int
+
+
+class OpResult(ItemFields, total=False):
+    """The result of one operation: `status`, and the fields that the single request would have returned."""
+
+    status: Required[int]
+    value: str | int
+    revision: int
+    created: bool
+    deleted: int
+    prev: Item
+    code: str
+    detail: str
+    retryable: bool
+    current_revision: int
+
+
+def item_fields(item: ops.Item | Row, is_msgpack: bool, key: bytes | None = None) -> Item:
+    fields: Any = {}
+    for name, content in (("key", key), ("value", item.value)):
+        if content is not None and is_msgpack:
+            fields[name] = content
+        elif content is not None:
+            named_bytes(name, content, fields)
+    found: Item = fields
+    found["revision"] = item.revision
+    found["create_revision"] = item.create_revision
+    found["version"] = item.version
+    found["lease"] = None if item.lease is None else item.lease.decode()
+    if item.content_type is not None:
+        found["content_type"] = item.content_type
+    return found
+
+
+def write_fields(result: RevisionResult, is_msgpack: bool) -> Mapping[str, object]:
+    fields: Written | Deleted
+    if isinstance(result, ops.PutResult):
+        fields = Written(revision=result.revision, version=result.version, created=result.created)
+    elif isinstance(result, ops.DeleteResult):
+        fields = Deleted(deleted=result.deleted, revision=result.revision)
     else:
-        if key is not None:
-            named_bytes("key", key, fields)
-        if value is not None:
-            named_bytes("value", value, fields)
-    fields["revision"] = revision
-    fields["create_revision"] = create_revision
-    fields["version"] = version
-    fields["lease"] = None if lease is None else lease.decode()
-    if content_type is not None:
-        fields["content_type"] = content_type
+        # Any other result appears with its own fields, like `Incremented`.
+        own = {name: getattr(result, name) for name in result.__struct_fields__[2:]}
+        return own | {"revision": result.revision}
+    if result.prev is not None:
+        fields["prev"] = item_fields(ops.Item(*result.prev), is_msgpack)
     return fields
 
 
-def ttl_ms(deadline_ms: int | None, clock_ms: int) -> int | None:
-    """For how long a key has yet to live, by its shard's clock; None: for ever."""
-    return None if deadline_ms is None else max(0, deadline_ms - clock_ms)
-
-
-def put_fields(result: list[Any], is_msgpack: bool) -> dict[str, Any]:
-    """The answer to a put, from its OK result."""
-    fields = {"revision": result[1], "version": result[2], "created": result[3]}
-    if result[4] is not None:
-        fields["prev"] = item_fields(result[4], is_msgpack)
-    return fields
-
-
-def delete_fields(result: list[Any], is_msgpack: bool) -> dict[str, Any]:
-    """The answer to a delete, from its OK result."""
-    fields = {"deleted": result[2], "revision": result[1]}
-    if result[3] is not None:
-        fields["prev"] = item_fields(result[3], is_msgpack)
-    return fields
-
-
-def value_bytes(result: Any) -> int:
-    """The size of the item that ends an op's result: what a get has found, or the `prev` of a write."""
-    item = result[-1] if type(result) is list else None
-    return len(item[0] or b"") if type(item) is list else 0
+def outcome_fields(key: bytes, outcome: Outcome, is_msgpack: bool) -> dict[str, Any]:
+    """Return the `OpResult` of one operation in a batch or a transaction."""
+    if outcome is None:
+        return {"status": 404}
+    if isinstance(outcome, ops.Item):
+        return {"status": 200, **item_fields(outcome, is_msgpack, key)}
+    if isinstance(outcome, BaseException):
+        return failure_fields(outcome)
+    return {"status": 201 if getattr(outcome, "created", False) else 200, **write_fields(outcome, is_msgpack)}
 
 
 def failure_fields(error: BaseException) -> dict[str, Any]:
-    """The result of an operation of a batch that failed: a problem without what repeats in each."""
+    """Return the problem document of one failed operation among many, without `type` and `title`."""
     if not isinstance(error, KvError):
         log.error("an operation of a batch failed", exc_info=error)
-        error = OutcomeUnknown("the node failed to handle this operation; its log says more")
+        error = OutcomeUnknown("the node failed to handle this operation; see its log")
     document = api.problem_document(error)
     del document["type"], document["title"]
     return document

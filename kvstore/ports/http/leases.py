@@ -8,19 +8,19 @@ from typing import Any, Final
 
 from kvstore import units
 from kvstore.access.grants import ADMIN
-from kvstore.errors import Conflict, Denied, InvalidArgument, KvError, LeaseNotFound, TooLarge, Unavailable
+from kvstore.errors import Conflict, Denied, InvalidArgument, KvError, LeaseNotFound, TooLarge
 from kvstore.http.messages import Request
-from kvstore.node.leases.keepalive import ATTACHMENTS_MAX, Renewed
+from kvstore.node.leases.keepalive import Renewed
 from kvstore.node.leases.owners import of_others, owners_of
-from kvstore.node.replication.calls import Answer, Done, ReadAnswer
+from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.ports.http.context import Context
 from kvstore.ports.http.items import failure_fields
-from kvstore.runtime.promises import Promise, prefetched, spawn
+from kvstore.runtime.promises import Promise, prefetched
 from kvstore.store import commands
 from kvstore.store.format import keys
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.leases.apply import REVOKED
-from kvstore.store.results import PRECONDITION_FAILED, REFUSED, CommandResult, error_of
+from kvstore.store.results import PRECONDITION_FAILED, error_of
 from kvstore.types import ShardId
 from kvstore.wire import api, bodies
 
@@ -316,65 +316,3 @@ async def _revoke(
     if pending:
         fields["pending_shards"] = sorted(pending)
     context.respond_content(request, 202 if pending else 200, fields, head)
-
-
-# ---- puts ----------------------------------------------------------------------------------------
-
-
-async def write_attached(
-    context: Context,
-    shard: ShardId,
-    ops: list[commands.Op],
-    identity: commands.Identity | None,
-    deadline: float,
-) -> Answer:
-    """Write one shard's part of a request in which puts tie their keys to leases.
-
-    What is refused is built anew and sent again. A result may be an error: why one of the ops could not be.
-
-    Raises: KvError, if nothing of it is known to have been written."""
-    results: list[Any] = [None] * len(ops)
-    todo = list(range(len(ops)))
-    answer: Answer | None = None
-    failure: KvError = Unavailable("the lease's grant or the shard's clock changes too fast", retry_after=1)
-    for _ in range(ATTACHMENTS_MAX):
-        try:
-            built = await context.leases.attach_all([ops[index] for index in todo], shard, deadline)
-            for index, op in zip(todo, built, strict=True):
-                ops[index] = op
-            # An identified command is sent whole: what was done is not done again, and answered.
-            sent = todo if identity is None else list(range(len(ops)))
-            command = commands.encode(identity, [ops[index] for index in sent])
-            answer = await context.router.write(shard, command, identity is not None, deadline)
-        except KvError as error:
-            failure = error
-            break
-        for index, result in zip(sent, answer.result.results, strict=True):
-            results[index] = result
-        todo = [index for index in sent if results[index][0] == REFUSED]
-        if not todo:
-            break
-    if answer is None or len(todo) == len(ops):
-        raise failure
-    for index in todo:
-        results[index] = failure
-    return Answer(shard, CommandResult(answer.result.replayed, results), answer.clock_ms)
-
-
-def write_attached_then(
-    context: Context,
-    shard: ShardId,
-    ops: list[commands.Op],
-    identity: commands.Identity | None,
-    deadline: float,
-    done: Done,
-) -> None:
-    """`write_attached` for callers with a callback."""
-
-    def settled(outcome: Promise[Answer]) -> None:
-        if outcome.error is None:
-            done(outcome.result(), None)
-        else:
-            done(None, outcome.error)
-
-    spawn(write_attached(context, shard, ops, identity, deadline)).on_done(settled)

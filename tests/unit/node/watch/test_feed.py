@@ -9,9 +9,9 @@ import msgspec
 import pytest
 
 from kvstore.node.watch import Interest, Watches
-from kvstore.node.watch.lines import LINE, STYLES
 from kvstore.node.watch.positions import behind, unseal
 from kvstore.node.watch.watcher import Watcher
+from kvstore.ports.http.watch_lines import STYLES
 from kvstore.store import StoreLimits, commands
 from kvstore.types import NodeId, ShardId
 from kvstore.wire import peer
@@ -80,7 +80,7 @@ class Watching:
         assert leader is not None
         newest = leader.replica().machine.revision
         at = behind(newest if revision is None else revision)
-        style = STYLES[LINE, more.get("prev", False)]
+        style = STYLES[False, more.get("prev", False)]
         return self.watches.open(interest, style, {SHARD: at}, {SHARD: newest}, reader), reader
 
 
@@ -261,7 +261,7 @@ def test_a_caller_that_went_before_the_first_line_is_not_fed(group: HostGroup) -
     reader.is_open = False
     gone = Reader()
     gone.is_open = False
-    watcher = watching.watches.open(EVERYTHING, STYLES[LINE, False], {SHARD: behind(0)}, {SHARD: 0}, gone)
+    watcher = watching.watches.open(EVERYTHING, STYLES[False, False], {SHARD: behind(0)}, {SHARD: 0}, gone)
     assert watcher.is_closed
     put_all(group, "ab")
     group.run(0.5)

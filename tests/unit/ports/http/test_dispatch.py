@@ -331,7 +331,7 @@ def test_description_lists_every_route_once(node: ApiNode) -> None:
         for method in methods
         if method != "head"
     }
-    assert listed == {(operation.method, operation.path) for operation in node.api.operations}
+    assert listed == {(operation.method, operation.path) for operation in node.api.routes}
     names = [
         operation["operationId"] for methods in described["paths"].values() for operation in methods.values()
     ]
@@ -347,9 +347,7 @@ def test_references_of_the_description_lead_somewhere(node: ApiNode) -> None:
 
 def test_described_parameters_are_the_ones_that_are_accepted(node: ApiNode) -> None:
     """What a handler refuses as unknown must not be described, and the other way round."""
-    for operation in node.api.operations:
-        if operation.handler is None:
-            continue
+    for operation in node.api.routes:
         target = re.sub(r"\{\w+\}", "1", operation.path)
         for parameter in operation.parameters:
             reply = node.ask(operation.method, f"{target}?{parameter.name}=%zz")

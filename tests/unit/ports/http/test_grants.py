@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import msgpack
 import pytest
 
-from kvstore.ports.http.table import NOTHING, OPERATIONS
+from kvstore.ports.http.routes import PUBLIC
 from tests.support.api_node import ApiNode, Reply
 from tests.support.users import add_user, as_user, secured, settled
 
@@ -126,11 +126,11 @@ ROWS: dict[str, Row] = {
     "info": plain("/v1/info", ANY_USER),
     "index": plain("/", ANY_USER),
     "openapi": plain("/v1/openapi.json", ANY_USER),
-    "livez": plain("/livez", NOTHING),
-    "readyz": plain("/readyz", NOTHING),
+    "livez": plain("/livez", PUBLIC),
+    "readyz": plain("/readyz", PUBLIC),
     **{name: Row(target, "admin", "read", content) for name, (target, content) in ADMIN_ROUTES.items()},
 }
-METHODS = {operation.name: operation.method for operation in OPERATIONS} | {"openapi": "GET"}
+METHODS = {operation.name: operation.method for operation in ApiNode().api.routes} | {"openapi": "GET"}
 
 
 def ask(node: ApiNode, name: str, user: str | None) -> Reply:
@@ -150,7 +150,7 @@ def test_every_route_has_a_row() -> None:
 @pytest.mark.parametrize("name", ROWS)
 def test_a_route_takes_its_grant_and_no_other(name: str) -> None:
     row = ROWS[name]
-    if row.grant == NOTHING:
+    if row.grant == PUBLIC:
         assert ask(secured(), name, None).status == 200
         return
     node = secured(poor=[])

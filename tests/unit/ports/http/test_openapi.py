@@ -72,17 +72,11 @@ def test_the_document_is_valid_openapi(document: Any) -> None:
 
 def test_operations_are_described_with_the_fields_that_are_understood(document: Any) -> None:
     schemas = document["components"]["schemas"]
-    ops = names_of(bodies.JsonPut, bodies.JsonGet, bodies.JsonDelete, bodies.JsonIncr) | {"op"}
-    assert schemas["Batch"]["properties"]["ops"]["items"]["properties"].keys() == ops
-    then = schemas["Txn"]["properties"]["then"]["items"]["properties"]
-    assert then.keys() == ops - {"if_revision", "if_absent", "revision"}
-    assert schemas["Txn"]["properties"].keys() == names_of(txn_bodies.JsonTxn)
-    for name, struct in (
-        ("Grant", bodies.GrantBody),
-        ("Claim", bodies.ClaimBody),
-        ("Increment", bodies.IncrBody),
-    ):
-        assert schemas[name]["properties"].keys() == names_of(struct)
+    ops = schemas["Batch"]["properties"]["ops"]["items"]
+    assert ops == schemas["Txn"]["properties"]["then"]["items"]
+    assert ops["discriminator"]["mapping"].keys() == {"put", "get", "delete", "incr"}
+    assert schemas["PutOp"]["properties"].keys() == names_of(bodies.PutOp) | {"op"}
+    assert schemas["Txn"]["properties"].keys() == names_of(txn_bodies.Txn)
 
 
 def test_values_are_described_as_bytes_of_any_type(document: Any) -> None:

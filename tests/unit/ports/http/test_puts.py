@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 from kvstore.config import Limits
 from kvstore.errors import NoLeader
 from kvstore.ports.http import batch as general
-from kvstore.ports.http.puts import plain_ops
 from kvstore.store import StoreLimits
 from kvstore.store.commands import PUT
 from kvstore.types import NodeId
@@ -66,7 +65,7 @@ def test_the_short_way_answers_as_the_general_one(
     for ops, is_packed, identity in batches:
         with pytest.MonkeyPatch.context() as patch:
             answers = [told(ask(short, ops, is_packed=is_packed, **identity))]
-            patch.setattr(general, "plain_ops", lambda context, request: None)
+            patch.setattr(general, "_plain_puts", lambda exchange: None)
             answers.append(told(ask(long, ops, is_packed=is_packed, **identity)))
         assert answers[0] == answers[1]
     assert sorted(map(repr, short.router.calls)) == sorted(map(repr, long.router.calls))
@@ -78,7 +77,7 @@ def test_the_short_way_answers_as_the_general_one(
 
 
 def test_plain_puts_take_the_short_way(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(general, "plan_of", None)
+    monkeypatch.setattr(general, "key_op_of", None)
     for is_packed in (True, False):
         reply = ask(ApiNode(), [put("a", "1"), put("b", "2"), put("a", "3")], is_packed=is_packed)
         assert [result["version"] for result in reply.content["results"]] == [1, 1, 2]
@@ -94,16 +93,13 @@ def test_plain_puts_take_the_short_way(monkeypatch: pytest.MonkeyPatch) -> None:
         {"op": "get", "key": "a"},
         put("a", 1),
         put(None),
-        put(""),
-        put("_locks/a"),
-        put("a" * 70_000),
         7,
     ],
 )
 def test_anything_else_takes_the_general_way(op: Any) -> None:
-    node, seen = ApiNode(), []
+    node, seen, plain_puts = ApiNode(), [], general._plain_puts
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(general, "plain_ops", lambda *args: seen.append(plain_ops(*args)))
+        patch.setattr(general, "_plain_puts", lambda exchange: seen.append(plain_puts(exchange)))
         for is_packed in (True, False):
             ask(node, [put("b"), op], is_packed=is_packed)
     assert seen == [None, None]

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from kvstore.config import Limits
 from kvstore.errors import NoLeader, OutcomeUnknown
-from kvstore.ports.http import ranges
-from kvstore.ports.http.ranges import Cursor, KeyRange
 from kvstore.reserved import prefix_end
+from kvstore.service import ranges, scans
+from kvstore.service.scans import Cursor, KeyRange
 from kvstore.wire import api
 from tests.support.api_node import ApiNode
 
@@ -144,7 +144,7 @@ def test_count_only_counts() -> None:
 def test_count_that_may_be_continued_answers_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     """Five million keys take longer to count than a request may last."""
     monkeypatch.setattr(ranges, "COUNT_SLICE_S", 0.0)
-    monkeypatch.setattr(ranges, "_COUNT_STEP", 3)
+    monkeypatch.setattr(scans, "_COUNT_STEP", 3)
     node = filled()
     first = node.ask("GET", "/v1/kv?count_only=1&prefix=k0&cursor=").content
     node.put("k000a", "came later")
@@ -160,7 +160,7 @@ def test_count_that_may_be_continued_answers_in_slices(monkeypatch: pytest.Monke
 
 def test_slices_of_a_count_agree_though_one_shard_holds_most_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ranges, "COUNT_SLICE_S", 0.0)
-    monkeypatch.setattr(ranges, "_COUNT_STEP", 5)
+    monkeypatch.setattr(scans, "_COUNT_STEP", 5)
     node = filled(20)
     for number in range(100):
         node.put(f"a{{tag}}{number:03}", "x")

@@ -9,7 +9,6 @@ import msgpack
 import pytest
 
 from kvstore.errors import NoLeader
-from kvstore.ports.http.requests import TARGETS
 from kvstore.types import NodeId
 from tests.support.api_node import ApiNode, ListStream, Reply
 
@@ -128,7 +127,7 @@ def test_what_waits_is_let_go_when_the_caller_has_gone(node: ApiNode) -> None:
     ("asked", "status", "told"),
     [
         ([], 400, "requests"),
-        ([request("GET", "/v1/watch")], 400, " or ".join(TARGETS)),
+        ([request("GET", "/v1/watch")], 400, "/v1/kv/ or /v1/batch or /v1/txn or /v1/caches/"),
         ([request("POST", "/v1/requests")], 400, "$.requests[0].target"),
         ([request("GET", "/v1/kv/a"), request("GET", "/v1/kv")], 400, "$.requests[1].target"),
         ([request("PUT", "/v1/kv/a", Content_Type="a/b\r\nSet-Cookie: c")], 400, "control characters"),
@@ -172,8 +171,8 @@ def test_no_more_requests_are_started_while_the_answer_is_not_read(
     reply = ask(node, *[request("GET", "/v1/kv/large")] * 50, request("PUT", "/v1/kv/last"))
     node.runtime.run(1.0)
     assert node.value("last") is None
-    assert 0 < node.api.context.answers_bytes < 3 << 20
+    assert 0 < node.api.service.backend.answers.held_bytes < 3 << 20
     while not reply.stream.is_ended:
         reply.stream.waiting()
     assert [status for status, _, _ in answers(reply).values()] == [*[200] * 50, 201]
-    assert node.api.context.answers_bytes == 0
+    assert node.api.service.backend.answers.held_bytes == 0

@@ -1,13 +1,11 @@
-"""Every route of the API: its handler, its parameters, its words for people.
-
-The dispatcher matches by this table, refuses parameters that are not in it, makes the 405 answers from it,
-and `openapi.py` describes it. A route without a handler belongs to the contract but not to this version.
-"""
+"""Routes that are not declared at their handlers yet."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Annotated, Any, NamedTuple
+
+from msgspec import Meta
 
 from kvstore.access.grants import ADMIN
 from kvstore.extensions.caches import http as caches
@@ -15,44 +13,24 @@ from kvstore.extensions.experiments import http as experiments
 from kvstore.extensions.limits import http as limits
 from kvstore.ports.http import (
     backup,
-    batch,
     cluster,
-    kv,
     leases,
     locks,
     nodes,
-    ranges,
-    requests,
     restore,
     shards,
-    txn,
-    watch,
 )
 from kvstore.ports.http import monitoring as ops
+from kvstore.ports.http import routes as new
 from kvstore.ports.http import users as access
-from kvstore.ports.http.context import CONSISTENCIES
+from kvstore.ports.http.context import Context
+from kvstore.ports.http.routes import ANY_USER as NAME
+from kvstore.ports.http.routes import JOIN, Parameter
+from kvstore.ports.http.routes import PUBLIC as NOTHING
+from kvstore.service.kv import CONSISTENCIES
 
 Handler = Callable[..., None]
 """Called with context, request, the raw path arguments, and the decoded query."""
-
-
-class Parameter(NamedTuple):
-    """A query parameter. `kind` is an OpenAPI type, `bytes` or `duration`."""
-
-    name: str
-    kind: str
-    text: str
-    is_supported: bool = True
-    choices: tuple[str, ...] = ()
-
-
-NOTHING: Final = "nothing"
-NAME: Final = "name"
-"""Any user may; a lease is its maker's."""
-EACH: Final = "each"
-"""What each of the operations in the body needs."""
-JOIN: Final = "join"
-"""`admin`, or the join token of the node that asks."""
 
 
 class Operation(NamedTuple):
@@ -103,146 +81,6 @@ _CHECK_ERRORS = (400, 415, 501, 503, 504)
 _HOLDER_ERRORS = (400, 404, 421, 429, 503, 504)
 
 OPERATIONS: tuple[Operation, ...] = (
-    Operation(
-        "GET",
-        "/v1/kv/{key}",
-        "get",
-        kv.get,
-        "Read a key.",
-        (Parameter("revision", "integer", "Read the key as of this revision."), _WAIT, _REDIRECT, *_READ),
-        ("If-Match", "If-None-Match", "KV-Epoch"),
-        answers=((200, "The value.", "value"), (304, "The revision is the one the caller has.", None)),
-        errors=(*_READ_ERRORS, 404, 410, 412),
-        grant="read",
-    ),
-    Operation(
-        "PUT",
-        "/v1/kv/{key}",
-        "put",
-        kv.put,
-        "Write a key. The content type is stored and given back.",
-        (_TTL, _LEASE, _PREV, _REDIRECT),
-        ("If-Match", "If-None-Match", *_IDENTITY),
-        "value",
-        ((201, "Created.", "Written"), (200, "Replaced.", "Written")),
-        (404, 415, *_WRITE_ERRORS),
-        grant="write",
-    ),
-    Operation(
-        "DELETE",
-        "/v1/kv/{key}",
-        "delete",
-        kv.delete,
-        "Delete a key.",
-        (_PREV, _REDIRECT),
-        ("If-Match", *_IDENTITY),
-        answers=((200, "Deleted, or was absent.", "Deleted"),),
-        errors=_WRITE_ERRORS,
-        grant="write",
-    ),
-    Operation(
-        "POST",
-        "/v1/kv/{key}",
-        "incr",
-        kv.post,
-        "Add to a counter.",
-        (Parameter("op", "string", "incr", choices=("incr",)), _REDIRECT),
-        _IDENTITY,
-        "Increment",
-        ((200, "The new value.", "Incremented"),),
-        _WRITE_ERRORS,
-        grant="write",
-    ),
-    Operation(
-        "GET",
-        "/v1/kv",
-        "scan",
-        ranges.scan,
-        "Keys in order over all shards, one snapshot per shard; a stream with Accept: application/x-ndjson.",
-        (
-            *_RANGE,
-            Parameter("limit", "integer", "Most items of this answer."),
-            Parameter("cursor", "string", "Go on where an answer's next says."),
-            Parameter("keys_only", "boolean", "Leave out the values."),
-            Parameter("with_ttl", "boolean", "Tell as ttl_ms for how long each key has yet to live."),
-            Parameter(
-                "count_only",
-                "boolean",
-                "Only count; in slices of a second if there is a cursor, the first with an empty one.",
-            ),
-            Parameter("order", "string", "asc (default) or desc.", choices=("asc", "desc")),
-            *_READ,
-        ),
-        answers=((200, "A page.", "Page"),),
-        errors=(400, 410, 503, 504),
-        grant="read",
-    ),
-    Operation(
-        "DELETE",
-        "/v1/kv",
-        "range_delete",
-        ranges.delete_range,
-        "Delete all keys of a range.",
-        (*_RANGE, Parameter("confirm", "string", "* or the exact count of keys.")),
-        _IDENTITY,
-        answers=((200, "How many were deleted.", "RangeDeleted"),),
-        errors=(400, 422, 429, 503, 504),
-        grant="write",
-    ),
-    Operation(
-        "POST",
-        "/v1/batch",
-        "batch",
-        batch.batch,
-        "Independent operations, each with its own result.",
-        headers=_IDENTITY,
-        body="Batch",
-        answers=((200, "One result per operation.", "BatchResults"),),
-        errors=(400, 413, 415, 421, 422, 429, 503, 504),
-        grant=EACH,
-    ),
-    Operation(
-        "POST",
-        "/v1/requests",
-        "requests",
-        requests.requests,
-        "Several requests to /v1/kv/{key}, /v1/batch and /v1/txn in one; each is answered when it is done.",
-        body="Requests",
-        answers=((200, "A stream of answers, in the order in which they are known.", "Answer"),),
-        errors=(400, 413, 415),
-        grant=EACH,
-    ),
-    Operation(
-        "GET",
-        "/v1/watch",
-        "watch",
-        watch.watch,
-        "Stream the changes of a key, of all keys with a prefix, or of all keys, as lines of JSON; as "
-        "server-sent events with Accept: text/event-stream.",
-        (
-            Parameter("key", "bytes", "Watch this key. Repeat it for up to 1,000 keys."),
-            Parameter("prefix", "bytes", "Watch all keys that begin with these bytes."),
-            Parameter("from", "string", "Go on from this position: the pos of an event or of a scan."),
-            Parameter("prev", "boolean", "Give what each change replaced."),
-        ),
-        ("Last-Event-ID",),
-        answers=((200, "A stream of events.", "Event"),),
-        errors=(400, 413, 429, 503, 504),
-        grant="read",
-        repeatable=("key",),
-    ),
-    Operation(
-        "POST",
-        "/v1/txn",
-        "txn",
-        txn.txn,
-        "Compare, then do one of two lists of operations: all of it or nothing, over any shards.",
-        headers=_IDENTITY,
-        body="Txn",
-        answers=((200, "Which list was done, and the result of each of its operations.", "TxnResults"),),
-        errors=(400, 404, 409, 413, 415, 421, 422, 429, 501, 503, 504, 507),
-        grant=EACH,
-    ),
     Operation(
         "POST",
         "/v1/leases",
@@ -966,3 +804,55 @@ OPERATIONS: tuple[Operation, ...] = (
         grant=NAME,
     ),
 )
+
+
+def _body(name: str | None) -> Any:
+    if name in (None, "value"):
+        return name and new.VALUE
+    if name in ("text", "html"):
+        return {"text/plain" if name == "text" else "text/html": str}
+    return Annotated[Any, Meta(extra_json_schema={"$ref": f"#/components/schemas/{name}"})]
+
+
+def routes(port: Any) -> list[new.Route]:
+    context = port.context = Context(port.service.backend, port.metrics)
+
+    def route(old: Operation) -> new.Route:
+        def handler(exchange: Any, *arguments: str) -> None:
+            request = exchange.request
+            for name in ("caller", "id", "route", "shard", "started_s"):
+                setattr(request, name, getattr(exchange, name))
+            assert old.handler is not None
+            try:
+                if exchange.caller.is_observed and old.grant in ("admin", "limit", "experiment", "metrics"):
+                    exchange.caller.use(old.grant) if exchange.caller.name else None
+                old.handler(context, request, *arguments, exchange.query)
+            finally:
+                exchange.shard = request.shard
+
+        limit = ""
+        if old.name == "cached_put":
+            limit = "value_bytes_max"
+        elif old.path.startswith(
+            ("/v1/restore", "/v1/leases/keepalive", "/v1/limits/", "/v1/experiments/", "/v1/caches/")
+        ):
+            limit = "batch_bytes_max"
+        answers = {status: (text, _body(name)) for status, text, name in old.answers}
+        return new.Route(
+            old.method,
+            old.path,
+            handler,
+            old.name,
+            old.text,
+            old.grant,
+            old.parameters,
+            old.headers,
+            _body(old.body),
+            False,
+            limit,
+            answers,
+            old.errors,
+            old.path.startswith("/v1/caches/"),
+        )
+
+    return [route(each) for each in OPERATIONS]

@@ -1,0 +1,55 @@
+"""A change as watches receive it, and the two interfaces by which a port sends changes to its caller."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Protocol
+
+import msgspec
+
+from kvstore.errors import KvError
+from kvstore.node.watch.positions import At
+from kvstore.store.kv.ops import Item
+from kvstore.types import ShardId
+
+
+class Event(msgspec.Struct, eq=False):
+    """One change of one key. All watches of this node that receive the change share this object."""
+
+    shard: ShardId
+    revision: int
+    kind: int
+    """As in `ChangeRow`: a put, a delete or an expiry."""
+    key: bytes
+    item: Item | None
+    """The version that was written, or None for a deletion."""
+    prev: Item | None
+    """The version that was replaced. It is read only if some watch wants it."""
+    after: At
+    """The position at which a watch resumes once it has received this event."""
+    encoded: dict[object, bytes] = {}
+    """A cache, so that the event is encoded once for many watches."""
+
+
+class Encoding(Protocol):
+    wants_prev: bool
+
+    def change(self, event: Event, position: str) -> bytes: ...
+
+    def notice(self, kind: str, position: str, **fields: Any) -> bytes:
+        """`kind` is `start`, `progress`, `compacted` or `end`."""
+
+    def error(self, error: KvError, position: str) -> bytes: ...
+
+
+class Stream(Protocol):
+    @property
+    def is_open(self) -> bool: ...
+
+    def write(self, piece: bytes) -> bool:
+        """Returns False if the buffer is full or the caller has disconnected."""
+
+    def on_drain(self, callback: Callable[[], None]) -> None:
+        """Call back once, when writing may continue or the caller has disconnected."""
+
+    def end(self) -> None: ...

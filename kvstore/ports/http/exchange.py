@@ -1,0 +1,186 @@
+"""One HTTP request as its handler sees it: the context for the service, and the ways to answer."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Coroutine
+from typing import Any, Final, Protocol, TypeVar
+
+import msgspec
+from multidict import istr
+
+from kvstore.access.caller import Caller
+from kvstore.access.tokens import claimed_user
+from kvstore.errors import KvError, OutcomeUnknown, Unauthenticated
+from kvstore.http.messages import JSON, MSGPACK, BodyStream, Request, Response
+from kvstore.node.meta.access import Credentials
+from kvstore.node.telemetry.metrics import NodeMetrics
+from kvstore.runtime.promises import then
+from kvstore.service.backend import Redirect
+from kvstore.service.service import Service
+from kvstore.store.commands import PRINCIPAL_BYTES_MAX, Identity
+from kvstore.types import ShardId
+from kvstore.wire import api, bodies
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+AUTHORIZATION: Final = istr("Authorization")
+REPLAYED: Final = b"Idempotency-Replayed: true\r\n"
+_SCHEMES: Final = b'WWW-Authenticate: Bearer realm="kvstore"\r\nWWW-Authenticate: Basic realm="kvstore"\r\n'
+_NO_QUERY: Final = api.Query({})
+
+_encode_json = msgspec.json.Encoder().encode
+_encode_msgpack = msgspec.msgpack.Encoder().encode
+
+
+class Port(Protocol):
+    """What an exchange needs from `dispatch.Api`."""
+
+    service: Service
+    metrics: NodeMetrics
+    request_s: float
+    """The timeout of a request without KV-Timeout."""
+    inner_targets: tuple[str, ...]
+    """The prefixes of the paths that may be requested inside `/v1/requests`."""
+
+    def now(self) -> float: ...
+
+    def handle(self, request: Request) -> None: ...
+
+
+class Exchange:
+    """Implements `service.context.Context`. Headers are parsed when a property is read, not before."""
+
+    __slots__ = ("caller", "id", "port", "query", "request", "route", "service", "shard", "started_s")
+
+    caller: Caller
+
+    def __init__(self, port: Port, request: Request, request_id: bytes, started_s: float) -> None:
+        self.port = port
+        self.service = port.service
+        self.request = request
+        self.id = request_id
+        self.started_s = started_s
+        self.route = "unmatched"
+        self.query = _NO_QUERY
+        self.shard: ShardId | None = None
+
+    # ---- the request -----------------------------------------------------------------------------
+
+    @property
+    def deadline(self) -> float:
+        return self.started_s + api.timeout_s(self.request.headers, self.port.request_s)
+
+    @property
+    def timeout_s(self) -> float | None:
+        return api.timeout_s(self.request.headers, 0) or None
+
+    @property
+    def identity(self) -> Identity | None:
+        request = self.request
+        given = api.identity_of(request.headers, request.method, request.target, request.body)
+        if given is None:
+            return None
+        session = given.session
+        # Scope sessions to the user even with authentication off, so that a retry is still recognised after
+        # authentication is turned on.
+        if user := self.caller.name or claimed_user(request.headers.get(AUTHORIZATION), request.client_name):
+            session = b"u" + api.digest(16, user.encode("utf-8", "surrogateescape"), session)
+        principal = request.address.encode()[:PRINCIPAL_BYTES_MAX]
+        return Identity(
+            session, given.sequence, 0, given.acked_below, given.since_ms, given.body_hash, principal
+        )
+
+    @property
+    def credentials(self) -> Credentials:
+        request = self.request
+        return request.headers.get(AUTHORIZATION), request.client_name, request.address
+
+    @property
+    def epoch(self) -> int | None:
+        return api.epoch_of(self.request.headers)
+
+    @property
+    def wants_redirect(self) -> bool:
+        return "redirect" in self.query and api.flag_of(self.query, "redirect")
+
+    @property
+    def wants_msgpack(self) -> bool:
+        return api.wants_msgpack(self.request.headers)
+
+    def body(self, kind: type[T], expected: str) -> T:
+        """Decode the body from JSON or MessagePack. `expected` describes a valid body in error messages."""
+        return bodies.decode(kind, self.request.headers, self.request.body, expected)
+
+    # ---- the answer ------------------------------------------------------------------------------
+
+    def head(self, clock_ms: int | None = None) -> bytes:
+        """Return the header lines that every answer has. KV-Shard and KV-Clock need a single shard."""
+        if self.shard is None:
+            return b"KV-Request-Id: %b\r\n" % self.id
+        if clock_ms is None:
+            return b"KV-Shard: %d\r\nKV-Request-Id: %b\r\n" % (self.shard, self.id)
+        return b"KV-Shard: %d\r\nKV-Request-Id: %b\r\nKV-Clock: %d\r\n" % (self.shard, self.id, clock_ms)
+
+    def reply(self, content: Any, status: int = 200, head: bytes = b"", clock_ms: int | None = None) -> None:
+        """Answer in JSON or MessagePack, as the caller prefers. `head` is added to the common header
+        lines."""
+        head += self.head(clock_ms)
+        if api.wants_msgpack(self.request.headers):
+            self.respond(Response(status, MSGPACK + head, _encode_msgpack(content)))
+        else:
+            self.respond(Response(status, JSON + head, _encode_json(content)))
+
+    def respond(self, response: Response) -> None:
+        """Send a complete response, whose header lines must include `head()`."""
+        request, port = self.request, self.port
+        request.respond(response)
+        port.metrics.observe_request(self.route, request.method, response.status, port.now() - self.started_s)
+
+    def respond_stream(self, head: bytes, first: bytes = b"") -> BodyStream:
+        """Start an answer with status 200 and a streamed body. Call `count_stream` to put it in the
+        metrics."""
+        return self.request.respond_stream(Response(200, head, first))
+
+    def count_stream(self) -> None:
+        self.port.metrics.observe_request(
+            self.route, self.request.method, 200, self.port.now() - self.started_s
+        )
+
+    def answer_by(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work`, which answers the request. If it raises before it has, the error is the answer."""
+
+        def on_done(_: None, error: BaseException | None) -> None:
+            if error is not None and self.request.is_answered:
+                log.error("stream of request %s broke off", self.id.decode(), exc_info=error)
+            elif error is not None:
+                self.fail(error)
+
+        then(work, on_done)
+
+    def fail(self, error: BaseException | None, head: bytes = b"") -> None:
+        """Answer with a problem document. An error that is not a `KvError` is a bug, and is logged."""
+        if isinstance(error, Redirect):
+            self._redirect(error.fields["address"])
+            return
+        if not isinstance(error, KvError):
+            log.error("request %s failed", self.id.decode(), exc_info=error)
+            # The failure may have come after the proposal, so a write may have been applied.
+            kind = KvError if self.request.method in ("GET", "HEAD") else OutcomeUnknown
+            error = kind("the node failed to handle this request; see its log")
+        error.request_id = self.id.decode()
+        if isinstance(error, Unauthenticated):
+            head += _SCHEMES
+        status, problem_head, body = api.problem(error)
+        self.respond(Response(status, problem_head + self.head() + head, body))
+
+    def _redirect(self, address: str) -> None:
+        # A location without a scheme keeps the scheme of the request, which may or may not be https.
+        scheme = "http:" if self.service.backend.config.tls.client is None else ""
+        path, query = api.split_target(self.request.target)
+        location = f"{scheme}//{address}{path}{'?' if query else ''}{query}".encode(
+            "utf-8", "surrogateescape"
+        )
+        self.respond(Response(307, b"Location: %b\r\n%b" % (location, self.head())))

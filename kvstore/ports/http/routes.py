@@ -1,0 +1,85 @@
+"""How a handler declares its route. The dispatcher and the OpenAPI document both work from these
+declarations."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Annotated, Any, Final, NamedTuple, TypeVar
+
+from msgspec import Meta
+
+from kvstore.access.grants import ADMIN
+
+Handler = Callable[..., Any]
+"""Takes the `Exchange` and the arguments in the path, still percent-encoded. It may be a coroutine function.
+It answers through the exchange, or raises a `KvError`."""
+
+_Handler = TypeVar("_Handler", bound=Handler)
+
+# Values of `Route.grant` beside the kinds of grants.
+PUBLIC: Final = "public"
+"""The route needs no credentials."""
+ANY_USER: Final = "any user"
+PER_OPERATION: Final = "per operation"
+"""Each operation in the body needs its own grants."""
+JOIN: Final = "join"
+"""The route needs `admin`, or the join token of the node that calls it."""
+
+IDENTITY: Final = ("Idempotency-Key", "KV-Session", "KV-Sequence", "KV-Acked-Below", "KV-Since", "KV-Epoch")
+"""The headers of a write that can be retried safely."""
+
+VALUE: Final = {"application/octet-stream": Annotated[str, Meta(extra_json_schema={"format": "binary"})]}
+"""A stored value. It may have any media type, but with `*/*` generated clients would send it as JSON."""
+
+
+class Parameter(NamedTuple):
+    """A query parameter. `kind` is an OpenAPI type, `bytes` or `duration`."""
+
+    name: str
+    kind: str
+    text: str
+    choices: tuple[str, ...] = ()
+    is_repeatable: bool = False
+
+
+class Route(NamedTuple):
+    """A body, of a request or an answer, is described by its type if it is JSON or MessagePack, and otherwise
+    by a dict from media types to types."""
+
+    method: str
+    path: str
+    handler: Handler
+    name: str
+    """Names the route in metrics, and is its `operationId`."""
+    summary: str
+    grant: str = ADMIN
+    """What a caller needs when authentication is on. The service enforces it."""
+    parameters: tuple[Parameter, ...] = ()
+    headers: tuple[str, ...] = ()
+    """The request headers that have a meaning here, beside KV-Timeout and KV-Request-Id."""
+    body: Any = None
+    is_body_optional: bool = False
+    body_limit: str = ""
+    """The setting in `config.Limits` that bounds the body. Without one, the body may have 64 KiB."""
+    answers: Mapping[int, tuple[str, Any]] = {200: ("Done.", None)}
+    """For each status that is no error: its meaning, and the body."""
+    errors: tuple[int, ...] = (503, 504)
+    """The statuses of errors, beside 400, 401 and 403."""
+    is_nestable: bool = False
+    """Paths that begin like this one may be requested inside `/v1/requests`. None of them may need to
+    stream."""
+
+
+class Routes(list[Route]):
+    """The routes of one module."""
+
+    def add(self, method: str, path: str, **details: Any) -> Callable[[_Handler], _Handler]:
+        """Declare the decorated handler. `details` are fields of `Route`. By default the name is the
+        handler's, and the summary is its docstring."""
+
+        def declare(handler: _Handler) -> _Handler:
+            defaults: Any = {"name": handler.__name__, "summary": " ".join((handler.__doc__ or "").split())}
+            self.append(Route(method, path, handler, **defaults | details))
+            return handler
+
+        return declare

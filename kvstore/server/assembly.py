@@ -1,0 +1,23 @@
+"""Builds the service, the extensions and the HTTP port on top of a node. The simulator uses this too."""
+
+from __future__ import annotations
+
+from kvstore import __version__
+from kvstore.config import Config
+from kvstore.node.meta.access import Access
+from kvstore.node.replication.router import Router
+from kvstore.node.telemetry.metrics import NodeMetrics
+from kvstore.node.watch import Watches
+from kvstore.ports.http.dispatch import Api
+from kvstore.runtime.protocols import Runtime
+from kvstore.service.backend import Backend
+from kvstore.service.cluster_state import ClusterView
+from kvstore.service.service import Service
+
+
+def build_api(
+    router: Router, view: ClusterView, config: Config, runtime: Runtime, watches: Watches, access: Access
+) -> Api:
+    id_prefix = f"{view.me}-{runtime.rng.getrandbits(40):x}"
+    service = Service(Backend(config, runtime, router, view, access, watches))
+    return Api(service, NodeMetrics(__version__, view.me), id_prefix)

@@ -1,0 +1,52 @@
+"""Bounds the memory of values that have been read for answers and are not sent yet."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvstore.config import Limits
+from kvstore.errors import KvError, Overloaded, TooLarge
+
+SMALL_BYTES: Final = 1 << 20
+"""An answer up to this size is sent in one piece, and is never refused because of other answers."""
+
+
+class AnswerBudget:
+    """The total over all answers of this node."""
+
+    def __init__(self, limits: Limits) -> None:
+        self.limits = limits
+        self.held_bytes = 0
+
+
+class AnswerBytes:
+    """The part of the budget that one answer holds. The port calls `hold(0)` when it has sent the answer."""
+
+    __slots__ = ("_budget", "count")
+
+    def __init__(self, budget: AnswerBudget) -> None:
+        self._budget = budget
+        self.count = 0
+
+    def add(self, byte_count: int) -> None:
+        self.count += byte_count
+        self._budget.held_bytes += byte_count
+
+    def hold(self, byte_count: int) -> None:
+        """Replace the count, as an answer does that is sent page by page."""
+        self.add(byte_count - self.count)
+
+    def refusal(self, coming_bytes: int = 0) -> KvError | None:
+        """Return an error if the answer has no room for more values. `coming_bytes` is their size, if
+        known."""
+        limits, held_bytes = self._budget.limits, self._budget.held_bytes
+        if self.count >= limits.answer_bytes_max:
+            return TooLarge(
+                f"the answer is full, answer_bytes_max is {limits.answer_bytes_max}: ask for this again",
+                limit="answer_bytes_max",
+                max=limits.answer_bytes_max,
+            )
+        if self.count + coming_bytes > SMALL_BYTES and held_bytes >= limits.answers_bytes_max:
+            detail = f"this node holds {held_bytes} bytes of answers that are not sent yet"
+            return Overloaded(detail, limit="answers_bytes_max", retry_after=1)
+        return None

@@ -1,0 +1,147 @@
+"""The parts of the node that all subjects of the service share, and the steps that several of them take."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Any, Final
+
+import msgspec
+
+from kvstore.config import Config
+from kvstore.errors import KvError, Unavailable, WrongRoute
+from kvstore.node.leases.keepalive import ATTACHMENTS_MAX, Leases
+from kvstore.node.meta.access import Access
+from kvstore.node.replication.calls import Answer
+from kvstore.node.replication.router import Router
+from kvstore.node.watch import Watches
+from kvstore.runtime.promises import then
+from kvstore.runtime.protocols import Runtime
+from kvstore.runtime.turns import Turns
+from kvstore.service.answer_budget import AnswerBudget
+from kvstore.service.cluster_state import ClusterView
+from kvstore.service.context import Context, Done
+from kvstore.service.guard import Guard
+from kvstore.store import commands
+from kvstore.store.kv.ops import lease_of
+from kvstore.store.results import REFUSED, CommandResult, require_ok
+from kvstore.types import ShardId
+
+_BODY_HASH_INDEX: Final = 1 << 40
+"""The index under which a session stores the hash of a request's body. It is above the index of any op."""
+
+
+class Redirect(WrongRoute):
+    """The answer to `Context.wants_redirect`. The field `address` is the client address of the leader."""
+
+
+class Backend:
+    def __init__(
+        self,
+        config: Config,
+        runtime: Runtime,
+        router: Router,
+        view: ClusterView,
+        access: Access,
+        watches: Watches,
+    ) -> None:
+        self.config = config
+        self.limits = config.limits
+        self.runtime = runtime
+        self.router = router
+        self.view = view
+        self.access = access
+        self.watches = watches
+        self.guard = Guard(config.limits, access, view.feature_level)
+        self.leases = Leases(router, runtime)
+        self.turns = Turns(runtime)
+        self.answers = AnswerBudget(config.limits)
+        self._secret = runtime.rng.getrandbits(256).to_bytes(32, "big")
+        self._fresh_count = 0
+
+    def fresh_bytes(self, count: int) -> bytes:
+        """Return up to 64 unique bytes that cannot be guessed."""
+        self._fresh_count += 1
+        return hashlib.blake2b(b"%d" % self._fresh_count, key=self._secret, digest_size=count).digest()
+
+    def route(self, context: Context, shard: ShardId) -> None:
+        """Note that `shard` serves the whole request, and refuse it if the caller should go to another node.
+
+        Raises: Redirect, if the caller asked for that; WrongRoute, if its routing table is out of date."""
+        context.shard = shard
+        epoch, wants_redirect = context.epoch, context.wants_redirect
+        if epoch is None and not wants_redirect:
+            return
+        view = self.view
+        leader = view.leader_of(shard)
+        if leader is None or leader == view.me:
+            return
+        address, current = view.client_address(leader), view.epoch()
+        if wants_redirect and address is not None:
+            raise Redirect(address=address)
+        if epoch is not None and epoch != current:
+            detail = f"shard {shard} is led by {leader}, and the routes are at epoch {current}"
+            raise WrongRoute(detail, shard=shard, leader=leader, address=address, epoch=current)
+
+    async def record_body_hash(self, identity: commands.Identity, deadline: float) -> None:
+        """Detect that an idempotency key is reused with another body.
+
+        The shards that a request writes to store the hash of its body. But another body may have other keys,
+        and reach only shards that never saw the first one. So the hash is also stored in the shard of the
+        idempotency key itself, which every retry reaches.
+
+        Raises: IdempotencyMismatch, or the error of the write."""
+        carrier = msgspec.structs.replace(identity, first_index=_BODY_HASH_INDEX)
+        # This op deletes nothing: the range holds only the empty key, which cannot exist.
+        command = commands.encode(carrier, (commands.delete_range(b"", b"\x00"),))
+        answer = await self.router.write(self.router.shard_of(identity.session), command, True, deadline)
+        require_ok(answer.result.results[0])
+
+    def write_then(
+        self,
+        shard: ShardId,
+        ops: list[commands.Op],
+        identity: commands.Identity | None,
+        deadline: float,
+        done: Done[Answer],
+    ) -> None:
+        """Write checked ops to their shard. If a put names a lease, a result can also be a `KvError`."""
+        if any(map(lease_of, ops)):
+            then(self._write_attached(shard, ops, identity, deadline), done)
+        else:
+            self.router.write_then(
+                shard, commands.encode(identity, ops), identity is not None, deadline, done
+            )
+
+    async def _write_attached(
+        self, shard: ShardId, ops: list[commands.Op], identity: commands.Identity | None, deadline: float
+    ) -> Answer:
+        """A put carries the generation of its lease and a deadline. If the shard refuses them as out of date,
+        the put is built and sent again.
+
+        Raises: KvError, if no op is known to be written."""
+        results: list[Any] = [None] * len(ops)
+        todo = list(range(len(ops)))
+        answer: Answer | None = None
+        failure: KvError = Unavailable("the lease or the shard's clock changes too fast", retry_after=1)
+        for _ in range(ATTACHMENTS_MAX):
+            try:
+                built = await self.leases.attach_all([ops[index] for index in todo], shard, deadline)
+                for index, op in zip(todo, built, strict=True):
+                    ops[index] = op
+                # With an identity all ops are sent again, because the session knows them by their index.
+                sent = todo if identity is None else list(range(len(ops)))
+                command = commands.encode(identity, [ops[index] for index in sent])
+                answer = await self.router.write(shard, command, identity is not None, deadline)
+            except KvError as error:
+                failure = error
+                break
+            for index, result in zip(sent, answer.result.results, strict=True):
+                results[index] = result
+            todo = [index for index in sent if results[index][0] == REFUSED]
+            if not todo:
+                break
+        if answer is None or len(todo) == len(ops):
+            raise failure
+        for index in todo:
+            results[index] = failure
+        return Answer(shard, CommandResult(answer.result.replayed, results), answer.clock_ms)

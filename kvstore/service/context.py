@@ -1,0 +1,49 @@
+"""What a port knows about a request, and passes to every operation of the service."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol, TypeVar
+
+from kvstore.access.caller import Caller
+from kvstore.node.meta.access import Credentials
+from kvstore.store.commands import Identity
+from kvstore.types import ShardId
+
+T = TypeVar("T")
+
+Done = Callable[[T | None, BaseException | None], None]
+"""The callback of an operation. It gets either the result or the error."""
+
+
+class Context(Protocol):
+    """A port may parse the properties lazily, so reading one may raise InvalidArgument."""
+
+    caller: Caller
+    shard: ShardId | None
+    """Set by the service when a single shard serves the request."""
+    started_s: float
+    """When the request arrived. All times are in the clock of `Runtime.now`."""
+
+    @property
+    def deadline(self) -> float: ...
+
+    @property
+    def timeout_s(self) -> float | None:
+        """The timeout that the caller asked for. Without one, operations that wait choose their own."""
+
+    @property
+    def identity(self) -> Identity | None:
+        """The session and sequence number by which a retried write is applied only once."""
+
+    @property
+    def credentials(self) -> Credentials:
+        """Long requests are authenticated again with these, because users and roles can change."""
+
+    @property
+    def epoch(self) -> int | None:
+        """The version of the routing table, if the caller picks the leader itself."""
+
+    @property
+    def wants_redirect(self) -> bool:
+        """The caller wants the address of the leader instead of having its request forwarded."""

@@ -1,0 +1,142 @@
+"""The checks that come before an operation: authentication, grants, sizes and reserved keys."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from kvstore.access.caller import Caller
+from kvstore.access.grants import PLAIN
+from kvstore.config import Limits
+from kvstore.errors import InvalidArgument, NotReady, TooLarge, Unsupported
+from kvstore.node.meta.access import Access
+from kvstore.node.meta.audit import NO_CREDENTIALS
+from kvstore.reserved import RESERVED, prefix_end
+from kvstore.service.context import Context
+from kvstore.store.kv.ops import PutOptions
+from kvstore.wire.api import INT64_MAX, check_content_type, check_key, too_large
+
+LEASE_ID: Final = re.compile(rb"[A-Za-z0-9._~:@-]{1,64}")
+UNDERSCORE: Final = ord("_")
+"""The first byte of every reserved key."""
+
+
+class Guard:
+    """Every check raises a `NotApplied` error. `where` names the offending part of the request in it."""
+
+    def __init__(self, limits: Limits, access: Access, feature_level: Callable[[], int]) -> None:
+        self._limits = limits
+        self._access = access
+        self._feature_level = feature_level
+
+    # ---- callers ---------------------------------------------------------------------------------
+
+    def admit(self, caller: Caller, grant: str = "") -> None:
+        """Ports call this before they parse a request, so that a refusal costs little.
+
+        The operation checks `grant` again. In observe mode only that second check is recorded."""
+        if not caller.name:
+            caller.refuse(caller, NO_CREDENTIALS)
+        elif grant in PLAIN and not caller.is_observed:
+            caller.use(grant)
+
+    def require_user(self, context: Context) -> None:
+        """Check an operation that every authenticated user may call."""
+        if not context.caller.is_observed:
+            self.admit(context.caller)
+
+    def authenticate_again(self, context: Context) -> None:
+        """Refresh `context.caller` after a long wait, in which users and roles may have changed."""
+        if not self._access.is_known:
+            raise NotReady("this node has not read the cluster's users yet: try again", retry_after=1)
+        context.caller = self._access.present(context.credentials)
+
+    # ---- sizes -----------------------------------------------------------------------------------
+
+    def check_bytes(self, where: str, limit: str, size: int) -> None:
+        """`limit` is the name of a setting in `config.Limits`."""
+        if size > (allowed := getattr(self._limits, limit)):
+            raise too_large(where, limit, allowed, size)
+
+    def check_count(self, where: str, limit: str, count: int, things: str) -> None:
+        if count > (allowed := getattr(self._limits, limit)):
+            detail = f"{where} has {count} {things}, {limit} is {allowed}"
+            raise TooLarge(detail, limit=limit, max=allowed, size=count)
+
+    def check_key(self, key: bytes, where: str = "the key") -> None:
+        check_key(key, self._limits.key_bytes_max, where)
+
+    def check_ttl(self, ttl_ms: int, where: str) -> None:
+        check_duration(ttl_ms, where, self._limits.ttl_ms_min, self._limits.ttl_ms_max)
+
+    def check_options(self, options: PutOptions, where: str) -> None:
+        """Check the options of a write. `where` is the start of their names, like `$.ops[3].` or `the `."""
+        if "content_type" in options:
+            bytes_max = self._limits.content_type_bytes_max
+            check_content_type(options["content_type"], bytes_max, f"{where}content_type")
+        if "if_revision" in options:
+            check_revision(options["if_revision"], f"{where}if_revision")
+            if options.get("if_absent"):
+                raise InvalidArgument(f"{where}if_revision and if_absent exclude each other")
+        if "ttl_ms" in options:
+            self.check_ttl(options["ttl_ms"], f"{where}ttl")
+        if "lease" in options:
+            check_lease_id(options["lease"], f"{where}lease")
+
+    # ---- reserved keys ---------------------------------------------------------------------------
+
+    def check_writable(self, key: bytes, where: str = "the key") -> None:
+        for prefix in self._protected():
+            if key.startswith(prefix):
+                owner = RESERVED[prefix]
+                raise InvalidArgument(
+                    f"{where} begins with {prefix.decode()!r}: such keys {owner.purpose}, "
+                    f"and are written through {owner.routes} only",
+                    reserved=prefix.decode(),
+                )
+
+    def writable_ranges(
+        self, caller: Caller, start: bytes, end: bytes | None
+    ) -> list[tuple[bytes, bytes | None]]:
+        """Authorize a write to [start, end), and cut out the keys that are reserved or hidden from the
+        caller."""
+        ranges: list[tuple[bytes, bytes | None]] = []
+        at = start
+        for prefix in sorted({*caller.write_range(start, end), *self._protected()}):
+            until = prefix if end is None else min(prefix, end)
+            if at < until:
+                ranges.append((at, until))
+            at = max(at, prefix_end(prefix) or at)
+        if end is None or at < end:
+            ranges.append((at, end))
+        if not ranges:
+            self.check_writable(start, "every key of the range")
+        return ranges
+
+    def check_reserved(self, prefix: bytes, feature: str) -> None:
+        """Refuse to use a feature before the cluster's feature level has reserved its prefix."""
+        if (level := self._feature_level()) < RESERVED[prefix].level:
+            raise Unsupported(
+                f"{feature} need a later feature level than the cluster's, {level}: once all nodes are "
+                "upgraded, run `kvctl cluster upgrade`"
+            )
+
+    def _protected(self) -> Iterable[bytes]:
+        level = self._feature_level()
+        return (prefix for prefix, owner in RESERVED.items() if owner.routes and owner.level <= level)
+
+
+def check_duration(duration_ms: int, where: str, low_ms: int, high_ms: int) -> None:
+    if not low_ms <= duration_ms <= high_ms:
+        raise InvalidArgument(f"{where} must be from {low_ms}ms to {high_ms}ms, got {duration_ms}ms")
+
+
+def check_revision(revision: int, where: str) -> None:
+    if not 0 <= revision <= INT64_MAX:
+        raise InvalidArgument(f"{where} must be an integer from 0 to {INT64_MAX}")
+
+
+def check_lease_id(lease_id: bytes, where: str) -> None:
+    if not LEASE_ID.fullmatch(lease_id):
+        raise InvalidArgument(f"{where} must be 1 to 64 of the characters A-Z a-z 0-9 . _ ~ : @ -")

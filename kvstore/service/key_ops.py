@@ -1,0 +1,95 @@
+"""Operations on one key, as single requests, batches and transactions share them: their checks and
+results."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from kvstore.access.caller import UNRESTRICTED, Caller
+from kvstore.errors import IdempotencyMismatch, InvalidArgument, KvError
+from kvstore.service.guard import UNDERSCORE, Guard, check_revision
+from kvstore.store import commands
+from kvstore.store.kv.ops import Delete, Incr, Item, Put
+from kvstore.store.ops import INT64_MAX, INT64_MIN, KeyOp
+from kvstore.store.results import Result, RevisionResult, error_of
+
+
+class Get(msgspec.Struct, frozen=True, gc=False):
+    key: bytes
+    revision: int | None = None
+    """Read the key as of this revision instead of the newest."""
+
+
+Operation = Get | KeyOp
+Outcome = RevisionResult | Item | None | BaseException
+"""What became of an `Operation`: the result of a write, the item of a get (None if the key is absent), or an
+error."""
+
+_REVEALING: Final = ("prev", "if_absent", "if_present")
+"""With these options, as with `if_revision`, a write reveals the previous state, so it also needs `read`."""
+
+
+def check_get(guard: Guard, caller: Caller, op: Get, where: str) -> None:
+    """`where` starts the names of the op's fields in errors, like `$.ops[3].` or `the `."""
+    guard.check_key(op.key, f"{where}key")
+    caller.read(op.key)
+    if op.revision is not None:
+        check_revision(op.revision, f"{where}revision")
+
+
+def checked_write(guard: Guard, caller: Caller, op: KeyOp, where: str) -> commands.Op:
+    """Validate and authorize a write, and return it as it goes into the log. `where` is as in `check_get`."""
+    key, options = op.key, getattr(op, "options", None)
+    guard.check_key(key, f"{where}key")
+    if key[0] == UNDERSCORE:
+        guard.check_writable(key, f"{where}key")
+    if caller is not UNRESTRICTED:
+        reveals = options and ("if_revision" in options or any(map(options.get, _REVEALING)))
+        caller.write(key, reads=bool(reveals) or not isinstance(op, Put | Delete))
+    guard.check_bytes(f"{where}value", "value_bytes_max", len(getattr(op, "value", b"")))
+    if isinstance(op, Incr):
+        _check_incr(op, where)
+    elif options:
+        guard.check_options(options, where)
+    elif isinstance(op, Put | Delete):
+        # Without options the op is packed without that field.
+        return commands.put(key, op.value) if isinstance(op, Put) else commands.delete(key)
+    return op
+
+
+def _check_incr(op: Incr, where: str) -> None:
+    for name, number in (("by", op.by), ("min", op.low), ("max", op.high)):
+        if number is not None and not INT64_MIN <= number <= INT64_MAX:
+            raise InvalidArgument(f"{where}{name} must be a 64-bit integer")
+    if op.low is not None and op.high is not None and op.low > op.high:
+        raise InvalidArgument(f"{where}min is above {where}max")
+
+
+def outcome_of(kind: type[KeyOp], result: Result) -> RevisionResult | KvError:
+    """Turn the store's result of a write into a typed result, or into the error that it stands for."""
+    if result[0]:
+        refusal = error_of(result)
+        assert refusal is not None, "only OK has no error"
+        return refusal
+    try:
+        named = kind.SPEC.result(*result)
+    except TypeError:
+        # A session replays what it stored, even if the sequence number is reused for another kind of write.
+        return IdempotencyMismatch("this identity was used with another request")
+    assert isinstance(named, RevisionResult), "the result of a write to a key has a revision"
+    return named
+
+
+def value_bytes(outcome: Outcome) -> int:
+    """Return the size of the value in an outcome: the one that a get found, or the `prev` of a write."""
+    if type(outcome) is Item:
+        return len(outcome.value or b"")
+    prev = getattr(outcome, "prev", None)
+    return 0 if prev is None else len(Item(*prev).value or b"")
+
+
+def ttl_ms(deadline_ms: int | None, clock_ms: int) -> int | None:
+    """Return the time until a key expires, by the clock of its shard. None means that it does not expire."""
+    return None if deadline_ms is None else max(0, deadline_ms - clock_ms)

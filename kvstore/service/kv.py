@@ -1,0 +1,145 @@
+"""Reads and writes of a single key. This is the hot path, so it uses callbacks and makes few objects."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from kvstore.errors import KvError
+from kvstore.node.replication.calls import Answer, ReadAnswer
+from kvstore.service.backend import Backend
+from kvstore.service.context import Context, Done
+from kvstore.service.guard import UNDERSCORE, check_duration, check_revision
+from kvstore.service.key_ops import checked_write, outcome_of
+from kvstore.store import commands
+from kvstore.store.kv.ops import Item, Put
+from kvstore.store.ops import KeyOp
+from kvstore.store.results import RevisionResult
+
+CONSISTENCIES: Final = ("linearizable", "lease", "stale")
+WAIT_MS_MAX: Final = 300_000
+WAIT_ANSWER_S: Final = 5.0
+"""The time between the end of a long poll's wait and its deadline, in which the answer is read and sent."""
+
+
+class Read(msgspec.Struct, frozen=True, gc=False):
+    item: Item | None
+    """None if the key is absent."""
+    clock_ms: int
+    """The shard clock at the time of the read."""
+    staleness_s: float | None
+    """For a stale read, the upper bound of its age."""
+
+
+class Written(msgspec.Struct, frozen=True):
+    outcome: RevisionResult | KvError
+    """An error if the shard refused the write, for example because a condition failed."""
+    clock_ms: int
+    replayed: bool
+    """An earlier attempt with the same identity was applied, and this is its result."""
+
+
+class Keys:
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._guard = backend.guard
+        self._router = backend.router
+        self._key_bytes_max = backend.limits.key_bytes_max
+        self._value_bytes_max = backend.limits.value_bytes_max
+
+    def get_then(
+        self,
+        context: Context,
+        key: bytes,
+        done: Done[Read],
+        revision: int | None = None,
+        consistency: str = "linearizable",
+        max_staleness_s: float | None = None,
+    ) -> None:
+        if not 0 < len(key) <= self._key_bytes_max:
+            self._guard.check_key(key)
+        shard = context.shard = self._router.shard_of(key)
+        context.caller.read(key)
+        if revision is not None:
+            check_revision(revision, "the revision")
+        self._backend.route(context, shard)
+        query = ("get", key, revision)
+        self._router.read_then(
+            shard, query, consistency, context.deadline, partial(_on_read, done), max_staleness_s
+        )
+
+    def wait_then(
+        self, context: Context, key: bytes, known: int | None, wait_ms: int, done: Done[Read]
+    ) -> Callable[[], None] | None:
+        """Read a key once its revision is no longer `known`, or after `wait_ms`.
+
+        Revision 0 stands for an absent key, and None for any revision of an existing key. Returns a function
+        that cancels the wait, or None if there is nothing to cancel."""
+        self._guard.check_key(key)
+        shard = context.shard = self._router.shard_of(key)
+        context.caller.read(key)
+        check_duration(wait_ms, "the wait", 0, WAIT_MS_MAX)
+        self._backend.route(context, shard)
+        timeout_s = context.timeout_s or wait_ms / 1000 + WAIT_ANSWER_S
+        # If the caller's timeout is shorter, end the wait early enough to answer.
+        wait_s = min(wait_ms / 1000, max(timeout_s - WAIT_ANSWER_S, timeout_s / 2))
+
+        def on_read(answer: ReadAnswer | None, error: BaseException | None) -> None:
+            try:
+                self._guard.authenticate_again(context)
+                context.caller.read(key)
+            except KvError as refusal:
+                answer, error = None, refusal
+            _on_read(done, answer, error)
+
+        started_s = context.started_s
+        call = self._router.wait_then(
+            shard, ("wait", key, known), started_s + wait_s, started_s + timeout_s, on_read
+        )
+        return None if call is None else partial(self._router.cancel, call)
+
+    def write_then(self, context: Context, op: KeyOp, done: Done[Written]) -> None:
+        key = op.key
+        if not 0 < len(key) <= self._key_bytes_max:
+            self._guard.check_key(key)
+        shard = context.shard = self._router.shard_of(key)
+        plain = None
+        # `checked_write` does the same for a plain put, but takes four times as long.
+        if (
+            type(op) is Put
+            and not op.options
+            and key[0] != UNDERSCORE
+            and len(op.value) <= self._value_bytes_max
+        ):
+            context.caller.write(key)
+            plain = [commands.PUT, key, op.value]
+        checked = plain or checked_write(self._guard, context.caller, op, "the ")
+        identity = context.identity
+        self._backend.route(context, shard)
+        on_written = partial(_on_written, type(op), done)
+        if plain:
+            command = commands.encode(identity, (plain,))
+            self._router.write_then(shard, command, identity is not None, context.deadline, on_written)
+        else:
+            self._backend.write_then(shard, [checked], identity, context.deadline, on_written)
+
+
+def _on_read(done: Done[Read], answer: ReadAnswer | None, error: BaseException | None) -> None:
+    if answer is None:
+        done(None, error)
+    else:
+        item = answer.value
+        done(Read(item and Item(*item), answer.clock_ms, answer.staleness_s), None)
+
+
+def _on_written(
+    kind: type[KeyOp], done: Done[Written], answer: Answer | None, error: BaseException | None
+) -> None:
+    if answer is None:
+        done(None, error)
+    else:
+        result = answer.result
+        done(Written(outcome_of(kind, result.results[0]), answer.clock_ms, result.replayed), None)

@@ -1,0 +1,307 @@
+"""Reads a key range from all shards: as ordered pages, or as a count.
+
+The first read of each shard fixes its revision. A cursor carries the revisions of all shards, so that every
+page of a scan shows the same state.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from kvstore.errors import Compacted, InvalidArgument
+from kvstore.node.replication.calls import ReadAnswer
+from kvstore.node.watch import positions
+from kvstore.reserved import prefix_end
+from kvstore.runtime.promises import Promise, gather, spawn
+from kvstore.service.backend import Backend
+from kvstore.service.context import Context
+from kvstore.service.key_ops import ttl_ms
+from kvstore.store.kv.queries import CountPage, Row, ScanPage
+from kvstore.types import ShardId
+from kvstore.wire import api
+
+_SLACK_ITEMS: Final = 4
+_SLACK_BYTES: Final = 65_536
+_COUNT_STEP: Final = 10_000
+"""Keys counted by one query, which takes about 10 ms of a node's loop."""
+
+
+class KeyRange(msgspec.Struct, frozen=True):
+    """The keys with start <= key < end in byte order. `end` is above `start`, or None for no upper bound."""
+
+    start: bytes
+    end: bytes | None
+    is_descending: bool = False
+
+    @staticmethod
+    def of(
+        prefix: bytes = b"", start: bytes = b"", end: bytes = b"", is_descending: bool = False
+    ) -> KeyRange:
+        """Return the keys that have the prefix and also lie in [start, end). An empty `end` is no bound."""
+        low, high = max(prefix, start), min(filter(None, (prefix_end(prefix), end)), default=None)
+        if high is not None and high <= low:
+            # This range holds only the empty key, which cannot exist.
+            low, high = b"", b"\x00"
+        return KeyRange(low, high, is_descending)
+
+
+class Cursor(msgspec.Struct, frozen=True):
+    """A scan continues with the key following `after`, and reads each shard at its entry in `revisions`."""
+
+    keys: KeyRange
+    after: bytes
+    revisions: tuple[int, ...]
+
+    def sealed(self) -> str:
+        keys = self.keys
+        return api.seal(
+            "cursor", [keys.start, keys.end, keys.is_descending, self.after, list(self.revisions)]
+        )
+
+    @staticmethod
+    def unsealed(text: str, shard_count: int) -> Cursor:
+        """Raises: InvalidArgument if `text` is no cursor; Compacted if the store was restored since."""
+        match api.unseal("cursor", text):
+            case [bytes(start), bytes() | None as end, bool(descending), bytes(after), [*revisions]]:
+                is_range = end is None or start < end
+                if is_range and all(type(each) is int and 0 <= each <= api.INT64_MAX for each in revisions):
+                    if len(revisions) != shard_count:
+                        raise Compacted("the cursor is for another number of shards: it predates a restore")
+                    return Cursor(KeyRange(start, end, descending), after, tuple(revisions))
+        raise InvalidArgument("the cursor is not one this service gave out", parameter="cursor")
+
+
+class Freshness(NamedTuple):
+    consistency: str = "linearizable"
+    max_staleness_s: float | None = None
+
+
+class _ShardProgress:
+    """How far one shard has been read."""
+
+    __slots__ = ("after", "count", "has_more", "revision", "rows", "shard")
+
+    def __init__(self, shard: ShardId, revision: int | None, after: bytes | None) -> None:
+        self.shard = shard
+        self.revision = revision
+        self.after = after
+        self.has_more = True
+        self.count = 0
+        """Keys counted so far; only for `Count`."""
+        self.rows: list[Row] = []
+        """Rows that `Scan` has fetched but not merged yet, reversed so that `pop` gives the next one."""
+
+
+class _RangeReader:
+    def __init__(
+        self,
+        backend: Backend,
+        context: Context,
+        start: KeyRange | Cursor,
+        freshness: Freshness,
+        hidden: tuple[bytes, ...],
+    ) -> None:
+        shards = backend.router.shards()
+        revisions: Sequence[int | None] = [None] * len(shards)
+        self._after = None
+        if isinstance(start, Cursor):
+            revisions, self._after = start.revisions, start.after
+        self.keys = start.keys if isinstance(start, Cursor) else start
+        self._backend = backend
+        self._context = context
+        self._deadline = context.deadline
+        self._freshness = freshness
+        self._hidden = hidden
+        """Prefixes of the keys that the caller must not see."""
+        self._parts = [_ShardProgress(*each, self._after) for each in zip(shards, revisions, strict=True)]
+
+    def revisions(self) -> tuple[int, ...]:
+        return tuple(part.revision or 0 for part in self._parts)
+
+    def position(self) -> str:
+        """Return the position from which a watch sees exactly the changes made after this snapshot."""
+        return positions.seal_all([positions.behind(revision) for revision in self.revisions()])
+
+    def _query(
+        self, name: str, part: _ShardProgress, end: bytes | None, **options: Any
+    ) -> Promise[ReadAnswer]:
+        if part.revision is not None:
+            options["revision"] = part.revision
+        if part.after is not None:
+            options["after"] = part.after
+        consistency, max_staleness_s = self._freshness
+        query = (name, self.keys.start, end, options)
+        return self._backend.router.read(part.shard, query, consistency, self._deadline, max_staleness_s)
+
+    def _last_key_with(self, prefix: bytes) -> bytes:
+        return prefix + b"\xff" * self._backend.limits.key_bytes_max
+
+
+class Scan(_RangeReader):
+    """Merges the ordered pages of all shards. Shards hold about equal shares of the keys, so each is asked
+    for its share of a page plus some slack, and asked again only if it runs out before the others."""
+
+    def __init__(self, *arguments: Any, keys_only: bool) -> None:
+        super().__init__(*arguments)
+        flags = {"reverse": self.keys.is_descending, "keys_only": keys_only}
+        self._flags = {name: True for name, is_set in flags.items() if is_set}
+        self._timeout_s = self._deadline - self._context.started_s
+        self._clocks: dict[ShardId, int] = {}
+        self.staleness_s: float | None = None
+        self.has_more = True
+
+    async def page(self, limit: int | None = None) -> list[Row]:
+        """Return the next rows in key order, within the configured size of a page."""
+        limits, count = self._backend.limits, len(self._parts)
+        items_max, bytes_max = (
+            min(limit or limits.scan_page_items, limits.scan_page_items),
+            limits.scan_page_bytes,
+        )
+        # Keys are spread by hash, so two standard deviations above the mean are almost always enough.
+        mean = items_max // count
+        share = min(items_max, mean + 2 * math.isqrt(mean) + _SLACK_ITEMS)
+        share_bytes = min(bytes_max, 2 * bytes_max // count + _SLACK_BYTES)
+        await self._refill(self._parts, share, share_bytes)
+        found: list[Row] = []
+        is_descending = self.keys.is_descending
+        heap = [_Head(part, is_descending) for part in self._parts if part.rows]
+        heapq.heapify(heap)
+        size = 0
+        while heap and len(found) < items_max and (size < bytes_max or not found):
+            part = heap[0].part
+            row = part.rows.pop()
+            found.append(row)
+            size += len(row.key) + len(row.value or b"")
+            if not part.rows:
+                await self._refill([part], share, share_bytes)
+            if part.rows:
+                heapq.heapreplace(heap, _Head(part, is_descending))
+            else:
+                heapq.heappop(heap)
+        if found:
+            self._after = found[-1].key
+        self.has_more = any(part.rows or part.has_more for part in self._parts)
+        return found
+
+    def resume(self) -> None:
+        """Call this before each further page of a stream. It restarts the timeout and authorizes again."""
+        self._deadline = self._backend.runtime.now() + self._timeout_s
+        self._backend.guard.authenticate_again(self._context)
+        self._hidden = self._context.caller.read_range(self.keys.start, self.keys.end)
+
+    def cursor(self) -> Cursor | None:
+        """Return where the scan continues after the last page, or None if it is complete."""
+        if not self.has_more:
+            return None
+        assert self._after is not None, "a cursor needs a page before it"
+        return Cursor(self.keys, self._after, self.revisions())
+
+    def ttl_ms(self, row: Row) -> int | None:
+        return ttl_ms(row.deadline_ms, self._clocks[self._backend.router.shard_of(row.key)])
+
+    def held_bytes(self, page: list[Row]) -> int:
+        """Return the size of the values in `page`, plus those that were fetched ahead."""
+        lists = (page, *(part.rows for part in self._parts))
+        return sum(len(row.value or b"") for rows in lists for row in rows)
+
+    async def _refill(self, parts: list[_ShardProgress], items_max: int, bytes_max: int) -> None:
+        # This loops because all rows of a fetched page may be hidden.
+        while parts := [part for part in parts if not part.rows and part.has_more]:
+            await gather([spawn(self._fetch(part, items_max, bytes_max)) for part in parts])
+
+    async def _fetch(self, part: _ShardProgress, items_max: int, bytes_max: int) -> None:
+        answer = await self._query(
+            "scan", part, self.keys.end, limit=items_max, bytes=bytes_max, **self._flags
+        )
+        page = ScanPage(*answer.value)
+        self._clocks[part.shard] = answer.clock_ms
+        part.has_more, part.revision, part.after = page.has_more, page.revision, page.last_key or part.after
+        part.rows = [Row(*packed) for packed in reversed(page.rows)]
+        if self._hidden:
+            part.rows = [row for row in part.rows if not row.key.startswith(self._hidden)]
+            self._skip_hidden(part)
+        if answer.staleness_s is not None:
+            self.staleness_s = max(self.staleness_s or 0.0, answer.staleness_s)
+
+    def _skip_hidden(self, part: _ShardProgress) -> None:
+        """If a shard's page ended at a hidden key, jump over all other keys with that prefix."""
+        keys = self.keys
+        for prefix in self._hidden:
+            if part.after is None or not part.after.startswith(prefix):
+                continue
+            if keys.is_descending:
+                part.after = prefix
+                part.has_more = part.has_more and keys.start < prefix
+            else:
+                part.after = self._last_key_with(prefix)
+                part.has_more = part.has_more and (keys.end is None or part.after < keys.end)
+
+
+class _Head:
+    """A shard's next key in the merge heap. A key exists in only one shard, so there are no ties."""
+
+    __slots__ = ("is_descending", "key", "part")
+
+    def __init__(self, part: _ShardProgress, is_descending: bool) -> None:
+        self.key = part.rows[-1].key
+        self.is_descending = is_descending
+        self.part = part
+
+    def __lt__(self, other: _Head) -> bool:
+        return self.key > other.key if self.is_descending else self.key < other.key
+
+
+class Count(_RangeReader):
+    """Counts in all shards at the same time, in steps that are too short to delay other requests."""
+
+    async def run_until(self, stop_at: float = math.inf) -> Cursor | None:
+        """Count for at least one step, and until `stop_at`. Returns where to continue, or None at the end."""
+        await gather([spawn(self._run(part, stop_at)) for part in self._parts])
+        unfinished = [part.after for part in self._parts if part.has_more]
+        if not unfinished:
+            return None
+        # A cursor has one key for all shards, so shards that got further subtract what they counted beyond
+        # it.
+        cut = min(after for after in unfinished if after is not None)
+        ahead = [part for part in self._parts if not part.has_more or part.after != cut]
+        await gather([spawn(self._subtract_beyond(part, cut)) for part in ahead])
+        return Cursor(self.keys, cut, self.revisions())
+
+    def total(self) -> int:
+        return sum(part.count for part in self._parts)
+
+    async def _run(self, part: _ShardProgress, stop_at: float) -> None:
+        while part.has_more:
+            await self._step(part, self.keys.end)
+            if self._backend.runtime.now() >= stop_at:
+                return
+
+    async def _subtract_beyond(self, part: _ShardProgress, cut: bytes) -> None:
+        beyond = _ShardProgress(part.shard, part.revision, cut)
+        end = part.after + b"\x00" if part.has_more and part.after is not None else self.keys.end
+        while beyond.has_more:
+            await self._step(beyond, end)
+        part.count -= beyond.count
+
+    async def _step(self, part: _ShardProgress, end: bytes | None) -> None:
+        hidden, until = self._next_hidden(part, end)
+        page = CountPage(*(await self._query("count", part, until, limit=_COUNT_STEP)).value)
+        part.has_more, part.revision, part.after = page.has_more, page.revision, page.last_key or part.after
+        part.count += page.count
+        if hidden is not None and not part.has_more:
+            part.after = self._last_key_with(hidden)
+            part.has_more = end is None or part.after < end
+
+    def _next_hidden(self, part: _ShardProgress, end: bytes | None) -> tuple[bytes | None, bytes | None]:
+        """Return the next hidden prefix, if there is one before `end`, and the key at which this step
+        stops."""
+        at = self.keys.start if part.after is None else part.after
+        for prefix in self._hidden:
+            if at < self._last_key_with(prefix) and (end is None or prefix < end):
+                return prefix, max(prefix, at)
+        return None, end

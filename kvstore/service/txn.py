@@ -1,0 +1,125 @@
+"""Transactions: compare, then run one of two lists of operations, atomically and over any shards.
+
+Unlike in a batch, an operation has no condition of its own and cannot fail alone. If one cannot be applied,
+like an incr that leaves its bounds, the whole transaction fails and changes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from kvstore.access.caller import Caller
+from kvstore.errors import InvalidArgument
+from kvstore.node.txn.coordinator import Plan, Transactions
+from kvstore.service.answer_budget import AnswerBytes
+from kvstore.service.backend import Backend
+from kvstore.service.context import Context
+from kvstore.service.guard import check_revision
+from kvstore.service.key_ops import Get, Operation, Outcome, check_get, checked_write, outcome_of, value_bytes
+from kvstore.store.kv.ops import Item
+from kvstore.store.results import Result
+from kvstore.store.txn import ops as txn_ops
+from kvstore.store.txn.ops import Compare, GetResult
+from kvstore.types import ShardId
+
+
+class TxnOutcome(NamedTuple):
+    succeeded: bool
+    """The compares held, so `then` ran instead of `otherwise`."""
+    outcomes: list[Outcome]
+    revisions: dict[ShardId, int]
+    clock_ms: int
+    """The lowest clock among the shards of the transaction."""
+    replayed: bool
+    held: AnswerBytes
+
+
+class Txns:
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._guard = backend.guard
+        self._shard_of = backend.router.shard_of
+        self._coordinator = Transactions(backend.router, backend.runtime, backend.leases)
+
+    async def run(
+        self,
+        context: Context,
+        compares: Sequence[Compare],
+        then: Sequence[Operation],
+        otherwise: Sequence[Operation],
+    ) -> TxnOutcome:
+        plan = self._plan(context.caller, compares, then, otherwise)
+        identity, deadline = context.identity, context.deadline
+        if len(plan.parts) == 1:
+            self._backend.route(context, *plan.parts)
+        if identity and identity.body_hash and list(plan.parts) != [self._shard_of(identity.session)]:
+            await self._backend.record_body_hash(identity, deadline)
+        done = await self._coordinator.run(plan, identity, deadline)
+        ops = then if done.succeeded else otherwise
+        outcomes = [_outcome_of(op, result) for op, result in zip(ops, done.results, strict=True)]
+        held, byte_count = AnswerBytes(self._backend.answers), sum(map(value_bytes, outcomes))
+        refusal = held.refusal(byte_count)
+        # Only a transaction that left no trace can still be refused. A session does not store large values,
+        # so a retry with an identity would not get them.
+        if refusal is not None and plan.is_pure and identity is None:
+            raise refusal
+        held.add(byte_count)
+        return TxnOutcome(done.succeeded, outcomes, done.revisions, done.clock_ms, done.replayed, held)
+
+    def check_count(self, count: int) -> None:
+        """A port may call this before it converts the operations, so that a refusal is quick."""
+        self._guard.check_count("the transaction", "txn_ops_max", count, "compares and operations")
+
+    def _plan(
+        self,
+        caller: Caller,
+        compares: Sequence[Compare],
+        then: Sequence[Operation],
+        otherwise: Sequence[Operation],
+    ) -> Plan:
+        guard, plan = self._guard, Plan()
+        self.check_count(len(compares) + len(then) + len(otherwise))
+        carried = [each.key for each in (*compares, *then, *otherwise)]
+        carried += [getattr(op, "value", b"") for op in (*then, *otherwise)]
+        carried += [compare.operand for compare in compares if type(compare.operand) is bytes]
+        guard.check_bytes("the transaction", "txn_bytes_max", sum(map(len, carried)))
+        for number, compare in enumerate(compares):
+            guard.check_key(compare.key, f"$.if[{number}].key")
+            caller.read(compare.key)
+            if type(compare.operand) is int:
+                check_revision(compare.operand, f"the number in $.if[{number}]")
+            plan.add_compare(self._shard_of(compare.key), compare)
+        self._add_branch(plan, caller, then, succeeded=True)
+        self._add_branch(plan, caller, otherwise, succeeded=False)
+        if not plan.parts:
+            raise InvalidArgument("the transaction names no key: give compares or operations")
+        guard.check_count("the transaction", "txn_shards_max", len(plan.parts), "shards")
+        return plan
+
+    def _add_branch(self, plan: Plan, caller: Caller, ops: Sequence[Operation], *, succeeded: bool) -> None:
+        written: dict[bytes, str] = {}
+        for number, op in enumerate(ops):
+            where = f"$.{'then' if succeeded else 'else'}[{number}]"
+            if isinstance(op, Get):
+                if op.revision is not None:
+                    raise InvalidArgument(f"{where}.revision: a transaction reads the present, not the past")
+                check_get(self._guard, caller, op, f"{where}.")
+                plan.add_op(self._shard_of(op.key), succeeded, txn_ops.Get(op.key))
+                continue
+            if any(name.startswith("if_") for name in getattr(op, "options", None) or ()):
+                detail = f"{where} has a condition of its own; conditions of a transaction go into $.if"
+                raise InvalidArgument(detail)
+            plan.add_op(
+                self._shard_of(op.key), succeeded, checked_write(self._guard, caller, op, f"{where}.")
+            )
+            if (first := written.setdefault(op.key, where)) != where:
+                detail = f"{where} writes a key that {first} writes too; a branch writes each key once"
+                raise InvalidArgument(detail)
+
+
+def _outcome_of(op: Operation, result: Result) -> Outcome:
+    if not isinstance(op, Get):
+        return outcome_of(type(op), result)
+    item = GetResult(*result).item
+    return None if item is None else Item(*item)
