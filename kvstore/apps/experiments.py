@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from copy import copy
-from types import CoroutineType, TracebackType
+from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
 from kvstore.apps.following import AsyncBackgroundWatch, BackgroundWatch, WatchCallbacks, is_refusal
@@ -161,12 +161,7 @@ class Experiments:
     def __enter__(self) -> Experiments:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self.close()
 
     def close(self) -> None:
@@ -228,12 +223,7 @@ class AsyncExperiments:
             raise
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *exception: object) -> None:
         self.close()
         if self._exposing:
             await asyncio.wait([*map(asyncio.wrap_future, list(self._exposing))], timeout=EXPOSURES_S_MAX)

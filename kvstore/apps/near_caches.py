@@ -7,7 +7,6 @@ import math
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from types import TracebackType
 from typing import TYPE_CHECKING, Final, TypeVar, overload
 
 from kvstore.apps.caches import Cache
@@ -129,12 +128,7 @@ class NearCache:
     def __enter__(self) -> NearCache:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self.close()
 
     def close(self) -> None:
@@ -224,12 +218,7 @@ class AsyncNearCache:
     async def __aenter__(self) -> AsyncNearCache:
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *exception: object) -> None:
         self.close()
 
     def close(self) -> None:

@@ -111,14 +111,21 @@ def get(
     consistency: str = "linearizable",
     max_staleness: Duration | None = None,
 ) -> Operation[Item | None] | ApiCall[Item | None]:
-    """Only a linearizable read can be an operation of a batch."""
-    operation = op.get(key, revision=revision)
+    """Return an operation for a linearizable read. Other reads cannot be part of a batch."""
+    operation: Operation[Item | None]
+    operation = Operation("get", key, {}) if revision is None else op.get(key, revision=revision)
     if consistency == "linearizable" and max_staleness is None:
         return operation
     parameters = _read_parameters(consistency, staleness_s(consistency, max_staleness))
-    path = codec.key_path(operation.key)
-    target = codec.query(path, revision=operation.fields.get("revision"), **parameters)
-    return operation.as_call()._replace(target=target, is_anywhere=consistency == "stale")
+    return ApiCall(
+        Kind.READ,
+        "GET",
+        codec.query(codec.key_path(operation.key), revision=operation.fields.get("revision"), **parameters),
+        operation.decode,
+        key=operation.key,
+        is_anywhere=consistency == "stale",
+        absent=codec.KEY_ABSENT,
+    )
 
 
 def wait_for(key: str | bytes, revision: int, wait_s: float) -> ApiCall[Item | None]:

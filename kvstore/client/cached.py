@@ -40,7 +40,7 @@ class CachedOperation(Operation[T]):
             Kind.WRITE if self.is_write else Kind.READ,
             self.name.upper(),
             codec.query(path, ttl=self.fields.get("ttl")),
-            self._decode,
+            self.decode,
             self.fields.get("value", b""),
             self._headers(),
             key=self.key,
@@ -48,9 +48,9 @@ class CachedOperation(Operation[T]):
             uses_leader_epoch=True,
         )
 
-    def _decode(self, reply: Reply) -> Any:
+    def decode(self, reply: Reply) -> Any:
         if self.is_write:
-            return super()._decode(reply)
+            return super().decode(reply)
         return None if reply.status == 404 else reply.body
 
     def result(self, fields: dict[str, Any], *, replayed: bool = False) -> Any:

@@ -25,13 +25,11 @@ from kvstore.client.plan import ApiCall, ClientCore, Kind, Plan, execute
 from kvstore.client.results import Leader, LeaseInfo
 from kvstore.client.session import Ticket
 from kvstore.errors import InvalidArgument, KvError, LeaseNotFound, Locked, LockLost, NotApplied, NotFound
+from kvstore.reserved import ELECTIONS, LOCKS
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
 
-LOCKS, ELECTIONS = b"_locks/", b"_elections/"
-"""How the keys begin that show who holds a lock or an office. Only the store writes them."""
-TTL_S_DEFAULT = 10.0
 RENEWALS_PER_TTL = 3
 """A claim is renewed when a third of its time has passed: two renewals may fail."""
 RENEWAL_S_MIN = 0.02
@@ -114,6 +112,18 @@ def _key(found: Any) -> bytes:
 class LeasePage(NamedTuple):
     leases: list[LeaseInfo]
     next: str | None
+
+
+def all_leases(core: ClientCore, page_timeout_s: float, start: Event) -> Plan[list[LeaseInfo]]:
+    found: list[LeaseInfo] = []
+    event, cursor = start, None
+    while True:
+        page = yield from execute(core, list_leases(cursor), page_timeout_s, event)
+        found += page.leases
+        cursor = page.next
+        if cursor is None:
+            return found
+        event = yield Sleep(0.0)  # to learn the current time
 
 
 def list_leases(cursor: str | None) -> ApiCall[LeasePage]:

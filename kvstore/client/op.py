@@ -85,14 +85,14 @@ class Operation(Generic[T]):
         fields, path = self.fields, codec.key_path(self.key)
         if not self.is_write:
             target = codec.query(path, revision=fields["revision"]) if "revision" in fields else path
-            return ApiCall(Kind.READ, "GET", target, self._decode, key=self.key, absent=codec.KEY_ABSENT)
+            return ApiCall(Kind.READ, "GET", target, self.decode, key=self.key, absent=codec.KEY_ABSENT)
         if self.name == "incr":
             method, target = "POST", codec.query(path, op="incr")
             body = json.dumps({name: fields.get(name) for name in ("by", "min", "max")}).encode()
         else:
             method, body, prev = self.name.upper(), fields.get("value", b""), 1 if "prev" in fields else None
             target = codec.query(path, ttl=fields.get("ttl"), lease=fields.get("lease"), prev=prev)
-        return ApiCall(Kind.WRITE, method, target, self._decode, body, self._headers(), key=self.key)
+        return ApiCall(Kind.WRITE, method, target, self.decode, body, self._headers(), key=self.key)
 
     def _headers(self) -> tuple[tuple[str, str], ...]:
         fields, headers = self.fields, []
@@ -108,7 +108,7 @@ class Operation(Generic[T]):
             headers.append(("Content-Type", fields["content_type"]))
         return tuple(headers)
 
-    def _decode(self, reply: Reply) -> Any:
+    def decode(self, reply: Reply) -> Any:
         """The result in the answer to `as_call`."""
         if not self.is_write:
             return None if reply.status == 404 else codec.item_from_headers(self.key, reply)
@@ -153,7 +153,7 @@ def put(
     prev: bool = False,
     content_type: str | None = None,
 ) -> Operation[PutResult]:
-    fields: dict[str, Any] = {"value": codec.value_bytes(value)}
+    fields: dict[str, Any] = {"value": arguments.octets(value, "a value")}
     if ttl is not None:
         fields["ttl"] = codec.milliseconds(arguments.seconds(ttl, "ttl"))
     if lease is not None:

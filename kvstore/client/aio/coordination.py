@@ -3,41 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-from types import TracebackType
 from typing import TYPE_CHECKING
 
-from kvstore import forks
 from kvstore.client import coordination as claim_plans
+from kvstore.client.aio.awaited import awaited
 from kvstore.client.aio.driver import Driver, event
+from kvstore.client.base.coordination import BaseHeld, BaseLease, BaseRenewer, LeaseCommands
 from kvstore.client.clock import claim_s
-from kvstore.client.coordination import Acquisition, Claim, Claimed, ClaimOptions, ClaimQueue, Granted
+from kvstore.client.coordination import Acquisition, ClaimOptions, ClaimQueue
 from kvstore.errors import KvError, LockLost
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
 
 
-class Renewer(forks.PerProcess):
+class Renewer(BaseRenewer[asyncio.Event]):
     """Renews one claim, in a task that ends with its owner's block, and gives it back."""
 
-    def __init__(self, driver: Driver, claim: Claim, release: claim_plans.Release) -> None:
-        super().__init__()
-        self._claim = claim
-        self._lost = asyncio.Event()
-        self._driver, self._release = driver, release
-        self._renewals: asyncio.Task[None] | None = None
-        self._releasing: asyncio.Task[None] | None = None
-        self._is_inherited = False
-
-    @property
-    def claim(self) -> Claim:
-        self._notice_fork()
-        return self._claim
-
-    @property
-    def lost(self) -> asyncio.Event:
-        self._notice_fork()
-        return self._lost
+    _driver: Driver
+    _flag_type = asyncio.Event
+    _renewals: asyncio.Task[None] | None = None
+    _releasing: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         self._notice_fork()
@@ -58,13 +44,10 @@ class Renewer(forks.PerProcess):
     async def leave(self) -> bool:
         """The block has ended: give it back. True if it was held until now. Goes on when whoever waits for it
         is cancelled, so nothing may be awaited before that."""
-        is_lost = self.claim.is_lost
-        if is_lost:
-            self._lost.set()
-        self._claim.end(self._claim.why_lost)
+        was_held = self._end_claim()
         if not self._is_inherited:
             await asyncio.shield(self._start_release())
-        return not is_lost
+        return was_held
 
     def _start_release(self) -> asyncio.Task[None]:
         """Begin to, once."""
@@ -83,15 +66,8 @@ class Renewer(forks.PerProcess):
             self._lost.set()
             self._start_release()
 
-    def _on_fork(self) -> None:
-        """The parent has it, and gives it back. Its loop does not run here."""
-        self._is_inherited = True
-        self._claim.inherit()
-        self._lost = asyncio.Event()
-        self._lost.set()
 
-
-class Lease:
+class Lease(BaseLease[asyncio.Event]):
     """A lease: keys that are put with `lease=lease.id` go when it ends. Made by `kv.grant(ttl)`.
 
         async with await kv.grant(10) as lease:      # renewed while the block runs, revoked at its end
@@ -101,96 +77,34 @@ class Lease:
     LeaseNotFound.
     """
 
-    def __init__(self, driver: Driver, granted: Granted, claim: Claim) -> None:
-        self.id = granted.id
-        self.ttl = granted.ttl_s
-        """Seconds that a renewal lasts."""
-        self._driver = driver
-        self._renewer = Renewer(driver, claim, claim_plans.revoke(self.id))
+    _renewer: Renewer
+    _renewer_type = Renewer
 
-    @property
-    def lost(self) -> asyncio.Event:
-        """Set, while the block runs, when the lease has ended or cannot be known to last."""
-        return self._renewer.lost
-
-    @property
-    def remaining(self) -> float:
-        """Seconds for which it surely lasts, by this machine's clock."""
-        return self._renewer.claim.remaining_s
-
-    async def keep_alive(self, *, timeout: Duration | None = None) -> float:  # noqa: ASYNC109 - as all calls
-        """Renew, and return for how long it surely lasts. Raises LeaseNotFound."""
-        if self._renewer.claim.why_lost is not None:
-            raise claim_plans.lost(self._renewer.claim, self.id, "lease")
-        limit_s = self._driver.limit(timeout)
-        return await self._driver.drive(self._renewer.claim.renew(self._driver.core, limit_s, event()))
-
-    async def revoke(self, *, timeout: Duration | None = None) -> bool:  # noqa: ASYNC109 - as all calls
-        """End it and delete its keys. False if it had ended before."""
-        self._renewer.claim.end()
-        was_there = await self._driver.call(claim_plans.revoke(self.id), timeout)
-        self._renewer.claim.gone()
-        return was_there
+    keep_alive = awaited(LeaseCommands.keep_alive)
+    revoke = awaited(LeaseCommands.revoke)
 
     async def __aenter__(self) -> Lease:
         self._renewer.start()
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if not await self._renewer.leave() and error is None:
-            raise claim_plans.lost(self._renewer.claim, self.id, "lease")
+            raise self._lost_error()
 
 
-class Held:
+class Held(BaseHeld[asyncio.Event]):
     """A lock or an office that is held: what `async with kv.lock(...)` and `kv.elect(...)` give."""
 
-    def __init__(
-        self, driver: Driver, queue: ClaimQueue, claimed: Claimed, claim: Claim, name: str | bytes
-    ) -> None:
-        self.fence = claimed.fence
-        """Greater than that of every earlier holder. What the lock protects should refuse lower ones."""
-        self.token = claimed.token
-        self._queue, self._name = queue, name
-        self._renewer = Renewer(driver, claim, queue.release(self.token))
-
-    @property
-    def lost(self) -> asyncio.Event:
-        """Set when it is held no more, or cannot be known to be: renewals failed for the whole TTL."""
-        return self._renewer.lost
-
-    @property
-    def remaining(self) -> float:
-        """Seconds for which it is surely held, by this machine's clock."""
-        return self._renewer.claim.remaining_s
-
-    @property
-    def is_held(self) -> bool:
-        """Whether it is surely held now. Up to date even where a stopped process has just gone on and
-        `lost` could not be set yet."""
-        return self._renewer.claim.remaining_s > 0
-
-    def check(self) -> None:
-        """Raise LockLost unless it is surely held now."""
-        if not self.is_held:
-            raise claim_plans.lost(self._renewer.claim, self._name, self._queue.what)
+    _renewer: Renewer
+    _renewer_type = Renewer
 
     async def __aenter__(self) -> Held:
         self._renewer.start()
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if not await self._renewer.leave() and error is None:
-            raise claim_plans.lost(self._renewer.claim, self._name, self._queue.what)
+            raise self._lost_error()
 
 
 async def acquire(driver: Driver, queue: ClaimQueue, options: ClaimOptions, name: str | bytes) -> Held:

@@ -1,30 +1,27 @@
 """Drives plans on asyncio: sends, waits and hands back what came of it."""
 
+# mypy: disable-error-code="override"
+
 from __future__ import annotations
 
 import asyncio
-import os
 import random
 from collections.abc import Coroutine
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from weakref import WeakSet
 
 from kvstore import forks
-from kvstore.client import arguments
 from kvstore.client.aio.http import Connections, Stream
+from kvstore.client.base.driver import BaseDriver
 from kvstore.client.exchange import Event, Failure, Open, Receive, Reply, Send, Sleep, Spawn
-from kvstore.client.plan import ApiCall, ClientCore, Plan, execute, time_limit_s
-from kvstore.client.routes import Routes
-from kvstore.client.session import Sessions
+from kvstore.client.plan import ApiCall, Plan, execute
 from kvstore.client.session_end import BACKGROUND_S_MAX, end_session
 from kvstore.client.sharing import SharedPlan
-from kvstore.client.trust import tls_of
 from kvstore.errors import KvError, Unavailable
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
-    from kvstore.client.trust import Trust
 
 T = TypeVar("T")
 
@@ -33,34 +30,19 @@ class OpenClaim(Protocol):
     def client_closes(self) -> None: ...
 
 
-class Driver(forks.PerProcess):
+def event(outcome: Reply | Failure | bytes | None = None) -> Event:
+    """What came of an effect, with the present time and fresh rng."""
+    return Event.of(asyncio.get_running_loop().time(), random.random(), outcome)
+
+
+class Driver(BaseDriver):
     """What an `AsyncClient` shares with its watches, claims and transactions."""
 
-    def __init__(
-        self,
-        endpoints: tuple[str, ...],
-        timeout: Duration,
-        *,
-        is_routing: bool,
-        is_patient: bool,
-        trust: Trust | None = None,
-        token: str | None = None,
-    ) -> None:
-        super().__init__()
-        self.timeout_s = time_limit_s(timeout)
-        """Deadline of a call that does not name its own."""
-        self.attached: dict[object, Any] = {}
-        """What the objects of `kvstore.apps` that use this client have in common."""
-        self._endpoints = endpoints
-        self._is_routing, self._is_patient = is_routing, is_patient
-        self._tls, self._token = tls_of(Routes(endpoints), trust), arguments.token(token)
-        self._inherited: list[object] = []
-        self._begin()
+    event = staticmethod(event)
+    _inherited: tuple[object, ...] = ()
 
-    def _begin(self) -> None:
-        self._core = ClientCore(
-            Routes(self._endpoints), Sessions(_mint), is_routing=self._is_routing, is_patient=self._is_patient
-        )
+    def _reset(self) -> None:
+        super()._reset()
         self.connections = Connections(self._tls, self._token)
         self.open_claims: WeakSet[OpenClaim] = WeakSet()
         """Claims that are given back when the client is closed."""
@@ -69,20 +51,11 @@ class Driver(forks.PerProcess):
         self._closing: asyncio.Task[None] | None = None
 
     def _on_fork(self) -> None:
-        """Begin anew: two processes with one session would take each other's writes for retries."""
         parents = self.connections
         # Their finalizers would take sockets out of the selector, which both processes share.
         self._inherited += (parents, self._loop, self._background)
-        self._begin()
+        self._reset()
         self.connections.is_closed = parents.is_closed
-
-    @property
-    def core(self) -> ClientCore:
-        self._notice_fork()
-        return self._core
-
-    def __reduce__(self) -> NoReturn:
-        raise TypeError("a client can not be sent to another process: make one there")
 
     def check_loop(self) -> asyncio.AbstractEventLoop:
         """Return the running loop. Raises RuntimeError on any loop but the first: connections and waiting
@@ -118,15 +91,14 @@ class Driver(forks.PerProcess):
         finally:
             await self.connections.close()
 
-    def limit(self, timeout: Duration | None) -> float:
-        """The deadline that a caller gives to a call, or else the client's."""
-        return self.timeout_s if timeout is None else time_limit_s(timeout)
-
     async def call(self, call: ApiCall[T], within: Duration | None) -> T:
         return await self.call_within(call, self.limit(within))
 
     async def call_within(self, call: ApiCall[T], limit_s: float) -> T:
         return await self.drive(execute(self.core, call, limit_s, event()))
+
+    async def ready(self, result: T) -> T:
+        return result
 
     def in_background(self, plan: Plan[Any]) -> asyncio.Task[None]:
         """Carry a plan out that nobody depends on. Its failure is nobody's either."""
@@ -201,12 +173,3 @@ class Driver(forks.PerProcess):
             await asyncio.sleep(effect.seconds)
             return event()
         return event(await self.connections.exchange(effect))
-
-
-def event(outcome: Reply | Failure | bytes | None = None) -> Event:
-    """What came of an effect, with the present time and fresh rng."""
-    return Event.of(asyncio.get_running_loop().time(), random.random(), outcome)
-
-
-def _mint() -> str:
-    return os.urandom(16).hex()

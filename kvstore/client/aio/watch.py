@@ -5,24 +5,23 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import AsyncIterator
-from types import TracebackType
 from typing import TYPE_CHECKING
 
 from kvstore.client.aio.driver import Driver, event
 from kvstore.client.aio.http import Stream
-from kvstore.client.changes import Change, Progress, elected
-from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Send, Sleep
+from kvstore.client.base.watch import BaseWatch, Effect
+from kvstore.client.changes import Change, elected
+from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Sleep
 from kvstore.client.results import Leader
-from kvstore.client.watching import Emit, Watched, WatchOptions, WatchPlan, follow, optional_seconds
+from kvstore.client.watching import Emit, optional_seconds
 from kvstore.errors import Unavailable
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
 
 
-class Watch(AsyncIterator[Change]):
+class Watch(BaseWatch[Stream], AsyncIterator[Change]):
     """Changes as they happen: `async for change in kv.watch(...)`. It begins with the first change that is
     asked for; `async with kv.watch(...) as changes:` begins it at once and ends it with the block.
 
@@ -30,29 +29,8 @@ class Watch(AsyncIterator[Change]):
     Cancelling a wait loses nothing: ask again.
     """
 
-    def __init__(
-        self,
-        driver: Driver,
-        what: Watched,
-        options: WatchOptions,
-        *,
-        timeout: Duration | None,
-        has_progress: bool,
-    ) -> None:
-        self._stream: Stream | None = None  # first: `__del__` runs too when an argument is refused
-        self._driver = driver
-        self._what, self._options = what, options
-        self._timeout_s = optional_seconds(timeout)
-        self._has_progress = has_progress
-        self._plan: WatchPlan | None = None
-        self._is_over = False
-        self._effect: Send | Sleep | Open | Receive | Emit | None = None
-        self._until = 0.0
-        self._ready: deque[Change] = deque()
-        self._is_begun = False
-        self.pos: str | None = options.from_pos
-        """Position of what was handed out last: `from_` of a watch that goes on from here. None before the
-        watch has begun."""
+    _driver: Driver
+    _is_over = False
 
     async def __aenter__(self) -> Watch:
         try:
@@ -62,17 +40,8 @@ class Watch(AsyncIterator[Change]):
             raise
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *exception: object) -> None:
         self.close()
-
-    def __del__(self) -> None:
-        if self._stream is not None:
-            self._stream.close()
 
     async def begin(self) -> None:
         """Wait until the watch has begun: from then on no change is missed. Raises Unavailable."""
@@ -94,7 +63,7 @@ class Watch(AsyncIterator[Change]):
         return self
 
     async def __anext__(self) -> Change:
-        change = await self.next(self._timeout_s)
+        change = await self.next(self._idle_s)
         if change is None:
             raise StopAsyncIteration
         return change
@@ -117,17 +86,7 @@ class Watch(AsyncIterator[Change]):
                     await self._advance()
         except TimeoutError:
             return None
-        change = self._ready.popleft()
-        self.pos = change.pos
-        return change
-
-    def _drop_progress(self) -> None:
-        while self._ready and isinstance(self._ready[0], Progress):
-            self._is_begun = True
-            self.pos = self._ready[0].pos
-            if self._has_progress:
-                return
-            self._ready.popleft()
+        return self._pop_change()
 
     async def _advance(self) -> None:
         """Carry out one effect. One that was cancelled is carried out again."""
@@ -135,27 +94,15 @@ class Watch(AsyncIterator[Change]):
         if self._driver.connections.is_closed:
             self.close()
             raise Unavailable("the client is closed")
-        if self._plan is None:
-            self._plan = follow(self._driver.core, self._what, self._options, event())
-            self._step(None)
-        assert self._effect is not None
-        self._step(await self._carry_out(self._effect))
-
-    def _step(self, happened: Event | None) -> None:
-        assert self._plan is not None
+        happened = None if self._effect is None else await self._carry_out(self._effect)
         try:
-            self._effect = next(self._plan) if happened is None else self._plan.send(happened)
+            self._step(happened)
         except BaseException:
             self._is_over = True
             self._close_stream()
             raise
-        if isinstance(self._effect, Receive | Sleep):
-            seconds = self._effect.timeout_s if isinstance(self._effect, Receive) else self._effect.seconds
-            self._until = asyncio.get_running_loop().time() + seconds
-        elif isinstance(self._effect, Emit):
-            self._ready.extend(self._effect.changes)
 
-    async def _carry_out(self, effect: Send | Sleep | Open | Receive | Emit) -> Event:
+    async def _carry_out(self, effect: Effect) -> Event:
         left_s = max(0.0, self._until - asyncio.get_running_loop().time())
         match effect:
             case Emit():
@@ -179,11 +126,6 @@ class Watch(AsyncIterator[Change]):
                 self._close_stream()
                 return await self._driver.carry_out(effect)
 
-    def _close_stream(self) -> None:
-        stream, self._stream = self._stream, None
-        if stream is not None:
-            stream.close()
-
 
 class Observed(AsyncIterator[Leader | None]):
     """Who is elected, now and after every change; None while nobody is."""
@@ -195,12 +137,7 @@ class Observed(AsyncIterator[Leader | None]):
         await self._watch.begin()
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *exception: object) -> None:
         self._watch.close()
 
     def __aiter__(self) -> Observed:

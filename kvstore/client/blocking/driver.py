@@ -2,29 +2,23 @@
 
 from __future__ import annotations
 
-import os
 import random
 import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from kvstore import forks
-from kvstore.client import arguments
+from kvstore.client.base.driver import BaseDriver
 from kvstore.client.blocking.http import Pool, Stream
 from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Reply, Send, Sleep, Spawn
-from kvstore.client.plan import ApiCall, ClientCore, Plan, execute, time_limit_s
-from kvstore.client.routes import Routes
-from kvstore.client.session import Sessions
+from kvstore.client.plan import Plan
 from kvstore.client.session_end import BACKGROUND_S_MAX, end_session
 from kvstore.errors import KvError, Unavailable
 
 if TYPE_CHECKING:
-    from kvstore.client.arguments import Duration
     from kvstore.client.sharing import SharedPlan
-    from kvstore.client.trust import Trust
-    from kvstore.tls.client import ClientTls
 
 T = TypeVar("T")
 
@@ -52,54 +46,27 @@ class Latch:
         return True
 
 
-class Driver(forks.PerProcess):
+def event(outcome: Reply | Failure | bytes | None = None) -> Event:
+    """What came of an effect, with the present time and fresh rng."""
+    return Event.of(time.monotonic(), random.random(), outcome)
+
+
+class Driver(BaseDriver):
     """What a `Client` shares with its watches, claims and transactions. Threads may share it."""
 
-    def __init__(
-        self,
-        endpoints: tuple[str, ...],
-        timeout: Duration,
-        *,
-        is_routing: bool,
-        is_patient: bool,
-        trust: Trust | None = None,
-        token: str | None = None,
-    ) -> None:
-        super().__init__()
-        self.timeout_s = time_limit_s(timeout)
-        """Deadline of a call that does not name its own."""
-        self.attached: dict[object, Any] = {}
-        """What the objects of `kvstore.apps` that use this client have in common."""
-        self._endpoints = endpoints
-        self._token = arguments.token(token)
-        self._is_routing, self._is_patient = is_routing, is_patient
-        self._tls: ClientTls | None = None
-        routes = Routes(endpoints)
-        if routes.is_tls or trust is not None:
-            from kvstore.client.trust import tls_of  # one-shot commands start faster
+    event = staticmethod(event)
 
-            self._tls = tls_of(routes, trust)
-        self._begin()
-
-    def _begin(self) -> None:
-        self._core = ClientCore(
-            Routes(self._endpoints), Sessions(_mint), is_routing=self._is_routing, is_patient=self._is_patient
-        )
+    def _reset(self) -> None:
+        super()._reset()
         self._pool = Pool(self._tls, self._token)
         self._lock = threading.RLock()
         self._threads: list[tuple[threading.Thread, Latch]] = []
 
     def _on_fork(self) -> None:
-        """Begin anew: two processes with one session would take each other's writes for retries."""
         parents = self._pool
         parents.abandon()
-        self._begin()
+        self._reset()
         self._pool.is_closed = parents.is_closed
-
-    @property
-    def core(self) -> ClientCore:
-        self._notice_fork()
-        return self._core
 
     @property
     def pool(self) -> Pool:
@@ -112,9 +79,6 @@ class Driver(forks.PerProcess):
         signal's handler may make a call of its own while the thread that it interrupts thinks."""
         self._notice_fork()
         return self._lock
-
-    def __reduce__(self) -> NoReturn:
-        raise TypeError("a client can not be sent to another process: make one there")
 
     def close(self) -> None:
         """Say goodbye and close all connections, when what is done in the background has had its time."""
@@ -129,16 +93,6 @@ class Driver(forks.PerProcess):
                 self.drive(end_session(self.core))
         finally:
             self.pool.close()
-
-    def limit(self, timeout: Duration | None) -> float:
-        """The deadline that a caller gives to a call, or else the client's."""
-        return self.timeout_s if timeout is None else time_limit_s(timeout)
-
-    def call(self, call: ApiCall[T], timeout: Duration | None) -> T:
-        return self.call_within(call, self.limit(timeout))
-
-    def call_within(self, call: ApiCall[T], limit_s: float) -> T:
-        return self.drive(execute(self.core, call, limit_s, event()))
 
     def in_thread(self, work: Callable[[], None], bell: Latch) -> threading.Thread:
         """Do something beside the caller. Closing the client rings the bell, and waits for it a while."""
@@ -271,12 +225,3 @@ class Driver(forks.PerProcess):
         elif pause_s:
             time.sleep(pause_s)
         return event() if isinstance(effect, Sleep) else event(self.pool.exchange(effect))
-
-
-def event(outcome: Reply | Failure | bytes | None = None) -> Event:
-    """What came of an effect, with the present time and fresh rng."""
-    return Event.of(time.monotonic(), random.random(), outcome)
-
-
-def _mint() -> str:
-    return os.urandom(16).hex()

@@ -5,17 +5,16 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections import deque
 from collections.abc import Iterator
-from types import TracebackType
 from typing import TYPE_CHECKING
 
+from kvstore.client.base.watch import BaseWatch, Effect
 from kvstore.client.blocking.driver import Driver, event
 from kvstore.client.blocking.http import Stream
-from kvstore.client.changes import Change, Progress, elected
-from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Send, Sleep
+from kvstore.client.changes import Change, elected
+from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Sleep
 from kvstore.client.results import Leader
-from kvstore.client.watching import Emit, Watched, WatchOptions, WatchPlan, follow, optional_seconds
+from kvstore.client.watching import Emit, Watched, WatchOptions, optional_seconds
 from kvstore.errors import Unavailable
 
 if TYPE_CHECKING:
@@ -26,7 +25,7 @@ class _OutOfTime(Exception):
     """The caller waits no longer. The effect is carried on by the next call."""
 
 
-class Watch(Iterator[Change]):
+class Watch(BaseWatch[Stream], Iterator[Change]):
     """Changes as they happen: `for change in kv.watch(...)`. It begins with the first change that is asked
     for; `with kv.watch(...) as changes:` begins it at once and ends it with the block.
 
@@ -34,29 +33,19 @@ class Watch(Iterator[Change]):
     thread iterates; any thread may `close()` it.
     """
 
+    _driver: Driver
+
     def __init__(
         self,
         driver: Driver,
         what: Watched,
-        options: WatchOptions,
+        terms: WatchOptions,
         *,
         timeout: Duration | None,
         has_progress: bool,
     ) -> None:
-        self._stream: Stream | None = None  # first: `__del__` runs too when an argument is refused
-        self._driver = driver
-        self._what, self._options = what, options
-        self._timeout_s = optional_seconds(timeout)
-        self._has_progress = has_progress
-        self._plan: WatchPlan | None = None
+        super().__init__(driver, what, terms, timeout=timeout, has_progress=has_progress)
         self._closed = threading.Event()
-        self._effect: Send | Sleep | Open | Receive | Emit | None = None
-        self._until = 0.0
-        self._ready: deque[Change] = deque()
-        self._is_begun = False
-        self.pos: str | None = options.from_pos
-        """Position of what was handed out last: `from_` of a watch that goes on from here. None before the
-        watch has begun."""
 
     def __enter__(self) -> Watch:
         try:
@@ -66,16 +55,8 @@ class Watch(Iterator[Change]):
             raise
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self.close()
-
-    def __del__(self) -> None:
-        self._close_stream()
 
     def begin(self) -> None:
         """Wait until the watch has begun: from then on no change is missed. Raises Unavailable."""
@@ -94,7 +75,7 @@ class Watch(Iterator[Change]):
         return self
 
     def __next__(self) -> Change:
-        change = self.next(self._timeout_s)
+        change = self.next(self._idle_s)
         if change is None:
             raise StopIteration
         return change
@@ -118,45 +99,22 @@ class Watch(Iterator[Change]):
                 self._advance(deadline)
             except _OutOfTime:
                 return None
-        change = self._ready.popleft()
-        self.pos = change.pos
-        return change
-
-    def _drop_progress(self) -> None:
-        while self._ready and isinstance(self._ready[0], Progress):
-            self._is_begun = True
-            self.pos = self._ready[0].pos
-            if self._has_progress:
-                return
-            self._ready.popleft()
+        return self._pop_change()
 
     def _advance(self, deadline: float) -> None:
         """Carry out one effect. Raises _OutOfTime when the caller's deadline comes first."""
         if self._driver.pool.is_closed:
             self.close()
             raise Unavailable("the client is closed")
-        if self._plan is None:
-            self._plan = follow(self._driver.core, self._what, self._options, event())
-        if self._effect is None:
-            self._step(None)
-        assert self._effect is not None
-        self._step(self._carry_out(self._effect, deadline))
-
-    def _step(self, happened: Event | None) -> None:
-        assert self._plan is not None
+        happened = None if self._effect is None else self._carry_out(self._effect, deadline)
         try:
             with self._driver.lock:
-                self._effect = next(self._plan) if happened is None else self._plan.send(happened)
+                self._step(happened)
         except BaseException:
             self.close()
             raise
-        if isinstance(self._effect, Receive | Sleep):
-            seconds = self._effect.timeout_s if isinstance(self._effect, Receive) else self._effect.seconds
-            self._until = time.monotonic() + seconds
-        elif isinstance(self._effect, Emit):
-            self._ready.extend(self._effect.changes)
 
-    def _carry_out(self, effect: Send | Sleep | Open | Receive | Emit, deadline: float) -> Event:
+    def _carry_out(self, effect: Effect, deadline: float) -> Event:
         match effect:
             case Emit():
                 return event()
@@ -192,11 +150,6 @@ class Watch(Iterator[Change]):
             raise _OutOfTime
         return happened
 
-    def _close_stream(self) -> None:
-        stream, self._stream = self._stream, None
-        if stream is not None:
-            stream.close()
-
 
 class Observed(Iterator[Leader | None]):
     """Who is elected, now and after every change; None while nobody is."""
@@ -208,12 +161,7 @@ class Observed(Iterator[Leader | None]):
         self._watch.begin()
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self._watch.close()
 
     def __iter__(self) -> Observed:

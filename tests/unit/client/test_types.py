@@ -12,6 +12,7 @@ ROOT = Path(__file__).parents[3]
 
 PROGRAM = """
 from datetime import timedelta
+from typing import Any, Protocol
 
 from kvstore.client import AsyncClient, AsyncHeld, AsyncLease, AsyncTransaction, AsyncWatch
 from kvstore.client import Client, Held, Item, Lease, Transaction, Watch, op, when
@@ -53,7 +54,30 @@ async def run_too(kv: AsyncClient) -> Item | None:
     async with kv.lock("jobs") as held, await kv.grant("10s") as lease, kv.watch(key="a") as changes:
         await work_too(held, lease, changes)
     kv.put("a", "b").revision  # wrong: attr-defined
+    await kv.get(key="a", consistency="stale")
+    await kv.get("a", consistence="stale")  # wrong: call-arg
+    count: str = await kv.count(prefix="a")  # wrong: assignment
+    async for item in kv.scan(prefix="a"):
+        item.valeu  # wrong: attr-defined
     return await kv.transact(pay)
+
+
+class Reader(Protocol):
+    async def get(self, key: str) -> Item | None: ...
+
+
+class Counting(Client):
+    def delete_range(self, prefix: str | bytes, *, timeout: Any = None) -> int:
+        return super().delete_range(prefix, timeout=timeout)
+
+
+class AsyncCounting(AsyncClient):
+    async def delete_range(self, prefix: str | bytes, *, timeout: Any = None) -> int:
+        return await super().delete_range(prefix, timeout=timeout)
+
+
+reader: Reader = AsyncClient("a:1")
+blocking: Reader = Client("a:1")  # wrong: assignment
 """
 
 

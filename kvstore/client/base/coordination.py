@@ -1,0 +1,142 @@
+"""Leases, locks and elections as both clients hand them out. Only the background renewal differs."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+
+from kvstore import forks
+from kvstore.client import coordination
+from kvstore.client.base.driver import BaseDriver
+from kvstore.client.coordination import Claim, Claimed, ClaimQueue, Granted, Release
+from kvstore.errors import KvError
+
+if TYPE_CHECKING:
+    from kvstore.client.arguments import Duration
+
+
+class _Flag(Protocol):
+    def set(self) -> None: ...
+
+
+Flag = TypeVar("Flag", bound=_Flag)
+"""`threading.Event` or `asyncio.Event`."""
+
+
+class BaseRenewer(forks.PerProcess, Generic[Flag]):
+    """Renews one claim in the background while a `with` block runs, and releases it afterwards."""
+
+    _flag_type: type[Flag]
+
+    def __init__(self, driver: BaseDriver, claim: Claim, release: Release) -> None:
+        super().__init__()
+        self._driver, self._claim, self._release = driver, claim, release
+        self._lost = self._flag_type()
+        self._is_inherited = False
+
+    @property
+    def claim(self) -> Claim:
+        self._notice_fork()
+        return self._claim
+
+    @property
+    def lost(self) -> Flag:
+        self._notice_fork()
+        return self._lost
+
+    def _end_claim(self) -> bool:
+        """Stop renewing at the end of the block. Returns whether the claim was held until now."""
+        is_lost = self.claim.is_lost
+        if is_lost:
+            self._lost.set()
+        self._claim.end(self._claim.why_lost)
+        return not is_lost
+
+    def _on_fork(self) -> None:
+        """The claim stays with the parent, which releases it. The child gets a new event, because the
+        waiters of the old event do not run in this process."""
+        self._is_inherited = True
+        self._claim.inherit()
+        self._lost = self._flag_type()
+        self._lost.set()
+
+
+class BaseLease(Generic[Flag]):
+    _renewer_type: type[BaseRenewer[Flag]]
+
+    def __init__(self, driver: BaseDriver, granted: Granted, claim: Claim) -> None:
+        self.id = granted.id
+        self.ttl = granted.ttl_s
+        """The seconds for which each renewal extends the lease."""
+        self._driver = driver
+        self._renewer = self._renewer_type(driver, claim, coordination.revoke(self.id))
+
+    @property
+    def lost(self) -> Flag:
+        """An event that is set if the lease ends, or may have expired, while the block runs."""
+        return self._renewer.lost
+
+    @property
+    def remaining(self) -> float:
+        """The seconds for which the lease is certain to last, by this machine's clock."""
+        return self._renewer.claim.remaining_s
+
+    def _lost_error(self) -> KvError:
+        return coordination.lost(self._renewer.claim, self.id, "lease")
+
+
+class LeaseCommands(BaseLease[Flag]):
+    def keep_alive(self, *, timeout: Duration | None = None) -> float:
+        """Renew the lease and return the new `remaining`. Raises LeaseNotFound."""
+        driver, claim = self._driver, self._renewer.claim
+        if claim.why_lost is not None:
+            raise self._lost_error()
+        return driver.drive(claim.renew(driver.core, driver.limit(timeout), driver.event()))
+
+    def revoke(self, *, timeout: Duration | None = None) -> bool:
+        """Revoke the lease and delete its keys. Returns False if it had already ended."""
+
+        def finish(did_exist: bool) -> bool:
+            self._renewer.claim.gone()
+            return did_exist
+
+        self._renewer.claim.end()
+        return self._driver.call_then(coordination.revoke(self.id), self._driver.limit(timeout), finish)
+
+
+class BaseHeld(Generic[Flag]):
+    _renewer_type: type[BaseRenewer[Flag]]
+
+    def __init__(
+        self, driver: BaseDriver, queue: ClaimQueue, claimed: Claimed, claim: Claim, name: str | bytes
+    ) -> None:
+        self.fence = claimed.fence
+        """A number greater than that of every earlier holder. The protected resource should reject a fence
+        lower than one it has seen."""
+        self.token = claimed.token
+        self._queue, self._name = queue, name
+        self._renewer = self._renewer_type(driver, claim, queue.release(self.token))
+
+    @property
+    def lost(self) -> Flag:
+        """An event that is set when the lock is lost, or may be lost because no renewal succeeded within the
+        TTL."""
+        return self._renewer.lost
+
+    @property
+    def remaining(self) -> float:
+        """The seconds for which the lock is certain to be held, by this machine's clock."""
+        return self._renewer.claim.remaining_s
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the lock is certainly held now. Unlike `lost`, this is also correct immediately after a
+        suspended process has resumed."""
+        return self._renewer.claim.remaining_s > 0
+
+    def check(self) -> None:
+        """Raise LockLost unless the lock is certainly held now."""
+        if not self.is_held:
+            raise self._lost_error()
+
+    def _lost_error(self) -> KvError:
+        return coordination.lost(self._renewer.claim, self._name, self._queue.what)

@@ -1,0 +1,100 @@
+"""The settings and state that both drivers have."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+
+from kvstore import forks
+from kvstore.client import arguments
+from kvstore.client.exchange import Event
+from kvstore.client.plan import ApiCall, ClientCore, Plan, execute, time_limit_s
+from kvstore.client.routes import Routes
+from kvstore.client.session import Sessions
+
+if TYPE_CHECKING:
+    from kvstore.client.arguments import Duration
+    from kvstore.client.trust import Trust
+    from kvstore.tls.client import ClientTls
+
+T = TypeVar("T")
+U = TypeVar("U")
+
+
+class BaseDriver(forks.PerProcess):
+    """Runs plans for a client and for its watches, claims and transactions.
+
+    The return types here are those of the blocking driver. The asyncio driver returns awaitables of them."""
+
+    def __init__(
+        self,
+        endpoints: tuple[str, ...],
+        timeout: Duration,
+        *,
+        is_routing: bool,
+        is_patient: bool,
+        trust: Trust | None = None,
+        token: str | None = None,
+    ) -> None:
+        super().__init__()
+        self.timeout_s = time_limit_s(timeout)
+        """The default timeout of a call."""
+        self.attached: dict[object, Any] = {}
+        """State shared by all objects of `kvstore.apps` that use this client."""
+        self._endpoints = endpoints
+        self._token = arguments.token(token)
+        self._is_routing, self._is_patient = is_routing, is_patient
+        self._tls: ClientTls | None = None
+        routes = Routes(endpoints)
+        if routes.is_tls or trust is not None:
+            from kvstore.client.trust import tls_of  # imported late, so that one-shot commands start faster
+
+            self._tls = tls_of(routes, trust)
+        self._reset()
+
+    def _reset(self) -> None:
+        """Create the state of this process. A forked child must not keep its parent's session: the store
+        would take the writes of one process for retries of the other's."""
+        sessions = Sessions(lambda: os.urandom(16).hex())
+        self._core = ClientCore(
+            Routes(self._endpoints), sessions, is_routing=self._is_routing, is_patient=self._is_patient
+        )
+
+    @property
+    def core(self) -> ClientCore:
+        self._notice_fork()
+        return self._core
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("a client can not be sent to another process: make one there")
+
+    def limit(self, timeout: Duration | None) -> float:
+        """Return `timeout` in seconds, or the client's default if it is None."""
+        return self.timeout_s if timeout is None else time_limit_s(timeout)
+
+    def call(self, call: ApiCall[T], timeout: Duration | None) -> T:
+        return self.call_within(call, self.limit(timeout))
+
+    def call_within(self, call: ApiCall[T], limit_s: float) -> T:
+        return self.drive(execute(self.core, call, limit_s, self.event()))
+
+    def call_then(self, call: ApiCall[T], limit_s: float, finish: Callable[[T], U]) -> U:
+        """Make the call and return `finish(result)`."""
+
+        def plan() -> Plan[U]:
+            return finish((yield from execute(self.core, call, limit_s, self.event())))
+
+        return self.drive(plan())
+
+    def ready(self, result: T) -> T:
+        """Return a result that needed no I/O, in the form in which `drive` returns results."""
+        return result
+
+    def drive(self, plan: Plan[T]) -> T:
+        raise NotImplementedError
+
+    @staticmethod
+    def event() -> Event:
+        """Return an event with the current time and a new random number, to start a plan with."""
+        raise NotImplementedError

@@ -1,0 +1,83 @@
+"""The state of a watch, for both clients. The subclasses perform the effects of its plan (`watching.py`)."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+
+from kvstore.client.base.driver import BaseDriver
+from kvstore.client.changes import Change, Progress
+from kvstore.client.exchange import Event, Open, Receive, Send, Sleep
+from kvstore.client.watching import Emit, Watched, WatchOptions, WatchPlan, follow, optional_seconds
+
+if TYPE_CHECKING:
+    from kvstore.client.arguments import Duration
+
+
+class _Closable(Protocol):
+    def close(self) -> None: ...
+
+
+Stream = TypeVar("Stream", bound=_Closable)
+Effect = Send | Sleep | Open | Receive | Emit
+
+
+class BaseWatch(Generic[Stream]):
+    def __init__(
+        self,
+        driver: BaseDriver,
+        what: Watched,
+        terms: WatchOptions,
+        *,
+        timeout: Duration | None,
+        has_progress: bool,
+    ) -> None:
+        self._stream: Stream | None = None  # first, because `__del__` also runs if an argument is invalid
+        self._driver = driver
+        self._what, self._options = what, terms
+        self._idle_s = optional_seconds(timeout)
+        """Iteration ends after this long without a change. None: never."""
+        self._has_progress = has_progress
+        self._plan: WatchPlan | None = None
+        self._effect: Effect | None = None
+        """The effect that the plan is waiting for."""
+        self._until = 0.0
+        """When that effect times out, if it is a Receive or a Sleep."""
+        self._ready: deque[Change] = deque()
+        self._is_begun = False
+        self.pos: str | None = terms.from_pos
+        """The position of the last change that was yielded. Pass it as `from_` to resume in another watch.
+        None until the watch has started, unless `from_` was given."""
+
+    def __del__(self) -> None:
+        self._close_stream()
+
+    def _step(self, happened: Event | None) -> None:
+        """Pass the outcome of the last effect to the plan (None starts it), and note its next effect."""
+        if self._plan is None:
+            self._plan = follow(self._driver.core, self._what, self._options, self._driver.event())
+        effect = self._effect = next(self._plan) if happened is None else self._plan.send(happened)
+        if isinstance(effect, Receive | Sleep):
+            seconds = effect.timeout_s if isinstance(effect, Receive) else effect.seconds
+            self._until = self._driver.event().now + seconds
+        elif isinstance(effect, Emit):
+            self._ready.extend(effect.changes)
+
+    def _drop_progress(self) -> None:
+        """Note the position of leading Progress changes, and skip them unless the caller asked for them."""
+        while self._ready and isinstance(self._ready[0], Progress):
+            self._is_begun = True
+            self.pos = self._ready[0].pos
+            if self._has_progress:
+                return
+            self._ready.popleft()
+
+    def _pop_change(self) -> Change:
+        change = self._ready.popleft()
+        self.pos = change.pos
+        return change
+
+    def _close_stream(self) -> None:
+        stream, self._stream = self._stream, None
+        if stream is not None:
+            stream.close()
