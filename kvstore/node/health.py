@@ -84,7 +84,7 @@ class Health:
     def _member(self) -> Check:
         if self._is_joining() and not self._node.access.is_known:
             return Check("member", False, "the cluster's users have not been read yet")
-        return _warning("member", self._node.peer_settings.told())
+        return _warning("member", self._node.peer_settings.describe())
 
     def _is_joining(self) -> bool:
         return self._host.runtime.now() - self._node.hosting_since < JOIN_S

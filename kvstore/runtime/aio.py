@@ -38,7 +38,6 @@ class Worker:
     def __init__(self, lane: str, deliver: Callable[[Done, Any, BaseException | None], None]) -> None:
         self._deliver = deliver
         self._queue: SimpleQueue[tuple[Work, Done] | None] = SimpleQueue()
-        self.running_since: float | None = None
         self._thread = threading.Thread(target=self._run, name=f"kv-{lane}", daemon=True)
         self._thread.start()
 
@@ -56,12 +55,10 @@ class Worker:
     def _run(self) -> None:
         while (job := self._queue.get()) is not None:
             work, done = job
-            self.running_since = boottime()
             try:
                 result, error = work(), None
             except BaseException as raised:  # noqa: BLE001 - the caller on the loop decides about it
                 result, error = None, raised
-            self.running_since = None
             self._deliver(done, result, error)
             # Held over the wait for the next job, these would keep a whole batch alive.
             del job, work, done, result, error
@@ -97,11 +94,6 @@ class AioRuntime:
         if worker is None:
             worker = self._workers[lane] = Worker(lane, self._complete)
         worker.put(work, done)
-
-    def oldest_running(self, lane: str) -> float | None:
-        """When (`now()`) the lane's present work began; None: the lane is idle or not known."""
-        worker = self._workers.get(lane)
-        return worker.running_since if worker is not None else None
 
     def stop(self, timeout_s: float = 5.0) -> list[str]:
         """Finish what is queued and end the threads. Blocks at most about `timeout_s` in all; returns

@@ -29,12 +29,13 @@ class Promise(Generic[T]):
         self._callbacks: list[Callable[[Promise[T]], None]] = []
 
     def resolve(self, value: T) -> None:
-        self._settle(value, None)
+        self.settle(value, None)
 
     def fail(self, error: BaseException) -> None:
-        self._settle(None, error)
+        self.settle(None, error)
 
-    def _settle(self, value: T | None, error: BaseException | None) -> None:
+    def settle(self, value: T | None, error: BaseException | None) -> None:
+        """Resolve or fail. This method fits wherever a `done(value, error)` callback is expected."""
         if self.is_done:
             return
         self.is_done, self._value, self._error = True, value, error

@@ -62,13 +62,7 @@ class Slices:
             self._check_deadline()
             return work()
 
-        def done(result: T, error: BaseException | None) -> None:
-            if error is None:
-                outcome.resolve(result)
-            else:
-                outcome.fail(error)
-
-        self._turns.runtime.in_thread(in_time, done, lane=lane)
+        self._turns.runtime.in_thread(in_time, outcome.settle, lane=lane)
         result = await outcome
         self._begin()
         return result

@@ -23,13 +23,13 @@ class NodeCertificates:
     """`client` is shown to clients, `peer` to other nodes; None: that port has no TLS."""
 
     def __init__(
-        self,
-        client: Certificate | None = None,
-        peer: Certificate | None = None,
-        wall_clock: Callable[[], float] = lambda: 0.0,
+        self, client: Certificate | None, peer: Certificate | None, wall_clock: Callable[[], float]
     ) -> None:
         self.client = client
         self.peer = peer
+        self._by_port = {
+            port: each for port, each in (("client", client), ("peer", peer)) if each is not None
+        }
         self._wall_clock = wall_clock
         self._warned = ""
 
@@ -37,23 +37,23 @@ class NodeCertificates:
         """What an operator should know of their dates; empty if nothing."""
         now = self._wall_clock()
         # Both ports often have the same files.
-        return "; ".join(dict.fromkeys(filter(None, (each.warning(now) for each in self._used().values()))))
+        return "; ".join(dict.fromkeys(filter(None, (each.warning(now) for each in self._by_port.values()))))
 
     def seconds_left(self) -> dict[str, float]:
         """By port: until its certificate, or an authority that it depends on, ends."""
         now = self._wall_clock()
-        return {port: each.shown.dates.seconds_left(now) for port, each in self._used().items()}
+        return {port: each.shown.dates.seconds_left(now) for port, each in self._by_port.items()}
 
     def keep_fresh(self, runtime: Runtime) -> None:
         """Read changed files from now on."""
-        if self._used():
+        if self._by_port:
             self._refresh(runtime, lambda: runtime.call_later(REFRESH_S, lambda: self.keep_fresh(runtime)))
 
     def reload(self, runtime: Runtime) -> None:
         """An operator asks for the files to be read now. The log says what came of it."""
         what = (
             "reading the certificates again"
-            if self._used()
+            if self._by_port
             else "this node has no certificates to read again"
         )
         log.info("SIGHUP: %s; other changes of the configuration take a restart", what)
@@ -61,7 +61,7 @@ class NodeCertificates:
 
     def _refresh(self, runtime: Runtime, then: Callable[[], object], *, is_asked: bool = False) -> None:
         def refresh() -> None:
-            for each in self._used().values():
+            for each in self._by_port.values():
                 each.refresh(self._wall_clock(), is_asked=is_asked)
 
         def go_on(_result: object, error: BaseException | None) -> None:
@@ -74,10 +74,6 @@ class NodeCertificates:
             then()
 
         runtime.in_thread(refresh, go_on, lane="certificates")
-
-    def _used(self) -> dict[str, Certificate]:
-        found = {"client": self.client, "peer": self.peer}
-        return {port: each for port, each in found.items() if each is not None}
 
 
 def load(config: Config, me: NodeId, wall_clock: Callable[[], float]) -> NodeCertificates:

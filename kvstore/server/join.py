@@ -35,13 +35,13 @@ log = logging.getLogger(__name__)
 CLIENT_PORT: Final = 7401
 PEER_PORT: Final = 7501
 ANSWER_S: Final = 10.0
-LOOK_S: Final = 2.0
+OPTIONAL_ANSWER_S: Final = 2.0
 RETRY_S: Final = 1.0
 LOOPBACK: Final = ("127.0.0.1", "::1")
 PORTS_TRIED: Final = 1000
 
 
-class Place(NamedTuple):
+class Contact(NamedTuple):
     """Where the cluster is asked, and how."""
 
     address: str
@@ -52,7 +52,7 @@ class Place(NamedTuple):
         return self.address
 
 
-def place_of(address: str, certificates: str | None, me: NodeId, token: str | None) -> Place:
+def contact_of(address: str, certificates: str | None, me: NodeId, token: str | None) -> Contact:
     """`certificates` is the directory with those of this node. With it the cluster is asked by TLS, unless
     the address begins with `http://`. Raises: ConfigError."""
     scheme, _, address = address.rstrip("/").rpartition("://")
@@ -68,17 +68,17 @@ def place_of(address: str, certificates: str | None, me: NodeId, token: str | No
     if token is not None and id_of(token) is None:
         raise ConfigError("--token", "", "expected a token like kv_..., as `kvctl node add` prints it")
     if certificates is None or scheme == "http":
-        return Place(address, None, token)
+        return Contact(address, None, token)
     own = {kind: path.format(node=me) for kind, path in certificate_files(certificates).items()}
     try:
         context = client_context(own["ca"], own["certificate"], own["key"])
     except CertificateError as error:
         raise ConfigError("--tls", "", str(error)) from None
-    return Place(address, context, token)
+    return Contact(address, context, token)
 
 
 def configuration(
-    place: Place,
+    contact: Contact,
     me: NodeId,
     data: str,
     given: dict[str, Any],
@@ -93,10 +93,10 @@ def configuration(
     files = OsFiles()
     is_restart = has_entered(files, data)
     if not is_restart:
-        _enter(files, place, me, data, given, certificates)
-    config = kept(data, me, given, environment)
-    if is_restart and _is_same_cluster(config, place):
-        config = _with_present_addresses(config, place, me)
+        _enter(files, contact, me, data, given, certificates)
+    config = saved_configuration(data, me, given, environment)
+    if is_restart and _is_same_cluster(config, contact):
+        config = _with_present_addresses(config, contact, me)
     if certificates is None:
         return config
     return msgspec.structs.replace(config, tls=_tls_with(certificates, config))
@@ -127,26 +127,26 @@ def _tls_with(certificates: str, config: Config) -> Tls:
     return tls
 
 
-def _is_same_cluster(config: Config, place: Place) -> bool:
-    """False if another cluster answers at `place`, or nobody."""
+def _is_same_cluster(config: Config, contact: Contact) -> bool:
+    """False if another cluster answers at `contact`, or nobody."""
     try:
-        found = _ask(place, "GET", "/v1/info", None, LOOK_S)[1]["cluster"]
+        found = _ask(contact, "GET", "/v1/info", None, OPTIONAL_ANSWER_S)[1]["cluster"]
     except (OSError, ValueError, LookupError):
         return False
     if found != config.cluster:
         log.warning(
             "--join has no effect: %s is in cluster %r, and this data directory belongs to cluster %r",
-            place,
+            contact,
             found,
             config.cluster,
         )
     return bool(found == config.cluster)
 
 
-def _with_present_addresses(config: Config, place: Place, me: NodeId) -> Config:
+def _with_present_addresses(config: Config, contact: Contact, me: NodeId) -> Config:
     """All others may have moved since this node last ran. Nobody has to answer."""
     try:
-        _status, answer, _ = _ask(place, "GET", "/v1/nodes", None, LOOK_S)
+        _status, answer, _ = _ask(contact, "GET", "/v1/nodes", None, OPTIONAL_ANSWER_S)
         rows = {row["id"]: {"client": row["client"], "peer": row["peer"]} for row in answer["nodes"]}
     except (OSError, ValueError, LookupError, TypeError):
         return config
@@ -157,7 +157,9 @@ def _with_present_addresses(config: Config, place: Place, me: NodeId) -> Config:
     return msgspec.structs.replace(config, nodes=tuple(nodes))
 
 
-def kept(data: str, me: NodeId, given: dict[str, Any], environment: Mapping[str, str]) -> Config:
+def saved_configuration(
+    data: str, me: NodeId, given: dict[str, Any], environment: Mapping[str, str]
+) -> Config:
     """What the first start has left, with what is said of the node anew.
 
     Raises: ConfigError, also if there was none; OSError."""
@@ -174,14 +176,14 @@ def kept(data: str, me: NodeId, given: dict[str, Any], environment: Mapping[str,
 
 
 def _enter(
-    files: OsFiles, place: Place, me: NodeId, data: str, given: dict[str, Any], certificates: str | None
+    files: OsFiles, contact: Contact, me: NodeId, data: str, given: dict[str, Any], certificates: str | None
 ) -> None:
     # A join token opens only what every user may ask.
-    told, reached_from = _wait_for(place, "GET", "/v1/info")
+    cluster_info, reached_from = _wait_for(contact, "GET", "/v1/info")
     if reached_from in LOOPBACK:
         # That node is on this machine: the others reach this one where they reach it.
-        reached_from = _host_of(told["node"], _wait_for(place, "GET", "/v1/routes")[0])
-    directory = DataDirectory.open(files, data, told["cluster"], me, config_file=str(place))
+        reached_from = _host_of(cluster_info["node"], _wait_for(contact, "GET", "/v1/routes")[0])
+    directory = DataDirectory.open(files, data, cluster_info["cluster"], me, config_file=str(contact))
     try:
         found = {
             "id": me,
@@ -190,17 +192,17 @@ def _enter(
             "host": socket.gethostname(),
         }
         mine, features = _described(found | given), Features()
-        said = msgspec.structs.asdict(mine) | {
+        request = msgspec.structs.asdict(mine) | {
             "directory": directory.identity.directory.hex(),
             "release": features.release,
             "feature_level": features.supported,
         }
-        del said["resp"], said["bind"]
-        answer, _ = _wait_for(place, "POST", "/v1/nodes", said)
+        del request["resp"], request["bind"]
+        answer, _ = _wait_for(contact, "POST", "/v1/nodes", request)
         enter(files, directory, mine, base64.b64decode(answer["welcome"]), certificates)
     finally:
         directory.release()
-    log.info("node %s is a member of cluster %r now, and gets its share", mine.id, told["cluster"])
+    log.info("node %s is a member of cluster %r now, and gets its share", mine.id, cluster_info["cluster"])
 
 
 def _described(fields: Mapping[str, Any]) -> NodeConfig:
@@ -232,35 +234,35 @@ def _free_address(host: str, first: int) -> str:
 
 
 def _wait_for(
-    place: Place, method: str, path: str, body: dict[str, Any] | None = None
+    contact: Contact, method: str, path: str, body: dict[str, Any] | None = None
 ) -> tuple[dict[str, Any], str]:
     """The cluster's answer, and the address of this machine that it went to.
 
     Raises: Fatal, if it refuses."""
-    said = ""
+    last_problem = ""
     while True:
         try:
-            status, answer, reached_from = _ask(place, method, path, body)
+            status, answer, reached_from = _ask(contact, method, path, body)
         except (OSError, ValueError) as error:
-            problem = f"{place} does not answer: {error}"
+            problem = f"{contact} does not answer: {error}"
         else:
             if status < 300:
                 return answer, reached_from
-            problem = f"{place}: {answer.get('detail', f'status {status}')}"
+            problem = f"{contact}: {answer.get('detail', f'status {status}')}"
             if not answer.get("retryable") and status != OutcomeUnknown.http_status:
                 raise Fatal(problem)
-        if problem != said:
+        if problem != last_problem:
             log.warning("%s; trying again", problem)
-            said = problem
+            last_problem = problem
         time.sleep(RETRY_S)
 
 
 def _ask(
-    place: Place, method: str, path: str, body: dict[str, Any] | None, timeout_s: float = ANSWER_S
+    contact: Contact, method: str, path: str, body: dict[str, Any] | None, timeout_s: float = ANSWER_S
 ) -> tuple[int, dict[str, Any], str]:
-    address = split_address(place.address)
+    address = split_address(contact.address)
     answer = request_once(
-        address, path, timeout_s, method=method, document=body, tls=place.tls, token=place.token
+        address, path, timeout_s, method=method, document=body, tls=contact.tls, token=contact.token
     )
     content = json.loads(answer.body)
     if not isinstance(content, dict):

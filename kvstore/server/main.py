@@ -91,12 +91,9 @@ def run(arguments: Sequence[str]) -> int:
     except OSError as error:
         print(f"kvstored: {error.filename}: {error.strerror}", file=sys.stderr)  # noqa: T201
         return USAGE
-    except ConfigError as error:
+    except (ConfigError, Fatal) as error:
         print(f"kvstored: {error}", file=sys.stderr)  # noqa: T201
-        return USAGE
-    except Fatal as error:
-        print(f"kvstored: {error}", file=sys.stderr)  # noqa: T201
-        return FAILURE
+        return USAGE if isinstance(error, ConfigError) else FAILURE
     if options.probe:
         from kvstore.server import probe
 
@@ -105,9 +102,9 @@ def run(arguments: Sequence[str]) -> int:
         return FAILURE if problem else 0
     for warning in config.warnings():
         log.warning("%s", warning)
-    from kvstore.server import process as server
+    from kvstore.server import process
 
-    return server.run(config, me, data)
+    return process.run(config, me, data)
 
 
 class _Last(argparse.Action):
@@ -133,11 +130,11 @@ def _join(options: argparse.Namespace, me: NodeId, data: str, given: dict[str, A
     from kvstore.server import join
 
     if options.probe:
-        return join.kept(data, me, given, os.environ)
+        return join.saved_configuration(data, me, given, os.environ)
     try:
         certificates = None if options.tls is None else os.path.abspath(options.tls)
         token = (options.token or os.environ.get("KVCTL_TOKEN", "")).strip() or None
-        place = join.place_of(options.join, certificates, me, token)
-        return join.configuration(place, me, data, given, os.environ, certificates)
+        contact = join.contact_of(options.join, certificates, me, token)
+        return join.configuration(contact, me, data, given, os.environ, certificates)
     except KeyboardInterrupt:
         raise Fatal("stopped before the cluster had answered") from None

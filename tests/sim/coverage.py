@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 FAKES: dict[str, tuple[str, ...]] = {
     "tests.sim.world (time, random numbers, threads)": ("kvstore.runtime.aio",),
-    "tests.sim.network (transport)": ("kvstore.node.peers.callers", "kvstore.node.peers.links"),
+    "tests.sim.network (transport)": ("kvstore.node.peers.in_links", "kvstore.node.peers.links"),
     "tests.sim.cluster (join)": ("kvstore.server.join",),
     "tests.sim.cluster.Sink (sockets, HTTP)": (
         "kvstore.http.body",

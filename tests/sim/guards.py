@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvstore.node.replication.host import Host
-from kvstore.node.replication.log_writer import LogWriter, Promise
+from kvstore.node.replication.log_writer import LogWriter, SyncWaiter
 from kvstore.node.replication.replica import Replica
 from kvstore.raft.messages import Ready
 from kvstore.store.apply import apply_ops
@@ -23,7 +23,7 @@ def acknowledge_before_the_sync(patch: pytest.MonkeyPatch) -> None:
     def submit(
         writer: LogWriter,
         records: list[Record],
-        promises: list[Promise],
+        promises: list[SyncWaiter],
         callbacks: list[Callable[[], None]],
         *,
         is_inline: bool = False,
@@ -40,7 +40,7 @@ def promise_before_the_sync(patch: pytest.MonkeyPatch) -> None:
     def persist(host: Host, replica: Replica, ready: Ready) -> None:
         host._post_raft(replica, ready.messages_after_sync)
         replica.unsynced_readies += 1
-        host.log.add(host._records(replica, ready), Promise(replica, ready.number, ()))
+        host.log.add(host._records(replica, ready), SyncWaiter(replica, ready.number, ()))
 
     patch.setattr(Host, "_persist", persist)
 

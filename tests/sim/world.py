@@ -218,8 +218,5 @@ class SimRuntime:
             self._is_in_thread = False
         self._run(done, (result, error))
 
-    def oldest_running(self, lane: str) -> float | None:
-        return None
-
     def stop(self) -> None:
         self.is_alive = False

@@ -53,17 +53,17 @@ class Addresses:
             changed = True
         return changed
 
-    def renewed(self, told: NodeAddress) -> NodeAddress:
+    def reconciled(self, announced: NodeAddress) -> NodeAddress:
         """What a node says of itself while it is there wins against what the book holds, also if the node has
         forgotten how often it has moved."""
-        held = self._newest.get(told.node)
+        held = self._newest.get(announced.node)
         if (
             held is None
-            or told.version > held.version
-            or (held.peer, held.client) == (told.peer, told.client)
+            or announced.version > held.version
+            or (held.peer, held.client) == (announced.peer, announced.client)
         ):
-            return told
-        return NodeAddress(told.node, held.version + 1, told.peer, told.client)
+            return announced
+        return NodeAddress(announced.node, held.version + 1, announced.peer, announced.client)
 
     def get(self, node: NodeId) -> NodeAddress | None:
         return self._newest.get(node)
@@ -152,9 +152,9 @@ class Handshake:
             return f"node {theirs.node} is not known to this node{add}"
         if theirs.lane not in Lane.__members__.values():
             return f"node {theirs.node} asks for a lane {theirs.lane} that does not exist"
-        return self._objection_to_release(theirs)
+        return self._problem_with_release(theirs)
 
-    def _objection_to_release(self, theirs: Hello) -> str | None:
+    def _problem_with_release(self, theirs: Hello) -> str | None:
         mine, release = self._features, theirs.release or LEVELS[0].release
         if theirs.supported < mine.level:
             return (

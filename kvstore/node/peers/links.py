@@ -33,8 +33,8 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 from kvstore.errors import Fatal
-from kvstore.node.peers.callers import Caller, Callers, runs_twice
 from kvstore.node.peers.handshake import Handshake
+from kvstore.node.peers.in_links import InLink, InLinks, runs_twice
 from kvstore.runtime.aio import boottime
 from kvstore.runtime.protocols import Lane
 from kvstore.tls.certificates import Shown, common_name_of, node_uri, uris_of
@@ -209,14 +209,14 @@ class PeerLinks:
         self._settings = settings or LinkSettings()
         self._addresses: dict[NodeId, str] = {}
         self._out: dict[NodeId, dict[Lane, OutLink]] = {}
-        self._callers = Callers(self._settings.silence_s)
+        self._in_links = InLinks(self._settings.silence_s)
         self._second_since: dict[NodeId, float] = {}
         """Since when a peer has refused this process as the second one of its node."""
         self._tasks: dict[OutLink, asyncio.Task[None]] = {}
         self._group: asyncio.TaskGroup | None = None
         self._runner: web.AppRunner | None = None
         self._listener: asyncio.Server | None = None
-        self._complaints: dict[tuple[NodeId, str], float] = {}
+        self._warned_at: dict[tuple[NodeId, str], float] = {}
         self.problems: dict[NodeId, str] = {}
         """Why there is no link to a node."""
         self._on_fatal = on_fatal
@@ -249,17 +249,17 @@ class PeerLinks:
             application, access_log=None, logger=http_log, handle_signals=False, shutdown_timeout=0.5
         )
         await self._runner.setup()
-        self._listener = await asyncio.get_running_loop().create_server(self._meet, host, port)
+        self._listener = await asyncio.get_running_loop().create_server(self._on_connection, host, port)
         bound: int = self._listener.sockets[0].getsockname()[1]
         return bound
 
-    def _meet(self) -> asyncio.Protocol:
+    def _on_connection(self) -> asyncio.Protocol:
         """Take a connection. Too many that have not said who they are would use up the process's open files:
         the oldest makes room."""
         assert self._runner is not None
         server = self._runner.server
         assert server is not None
-        known = {caller.connection for caller in self._callers}
+        known = {in_link.connection for in_link in self._in_links}
         strangers = [each for each in server.connections if each not in known]
         if len(strangers) >= STRANGERS_MAX + len(Lane) * len(self._out):
             strangers[0].force_close()
@@ -269,7 +269,7 @@ class PeerLinks:
 
     def _on_tls_failure(self, address: str, error: ssl.SSLError) -> None:
         self.counters.refusals += 1
-        self._complain(NodeId(address), told_of_tls(error))
+        self._warn(NodeId(address), told_of_tls(error))
 
     async def run(self) -> None:
         """Dial every peer and dial again whenever a link breaks, until cancelled."""
@@ -289,7 +289,7 @@ class PeerLinks:
 
     async def close(self) -> None:
         """Stop listening and drop every accepted link. Cancel `run` to drop the dialled ones."""
-        self._callers.drop_all()
+        self._in_links.drop_all()
         if self._listener is not None:
             self._listener.close()
         if self._runner is not None:
@@ -316,7 +316,7 @@ class PeerLinks:
         """
         for node in self._out:
             self._redial(node)
-        self._callers.drop_all()
+        self._in_links.drop_all()
 
     # ---- the sending side ------------------------------------------------------------------------
 
@@ -334,13 +334,13 @@ class PeerLinks:
     async def _keep_dialling(self, link: OutLink) -> None:
         failures = 0
         newest = self._addresses[link.node]
-        places = (newest, self._seeds.get(link.node, newest))
+        addresses = (newest, self._seeds.get(link.node, newest))
         while True:
             link.wake.clear()
             is_removed = self._handshake.is_removed(link.node)
             if is_removed and link.lane != Lane.CONTROL:
                 return  # there is only one thing to say
-            if await self._dial(link, places[failures % 2]):
+            if await self._dial(link, addresses[failures % 2]):
                 failures = 0
             is_rare = is_removed and link.node not in self._seeds
             retry_max_s = self._settings.retry_removed_s if is_rare else self._settings.retry_max_s
@@ -362,7 +362,7 @@ class PeerLinks:
                 _set_silence(ws.get_extra_info("socket"), settings.silence_s)
                 await ws.send_bytes(peer.encode([self._handshake.hello(link.lane)]))
                 answer = _single(await ws.receive())
-            reason = self._objection(link, address, answer) or self._objection_to_certificate(
+            reason = self._problem_with_answer(link, address, answer) or self._problem_with_certificate(
                 ws.get_extra_info("ssl_object"), link.node
             )
             if reason is not None:
@@ -375,7 +375,7 @@ class PeerLinks:
         except (aiohttp.ClientError, OSError, ValueError, PeerProtocolError) as error:
             # One complaint speaks for all lanes. ValueError: an address that is none.
             if link.lane == Lane.CONTROL:
-                self._note_problem(link, f"no link to {address}: {_say(error)}")
+                self._note_problem(link, f"no link to {address}: {_describe(error)}")
             return False
         else:
             return True
@@ -388,7 +388,7 @@ class PeerLinks:
         """Nobody misses a removed node: it is dialled only in case that it starts again."""
         if not self._handshake.is_removed(link.node):
             self.problems[link.node] = reason
-            self._complain(link.node, reason)
+            self._warn(link.node, reason)
 
     def _stop_if_second(self, node: NodeId, answer: peer.PeerMessage) -> None:
         """A restarted node is refused until its earlier process has been silent for `silence_s`. If it is
@@ -418,7 +418,7 @@ class PeerLinks:
                     raise
         return await connect(f"http://{address}{PATH}")
 
-    def _objection_to_certificate(self, shown: ssl.SSLObject | None, node: NodeId) -> str | None:
+    def _problem_with_certificate(self, shown: ssl.SSLObject | None, node: NodeId) -> str | None:
         """Why the certificate on a link is not that of `node`; None: it is, or none is needed."""
         if self._tls is None or (shown is None and self._tls.takes_plain):
             return None
@@ -430,14 +430,14 @@ class PeerLinks:
         found = ", ".join(uris) or f"that of the client {common_name_of(certificate)!r}"
         return f"node {node} shows another certificate than that of {expected}: {found}"
 
-    def _objection(self, link: OutLink, address: str, answer: peer.PeerMessage) -> str | None:
+    def _problem_with_answer(self, link: OutLink, address: str, answer: peer.PeerMessage) -> str | None:
         if isinstance(answer, Refusal):
             return f"refused by the node at {address}: {answer.reason}"
         if not isinstance(answer, Hello):
             return f"answered with a {type(answer).__name__} instead of a Hello"
         if answer.node != link.node:
             return f"the node at {address} is {answer.node}"
-        return self._handshake.refusal(answer) or self._callers.refusal(answer, boottime())
+        return self._handshake.refusal(answer) or self._in_links.refusal(answer, boottime())
 
     def _up(self, link: OutLink, ws: aiohttp.ClientWebSocketResponse) -> None:
         link.attach(ws)
@@ -462,20 +462,20 @@ class PeerLinks:
         ws = web.WebSocketResponse(
             max_msg_size=peer.FRAME_BYTES_MAX, autoping=False, compress=False, timeout=0.5
         )
-        caller = None
+        in_link = None
         try:
             async with asyncio.timeout(self._settings.hello_s):
                 await ws.prepare(request)  # fails where the peer has gone meanwhile
-                caller = await self._greet(request, ws)
+                in_link = await self._greet(request, ws)
         except (PeerProtocolError, TimeoutError, OSError) as error:
-            self._complain(NodeId(request.remote or "?"), f"no Hello: {_say(error)}")
-        if caller is not None:
-            await self._receive(ws, caller)
+            self._warn(NodeId(request.remote or "?"), f"no Hello: {_describe(error)}")
+        if in_link is not None:
+            await self._receive(ws, in_link)
         _abort(request)
         # aiohttp cannot finish a WebSocket that never began.
         return ws if ws.prepared else web.Response(status=400)
 
-    async def _greet(self, request: web.Request, ws: web.WebSocketResponse) -> Caller | None:
+    async def _greet(self, request: web.Request, ws: web.WebSocketResponse) -> InLink | None:
         theirs = _single(await ws.receive())
         if not isinstance(theirs, Hello):
             raise PeerProtocolError(f"first message is a {type(theirs).__name__}")
@@ -485,12 +485,12 @@ class PeerLinks:
         shown = None if request.transport is None else request.transport.get_extra_info("ssl_object")
         reason = (
             self._handshake.refusal_of_caller(theirs)
-            or self._objection_to_certificate(shown, theirs.node)
-            or self._callers.refusal(theirs, boottime())
+            or self._problem_with_certificate(shown, theirs.node)
+            or self._in_links.refusal(theirs, boottime())
         )
         if reason is not None:
             self.counters.refusals += 1
-            self._complain(theirs.node, reason)
+            self._warn(theirs.node, reason)
             await ws.send_bytes(peer.encode([Refusal(reason[:1000])]))
             await ws.close(code=aiohttp.WSCloseCode.POLICY_VIOLATION)
             if self._handshake.is_removed(theirs.node):
@@ -498,45 +498,45 @@ class PeerLinks:
             return None
         await ws.send_bytes(peer.encode([self._handshake.hello(Lane(theirs.lane))]))
         _keep_alive(request.transport, self._settings.silence_s)
-        caller = Caller(theirs, boottime(), request.protocol, partial(_abort, request))
-        self._callers.add(caller)
+        in_link = InLink(theirs, boottime(), request.protocol, partial(_abort, request))
+        self._in_links.add(in_link)
         self._on_hello(theirs)
         self._wake(theirs.node)
-        return caller
+        return in_link
 
     def _wake(self, node: NodeId) -> None:
         for out in self._out.get(node, {}).values():
             out.wake.set()
 
-    async def _receive(self, ws: web.WebSocketResponse, caller: Caller) -> None:
-        node, lane = caller.hello.node, Lane(caller.hello.lane)
+    async def _receive(self, ws: web.WebSocketResponse, in_link: InLink) -> None:
+        node, lane = in_link.hello.node, Lane(in_link.hello.lane)
         on_frame, receive = self._on_frame, ws.receive
         try:
             while (message := await receive()).type is aiohttp.WSMsgType.BINARY:
-                if not (caller.is_link or self._callers.make_link(caller)):
+                if not (in_link.is_link or self._in_links.make_link(in_link)):
                     return
-                caller.heard_at = boottime()
+                in_link.heard_at = boottime()
                 self.counters.frames_received += 1
                 on_frame(node, lane, message.data)
         except PeerProtocolError as error:
-            self._complain(node, f"link closed: {error}")
+            self._warn(node, f"link closed: {error}")
         except Exception as error:  # noqa: BLE001 - a fault of ours; the owner of the loop decides
             asyncio.get_running_loop().call_exception_handler(
                 {"message": f"handling a frame of node {node} failed", "exception": error}
             )
         finally:
-            self._callers.remove(caller)
+            self._in_links.remove(in_link)
 
     # ---- complaints ------------------------------------------------------------------------------
 
-    def _complain(self, node: NodeId, reason: str) -> None:
+    def _warn(self, node: NodeId, reason: str) -> None:
         """Log a reason once, and again only after `log_again_s`: peers retry many times a minute."""
         now = boottime()
         key = (node, reason)
-        if now - self._complaints.get(key, -1e9) >= self._settings.log_again_s:
-            if len(self._complaints) >= 1000:
-                self._complaints.clear()
-            self._complaints[key] = now
+        if now - self._warned_at.get(key, -1e9) >= self._settings.log_again_s:
+            if len(self._warned_at) >= 1000:
+                self._warned_at.clear()
+            self._warned_at[key] = now
             log.warning("peer %s: %s", node, reason)
 
 
@@ -564,7 +564,7 @@ async def _close(ws: aiohttp.ClientWebSocketResponse) -> None:
         pass
 
 
-def _say(error: BaseException) -> str:
+def _describe(error: BaseException) -> str:
     cause = getattr(error, "os_error", None) or error.__cause__
     if isinstance(cause, ssl.SSLError):
         return told_of_tls(cause)

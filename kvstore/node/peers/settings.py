@@ -64,7 +64,7 @@ class PeerSettings:
         else:
             self.vouched.discard(node)
 
-    def told(self) -> str:
+    def describe(self) -> str:
         """The differences, for people; empty where there are none."""
         return "; ".join(
             f"{node}: {', '.join(differences)}"

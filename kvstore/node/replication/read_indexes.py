@@ -30,7 +30,7 @@ its reads came, so the answer to any will do. If only the newest counted, slow l
 NO_INDEX = LogIndex(0)
 
 
-class Ask:
+class PendingRequest:
     """A request under way for the reads of one replica. `leader` is None where this replica leads."""
 
     __slots__ = ("asked_at", "context", "leader", "replica")
@@ -47,7 +47,7 @@ class ReadIndexes:
         self._host = host
         self._transport = transport
         self._leaders = leaders
-        self._asks: dict[int, Ask] = {}
+        self._asks: dict[int, PendingRequest] = {}
         self._next_id = host.runtime.rng.getrandbits(48)
         host.register({IndexRequest: self._on_request, IndexReply: self._on_reply})
 
@@ -67,7 +67,7 @@ class ReadIndexes:
 
     def _begin(self, replica: Replica, leader: NodeId | None, nodes: list[NodeId]) -> None:
         self._next_id += 1
-        self._asks[self._next_id] = Ask(replica, leader, self._host.runtime.now())
+        self._asks[self._next_id] = PendingRequest(replica, leader, self._host.runtime.now())
         for node in nodes:
             self._send(self._next_id, replica, node)
 
@@ -117,7 +117,7 @@ class ReadIndexes:
         replica.reads.confirmed([(ask.context, index)])
         self._host.serve_reads(replica)
 
-    def _fall_back(self, ask: Ask) -> None:
+    def _fall_back(self, ask: PendingRequest) -> None:
         """Confirm a leader's reads by a round. If it leads no more, the core reports them as lost."""
         ask.replica.core.read(ask.context)
         self._host.mark_dirty(ask.replica)

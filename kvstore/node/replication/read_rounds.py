@@ -10,6 +10,7 @@ One question is out at a time, so the more reads come, the more of them share on
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from itertools import count
 
 from kvstore.node.replication.calls import Call, live
 from kvstore.types import LogIndex
@@ -22,7 +23,7 @@ class ReadRounds:
     """Of one replica: append to `new` what comes. A round is known by its context, a number that no other
     round here has had."""
 
-    __slots__ = ("_barriers", "_next_context", "confirming", "indexed", "new", "wants_lease")
+    __slots__ = ("_barriers", "_contexts", "confirming", "indexed", "new", "wants_lease")
 
     def __init__(self) -> None:
         self.new: list[Call] = []
@@ -32,7 +33,7 @@ class ReadRounds:
         self.indexed: list[tuple[LogIndex, list[Call]]] = []
         self._barriers: dict[int, Barrier] = {}
         """Rounds for the reads of other nodes."""
-        self._next_context = 1
+        self._contexts = count(1)
 
     def __iter__(self) -> Iterator[Call]:
         yield from self.new
@@ -48,20 +49,15 @@ class ReadRounds:
 
     def begin(self) -> int:
         """Let all new reads wait for one round; its context."""
-        context = self._take_context()
+        context = next(self._contexts)
         self.confirming[context], self.new = self.new, []
         self.wants_lease = False
         return context
 
     def begin_barrier(self, barrier: Barrier) -> int:
         """Open a round of its own for another node's reads; its context."""
-        context = self._take_context()
+        context = next(self._contexts)
         self._barriers[context] = barrier
-        return context
-
-    def _take_context(self) -> int:
-        context = self._next_context
-        self._next_context += 1
         return context
 
     def is_awaited(self, context: int) -> bool:

@@ -22,7 +22,7 @@ class Resting:
         self._ticks = ticks
         self._now = now
         self.awake: dict[ShardId, Replica] = {}
-        self._next_look = 0
+        self._next_check = 0
 
     def add(self, replica: Replica) -> None:
         self.awake[replica.shard] = replica
@@ -48,11 +48,11 @@ class Resting:
 
     def after_tick(self) -> None:
         """The replicas that are awake have had their tick."""
-        if self._ticks.count < self._next_look:
+        if self._ticks.count < self._next_check:
             return
         for replica in self._replicas.values():
             self.wake(replica)
-            self._next_look = self._ticks.count + replica.core.settings.rest_ticks
+            self._next_check = self._ticks.count + replica.core.settings.rest_ticks
             if replica.is_idle and replica.core.rest():
                 replica.rests_since = self._ticks.count
                 del self.awake[replica.shard]

@@ -106,7 +106,7 @@ class Router:
 
     def write(self, shard: ShardId, command: bytes, identified: bool, deadline: float) -> Promise[Answer]:
         promise: Promise[Answer] = Promise()
-        self.write_then(shard, command, identified, deadline, _settle(promise))
+        self.write_then(shard, command, identified, deadline, promise.settle)
         return promise
 
     def read(
@@ -118,7 +118,7 @@ class Router:
         max_staleness_s: float | None = None,
     ) -> Promise[ReadAnswer]:
         promise: Promise[ReadAnswer] = Promise()
-        self.read_then(shard, query, consistency, deadline, _settle(promise), max_staleness_s)
+        self.read_then(shard, query, consistency, deadline, promise.settle, max_staleness_s)
         return promise
 
     def wait_then(
@@ -152,7 +152,7 @@ class Router:
         self, shard: ShardId, query: Sequence[object], wait_until: float, deadline: float
     ) -> Promise[ReadAnswer]:
         promise: Promise[ReadAnswer] = Promise()
-        self.wait_then(shard, query, wait_until, deadline, _settle(promise))
+        self.wait_then(shard, query, wait_until, deadline, promise.settle)
         return promise
 
     def cancel(self, call: Call) -> None:
@@ -318,7 +318,7 @@ class Router:
         if node is None or not self._transport.is_connected(node):
             # A local replica will learn of the next leader. Without one, another node must be asked.
             replica = self._host.replicas.get(call.shard)
-            node = self._any_home(call) if replica is None or replica.is_left_out else None
+            node = self._any_node_for(call) if replica is None or replica.is_left_out else None
         if node is None or node == self._host.me:
             self._park(call)
         elif call.is_unlogged or not self._host.is_too_early(call):
@@ -327,7 +327,7 @@ class Router:
     def _park(self, call: Call) -> None:
         self._parked.setdefault(call.shard, []).append(call)
 
-    def _any_home(self, call: Call) -> NodeId | None:
+    def _any_node_for(self, call: Call) -> NodeId | None:
         """A node that may lead the shard or know who does. All that is known of its homes may be old: then
         anybody is asked, but only to read, for a write that gets lost may have happened."""
         homes = self.homes.get(call.shard, ())
@@ -382,13 +382,3 @@ class Router:
             self._host.mark_dirty(replica)
         for call in self._parked.pop(shard, []):
             self._expire_or(call, self._now(), self.dispatch)
-
-
-def _settle(promise: Promise) -> Done:  # type: ignore[type-arg]
-    def done(answer: object, error: BaseException | None) -> None:
-        if error is None:
-            promise.resolve(answer)
-        else:
-            promise.fail(error)
-
-    return done

@@ -23,7 +23,7 @@ from kvstore.types import NodeId, ShardId, Term, node_of
 from kvstore.wal import ClockRecord
 
 LOG_EVERY_S: Final = 10.0
-TELL_ALL_EVERY: Final = 10
+SEND_ALL_EVERY: Final = 10
 """One in so many heartbeats carries the clocks of all shards led here, with and without deadlines."""
 HEARD_FOR_S: Final = 60.0
 """How long this node runs on a clock that it was told, for a shard that is led elsewhere. The shard's clock
@@ -75,19 +75,19 @@ class ShardClocks:
         age_s = now - heard_at
         return None if age_s >= HEARD_FOR_S else heard_ms + int(age_s * 1000)
 
-    def told(self, number: int) -> dict[NodeId, list[tuple[ShardId, int, Term]]]:
+    def to_send(self, number: int) -> dict[NodeId, list[tuple[ShardId, int, Term]]]:
         """The clocks that heartbeat `number` tells each node."""
         now = self._now()
-        tells_all = number % TELL_ALL_EVERY == 0
-        told: dict[NodeId, list[tuple[ShardId, int, Term]]] = {}
+        sends_all = number % SEND_ALL_EVERY == 0
+        by_node: dict[NodeId, list[tuple[ShardId, int, Term]]] = {}
         for shard, replica in self._replicas.items():
-            if replica.led_term is None or not (tells_all or replica.machine.next_deadline_ms is not None):
+            if replica.led_term is None or not (sends_all or replica.machine.next_deadline_ms is not None):
                 continue
             line = (shard, replica.stamp_ms(now), replica.led_term)
             for member in replica.core.configuration.members():
                 if member != replica.me:
-                    told.setdefault(node_of(member), []).append(line)
-        return told
+                    by_node.setdefault(node_of(member), []).append(line)
+        return by_node
 
     def sweep(self) -> None:
         """Each tick: log the clocks of shards with deadlines, if it is time again."""

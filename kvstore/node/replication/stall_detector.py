@@ -10,11 +10,11 @@ class StallDetector:
 
     def __init__(self, limit_s: float, period_s: float) -> None:
         self._limit_s = limit_s
-        self._looks_needed = limit_s / period_s / 2
-        self._looks = 0
+        self._checks_needed = limit_s / period_s / 2
+        self._checks = 0
         """In a row at which a write was under way."""
 
     def is_over(self, busy_s: float) -> bool:
         """`busy_s`: for how long the oldest write has been under way; 0: there is none."""
-        self._looks = self._looks + 1 if busy_s > 0 else 0
-        return busy_s > self._limit_s and self._looks >= self._looks_needed
+        self._checks = self._checks + 1 if busy_s > 0 else 0
+        return busy_s > self._limit_s and self._checks >= self._checks_needed

@@ -97,7 +97,7 @@ class TxnWaiters:
         call.fail(Overloaded(f"{len(self)} requests wait for transactions on this shard", retry_after=1))
         return False
 
-    def must_stand_back(self, call: Call) -> bool:
+    def must_yield(self, call: Call) -> bool:
         """Whether `call` is a prepare that wants keys for which others wait. If so it was answered, or
         queued behind them if it may wait."""
         if not self._writes:

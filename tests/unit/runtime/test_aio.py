@@ -57,26 +57,16 @@ async def test_an_error_of_the_work_is_given_to_done() -> None:
     runtime.stop()
 
 
-async def test_a_lane_that_hangs_shows_since_when_and_does_not_hold_up_another() -> None:
+async def test_a_lane_that_hangs_is_named_at_the_stop_and_does_not_hold_up_another() -> None:
     runtime = AioRuntime()
     release, hung, other = threading.Event(), asyncio.Event(), asyncio.Event()
-    before = runtime.now()
     runtime.in_thread(lambda: release.wait(5), lambda *_: hung.set(), lane="wal")
     runtime.in_thread(lambda: None, lambda *_: other.set(), lane="files")
     await finished(other)
-    async with asyncio.timeout(30):
-        while runtime.oldest_running("wal") is None:
-            await asyncio.sleep(0)
-    since = runtime.oldest_running("wal")
-    assert since is not None
-    assert before <= since <= runtime.now()
-    assert runtime.oldest_running("files") is None
-    assert runtime.oldest_running("never used") is None
     assert not hung.is_set()
     assert runtime.stop(timeout_s=0.01) == ["wal"]
     release.set()
     await finished(hung)
-    assert runtime.oldest_running("wal") is None
 
 
 async def test_stop_finishes_what_is_queued_and_delivers_it() -> None:

@@ -64,7 +64,7 @@ def test_a_node_joins_without_a_file_and_goes_on_when_started_again(cluster: Pro
         assert str(row["peer"]).startswith("127.0.0.1:")
         process.send_signal(signal.SIGTERM)
         assert process.wait(WAIT_S) == 0
-    kept = join.kept(str(cluster.directory / "n2"), N2, {}, {})
+    kept = join.saved_configuration(str(cluster.directory / "n2"), N2, {}, {})
     assert (kept.cluster, kept.history.revisions, kept.storage.engine) == ("demo", 7, "memory")
     with joined(cluster, "--peer", f"127.0.0.1:{peer}"):
         end = time.monotonic() + WAIT_S
@@ -76,8 +76,8 @@ def test_a_node_joins_without_a_file_and_goes_on_when_started_again(cluster: Pro
 def test_what_the_cluster_refuses_is_told_and_ends_the_command(cluster: Process) -> None:
     place, data = f"127.0.0.1:{cluster.client}", str(cluster.directory / "other")
     with pytest.raises(Fatal, match=f"^{place}: the cluster has a node n1, with another data directory"):
-        join.configuration(join.Place(place), NodeId("n1"), data, {}, {})
-    assert join.configuration(join.Place(place), N2, data, {}, {}).node(N2), "the directory is still of use"
+        join.configuration(join.Contact(place), NodeId("n1"), data, {}, {})
+    assert join.configuration(join.Contact(place), N2, data, {}, {}).node(N2), "the directory is still of use"
 
 
 def test_a_node_without_certificates_does_not_enter_where_nodes_speak_only_tls(tmp_path: Path) -> None:
@@ -85,7 +85,7 @@ def test_a_node_without_certificates_does_not_enter_where_nodes_speak_only_tls(t
     node = Process(tmp_path, "tls: {peer: {certificate: certs/n1.crt, key: certs/n1.key, ca: certs/ca.crt}}")
     with node.running() as process:
         node.wait_until_ready(process)
-        place, data = join.Place(f"127.0.0.1:{node.client}"), str(tmp_path / "n2")
+        place, data = join.Contact(f"127.0.0.1:{node.client}"), str(tmp_path / "n2")
         with pytest.raises(ConfigError, match="--tls: expected the directory"):
             join.configuration(place, N2, data, {}, {})
         assert join.configuration(place, N2, data, {}, {}, "/certs").tls.peer.ca == "/certs/ca.crt"
@@ -101,7 +101,7 @@ def restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
         answer = {"cluster": cluster, "nodes": [{"id": "n1", "client": "c:1", "peer": "d:1"}]}
         monkeypatch.setattr(join, "has_entered", lambda *arguments: True)
         monkeypatch.setattr(join, "_ask", lambda *arguments: (200, answer, "127.0.0.1"))
-        return join.configuration(join.Place("c:1"), N2, str(tmp_path), {}, {}, certificates)
+        return join.configuration(join.Contact("c:1"), N2, str(tmp_path), {}, {}, certificates)
 
     return configuration
 
@@ -142,10 +142,10 @@ def test_a_later_start_looks_for_the_others_where_they_are_now(monkeypatch: pyte
     kept = parse_config(text)
     rows = [{"id": "n1", "client": "c:1", "peer": "d:1"}, {"id": "n2", "client": "old:1", "peer": "old:2"}]
     monkeypatch.setattr(join, "_ask", lambda *arguments: (200, {"nodes": rows}, "127.0.0.1"))
-    found = join._with_present_addresses(kept, join.Place("c:1"), N2)
+    found = join._with_present_addresses(kept, join.Contact("c:1"), N2)
     assert [(each.client, each.peer) for each in found.nodes] == [("c:1", "d:1"), ("a:2", "b:2")]
     monkeypatch.setattr(join, "_ask", lambda *arguments: (503, {"detail": "no"}, "127.0.0.1"))
-    assert join._with_present_addresses(kept, join.Place("c:1"), N2) == kept
+    assert join._with_present_addresses(kept, join.Contact("c:1"), N2) == kept
 
 
 def test_beside_a_node_of_the_cluster_it_takes_that_nodes_address() -> None:

@@ -55,7 +55,7 @@ def script(monkeypatch: pytest.MonkeyPatch) -> Script:
         http = HttpServer(process.api.handle)
         dates = Dates((Period("n1.crt", 0.0, 77.0),))
         certificate: Any = SimpleNamespace(shown=SimpleNamespace(dates=dates), warning=lambda now: "")
-        certificates, pauses = NodeCertificates(certificate), GcPauses(process.runtime.now)
+        certificates, pauses = NodeCertificates(certificate, None, lambda: 0.0), GcPauses(process.runtime.now)
         process.node.process.certificate_warning = certificates.warning
         metrics.on_scrape(scraper(metrics, process.node, links, http, pauses, certificates))
     return script

@@ -29,7 +29,7 @@ def test_nobody_is_trusted_before_it_was_heard() -> None:
     assert settings.vouched == {N1}
     settings.hear_hash(N2, config_hash(config()))
     assert settings.vouched == {N1, N2}
-    assert settings.told() == ""
+    assert settings.describe() == ""
 
 
 @pytest.mark.parametrize(
@@ -44,14 +44,14 @@ def test_a_node_counts_towards_a_lease_that_ends_before_its_patience(
 
 def test_a_setting_that_differs_is_named_with_both_values() -> None:
     settings = heard(config("election_ms_min: 1500", "history: {revisions: 5}"))
-    assert settings.told() == (
+    assert settings.describe() == (
         "n2: timeouts.election_ms_min is 1500 there and 1000 here, "
         "history.revisions is 5 there and 100000 here"
     )
 
 
 def test_what_need_not_agree_any_more_is_not_named() -> None:
-    assert heard(parse_config(TEXT.replace("zone: b", "zone: c"))).told() == ""
+    assert heard(parse_config(TEXT.replace("zone: b", "zone: c"))).describe() == ""
 
 
 def test_a_node_started_anew_with_other_settings_is_judged_anew() -> None:
@@ -61,7 +61,7 @@ def test_a_node_started_anew_with_other_settings_is_judged_anew() -> None:
     assert N2 not in settings.vouched
     settings = heard(hasty)
     settings.hear_hash(N2, config_hash(config()))
-    assert (settings.vouched, settings.told()) == ({N1, N2}, "")
+    assert (settings.vouched, settings.describe()) == ({N1, N2}, "")
 
 
 def test_a_second_link_of_the_same_process_changes_nothing() -> None:
@@ -74,4 +74,4 @@ def test_a_second_link_of_the_same_process_changes_nothing() -> None:
 def test_a_removed_node_is_neither_trusted_nor_told_of() -> None:
     settings = heard(config("", "history: {revisions: 5}"))
     settings.forget(N2)
-    assert (settings.vouched, settings.told()) == ({N1}, "")
+    assert (settings.vouched, settings.describe()) == ({N1}, "")

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvstore.errors import DiskFull, WalPoisoned
-from kvstore.node.replication.log_writer import DISK_FULL_RETRY_S, INLINE_BYTES_MAX, LogWriter, Promise
+from kvstore.node.replication.log_writer import DISK_FULL_RETRY_S, INLINE_BYTES_MAX, LogWriter, SyncWaiter
 from kvstore.raft.messages import NORMAL, Entry
 from kvstore.types import Incarnation, LogIndex, ReplicaId, ShardId, Term
 from kvstore.wal import Entries, HardStateRecord, Record
@@ -49,7 +49,7 @@ class Desk:
 
     def add(self, number: int, *records: Record) -> None:
         replica: Any = None
-        self.writer.add(records or (state(number),), Promise(replica, number, ()))
+        self.writer.add(records or (state(number),), SyncWaiter(replica, number, ()))
 
 
 def state(term: int) -> HardStateRecord:
@@ -108,7 +108,7 @@ def test_a_flush_of_nothing_costs_nothing(desk: Desk) -> None:
 def test_a_promise_without_records_still_waits_its_turn(desk: Desk) -> None:
     desk.add(1)
     desk.writer.flush()
-    desk.writer.add((), Promise(None, 2, ()))  # type: ignore[arg-type]
+    desk.writer.add((), SyncWaiter(None, 2, ()))  # type: ignore[arg-type]
     desk.runtime.run()
     desk.writer.flush()
     desk.runtime.run()

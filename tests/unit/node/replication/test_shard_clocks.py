@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.node.replication.replica import FOLLOWED_PACE
-from kvstore.node.replication.shard_clocks import HEARD_FOR_S, LOG_EVERY_S, TELL_ALL_EVERY
+from kvstore.node.replication.shard_clocks import HEARD_FOR_S, LOG_EVERY_S, SEND_ALL_EVERY
 from kvstore.raft.messages import VoteReply
 from kvstore.store import commands
 from kvstore.types import ShardId, Term
@@ -50,10 +50,10 @@ def test_clocks_without_a_deadline_are_told_now_and_then() -> None:
     group.lead(N1, 0, 1)
     group.write(N1, commands.put(b"a", b"1", ttl_ms=3_600_000), shard=1).wait()
     heartbeats = group.watch(NodeHeartbeat, source=N1)
-    group.run(0.1 * TELL_ALL_EVERY * 3)
-    told = [dict(beat.clocks) for beat in heartbeats]
-    assert all(ShardId(1) in clocks for clocks in told)
-    assert len([clocks for clocks in told if SHARD in clocks]) == 2 * 3
+    group.run(0.1 * SEND_ALL_EVERY * 3)
+    by_node = [dict(beat.clocks) for beat in heartbeats]
+    assert all(ShardId(1) in clocks for clocks in by_node)
+    assert len([clocks for clocks in by_node if SHARD in clocks]) == 2 * 3
 
 
 def test_the_word_of_a_leader_before_counts_no_more() -> None:

@@ -154,18 +154,18 @@ def prepare(key: bytes, told: Told, *, waits: bool, is_read: bool = False) -> Ca
 
 def test_prepare_stands_back_for_whoever_waits_for_its_key(intents: Intents) -> None:
     waiting, told = TxnWaiters(), Told()
-    assert not waiting.must_stand_back(prepare(b"a", Told(), waits=False)), "nobody waits yet"
+    assert not waiting.must_yield(prepare(b"a", Told(), waits=False)), "nobody waits yet"
     waiting.hold_write(put(b"a", Told()))
-    assert not waiting.must_stand_back(prepare(b"b", Told(), waits=False))
-    assert waiting.must_stand_back(prepare(b"a", told, waits=False))
+    assert not waiting.must_yield(prepare(b"b", Told(), waits=False))
+    assert waiting.must_yield(prepare(b"a", told, waits=False))
     assert isinstance(told.error, TxnConflict)
-    assert not waiting.must_stand_back(put(b"a", Told())), "a single write holds nothing"
+    assert not waiting.must_yield(put(b"a", Told())), "a single write holds nothing"
 
 
 def test_prepare_that_may_wait_queues_behind_who_came_first(intents: Intents) -> None:
     waiting, first, second = TxnWaiters(), put(b"a", Told()), prepare(b"a", Told(), waits=True)
     waiting.hold_write(first)
-    assert waiting.must_stand_back(second)
+    assert waiting.must_yield(second)
     let_go(intents)
     assert waiting.take_free(intents) == ([first], []), "the second would take the key away"
     assert waiting.take_free(intents) == ([second], [])
@@ -174,8 +174,8 @@ def test_prepare_that_may_wait_queues_behind_who_came_first(intents: Intents) ->
 def test_readers_of_a_key_do_not_stand_back_for_readers(intents: Intents) -> None:
     waiting, first = TxnWaiters(), prepare(b"a", Told(), waits=True, is_read=True)
     waiting.hold_write(first)
-    assert not waiting.must_stand_back(prepare(b"a", Told(), waits=False, is_read=True))
-    assert waiting.must_stand_back(prepare(b"a", Told(), waits=False))
+    assert not waiting.must_yield(prepare(b"a", Told(), waits=False, is_read=True))
+    assert waiting.must_yield(prepare(b"a", Told(), waits=False))
 
 
 def test_claims_go_with_the_writes_that_made_them(intents: Intents) -> None:
@@ -183,5 +183,5 @@ def test_claims_go_with_the_writes_that_made_them(intents: Intents) -> None:
     waiting.hold_write(put(b"a", Told()))
     waiting.hold_write(put(b"b", Told()))
     assert len(waiting.take_free(intents)[0]) == 1, "of b"
-    assert waiting.must_stand_back(prepare(b"a", Told(), waits=False))
-    assert not waiting.must_stand_back(prepare(b"b", Told(), waits=False))
+    assert waiting.must_yield(prepare(b"a", Told(), waits=False))
+    assert not waiting.must_yield(prepare(b"b", Told(), waits=False))

@@ -22,7 +22,7 @@ SOCKETS_PER_LANE_MAX: Final = 4
 
 
 @dataclass(slots=True, eq=False)
-class Caller:
+class InLink:
     """One accepted socket. `abort` closes it."""
 
     hello: Hello
@@ -33,59 +33,59 @@ class Caller:
     """It has carried a frame, and has not been replaced."""
 
 
-class Callers:
+class InLinks:
     """A process that was heard within `silence_s` on an open socket counts as running."""
 
     def __init__(self, silence_s: float) -> None:
         self._silence_s = silence_s
-        self._by_node: dict[NodeId, list[Caller]] = {}
+        self._by_node: dict[NodeId, list[InLink]] = {}
         """The oldest first. All of one node have the same epoch."""
 
-    def __iter__(self) -> Iterator[Caller]:
-        return (caller for callers in self._by_node.values() for caller in callers)
+    def __iter__(self) -> Iterator[InLink]:
+        return (in_link for in_links in self._by_node.values() for in_link in in_links)
 
     def refusal(self, theirs: Hello, now: float) -> str | None:
         """Why the sender of `theirs` is not taken for its node; None if it is."""
-        for caller in self._by_node.get(theirs.node, ()):
-            if caller.hello.epoch != theirs.epoch and now - caller.heard_at < self._silence_s:
-                first, second = caller.hello.address.peer, theirs.address.peer
+        for in_link in self._by_node.get(theirs.node, ()):
+            if in_link.hello.epoch != theirs.epoch and now - in_link.heard_at < self._silence_s:
+                first, second = in_link.hello.address.peer, theirs.address.peer
                 return f"{runs_twice(theirs.node)}: at {first}, and as a second process at {second}"
         return None
 
-    def add(self, caller: Caller) -> None:
+    def add(self, in_link: InLink) -> None:
         """Take a socket whose Hello was not refused. The sockets of an earlier process are closed."""
-        hello = caller.hello
-        callers = self._by_node.setdefault(hello.node, [])
-        self._drop([each for each in callers if each.hello.epoch != hello.epoch])
-        callers.append(caller)
-        self._drop(self._on_lane_of(caller)[:-SOCKETS_PER_LANE_MAX])
+        hello = in_link.hello
+        in_links = self._by_node.setdefault(hello.node, [])
+        self._drop([each for each in in_links if each.hello.epoch != hello.epoch])
+        in_links.append(in_link)
+        self._drop(self._on_lane_of(in_link)[:-SOCKETS_PER_LANE_MAX])
 
-    def make_link(self, caller: Caller) -> bool:
+    def make_link(self, in_link: InLink) -> bool:
         """The socket has brought a frame, so the older ones of its lane are dead, whatever TCP thinks.
         False if it was closed itself: what its buffer still holds is from before."""
-        callers = self._on_lane_of(caller)
-        if caller in callers:
-            self._drop(callers[: callers.index(caller)])
-            caller.is_link = True
-        return caller.is_link
+        in_links = self._on_lane_of(in_link)
+        if in_link in in_links:
+            self._drop(in_links[: in_links.index(in_link)])
+            in_link.is_link = True
+        return in_link.is_link
 
-    def remove(self, caller: Caller) -> None:
+    def remove(self, in_link: InLink) -> None:
         """The socket has ended."""
-        caller.is_link = False
-        callers = self._by_node[caller.hello.node]
-        if caller in callers:
-            callers.remove(caller)
+        in_link.is_link = False
+        in_links = self._by_node[in_link.hello.node]
+        if in_link in in_links:
+            in_links.remove(in_link)
 
     def drop_all(self) -> None:
         self._drop(list(self))
 
-    def _on_lane_of(self, caller: Caller) -> list[Caller]:
-        return [each for each in self._by_node[caller.hello.node] if each.hello.lane == caller.hello.lane]
+    def _on_lane_of(self, in_link: InLink) -> list[InLink]:
+        return [each for each in self._by_node[in_link.hello.node] if each.hello.lane == in_link.hello.lane]
 
-    def _drop(self, callers: list[Caller]) -> None:
-        for caller in callers:
-            self.remove(caller)
-            caller.abort()
+    def _drop(self, in_links: list[InLink]) -> None:
+        for in_link in in_links:
+            self.remove(in_link)
+            in_link.abort()
 
 
 def runs_twice(node: NodeId) -> str:
