@@ -1,4 +1,4 @@
-"""The asyncio client. Most of its methods are in `base/`."""
+"""The asyncio client. Most of its methods are in `base/client.py`."""
 
 # ruff: noqa: ASYNC109 - the timeout of a call covers its retries and is sent to the server.
 
@@ -17,8 +17,7 @@ from kvstore.client.aio.coordination import Held, Lease
 from kvstore.client.aio.driver import Driver, event
 from kvstore.client.aio.txn import Transaction
 from kvstore.client.aio.watch import Observed, Watch
-from kvstore.client.base.client import BaseClient, BaseScan
-from kvstore.client.base.commands import Commands
+from kvstore.client.base.client import BaseClient, BaseScan, Commands
 from kvstore.client.batch import Batch, send
 from kvstore.client.coordination import ClaimOptions, ClaimQueue
 from kvstore.client.item import Item

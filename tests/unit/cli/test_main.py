@@ -183,14 +183,14 @@ def test_one_shot_commands_load_little_and_nothing_heavy(
     cluster: LiveCluster, command: str, found: int
 ) -> None:
     """They must start in under 150 ms; aiohttp alone takes longer. Counted, for a clock would tell more about
-    the machine: Python and click come to about 94 modules, ours to 35."""
+    the machine: Python and click come to about 94 modules, ours to 34."""
     code = (
         "import sys; already = set(sys.modules); from kvstore.cli.main import cli\n"
         f"try: cli({command.split()}, prog_name='kvctl')\n"
         f"except SystemExit as end: assert end.code == {found}, end.code\n"
         "added = set(sys.modules) - already\n"
         "ours = [name for name in added if name.startswith('kvstore')]\n"
-        "assert len(ours) <= 35, sorted(ours)\n"
+        "assert len(ours) <= 34, sorted(ours)\n"
         "assert len(added) <= 128, (len(added), sorted(added))\n"
         "heavy = ('aiohttp', 'asyncio', 'msgspec', 'rich', 'yaml', 'mmh3', 'rocksdict', 'kvstore.config')\n"
         "print([name for name in heavy if name in sys.modules])"

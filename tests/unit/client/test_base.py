@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, create_autospec
 import pytest
 
 from kvstore.client import AsyncClient, AsyncLease, AsyncTransaction, Client, Lease, Transaction
-from kvstore.client.base.commands import Commands
+from kvstore.client.base.client import Commands
 from kvstore.client.base.coordination import LeaseCommands
 from kvstore.client.base.txn import TransactionCommands
 
