@@ -17,7 +17,6 @@ from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, TypeVar
-from unittest.mock import patch
 
 import msgpack
 from msgspec.structs import replace
@@ -286,10 +285,9 @@ class LiveCluster(Interceptor):
         self.addresses[name] = f"127.0.0.1:{server.addresses[0][1]}"
 
     def _start_node(self, name: NodeId) -> None:
-        """The API keeps its own `handle` for the requests inside a `POST /v1/requests`. It gets one that
-        passes the hooks."""
-        with patch.object(Api, "handle", lambda _, request: self._receive(name, request)):
-            self._sim.start(name)
+        self._sim.start(name)
+        # The requests inside a `POST /v1/requests` enter by `api.handle`, and must pass the hooks too.
+        self._sim.processes[name].api.handle = partial(self._receive, name)
 
     def _receive(self, name: NodeId, request: Request) -> None:
         self.intercept(name, request, partial(self._handle, name))
@@ -297,7 +295,7 @@ class LiveCluster(Interceptor):
     def _handle(self, name: NodeId, request: Request) -> None:
         process = self._sim.processes.get(name)
         if process is not None:
-            self._world.at(self._now(), process.runtime.call_soon, process.api.handle, request)
+            self._world.at(self._now(), process.runtime.call_soon, Api.handle, process.api, request)
             self._wake()
 
     def _is_serving(self) -> bool:

@@ -149,8 +149,8 @@ def test_scans_page_through_all_keys_in_order(kv: Any, cluster: LiveCluster) -> 
 @pytest.fixture
 def short_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node stops counting after 100 keys of each shard."""
-    monkeypatch.setattr("kvstore.ports.http.ranges.COUNT_SLICE_S", 0.0)
-    monkeypatch.setattr("kvstore.ports.http.ranges._COUNT_STEP", 100)
+    monkeypatch.setattr("kvstore.service.ranges.COUNT_SLICE_S", 0.0)
+    monkeypatch.setattr("kvstore.service.scans._COUNT_STEP", 100)
 
 
 def cursors_of(cluster: LiveCluster) -> list[str]:
