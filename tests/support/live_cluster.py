@@ -13,9 +13,10 @@ import json
 import ssl
 import threading
 import time
-from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping
 from concurrent.futures import Future
 from functools import partial
+from itertools import cycle
 from typing import Any, TypeVar
 
 import msgpack
@@ -48,8 +49,8 @@ PLAYED_S_MAX = 15.0
 class LiveCluster(Interceptor):
     """`with LiveCluster(3) as cluster: Client(*cluster.endpoints)`.
 
-    Every node holds every shard, unless `replication` is lower. The nodes of `leaders`, by default all, lead
-    the shards in turn. With `tls`, all nodes speak TLS except those of `plain`.
+    Every node holds every shard, and the nodes lead the shards in turn. With a `replication`, the cluster
+    places replicas and leaders itself. With `tls`, all nodes speak TLS except those of `plain`.
     """
 
     def __init__(
@@ -58,17 +59,16 @@ class LiveCluster(Interceptor):
         tls: ssl.SSLContext | None = None,
         *,
         plain: Collection[str] = (),
-        leaders: Sequence[str] = (),
         replication: int | None = None,
         **sections: Any,
     ) -> None:
-        """`sections` replace those of the configuration: `history=History(revisions=0)`."""
+        """`sections` replace those of the configuration: `placement=PlacementSettings()`."""
         super().__init__(self._wake)
         self.map = ShardMap(SHARDS)
         self.names = [NodeId(f"n{number + 1}") for number in range(node_count)]
         self.addresses: dict[str, str] = {}
         self._tls = {name: tls for name in self.names if tls is not None and name not in plain}
-        self._first_leaders = leaders or (self.names if replication is None else ())
+        self._leads_in_turn = replication is None
         self._sections = {"replication": replication or node_count, **sections}
         self._world = World(seed=1)
         self._sim = SimCluster(self._world, node_count, SHARDS, replication=1)
@@ -86,12 +86,14 @@ class LiveCluster(Interceptor):
         return self
 
     def __exit__(self, *_: object) -> None:
+        # Hooks that are still running may fail once the nodes are gone.
+        failures = self.failures.copy()
         self.stop()
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
-        if self.failures:
-            raise self.failures[0]
+        if failures:
+            raise failures[0]
 
     # ---- looking ---------------------------------------------------------------------------------
 
@@ -107,11 +109,11 @@ class LiveCluster(Interceptor):
     @property
     def keys(self) -> dict[bytes, Item]:
         """A copy of all keys, in order."""
-        rows, target = [], "/v1/kv?limit=1000&with_ttl=1"
-        page = self.ask("GET", target)
-        while rows.extend(page["items"]) or page["next"]:
-            page = self.ask("GET", f"{target}&cursor={page['next']}")
-        return {row["key"]: _item_of(**row) for row in rows}
+        target = "/v1/kv?limit=1000&with_ttl=1"
+        pages = [self.ask("GET", target)]
+        while cursor := pages[-1]["next"]:
+            pages.append(self.ask("GET", f"{target}&cursor={cursor}"))
+        return {row["key"]: _item_of(**row) for page in pages for row in page["items"]}
 
     @property
     def limit_requests(self) -> list[Seen]:
@@ -263,8 +265,8 @@ class LiveCluster(Interceptor):
             sim.machines[name].disk.low = sim.machines[name].disk.high = HOP_S
             self._start_node(name)
         self._world.run_while(lambda: not self._is_serving(), limit_s=30, every_s=0.05)
-        if leaders := self._first_leaders:
-            self._transfer({shard: leaders[shard % len(leaders)] for shard in self.map.shards})
+        if self._leads_in_turn:
+            self._transfer(dict(zip(self.map.shards, cycle(self.names))))
         for process in sim.processes.values():
             process.node.tls_speakers.update(self._tls)
         self._origin_s = time.monotonic() - self._world.now

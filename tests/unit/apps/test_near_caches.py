@@ -40,8 +40,8 @@ def clock(monkeypatch):
 class Driven:
     """A near cache whose calls are carried out one by one, also if they have to be awaited."""
 
-    def __init__(self, near, run):
-        self.near, self._run = near, run
+    def __init__(self, near, client, run):
+        self.near, self.client, self._run = near, client, run
 
     def __getattr__(self, name):
         return lambda *args, **keywords: self._run(getattr(self.near, name)(*args, **keywords))
@@ -73,12 +73,19 @@ def make(request, cluster):
             (Client, NearCache) if request.param == "blocking" else (AsyncClient, AsyncNearCache)
         )
         opened.append(kind(*cluster.endpoints, timeout=1))
-        return Driven(near_kind(opened[-1], prefix="cfg/", **options), run)
+        return Driven(near_kind(opened[-1], prefix="cfg/", **options), opened[-1], run)
 
     with asyncio.Runner() as runner:
         yield make
         for client in opened:
             run(client.close())
+
+
+def begin_outage(cluster, *nears):
+    """The store refuses every request, and the clients of these near caches give up soon."""
+    cluster.before = lambda seen: problem(503, "unavailable")
+    for each in nears:
+        each.client._driver.timeout_s = 0.1
 
 
 def reads(cluster):
@@ -159,7 +166,7 @@ def test_in_an_outage_it_shows_what_it_has(make, cluster, other, clock):
     for each in (near, strict):
         each.begin()
         assert each.get("cfg/a") == b"1"
-    cluster.before = lambda seen: problem(503, "unavailable")
+    begin_outage(cluster, near, strict)
     cluster.cuts_watch = lambda _: True
     clock[0] += near_caches.SILENCE_S_MAX
     assert near.get("cfg/a") == b"1"
@@ -184,7 +191,7 @@ def test_after_an_answer_an_outage_brings_nothing_older_back(make, cluster, othe
     other.delete("cfg/a")
     clock[0] += near_caches.SILENCE_S_MAX
     assert near.get("cfg/a") is None
-    cluster.before = lambda seen: problem(503, "unavailable")
+    begin_outage(cluster, near)
     with pytest.raises(Unavailable):
         near.get("cfg/a")
 
@@ -238,7 +245,7 @@ def test_its_thread_ends_with_it_or_with_the_client(cluster, closes_client):
 def test_a_forked_child_follows_by_itself(cluster, other):
     other.put("cfg/a", "1")
     with Client(*cluster.endpoints) as kv:
-        near = Driven(NearCache(kv, prefix="cfg/"), lambda made: time.sleep(0.005) or made)
+        near = Driven(NearCache(kv, prefix="cfg/"), kv, lambda made: time.sleep(0.005) or made)
         near.get("cfg/a")
         until(lambda: near.near._copies.are_current)
         child = os.fork()
