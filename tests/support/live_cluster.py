@@ -43,7 +43,9 @@ HOP_S = 1e-6
 SOON_S = 2e-4
 """Events that are due within this time run at once, so that a request costs no timer."""
 PLAYED_S_MAX = 15.0
-"""The part of an `advance` during which the timers of the nodes run. The clocks jump over the rest."""
+"""The longest `advance` during which all timers of the nodes run."""
+AFTER_JUMP_S = 0.2
+"""In a longer one the clocks jump, and the timers run only for this last part."""
 
 
 class LiveCluster(Interceptor):
@@ -196,7 +198,7 @@ class LiveCluster(Interceptor):
         """Let this time pass for the nodes at once."""
 
         def advance() -> None:
-            played_s = min(seconds, PLAYED_S_MAX)
+            played_s = seconds if seconds <= PLAYED_S_MAX else AFTER_JUMP_S
             for process in self._sim.processes.values():
                 process.runtime.offset += seconds - played_s
             self._world.run_until(self._world.now + played_s)

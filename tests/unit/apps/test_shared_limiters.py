@@ -277,17 +277,20 @@ def test_what_is_remembered_is_bounded():
 
 @pytest.fixture
 def outage(monkeypatch, cluster):
-    """Begins when it is called, and ends when it is called again. Nobody waits long for it."""
-    monkeypatch.setattr(contact, "SILENCE_S", 0.02)
+    """Begins when it is called, and ends when it is called again. Meanwhile the limiter gives up soon."""
     monkeypatch.setattr(contact, "ASK_GAP_S", 0.05)
-    is_cut = []
+    silence_s = contact.SILENCE_S
 
-    def answer(seen):
-        if is_cut and seen.target.startswith("/v1/limits"):
+    def drop(seen):
+        if seen.target.startswith("/v1/limits"):
             raise Drop
 
-    cluster.before = answer
-    return lambda: is_cut.clear() if is_cut else is_cut.append(True)
+    def toggle():
+        begins = cluster.before is None
+        cluster.before = drop if begins else None
+        monkeypatch.setattr(contact, "SILENCE_S", 0.02 if begins else silence_s)
+
+    return toggle
 
 
 @pytest.mark.parametrize(
