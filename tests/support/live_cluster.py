@@ -258,9 +258,7 @@ class LiveCluster(Interceptor):
         for name in self.names:
             await self._listen(name)
         nodes = tuple(replace(node, client=self.addresses[node.id]) for node in sim.config.nodes)
-        # Allocating the usual reserve in memory would take longer than the rest of the start.
-        storage = replace(sim.config.storage, reserve_bytes=4096)
-        sim.config = replace(sim.config, nodes=nodes, storage=storage, **self._sections)
+        sim.config = replace(sim.config, nodes=nodes, **self._sections)
         sim.network.faults.delay_low = sim.network.faults.delay_high = HOP_S
         sim.on_exit = lambda process, error: self.failures.append(error)
         for name in self.names:

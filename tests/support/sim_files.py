@@ -12,7 +12,9 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable
+from functools import cache
 from random import Random
+from typing import Any
 
 from kvstore.files import TEMPORARY, File, Lock, Locked, join, parent
 
@@ -23,13 +25,26 @@ class Crashed(BaseException):
     """The process is gone. No code under test may catch it."""
 
 
+@cache
+def _zeros(count: int) -> bytes:
+    return bytes(count)
+
+
 class _Inode:
-    def __init__(self) -> None:
-        self.content = bytearray()
-        self.durable = bytearray()
+    """Until its first change, a file shares its zeros with all files of its size. Every node allocates a
+    reserve of megabytes that it never writes, which would take longer than the rest of its start."""
+
+    def __init__(self, size: int = 0) -> None:
+        self.content: Any = _zeros(size)
+        self.durable: Any = self.content
         self.unsynced: list[tuple[int, bytes]] = []
 
+    def unshare(self) -> None:
+        if isinstance(self.content, bytes):
+            self.content, self.durable = bytearray(self.content), bytearray(self.durable)
+
     def write(self, offset: int, content: bytes) -> None:
+        self.unshare()
         _put(self.content, offset, content)
         self.unsynced.append((offset, content))
 
@@ -51,7 +66,7 @@ class _Inode:
                 if rng.random() < chance:
                     _put(self.durable, start, content[start - offset : end - offset])
         self.unsynced.clear()
-        self.content = bytearray(self.durable)
+        self.content = self.durable[:]
 
 
 def _put(target: bytearray, offset: int, content: bytes) -> None:
@@ -203,12 +218,14 @@ class SimFiles:
     def flip(self, path: str, offset: int, mask: int = 0xFF) -> None:
         inode = self._inode(path)
         inode.sync()
+        inode.unshare()
         inode.content[offset] ^= mask
         inode.durable[offset] ^= mask
 
     def cut(self, path: str, count: int) -> None:
         inode = self._inode(path)
         inode.sync()
+        inode.unshare()
         del inode.content[count:]
         del inode.durable[count:]
 
@@ -229,7 +246,7 @@ class SimFiles:
         def twin(inode: _Inode) -> _Inode:
             if id(inode) not in twins:
                 made = twins[id(inode)] = _Inode()
-                made.content, made.durable = bytearray(inode.content), bytearray(inode.durable)
+                made.content, made.durable = inode.content[:], inode.durable[:]
                 made.unsynced = list(inode.unsynced)
             return twins[id(inode)]
 
@@ -264,9 +281,7 @@ class SimFiles:
         self.step("create", path)
         if allocate_bytes > self.free_bytes(path):
             raise OSError(errno.ENOSPC, "no space left on device", path)
-        inode = _Inode()
-        inode.content.extend(bytes(allocate_bytes))
-        inode.durable.extend(bytes(allocate_bytes))
+        inode = _Inode(allocate_bytes)
         directory.change((name, inode))
         return SimFile(self, path, inode)
 
