@@ -66,7 +66,7 @@ class Health:
             _warning("disk_space", self._disk_space()),
             self._log_disk(),
             _warning("transactions", self._oldest_intents()),
-            _warning("placement", node.steward.waits_for()),
+            _warning("placement", node.balancer.waits_for()),
             _warning("certificates", node.process.certificate_warning()),
             _warning("strangers", self._strangers()),
             running,

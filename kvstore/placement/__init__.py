@@ -6,7 +6,7 @@ shard is its own committed configuration. All functions are pure and give the sa
 """
 
 from kvstore.placement.hashing import ShardMap, hash_tag, token_of
-from kvstore.placement.planner import Placement, place
+from kvstore.placement.planner import Placement, plan_placement
 from kvstore.placement.ring import Member, Ring
 
-__all__ = ["Member", "Placement", "Ring", "ShardMap", "hash_tag", "place", "token_of"]
+__all__ = ["Member", "Placement", "Ring", "ShardMap", "hash_tag", "plan_placement", "token_of"]

@@ -38,7 +38,7 @@ LOAD_FACTOR_MAX = Fraction(5, 4)
 Placement = dict[ShardId, tuple[NodeId, ...]]
 
 
-def place(
+def plan_placement(
     shard_map: ShardMap,
     members: Sequence[Member],
     *,

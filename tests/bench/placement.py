@@ -12,7 +12,7 @@ import tracemalloc
 from collections.abc import Callable
 from functools import partial
 
-from kvstore.placement import Member, Placement, ShardMap, place
+from kvstore.placement import Member, Placement, ShardMap, plan_placement
 from kvstore.types import NodeId
 
 SHARDS_PER_NODE = 4
@@ -29,7 +29,7 @@ def main() -> None:
 def _report(count: int) -> None:
     shards = ShardMap(min(4096, 1 << (count * SHARDS_PER_NODE).bit_length()))
     members = [Member(NodeId(f"n{number}"), f"h{number}", f"z{number % 3}") for number in range(count + 1)]
-    plan = partial(place, shards, replication=3, virtual_nodes=64)
+    plan = partial(plan_placement, shards, replication=3, virtual_nodes=64)
     first, founded = _timed(lambda: plan(members[:-1]))
     joins, joined = _timed(lambda: plan(members, current=founded))
     leaves, left = _timed(lambda: plan(members[1:-1], current=founded))

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from kvstore.placement.hashing import ShardMap
-from kvstore.placement.planner import Placement, place
+from kvstore.placement.planner import Placement, plan_placement
 from kvstore.placement.ring import Member
 from kvstore.placement.shares import fair_shares, host_rule_binds
 from kvstore.types import META_SHARD, NodeId, ShardId
@@ -25,7 +25,7 @@ def nodes_on_own_hosts(count: int, zones: int = 1) -> list[Member]:
 
 
 def plan(members: list[Member], current: Placement | None = None, replication: int = 3) -> Placement:
-    return place(SHARDS, members, replication=replication, virtual_nodes=32, current=current)
+    return plan_placement(SHARDS, members, replication=replication, virtual_nodes=32, current=current)
 
 
 def loads(placement: Placement) -> Counter[NodeId]:
@@ -238,7 +238,7 @@ def test_a_founding_of_release_0_1_0_is_placed_as_it_was() -> None:
                 Member(NodeId(f"n{n}"), f"h{n % hosts}", f"z{n % hosts % zones}", (1.0, 2.0, 0.5)[n % zones])
                 for n in range(count)
             ]
-            placement = place(ShardMap(64), members, replication=3, virtual_nodes=64)
+            placement = plan_placement(ShardMap(64), members, replication=3, virtual_nodes=64)
             digest.update(repr(sorted(placement.items())).encode())
     assert digest.hexdigest() == "f83cfcf4339f1ee15727f7c3e963ee4e5206bb0d00e8d7866dca486246000afe"
 

@@ -1,4 +1,4 @@
-"""From the plan (`planner.place`) to the next steps: which shard exchanges which replica, who should lead.
+"""From the plan (`planner.plan_placement`) to the next steps: which shard exchanges which replica, who should lead.
 
 A step is a changed wish: the shard's homes with one of them exchanged. The shard's own leader carries it out,
 and until the shard's members are as wished it gets no other. Pure functions of what is seen at one moment;
@@ -19,7 +19,7 @@ LEADERS_FACTOR_MAX = Fraction(6, 5)
 """A node that leads more than this part of its share gives leaderships away."""
 
 
-class Group(msgspec.Struct, frozen=True):
+class ObservedShard(msgspec.Struct, frozen=True):
     """A shard that has a leader, as that one and the others tell it."""
 
     leader: NodeId
@@ -30,7 +30,7 @@ class Group(msgspec.Struct, frozen=True):
     """Voters whose node answers and has the replica in service: neither missing nor quarantined."""
 
 
-class Sight(msgspec.Struct, frozen=True):
+class Observation(msgspec.Struct, frozen=True):
     """What is seen of the cluster."""
 
     members: tuple[Member, ...]
@@ -38,10 +38,10 @@ class Sight(msgspec.Struct, frozen=True):
     """They do not answer now: nothing is sent there."""
     homes: Mapping[ShardId, tuple[NodeId, ...]]
     """Where each shard is wished to be, the meta shard too."""
-    groups: Mapping[ShardId, Group]
+    groups: Mapping[ShardId, ObservedShard]
 
 
-class Steps(msgspec.Struct, frozen=True):
+class BalancerSteps(msgspec.Struct, frozen=True):
     homes: dict[ShardId, tuple[NodeId, ...]]
     """To be wished now."""
     under_way: int
@@ -51,13 +51,13 @@ class Steps(msgspec.Struct, frozen=True):
     """Why something does not go on, for people."""
 
 
-def starting_map(sight: Sight) -> Placement:
+def starting_map(observation: Observation) -> Placement:
     """What to plan from: the wished homes, or the present ones where an awaited home is itself to leave, or
     was removed before anything came."""
-    staying_nodes = {member.node for member in sight.members if not member.is_leaving}
+    staying_nodes = {member.node for member in observation.members if not member.is_leaving}
     start = {}
-    for shard, homes in sorted(sight.homes.items()):
-        group = sight.groups.get(shard)
+    for shard, homes in sorted(observation.homes.items()):
+        group = observation.groups.get(shard)
         voters = () if group is None else group.voters
         start[shard] = homes
         if len(voters) == len(homes) and not staying_nodes.issuperset({*homes} - {*voters}):
@@ -66,31 +66,33 @@ def starting_map(sight: Sight) -> Placement:
     return start
 
 
-def next_steps(sight: Sight, plan: Placement, *, replication: int, moves_max: int) -> Steps:
+def next_steps(
+    observation: Observation, plan: Placement, *, replication: int, moves_max: int
+) -> BalancerSteps:
     """Which replicas to exchange now, the shards with the fewest live voters first."""
-    start = starting_map(sight)
+    start = starting_map(observation)
     under_way = to_come = 0
     waiting = [
-        *_without_successor(sight.members, plan, replication),
-        *_too_few(sight.members, plan, replication),
+        *_without_successor(observation.members, plan, replication),
+        *_too_few(observation.members, plan, replication),
     ]
     ready: list[tuple[int, ShardId, tuple[NodeId, ...]]] = []
     for shard, homes in start.items():
-        group, name = sight.groups.get(shard), _name(shard)
+        group, name = observation.groups.get(shard), _name(shard)
         coming = [node for node in plan[shard] if node not in homes]
         to_come += len(coming)
         if group is None:
             if coming:
                 waiting.append(f"{name} has no leader")
-        elif homes == sight.homes[shard] and _is_moving(homes, group):
-            absent = sorted(sight.silent.intersection(homes).difference(group.voters))
+        elif homes == observation.homes[shard] and _is_moving(homes, group):
+            absent = sorted(observation.silent.intersection(homes).difference(group.voters))
             if absent:
                 waiting.append(f"{name} is to go to {', '.join(absent)}, which does not answer")
             else:
                 under_way += 1
         elif coming:
             lost = sorted({*group.voters} - group.live)
-            able = [node for node in coming if node not in sight.silent]
+            able = [node for node in coming if node not in observation.silent]
             leaving = [node for node in homes if node not in plan[shard]]
             if lost and not set(lost).intersection(leaving):
                 waiting.append(f"{name} lacks its replica on {', '.join(lost)}")
@@ -98,47 +100,49 @@ def next_steps(sight: Sight, plan: Placement, *, replication: int, moves_max: in
                 waiting.append(f"{name} is to go to {', '.join(coming)}, which does not answer")
             else:
                 sources = [node for node in leaving if node in lost] or leaving
-                changed = _exchange(homes, sources, able, {each.node: each.host for each in sight.members})
+                changed = _exchange(
+                    homes, sources, able, {each.node: each.host for each in observation.members}
+                )
                 ready.append((len(group.live), shard, _led_by(plan[shard][0], changed)))
-        elif homes != sight.homes[shard]:
+        elif homes != observation.homes[shard]:
             ready.append((len(group.live), shard, homes))
     chosen = sorted(ready)[: max(0, moves_max - under_way)]
-    return Steps({shard: homes for _, shard, homes in chosen}, under_way, to_come, tuple(waiting))
+    return BalancerSteps({shard: homes for _, shard, homes in chosen}, under_way, to_come, tuple(waiting))
 
 
 def next_transfer(
-    sight: Sight, plan: Placement, resting: Collection[ShardId]
+    observation: Observation, plan: Placement, pinned: Collection[ShardId]
 ) -> tuple[ShardId, NodeId] | None:
     """A shard to be handed to the node that should lead it, if its leader leads too many. Every such step
-    gives one shard more its preferred leader, so that they end. `resting` shards stay as they are."""
+    gives one shard more its preferred leader, so that they end. `pinned` shards stay as they are."""
     if len(plan.keys() - {META_SHARD}) == 1:
         # One node has all the load, whichever it is, and clients may have chosen it for that.
         return None
-    led = Counter(group.leader for group in sight.groups.values())
+    led = Counter(group.leader for group in observation.groups.values())
     share = Counter(nodes[0] for nodes in plan.values())
-    if any(shard in resting and group.leader != plan[shard][0] for shard, group in sight.groups.items()):
+    if any(shard in pinned and group.leader != plan[shard][0] for shard, group in observation.groups.items()):
         # The next leader of the meta shard would not know that they rest, and hand them back at once.
-        resting = {*resting, META_SHARD}
-    for shard, group in sorted(sight.groups.items()):
+        pinned = {*pinned, META_SHARD}
+    for shard, group in sorted(observation.groups.items()):
         preferred = plan[shard][0]
         if (
             led[group.leader] > share[group.leader] * LEADERS_FACTOR_MAX
             and preferred != group.leader
             and preferred in group.live
-            and preferred not in sight.silent
-            and shard not in resting
-            and not is_moving(shard, sight)
+            and preferred not in observation.silent
+            and shard not in pinned
+            and not is_moving(shard, observation)
         ):
             return shard, preferred
     return None
 
 
-def is_moving(shard: ShardId, sight: Sight) -> bool:
+def is_moving(shard: ShardId, observation: Observation) -> bool:
     """Whether the members of a shard, which has a leader, are not as wished yet."""
-    return _is_moving(sight.homes[shard], sight.groups[shard])
+    return _is_moving(observation.homes[shard], observation.groups[shard])
 
 
-def _is_moving(homes: Sequence[NodeId], group: Group) -> bool:
+def _is_moving(homes: Sequence[NodeId], group: ObservedShard) -> bool:
     return bool(group.learners) or {*group.voters} != {*homes}
 
 

@@ -28,11 +28,11 @@ from kvstore.node.meta.cluster_map import (
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.status import Status, newest_leaders
-from kvstore.placement import Member, Placement, ShardMap, place
-from kvstore.placement.steward import (
-    Group,
-    Sight,
-    Steps,
+from kvstore.placement import Member, Placement, ShardMap, plan_placement
+from kvstore.placement.balancer import (
+    BalancerSteps,
+    Observation,
+    ObservedShard,
     is_moving,
     next_steps,
     next_transfer,
@@ -44,8 +44,8 @@ from kvstore.wire.peer import LedShard, StatusReply
 
 log = logging.getLogger(__name__)
 
-LOOK_S: Final = 1.0
-REST_S: Final = 5.0
+CHECK_S: Final = 1.0
+IDLE_CHECK_S: Final = 5.0
 """Between looks while nothing is to be done."""
 GAP_S: Final = 10.0
 """More between two looks means that this node has slept: that is no silence of the others."""
@@ -55,7 +55,7 @@ WAITING_SHOWN: Final = 3
 _Inputs = tuple[tuple[Member, ...], Placement, int, int]
 
 
-class Steward:
+class Balancer:
     def __init__(
         self,
         cluster_map: ClusterMap,
@@ -79,22 +79,22 @@ class Steward:
         self._hand_over = hand_over
         self._rebuild = rebuild
         self._settings = settings
-        self._forget()
+        self._reset()
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self._term: Term | None = None
         """In which this node leads the meta shard; None: it does not."""
         self._silent_s: dict[NodeId, float] = {}
         self._lost_s: dict[tuple[ShardId, ReplicaId], float] = {}
-        self._saw_at = self._host.runtime.now()
+        self._observed_at = self._host.runtime.now()
         self._handed_over: dict[ShardId, float] = {}
-        self._led: dict[ShardId, NodeId] = {}
+        self._last_leaders: dict[ShardId, NodeId] = {}
         """Who was last seen to lead each shard. In the middle of a hand-over nobody does."""
         self._planned: tuple[_Inputs, Placement] | None = None
-        self._steps = Steps({}, 0, 0, ())
+        self._steps = BalancerSteps({}, 0, 0, ())
 
     def start(self) -> None:
-        self._host.runtime.call_later(LOOK_S, self._look)
+        self._host.runtime.call_later(CHECK_S, self._check)
 
     def waits_for(self) -> str:
         """What keeps replicas from moving, for people; empty where this node does not decide."""
@@ -102,46 +102,46 @@ class Steward:
         more = f"; {len(waiting) - WAITING_SHOWN} more" if len(waiting) > WAITING_SHOWN else ""
         return "; ".join(waiting[:WAITING_SHOWN]) + more
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         if self._host.is_stopped:
             return
         meta = self._host.replicas.get(META_SHARD)
         term = None if meta is None else meta.led_term
         if term != self._term:
-            self._forget()
+            self._reset()
             self._term = term
         if term is None or not self._host.features.may_move or not self._settings.moves_max:
-            self._host.runtime.call_later(LOOK_S, self._look)
+            self._host.runtime.call_later(CHECK_S, self._check)
         else:
-            spawn(self._go_on(term)).on_done(self._looked)
+            spawn(self._balance(term)).on_done(self._checked)
 
-    def _looked(self, done: Promise[bool]) -> None:
+    def _checked(self, done: Promise[bool]) -> None:
         if done.error is not None and not isinstance(done.error, KvError):
             raise done.error
         is_busy = done.error is not None or done.result()
-        self._host.runtime.call_later(LOOK_S if is_busy else REST_S, self._look)
+        self._host.runtime.call_later(CHECK_S if is_busy else IDLE_CHECK_S, self._check)
 
-    async def _go_on(self, term: Term) -> bool:
+    async def _balance(self, term: Term) -> bool:
         """Take the next steps; whether there may soon be more.
 
         Raises: KvError; the next look goes on."""
-        sight = self._see(await self._status.ask_all())
+        observation = self._observe(await self._status.ask_all())
         desired_placements = dict(self._map.desired_placements)
-        plan = await self._plan(sight)
+        plan = await self._plan(observation)
         if not self._leads(term):
             return False
         steps = next_steps(
-            sight, plan, replication=self._map.settings.replication, moves_max=self._settings.moves_max
+            observation, plan, replication=self._map.settings.replication, moves_max=self._settings.moves_max
         )
-        self._tell(steps)
+        self._log_steps(steps)
         for shard, homes in steps.homes.items():
             deadline = self._host.runtime.now() + WRITE_S
-            wanted = partial(_wished, before=desired_placements.get(shard), homes=homes)
+            wanted = partial(_new_record, before=desired_placements.get(shard), homes=homes)
             await self._records.replace(placement_key(shard), wanted, deadline)
             if not self._leads(term):
                 return False
-        has_handed_over = self._spread_leaders(sight, plan)
-        await self._rebuild_lost(sight, steps)
+        has_handed_over = self._spread_leaders(observation, plan)
+        await self._rebuild_lost(observation, steps)
         return bool(steps.under_way or steps.to_come or steps.homes or has_handed_over or self._lost_s)
 
     def _leads(self, term: Term) -> bool:
@@ -150,9 +150,9 @@ class Steward:
 
     # ---- what is seen ----------------------------------------------------------------------------
 
-    def _see(self, statuses: Mapping[NodeId, StatusReply]) -> Sight:
+    def _observe(self, statuses: Mapping[NodeId, StatusReply]) -> Observation:
         now, settings = self._host.runtime.now(), self._settings
-        passed_s, self._saw_at = min(now - self._saw_at, GAP_S), now
+        passed_s, self._observed_at = min(now - self._observed_at, GAP_S), now
         members, silent = [], set()
         # That this node alone does not reach a member is no reason to empty it.
         present = statuses.keys() | {node for status in statuses.values() for node in status.reached}
@@ -169,11 +169,16 @@ class Steward:
         lost = {(shard, voter) for shard in led for voter in _lost(led[shard], statuses)}
         self._lost_s = {each: self._lost_s.get(each, -passed_s) + passed_s for each in lost}
         groups = {shard: _group(each, statuses) for shard, each in led.items()}
-        return Sight(tuple(members), frozenset(silent), dict(self._homes()), groups)
+        return Observation(tuple(members), frozenset(silent), dict(self._homes()), groups)
 
-    async def _plan(self, sight: Sight) -> Placement:
+    async def _plan(self, observation: Observation) -> Placement:
         settings = self._map.settings
-        inputs = (sight.members, starting_map(sight), settings.replication, settings.virtual_nodes)
+        inputs = (
+            observation.members,
+            starting_map(observation),
+            settings.replication,
+            settings.virtual_nodes,
+        )
         if self._planned is not None and self._planned[0] == inputs:
             return self._planned[1]
         members, start, replication, virtual_nodes = inputs
@@ -186,7 +191,7 @@ class Steward:
                 planned.resolve(plan)
 
         work = partial(
-            place,
+            plan_placement,
             self._shard_map,
             members,
             replication=replication,
@@ -200,20 +205,20 @@ class Steward:
 
     # ---- what is done ----------------------------------------------------------------------------
 
-    async def _rebuild_lost(self, sight: Sight, steps: Steps) -> None:
+    async def _rebuild_lost(self, observation: Observation, steps: BalancerSteps) -> None:
         """Have replicas made anew whose nodes have been without them for as long as a silent node is waited
         for: until then an operator may mend what is wrong there."""
         count = self._settings.moves_max - steps.under_way - len(steps.homes)
         for (shard, lost), lost_s in sorted(self._lost_s.items()):
-            is_at_rest = shard not in steps.homes and not is_moving(shard, sight)
+            is_at_rest = shard not in steps.homes and not is_moving(shard, observation)
             if count > 0 and lost_s >= self._settings.replace_s and is_at_rest:
                 count -= 1
                 try:
-                    await self._rebuild(sight.groups[shard].leader, shard, lost)
+                    await self._rebuild(observation.groups[shard].leader, shard, lost)
                 except KvError as error:
                     log.info("shard=%d replica=%s waits to be made anew: %s", shard, lost, error)
 
-    def _tell(self, steps: Steps) -> None:
+    def _log_steps(self, steps: BalancerSteps) -> None:
         before, self._steps = self._steps, steps
         if (steps.under_way, steps.to_come) != (before.under_way, before.to_come):
             log.info("%d replicas are moving, %d more are to move", steps.under_way, steps.to_come)
@@ -221,31 +226,31 @@ class Steward:
             if reason not in before.waiting:
                 log.warning("%s", reason)
 
-    def _spread_leaders(self, sight: Sight, plan: Placement) -> bool:
+    def _spread_leaders(self, observation: Observation, plan: Placement) -> bool:
         now, rest_s = self._host.runtime.now(), self._settings.transfer_s
         self._handed_over = {shard: at for shard, at in self._handed_over.items() if now - at < rest_s}
-        for shard, group in sight.groups.items():
-            before = self._led.get(shard, group.leader)
+        for shard, group in observation.groups.items():
+            before = self._last_leaders.get(shard, group.leader)
             if before != group.leader and before in group.live:
                 # No failure: an operator may have asked for it.
                 self._handed_over.setdefault(shard, now)
-        self._led |= {shard: group.leader for shard, group in sight.groups.items()}
-        transfer = next_transfer(sight, plan, self._handed_over)
+        self._last_leaders |= {shard: group.leader for shard, group in observation.groups.items()}
+        transfer = next_transfer(observation, plan, self._handed_over)
         if transfer is None:
             return False
-        shard, heir = transfer
+        shard, target = transfer
         self._handed_over[shard] = now
-        log.info("shard=%d is handed to %s, so that leaders are spread", shard, heir)
-        self._hand_over(shard, heir)
+        log.info("shard=%d is handed to %s, so that leaders are spread", shard, target)
+        self._hand_over(shard, target)
         return True
 
 
-def _group(led: LedShard, statuses: Mapping[NodeId, StatusReply]) -> Group:
+def _group(led: LedShard, statuses: Mapping[NodeId, StatusReply]) -> ObservedShard:
     def is_live(voter: ReplicaId) -> bool:
         status = statuses.get(node_of(voter))
         return status is not None and (led.shard, voter) in (status.hosted or ())
 
-    return Group(
+    return ObservedShard(
         node_of(led.leader),
         tuple(dict.fromkeys(map(node_of, led.voters))),
         tuple(map(node_of, led.learners)),
@@ -263,7 +268,7 @@ def _lost(led: LedShard, statuses: Mapping[NodeId, StatusReply]) -> list[Replica
     ]
 
 
-def _wished(
+def _new_record(
     held: bytes | None, *, before: DesiredPlacement | None, homes: tuple[NodeId, ...]
 ) -> bytes | None:
     """The new record, unless somebody has wished something else meanwhile."""

@@ -6,7 +6,14 @@ from typing import Any
 from msgspec.structs import replace
 
 from kvstore.placement import Member, Placement
-from kvstore.placement.steward import Group, Sight, Steps, next_steps, next_transfer, starting_map
+from kvstore.placement.balancer import (
+    BalancerSteps,
+    Observation,
+    ObservedShard,
+    next_steps,
+    next_transfer,
+    starting_map,
+)
 from kvstore.types import META_SHARD, NodeId, ShardId
 
 N1, N2, N3, N4, N5 = (NodeId(f"n{number}") for number in range(1, 6))
@@ -18,16 +25,16 @@ def members(*leaving: NodeId) -> tuple[Member, ...]:
     return tuple(Member(node, f"h{node}", is_leaving=node in leaving) for node in (N1, N2, N3, N4, N5))
 
 
-def group(*voters: NodeId, learners: tuple[NodeId, ...] = (), lost: tuple[NodeId, ...] = ()) -> Group:
-    return Group(voters[0], voters, learners, frozenset(voters) - {*lost})
+def group(*voters: NodeId, learners: tuple[NodeId, ...] = (), lost: tuple[NodeId, ...] = ()) -> ObservedShard:
+    return ObservedShard(voters[0], voters, learners, frozenset(voters) - {*lost})
 
 
-def sight(groups: Mapping[ShardId, Group], **other: Any) -> Sight:
-    seen = Sight(members(), frozenset(), dict.fromkeys((S0, S1, S2), FOUNDED), groups)
+def observation(groups: Mapping[ShardId, ObservedShard], **other: Any) -> Observation:
+    seen = Observation(members(), frozenset(), dict.fromkeys((S0, S1, S2), FOUNDED), groups)
     return replace(seen, **other)
 
 
-def steps(seen: Sight, plan: Placement, moves_max: int = 4) -> Steps:
+def steps(seen: Observation, plan: Placement, moves_max: int = 4) -> BalancerSteps:
     return next_steps(seen, plan, replication=3, moves_max=moves_max)
 
 
@@ -36,18 +43,18 @@ STAY = dict.fromkeys((S0, S1, S2), FOUNDED)
 
 
 def test_where_all_is_as_planned_nothing_is_done() -> None:
-    assert steps(sight(AT_REST), STAY) == Steps({}, 0, 0, ())
+    assert steps(observation(AT_REST), STAY) == BalancerSteps({}, 0, 0, ())
 
 
 def test_one_replica_of_a_shard_is_exchanged_at_a_time() -> None:
-    found = steps(sight(AT_REST), STAY | {S0: (N4, N5, N1)})
+    found = steps(observation(AT_REST), STAY | {S0: (N4, N5, N1)})
     assert [len({*homes} - {*FOUNDED}) for homes in found.homes.values()] == [1]
     assert found.to_come == 2
 
 
 def test_shards_with_the_fewest_live_voters_go_first() -> None:
     plan = dict.fromkeys((S0, S1, S2), (N1, N2, N4))
-    found = steps(sight(AT_REST | {S2: group(*FOUNDED, lost=(N3,))}), plan, moves_max=1)
+    found = steps(observation(AT_REST | {S2: group(*FOUNDED, lost=(N3,))}), plan, moves_max=1)
     assert found.homes == {S2: (N1, N2, N4)}
 
 
@@ -55,15 +62,15 @@ def test_what_is_under_way_takes_a_place_until_the_members_are_as_wished() -> No
     plan = dict.fromkeys((S0, S1, S2), (N1, N2, N4))
     homes = {S0: (N1, N2, N4), S1: FOUNDED, S2: FOUNDED}
     for unfinished in (group(*FOUNDED), group(N1, N2, N3, N4), group(N1, N2, N4, learners=(N3,))):
-        found = steps(sight(AT_REST | {S0: unfinished}, homes=homes), plan, moves_max=1)
+        found = steps(observation(AT_REST | {S0: unfinished}, homes=homes), plan, moves_max=1)
         assert (found.homes, found.under_way, found.to_come) == ({}, 1, 2)
-    finished = steps(sight(AT_REST | {S0: group(N1, N2, N4)}, homes=homes), plan, moves_max=1)
+    finished = steps(observation(AT_REST | {S0: group(N1, N2, N4)}, homes=homes), plan, moves_max=1)
     assert finished.homes == {S1: (N1, N2, N4)}
 
 
 def test_a_home_that_was_removed_before_anything_came_there_is_not_awaited() -> None:
     gone = NodeId("n9")
-    seen = sight(AT_REST, homes={S0: (N1, N2, gone), S1: FOUNDED, S2: FOUNDED})
+    seen = observation(AT_REST, homes={S0: (N1, N2, gone), S1: FOUNDED, S2: FOUNDED})
     assert starting_map(seen) == STAY
     found = steps(seen, STAY)
     assert ({*found.homes[S0]}, found.under_way) == ({*FOUNDED}, 0)
@@ -71,22 +78,22 @@ def test_a_home_that_was_removed_before_anything_came_there_is_not_awaited() -> 
 
 def test_a_shard_without_a_leader_takes_no_place() -> None:
     plan = dict.fromkeys((S0, S1), (N1, N2, N4)) | {S2: FOUNDED}
-    found = steps(sight({S1: group(*FOUNDED), S2: group(*FOUNDED)}), plan, moves_max=1)
+    found = steps(observation({S1: group(*FOUNDED), S2: group(*FOUNDED)}), plan, moves_max=1)
     assert found.homes == {S1: (N1, N2, N4)}
     assert found.waiting == ("shard 0 has no leader",)
 
 
 def test_a_lost_voter_is_replaced_before_a_healthy_one_may_leave() -> None:
     lost = AT_REST | {S0: group(*FOUNDED, lost=(N3,))}
-    assert steps(sight(lost), STAY | {S0: (N1, N4, N5)}).homes == {S0: (N1, N2, N4)}
-    waits = steps(sight(lost), STAY | {S0: (N1, N3, N4)})
+    assert steps(observation(lost), STAY | {S0: (N1, N4, N5)}).homes == {S0: (N1, N2, N4)}
+    waits = steps(observation(lost), STAY | {S0: (N1, N3, N4)})
     assert (waits.homes, waits.waiting) == ({}, ("shard 0 lacks its replica on n3",))
 
 
 def test_shards_with_too_few_replicas_for_want_of_nodes_are_told() -> None:
     """As after the loss of a majority, when one copy is left."""
     alone = dict.fromkeys((S0, S1, S2), (N1,))
-    seen = sight(dict.fromkeys(alone, group(N1)), homes=alone, members=members()[:1])
+    seen = observation(dict.fromkeys(alone, group(N1)), homes=alone, members=members()[:1])
     found = steps(seen, alone)
     assert found.waiting == ("3 shards have fewer than 3 replicas, for there is only n1: add a node",)
     grown = steps(replace(seen, members=members()), STAY)
@@ -95,13 +102,13 @@ def test_shards_with_too_few_replicas_for_want_of_nodes_are_told() -> None:
 
 
 def test_nothing_is_sent_to_a_node_that_does_not_answer() -> None:
-    found = steps(sight(AT_REST, silent=frozenset({N4})), STAY | {S0: (N1, N2, N4)})
+    found = steps(observation(AT_REST, silent=frozenset({N4})), STAY | {S0: (N1, N2, N4)})
     assert (found.homes, found.waiting) == ({}, ("shard 0 is to go to n4, which does not answer",))
 
 
 def test_a_move_to_a_node_that_went_silent_takes_no_place_and_is_given_up_when_that_node_is() -> None:
     homes = dict.fromkeys((S0, S1, S2), FOUNDED) | {S0: (N1, N2, N4)}
-    seen = sight(AT_REST, homes=homes, silent=frozenset({N4}))
+    seen = observation(AT_REST, homes=homes, silent=frozenset({N4}))
     assert starting_map(seen) == homes
     assert steps(seen, homes | {S1: (N1, N2, N5)}, moves_max=1).homes == {S1: (N1, N2, N5)}
     given_up = replace(seen, members=members(N4))
@@ -111,7 +118,7 @@ def test_a_move_to_a_node_that_went_silent_takes_no_place_and_is_given_up_when_t
 
 def test_a_replica_that_nobody_can_take_stays_and_the_reason_is_told() -> None:
     few = (Member(N1, "h1"), Member(N2, "h2"), Member(N3, "h3", is_leaving=True))
-    found = steps(sight(AT_REST, members=few), STAY)
+    found = steps(observation(AT_REST, members=few), STAY)
     assert found.homes == {}
     assert found.waiting == (
         "n3 keeps 3 replicas: 3 of each shard need 3 other nodes, and there are 2 (n1, n2): add a node",
@@ -121,7 +128,7 @@ def test_a_replica_that_nobody_can_take_stays_and_the_reason_is_told() -> None:
 def test_on_the_way_no_host_has_two_replicas_where_that_can_be_helped() -> None:
     hosts = {N1: "a", N2: "b", N3: "c", N4: "a", N5: "b"}
     crowd = tuple(Member(node, host) for node, host in hosts.items())
-    found = steps(sight(AT_REST, members=crowd), STAY | {S0: (N3, N5, N4)})
+    found = steps(observation(AT_REST, members=crowd), STAY | {S0: (N3, N5, N4)})
     assert {hosts[node] for node in found.homes[S0]} == {"a", "b", "c"}
 
 
@@ -129,11 +136,12 @@ def test_leaders_move_only_from_nodes_that_lead_far_more_than_their_share() -> N
     shards = [*map(ShardId, range(11)), META_SHARD]
     plan = {shard: (FOUNDED[shard % 3], *FOUNDED) for shard in shards}
 
-    def led(by: Mapping[int, NodeId]) -> Sight:
+    def led(by: Mapping[int, NodeId]) -> Observation:
         groups = {
-            shard: Group(by.get(shard, plan[shard][0]), FOUNDED, (), frozenset(FOUNDED)) for shard in shards
+            shard: ObservedShard(by.get(shard, plan[shard][0]), FOUNDED, (), frozenset(FOUNDED))
+            for shard in shards
         }
-        return Sight(members(), frozenset(), dict.fromkeys(shards, FOUNDED), groups)
+        return Observation(members(), frozenset(), dict.fromkeys(shards, FOUNDED), groups)
 
     assert next_transfer(led({}), plan, ()) is None
     crowded = led({1: N1, 2: N1})

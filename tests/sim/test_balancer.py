@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from kvstore.config import Config
 from kvstore.config.settings import PlacementSettings
 from kvstore.node.features import SUPPORTED
-from kvstore.node.meta import steward
+from kvstore.node.meta import balancer
 from kvstore.types import META_SHARD, NodeId, ShardId, node_of
 from tests.sim.rot import rot_place
 from tests.sim.script import N1, N2, N3, Script
@@ -147,7 +147,7 @@ def test_a_sleep_of_the_whole_cluster_is_no_silence() -> None:
 
 @pytest.mark.slow
 def test_a_sleep_taken_for_silence_is_caught_without_its_guard(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(steward, "GAP_S", float("inf"))
+    monkeypatch.setattr(balancer, "GAP_S", float("inf"))
     assert sleep_beside_a_node_that_is_off()[N4] < 3
 
 
@@ -174,7 +174,7 @@ def test_leaders_are_spread_again_after_a_restart() -> None:
     assert leaders(script) == settled
 
 
-def test_a_transfer_by_hand_stays_although_the_steward_looked_in_the_middle_of_it(
+def test_a_transfer_by_hand_stays_although_the_balancer_looked_in_the_middle_of_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A shard that had no leader at one look counted as new at the next, and was handed back at once."""
@@ -182,22 +182,22 @@ def test_a_transfer_by_hand_stays_although_the_steward_looked_in_the_middle_of_i
     script.start()
     script.run(80.0)
     with monkeypatch.context() as patch:
-        patch.setattr(steward, "newest_leaders", lambda statuses: {})
+        patch.setattr(balancer, "newest_leaders", lambda statuses: {})
         script.lead(N1, *range(4))
-        script.run(steward.REST_S + 1.0)
+        script.run(balancer.IDLE_CHECK_S + 1.0)
     script.run(20.0)
     assert {script.leader(shard) for shard in range(4)} == {N1}
 
 
 def test_a_transfer_by_hand_is_not_forgotten_by_handing_over_the_meta_shard() -> None:
-    """The steward gave the meta shard away, and its successor handed the other shards back at once."""
+    """The balancer gave the meta shard away, and its successor handed the other shards back at once."""
     script = Script(shards=4, edit=lambda config: replace(config, placement=PlacementSettings()))
     script.start()
     script.run(80.0)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(steward, "next_transfer", lambda *arguments: None)
+        patch.setattr(balancer, "next_transfer", lambda *arguments: None)
         script.lead(N2, META_SHARD)
-        script.run(steward.REST_S + 1.0)
+        script.run(balancer.IDLE_CHECK_S + 1.0)
         script.lead(N2, *range(4))
     script.run(30.0)
     assert leaders(script) == {N2: 5}

@@ -1,0 +1,20 @@
+"""What the balancer may write over."""
+
+from kvstore.node.meta.balancer import _new_record
+from kvstore.node.meta.cluster_map import DesiredPlacement, decode_placement, encode
+from kvstore.types import NodeId
+
+FOUNDED, BY_HAND, PLANNED = (
+    tuple(NodeId(f"n{number}") for number in homes) for homes in ((1, 2, 3), (1, 2, 4), (1, 2, 5))
+)
+
+
+def test_a_wish_replaces_only_the_one_that_was_planned_from() -> None:
+    before = DesiredPlacement(FOUNDED)
+    written = _new_record(encode(before), before=before, homes=PLANNED)
+    assert written is not None
+    assert decode_placement(written).homes == PLANNED
+    assert _new_record(encode(DesiredPlacement(BY_HAND)), before=before, homes=PLANNED) is None
+    assert _new_record(encode(DesiredPlacement(BY_HAND)), before=None, homes=PLANNED) is None
+    assert _new_record(None, before=before, homes=PLANNED) is None
+    assert _new_record(None, before=None, homes=PLANNED) is not None
