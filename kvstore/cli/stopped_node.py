@@ -22,7 +22,7 @@ def open_data_directory(directory: str) -> Iterator[tuple[OsFiles, DataDirectory
 
     If kvctl runs as root, new files are given to the directory's owner, so that the node can read them.
     """
-    from kvstore.node.repair.verdicts import stopped_node
+    from kvstore.node.repair.offline import stopped_node
 
     files = OsFiles()
     try:

@@ -26,7 +26,7 @@ from kvstore.node.features import SUPPORTED, Features
 from kvstore.node.meta.joining import enter
 from kvstore.node.node import Node, ProcessHooks
 from kvstore.node.peers.handshake import Addresses
-from kvstore.node.repair import verdicts
+from kvstore.node.repair import offline
 from kvstore.node.replication.replica import Replica
 from kvstore.node.telemetry.raft_trace import Observe
 from kvstore.placement import ShardMap
@@ -383,8 +383,8 @@ class SimCluster:
     def declare_lost(self, name: NodeId) -> None:
         """The operator of a stopped node gives up what its data directory lacks."""
         machine = self.machines[name]
-        with verdicts.stopped_node(machine.files, DATA) as held:
-            verdicts.give_up(machine.files, held, verdicts.missing(machine.files, machine.engines(), held))
+        with offline.stopped_node(machine.files, DATA) as held:
+            offline.give_up(machine.files, held, offline.missing(machine.files, machine.engines(), held))
 
     # ---- requests --------------------------------------------------------------------------------
 

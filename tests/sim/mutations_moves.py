@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from kvstore.node.meta import membership, removals
 from kvstore.node.meta.cluster_map import REMOVED
-from kvstore.node.moves import driver, endings, steps
+from kvstore.node.moves import driver, orphans, steps
 from kvstore.node.moves.hosting import Hosting
 from kvstore.raft.membership import Change
 from kvstore.types import NodeId, replica_id
@@ -22,11 +22,11 @@ from tests.sim.plant import planted
 def dropped_before_another_votes() -> Iterator[None]:
     following = steps.next_change
 
-    def too_soon(configuration: Any, homes: Any, sight: Any) -> Change | None:
-        change = following(configuration, homes, sight)
+    def too_soon(configuration: Any, homes: Any, view: Any) -> Change | None:
+        change = following(configuration, homes, view)
         if change is None or not change.learners or change.removed or len(configuration.voters) < 2:
             return change
-        return replace(change, removed=steps._surplus(configuration, homes or (), sight))
+        return replace(change, removed=steps._surplus(configuration, homes or (), view))
 
     with patch.object(driver, "next_change", too_soon):
         yield
@@ -48,12 +48,12 @@ def ended_by_shard() -> Iterator[None]:
 
 @planted(28, "a replica that is no member any more ends before a majority knows that for good")
 def ended_without_proof() -> Iterator[None]:
-    def at_once(self: endings.Endings, node: NodeId, shard: Any, asking: Any) -> None:
+    def at_once(self: orphans.Orphans, node: NodeId, shard: Any, member: Any) -> None:
         replica = self._host.replicas.get(shard)
-        if replica is not None and endings.is_left_out(replica.core.configuration, asking):
-            self._host.send_control(node, peer.DestroyReplica(shard, asking))
+        if replica is not None and orphans.is_left_out(replica.core.configuration, member):
+            self._host.send_control(node, peer.DestroyReplica(shard, member))
 
-    with patch.object(endings.Endings, "judge", at_once):
+    with patch.object(orphans.Orphans, "destroy_if_orphan", at_once):
         yield
 
 
@@ -64,13 +64,13 @@ def learners_ended() -> Iterator[None]:
             bool(configuration.voters) and not configuration.is_joint and replica not in configuration.voters
         )
 
-    with patch.object(endings, "is_left_out", without_vote):
+    with patch.object(orphans, "is_left_out", without_vote):
         yield
 
 
 @planted(19, "a new replica votes before it has the log")
 def votes_without_log() -> Iterator[None]:
-    with patch.object(driver.Outlook, "keeps_pace", lambda self, learner: True):
+    with patch.object(driver.LeaderView, "keeps_pace", lambda self, learner: True):
         yield
 
 

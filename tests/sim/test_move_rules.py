@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from kvstore.node.moves import steps
-from kvstore.node.moves.endings import Endings
+from kvstore.node.moves.orphans import Orphans
 from kvstore.raft.messages import Heartbeat
 from kvstore.types import NodeId, ReplicaId, ShardId, node_of
 from kvstore.wire import peer
@@ -97,13 +97,13 @@ def change_your_mind_twice(story: MoveStory) -> None:
 def ended_without_another_entry() -> Iterator[None]:
     """A leader orders the end of a replica as soon as its own configuration lacks it."""
 
-    def at_once(self: Endings, node: NodeId, shard: ShardId, asking: ReplicaId) -> None:
+    def at_once(self: Orphans, node: NodeId, shard: ShardId, asking: ReplicaId) -> None:
         replica = self._host.replicas.get(shard)
         is_led = replica is not None and replica.led_term is not None
         if is_led and steps.is_left_out(replica.core.configuration, asking):
             self._host.send_control(node, peer.DestroyReplica(shard, asking))
 
-    with patch.object(Endings, "judge", at_once):
+    with patch.object(Orphans, "destroy_if_orphan", at_once):
         yield
 
 

@@ -15,7 +15,7 @@ from kvstore.cli.global_settings import Settings
 from kvstore.cli.stopped_node import open_data_directory
 
 if TYPE_CHECKING:
-    from kvstore.node.repair.verdicts import Finding
+    from kvstore.node.repair.offline import Examination
     from kvstore.store import Engines
 
 _DIRECTORY = click.argument("directory", metavar="DIR", type=click.Path(exists=True, file_okay=False))
@@ -45,13 +45,13 @@ def lift(settings: Settings, directory: str, is_sure: bool) -> None:
       kvctl quarantine lift /var/lib/kvstore/n1
       kvctl quarantine lift /var/lib/kvstore/n1 --yes
     """
-    from kvstore.node.repair import verdicts
+    from kvstore.node.repair import offline
 
     with open_data_directory(directory) as (files, held):
-        findings = verdicts.judge(files, _engines(files, directory), held)
+        findings = offline.examine(files, _engines(files, directory), held)
         intact = [finding for finding in findings if finding.objection is None]
         if is_sure and intact:
-            verdicts.lift(files, held, intact)
+            offline.lift(files, held, intact)
     output.show_rows(
         settings.form(),
         "replicas",
@@ -84,12 +84,12 @@ def lost(settings: Settings, directory: str, is_sure: bool) -> None:
       kvctl quarantine lost /var/lib/kvstore/n1
       kvctl quarantine lost /var/lib/kvstore/n1 --yes
     """
-    from kvstore.node.repair import verdicts
+    from kvstore.node.repair import offline
 
     with open_data_directory(directory) as (files, held):
-        found = verdicts.missing(files, _engines(files, directory), held)
+        found = offline.missing(files, _engines(files, directory), held)
         if is_sure and found:
-            verdicts.give_up(files, held, found)
+            offline.give_up(files, held, found)
     state = "given up" if is_sure else "missing"
     rows = [{"shard": shard_name(shard), "state": state, "why": why} for (shard, _), why in found.items()]
     output.show_rows(settings.form(), "replicas", rows, ("shard", "state", "why"))
@@ -99,7 +99,7 @@ def lost(settings: Settings, directory: str, is_sure: bool) -> None:
         settings.hint("nothing is changed yet: add --yes")
 
 
-def _row(finding: Finding, *, is_lifted: bool) -> dict[str, Any]:
+def _row(finding: Examination, *, is_lifted: bool) -> dict[str, Any]:
     is_intact = finding.objection is None
     return {
         "shard": shard_name(finding.key[0]),

@@ -24,24 +24,24 @@ from kvstore.wire import peer
 
 log = logging.getLogger(__name__)
 
-LOOK_S: Final = 0.5
+CHECK_S: Final = 0.5
 """How often a leader looks for the next step, and repeats orders that may have been lost."""
 HEARD_S: Final = 0.5
 """A learner that was silent for longer does not keep pace: it should answer several times in this time."""
 NOTICED_S: Final = 5.0
 """How long the notice of a damaged replica counts. It is repeated every second."""
-PATIENCE_S: Final = 60.0
+LEARNER_TIMEOUT_S: Final = 60.0
 """A learner that is silent for so long, while its node is connected, is given up."""
 HAND_OVER_S: Final = 5.0
 """Pause between attempts of a leaving leader to hand over, because it takes no writes meanwhile."""
-COMING_MAX: Final = 2
+ADDING_MAX: Final = 2
 """How many shards led by this node may add members at the same time: each has to send a copy."""
 
 HomesOf = Callable[[ShardId], Sequence[NodeId] | None]
 """The nodes where a shard should be; None: there is no wish."""
 
 
-class Pursuit(NamedTuple):
+class LearnerState(NamedTuple):
     """How a learner was doing at the last look."""
 
     term: Term
@@ -60,32 +60,32 @@ class Moves:
         self._host = host
         self._transport = transport
         self._homes_of = homes_of
-        self._pursuits: dict[tuple[ShardId, ReplicaId], Pursuit] = {}
+        self._learners: dict[tuple[ShardId, ReplicaId], LearnerState] = {}
         self._noticed: dict[tuple[ShardId, ReplicaId], float] = {}
         self._handed_over: dict[ShardId, float] = {}
         host.register({peer.CreateRefused: self._on_refused})
 
     def start(self) -> None:
-        self._look()
+        self._check()
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         if self._host.is_stopped:
             return
         led = [replica for replica in self._host.replicas.values() if replica.led_term is not None]
         self._forget_old(led)
-        coming = sum(self._is_bringing(replica) for replica in led)
+        coming = sum(self._is_adding(replica) for replica in led)
         for replica in led:
-            coming += self._advance(replica, may_begin=coming < COMING_MAX)
-        self._host.runtime.call_later(LOOK_S, self._look)
+            coming += self._advance(replica, may_begin=coming < ADDING_MAX)
+        self._host.runtime.call_later(CHECK_S, self._check)
 
-    def _is_bringing(self, replica: Replica) -> bool:
+    def _is_adding(self, replica: Replica) -> bool:
         """Whether it counts against COMING_MAX. A shard that waits for a disconnected node does not."""
         return any(self.is_connected(node_of(each)) for each in replica.core.configuration.learners)
 
     def _forget_old(self, led: list[Replica]) -> None:
         now = self._host.runtime.now()
         learning = {(each.shard, learner) for each in led for learner in each.core.configuration.learners}
-        self._pursuits = {key: each for key, each in self._pursuits.items() if key in learning}
+        self._learners = {key: each for key, each in self._learners.items() if key in learning}
         self._noticed = {key: at for key, at in self._noticed.items() if now - at < NOTICED_S}
         self._handed_over = {key: at for key, at in self._handed_over.items() if now - at < HAND_OVER_S}
 
@@ -95,9 +95,9 @@ class Moves:
         if not core.has_committed_in_term or replica.machine.applied < core.commit:
             return False  # a later configuration may be committed than the one in force here
         for learner in core.configuration.learners:
-            self._pursue(replica, learner)
+            self._track(replica, learner)
         homes = self._homes_of(replica.shard) if self._host.features.may_move else None
-        change = next_change(core.configuration, homes, Outlook(self, replica))
+        change = next_change(core.configuration, homes, LeaderView(self, replica))
         if change is None or (change.learners and not core.configuration.learners and not may_begin):
             return False
         if replica.me in change.removed:
@@ -110,13 +110,13 @@ class Moves:
             return False
         return bool(change.learners)
 
-    def _pursue(self, replica: Replica, learner: ReplicaId) -> None:
+    def _track(self, replica: Replica, learner: ReplicaId) -> None:
         core, now = replica.core, self._host.runtime.now()
         progress = core.progress[learner]
         if progress.match == 0:
             # It has acknowledged nothing, so it may be created again if its node has lost it.
             self._host.send_control(node_of(learner), peer.CreateReplica(replica.shard, learner))
-        before = self._pursuits.get((replica.shard, learner))
+        before = self._learners.get((replica.shard, learner))
         is_known = before is not None and before.term == core.term
         is_heard = progress.silent_ticks * self._host.settings.tick_s < HEARD_S
         answered_at = now
@@ -124,23 +124,25 @@ class Moves:
             answered_at = before.answered_at
         keeps_pace = before is not None and is_known and is_heard and 0 < before.goal <= progress.match
         goal = core.last_index if progress.match else LogIndex(0)
-        self._pursuits[replica.shard, learner] = Pursuit(core.term, goal, answered_at, keeps_pace)
+        self._learners[replica.shard, learner] = LearnerState(core.term, goal, answered_at, keeps_pace)
 
     def _hand_over(self, replica: Replica, change: Change, homes: Sequence[NodeId]) -> None:
         """This leader has to leave: hand over, preferably to a voter that stays. The next leader goes on."""
         if replica.shard in self._handed_over:
             return
         core = replica.core
-        heirs = [
+        candidates = [
             voter
             for voter in core.configuration.voters
             if voter not in change.removed and self.is_live(replica, voter)
         ]
-        if heirs:
+        if candidates:
             self._handed_over[replica.shard] = self._host.runtime.now()
-            heir = max(heirs, key=lambda voter: (node_of(voter) in homes, core.progress[voter].match))
-            log.info("shard=%d is handed to %s: this replica is to leave", replica.shard, heir)
-            core.transfer_leadership(heir)
+            successor = max(
+                candidates, key=lambda voter: (node_of(voter) in homes, core.progress[voter].match)
+            )
+            log.info("shard=%d is handed to %s: this replica is to leave", replica.shard, successor)
+            core.transfer_leadership(successor)
             self._host.mark_dirty(replica)
 
     def propose(self, replica: Replica, change: Change) -> None:
@@ -183,8 +185,8 @@ class Moves:
     def now(self) -> float:
         return self._host.runtime.now()
 
-    def pursuit(self, replica: Replica, learner: ReplicaId) -> Pursuit | None:
-        return self._pursuits.get((replica.shard, learner))
+    def learner_state(self, replica: Replica, learner: ReplicaId) -> LearnerState | None:
+        return self._learners.get((replica.shard, learner))
 
     def _on_refused(self, node: NodeId, message: peer.CreateRefused) -> None:
         """The replica to be replaced is healthy again, say after a restart, so no learner was created."""
@@ -203,8 +205,8 @@ class Moves:
                 log.info("shard=%d replica=%s stays for now: %s", replica.shard, learner, error)
 
 
-class Outlook:
-    """What the leader of one shard sees, as `steps.Sight` asks for it."""
+class LeaderView:
+    """What the leader of one shard sees, as `steps.PeerView` asks for it."""
 
     def __init__(self, moves: Moves, replica: Replica) -> None:
         self._moves = moves
@@ -218,9 +220,9 @@ class Outlook:
         return self._moves.is_live(self._replica, replica)
 
     def keeps_pace(self, learner: ReplicaId) -> bool:
-        pursuit = self._moves.pursuit(self._replica, learner)
-        return pursuit is not None and pursuit.keeps_pace
+        learner_state = self._moves.learner_state(self._replica, learner)
+        return learner_state is not None and learner_state.keeps_pace
 
-    def is_hopeless(self, learner: ReplicaId) -> bool:
-        pursuit = self._moves.pursuit(self._replica, learner)
-        return pursuit is not None and self._moves.now() - pursuit.answered_at > PATIENCE_S
+    def has_timed_out(self, learner: ReplicaId) -> bool:
+        learner_state = self._moves.learner_state(self._replica, learner)
+        return learner_state is not None and self._moves.now() - learner_state.answered_at > LEARNER_TIMEOUT_S

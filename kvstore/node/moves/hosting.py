@@ -2,7 +2,7 @@
 
 1. `CreateReplica`: the leader has committed a learner for this node. Its creation is in the log before it is
    hosted; it knows no configuration, so it cannot campaign, and takes everything from the leader.
-2. `DestroyReplica`: this incarnation is no member any more (`endings.py`). The tombstone is written first,
+2. `DestroyReplica`: this incarnation is no member any more (`orphans.py`). The tombstone is written first,
    then the tablet is removed. The tombstone outlives every other record of the replica, so that neither a
    late message nor the founding plan brings it back.
 
@@ -102,10 +102,10 @@ class Hosting:
         else:
             self._creating.discard(created.shard)
 
-    def succeed(self, old: Replica, heir: RecoveredReplica, then: Callable[[], None]) -> None:
+    def succeed(self, old: Replica, successor: RecoveredReplica, then: Callable[[], None]) -> None:
         """Put another incarnation in the place of a replica whose group is lost for good. The heir's tablet
         is durable; `then` is called when the heir is, too."""
-        created, installed, state = heir.created, heir.installed, heir.hard_state
+        created, installed, state = successor.created, successor.installed, successor.hard_state
         assert created is not None, "an heir was created"
         assert installed is not None, "an heir has a tablet"
         key = (old.shard, old.incarnation)
@@ -118,7 +118,7 @@ class Hosting:
 
         def durable() -> None:
             self._destroyed(key)
-            self._created(heir)
+            self._created(successor)
             then()
 
         promised = HardStateRecord(created.shard, created.incarnation, state.term, state.vote, state.commit)

@@ -10,8 +10,8 @@ import logging
 from typing import Final
 
 from kvstore.errors import BY_CODE, KvError, NoLeader, OutcomeUnknown
-from kvstore.node.moves.driver import Moves, Outlook
-from kvstore.node.moves.endings import Endings
+from kvstore.node.moves.driver import LeaderView, Moves
+from kvstore.node.moves.orphans import Orphans
 from kvstore.node.moves.steps import replacement
 from kvstore.node.replication.host import Host
 from kvstore.runtime.promises import Promise
@@ -27,10 +27,10 @@ ASK_S: Final = 1.0
 class Rebuilds:
     """Begins rebuilds as the leader, and passes requests on to other leaders."""
 
-    def __init__(self, host: Host, moves: Moves, endings: Endings) -> None:
+    def __init__(self, host: Host, moves: Moves, orphans: Orphans) -> None:
         self._host = host
         self._moves = moves
-        self._endings = endings
+        self._orphans = orphans
         self._asked: dict[int, tuple[Promise[ReplicaId], Timer]] = {}
         self._next_id = 0
         host.register(
@@ -65,11 +65,11 @@ class Rebuilds:
 
     def _on_request(self, node: NodeId, request: peer.RebuildRequest) -> None:
         try:
-            heir = self.begin(request.shard, request.lost)
+            successor = self.begin(request.shard, request.lost)
         except KvError as error:
             reply = peer.RebuildReply(request.id, None, error.code, error.detail[:1000])
         else:
-            reply = peer.RebuildReply(request.id, heir, None, "")
+            reply = peer.RebuildReply(request.id, successor, None, "")
         self._host.post(node, Lane.CONTROL, reply)
 
     def _on_reply(self, node: NodeId, reply: peer.RebuildReply) -> None:
@@ -90,11 +90,11 @@ class Rebuilds:
         replica = self._host.replicas.get(shard)
         if replica is None or replica.led_term is None:
             raise NoLeader(f"{self._host.me} does not lead shard {shard}", retry_after=1)
-        heir, change = replacement(replica.core.configuration, lost, Outlook(self._moves, replica))
+        successor, change = replacement(replica.core.configuration, lost, LeaderView(self._moves, replica))
         if change is not None:
             self._moves.propose(replica, change)
-            log.info("shard=%d replica=%s is lost, %s comes in its place", shard, lost, heir)
-        return heir
+            log.info("shard=%d replica=%s is lost, %s comes in its place", shard, lost, successor)
+        return successor
 
     def on_notice(self, node: NodeId, notice: peer.QuarantineNotice) -> None:
         """A replica is damaged: ignore its acknowledgements, and remove it if it is no member any more."""
@@ -107,4 +107,4 @@ class Rebuilds:
             return
         replica.peer_damaged(damaged)
         self._host.mark_dirty(replica)
-        self._endings.judge(node, shard, damaged)
+        self._orphans.destroy_if_orphan(node, shard, damaged)

@@ -26,7 +26,7 @@ from kvstore.raft.quorum import majority
 from kvstore.types import Incarnation, NodeId, ReplicaId, incarnation_of, node_of, replica_id
 
 
-class Sight(Protocol):
+class PeerView(Protocol):
     """What a leader knows of the others, beside the configuration."""
 
     me: ReplicaId
@@ -39,7 +39,7 @@ class Sight(Protocol):
 
     def keeps_pace(self, learner: ReplicaId) -> bool: ...
 
-    def is_hopeless(self, learner: ReplicaId) -> bool:
+    def has_timed_out(self, learner: ReplicaId) -> bool:
         """Whether it has not answered for long although its node was connected."""
         ...
 
@@ -63,35 +63,37 @@ def is_left_out(configuration: Configuration, replica: ReplicaId) -> bool:
     )
 
 
-def next_change(configuration: Configuration, homes: Sequence[NodeId] | None, sight: Sight) -> Change | None:
+def next_change(
+    configuration: Configuration, homes: Sequence[NodeId] | None, view: PeerView
+) -> Change | None:
     """The next step toward a voter on each of `homes`; None: there is nothing to do now. Without homes only
     rebuilds go on. If the change removes the leader itself, it has to hand over first."""
     if configuration.is_joint:
         return None  # Raft leaves it by itself
     for learner in configuration.learners:
-        change = _go_on(configuration, homes, learner, sight)
+        change = _advance_learner(configuration, homes, learner, view)
         if change is not None:
             return change
     if homes is None or configuration.learners:
         return None
     taken = _nodes(configuration.voters)
     for node in homes:
-        if node not in taken and sight.is_connected(node):
-            return _bring(configuration, node)
-    return _leave(configuration, homes, sight) if taken > set(homes) else None
+        if node not in taken and view.is_connected(node):
+            return _add_learner(configuration, node)
+    return _remove_surplus(configuration, homes, view) if taken > set(homes) else None
 
 
-def _leave(configuration: Configuration, homes: Sequence[NodeId], sight: Sight) -> Change | None:
+def _remove_surplus(configuration: Configuration, homes: Sequence[NodeId], view: PeerView) -> Change | None:
     """All homes have a voter, and there is one voter too many."""
-    leaving = _surplus(configuration, homes, sight)
+    leaving = _surplus(configuration, homes, view)
     following = [each for each in configuration.voters if each not in leaving]
-    if sum(map(sight.is_live, following)) < majority(len(following)):
+    if sum(map(view.is_live, following)) < majority(len(following)):
         return None
     return Change(removed=leaving)
 
 
-def _go_on(
-    configuration: Configuration, homes: Sequence[NodeId] | None, learner: ReplicaId, sight: Sight
+def _advance_learner(
+    configuration: Configuration, homes: Sequence[NodeId] | None, learner: ReplicaId, view: PeerView
 ) -> Change | None:
     node = node_of(learner)
     *older, newest = incarnations(configuration, node)
@@ -100,31 +102,31 @@ def _go_on(
         return None  # a learner of a move, which has to wait for the homes
     if homes is not None and (node not in homes or newest != learner):
         return Change(removed=(learner,))
-    if sight.is_hopeless(learner):
-        return _bring(configuration, node, instead=(learner,))
-    if not (sight.keeps_pace(learner) and sight.is_live(learner)):
+    if view.has_timed_out(learner):
+        return _add_learner(configuration, node, instead=(learner,))
+    if not (view.keeps_pace(learner) and view.is_live(learner)):
         return None
-    leaving = tuple(older) if is_rebuild else _surplus(configuration, homes or (), sight)
-    if configuration.voters == (sight.me,):
+    leaving = tuple(older) if is_rebuild else _surplus(configuration, homes or (), view)
+    if configuration.voters == (view.me,):
         leaving = ()  # a single voter cannot hand over before another votes
     following = [*(each for each in configuration.voters if each not in leaving), learner]
-    if sum(map(sight.is_live, following)) < majority(len(following)):
+    if sum(map(view.is_live, following)) < majority(len(following)):
         return None
     return Change(voters=(learner,), removed=leaving)
 
 
-def _bring(configuration: Configuration, node: NodeId, instead: tuple[ReplicaId, ...] = ()) -> Change:
+def _add_learner(configuration: Configuration, node: NodeId, instead: tuple[ReplicaId, ...] = ()) -> Change:
     incarnation = next_incarnation(configuration)
     return Change(learners=(replica_id(node, incarnation),), removed=instead, newest=incarnation)
 
 
-def _surplus(configuration: Configuration, homes: Sequence[NodeId], sight: Sight) -> tuple[ReplicaId, ...]:
+def _surplus(configuration: Configuration, homes: Sequence[NodeId], view: PeerView) -> tuple[ReplicaId, ...]:
     """The voter that a new one replaces: a dead one first, the leader last. Empty if the shard has fewer
     voters than homes."""
     if len(configuration.voters) < len(homes):
         return ()
-    strangers = [voter for voter in configuration.voters if node_of(voter) not in homes]
-    return tuple(sorted(strangers, key=lambda each: (sight.is_live(each), each == sight.me, each))[:1])
+    undesired = [voter for voter in configuration.voters if node_of(voter) not in homes]
+    return tuple(sorted(undesired, key=lambda each: (view.is_live(each), each == view.me, each))[:1])
 
 
 def _nodes(replicas: Iterable[ReplicaId]) -> set[NodeId]:
@@ -135,7 +137,7 @@ def _nodes(replicas: Iterable[ReplicaId]) -> set[NodeId]:
 
 
 def replacement(
-    configuration: Configuration, lost: ReplicaId, sight: Sight
+    configuration: Configuration, lost: ReplicaId, view: PeerView
 ) -> tuple[ReplicaId, Change | None]:
     """The incarnation that replaces `lost`, and the change that brings it in; None: it is in already.
 
@@ -153,12 +155,12 @@ def replacement(
     if configuration.is_joint:
         raise Overloaded("another change of members is under way", retry_after=1)
     others = [voter for voter in configuration.voters if node_of(voter) != node]
-    live = [voter for voter in others if sight.is_live(voter)]
+    live = [voter for voter in others if view.is_live(voter)]
     needed = majority(len(configuration.voters))
     if len(live) < needed:
         raise Unavailable(
             f"{len(live)} of {len(configuration.voters)} voters live without {node}; {needed} are needed",
             retry_after=1,
         )
-    change = _bring(configuration, node, instead=(lost,) if lost in configuration.learners else ())
+    change = _add_learner(configuration, node, instead=(lost,) if lost in configuration.learners else ())
     return change.learners[0], change

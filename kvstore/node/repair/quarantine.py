@@ -23,7 +23,7 @@ NOTICE_S = 1.0
 """How often peers are reminded of a quarantined replica: the notice may be lost, a leader may be new."""
 
 
-class Copy(NamedTuple):
+class QuarantinedReplica(NamedTuple):
     reason: str
     is_marked: bool
     """Its mark is in the log, or on its way: no restart will host it."""
@@ -34,7 +34,7 @@ class Copy(NamedTuple):
 class Quarantine:
     def __init__(self, host: Host) -> None:
         self._host = host
-        self.copies: dict[Key, Copy] = {}
+        self.copies: dict[Key, QuarantinedReplica] = {}
         """Every incarnation on disk that is not hosted."""
         self._newest: dict[ShardId, Incarnation] = {}
         """Highest incarnation this node has ever known of each shard, destroyed ones included."""
@@ -65,21 +65,21 @@ class Quarantine:
         """Keep a replica whose mark is in the log."""
         me = replica_id(self._host.me, incarnation)
         log.critical("shard=%d replica=%s is quarantined: %s", shard, me, reason)
-        self._keep((shard, incarnation), Copy(reason, is_marked=True, halted=None))
+        self._keep((shard, incarnation), QuarantinedReplica(reason, is_marked=True, halted=None))
 
     def on_halt(self, replica: Replica, reason: str, is_lost: bool) -> None:
         """It is out of service. Unless it is lost, a restart may find it fit: it has no mark yet."""
         key = (replica.shard, replica.incarnation)
         if is_lost:
             self._host.write_down([Quarantined(*key, reason)])
-        self._keep(key, Copy(reason, is_marked=is_lost, halted=replica))
+        self._keep(key, QuarantinedReplica(reason, is_marked=is_lost, halted=replica))
 
-    def _keep(self, key: Key, copy: Copy) -> None:
+    def _keep(self, key: Key, copy: QuarantinedReplica) -> None:
         self.know(*key)
         self.copies[key] = copy
-        self._speak_of_newest(key[0])
+        self._report_newest(key[0])
 
-    def _speak_of_newest(self, shard: ShardId) -> None:
+    def _report_newest(self, shard: ShardId) -> None:
         """Several incarnations of a shard may be kept; people are told of the newest."""
         mine = [key for key in self.copies if key[0] == shard]
         if mine:
@@ -112,5 +112,5 @@ class Quarantine:
     def give_up(self, key: Key) -> Replica | None:
         """This copy gets its tombstone; what this process had opened of it."""
         halted = self.copies.pop(key).halted
-        self._speak_of_newest(key[0])
+        self._report_newest(key[0])
         return halted

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.node.moves.driver import COMING_MAX, PATIENCE_S, Moves
+from kvstore.node.moves.driver import ADDING_MAX, LEARNER_TIMEOUT_S, Moves
 from kvstore.node.replication.replica import ReplicaLimits
 from kvstore.raft.membership import Change
 from kvstore.raft.messages import Configuration
@@ -67,7 +67,7 @@ def test_a_learner_that_never_answers_makes_room_for_another() -> None:
     moving = Moving(is_hosted=False)
     moving.homes = (N2, N3, N4)
     moving.let_in(N4)
-    moving.group.run(PATIENCE_S - 5)
+    moving.group.run(LEARNER_TIMEOUT_S - 5)
     assert moving.configuration().learners == ("n4/1",)
     moving.group.run_until(lambda: moving.configuration().learners == ("n4/2",), 10.0)
     assert moving.voters() == [N1, N2, N3]
@@ -78,7 +78,7 @@ def test_a_node_that_is_away_is_waited_for() -> None:
     moving.homes = (N2, N3, N4)
     moving.let_in(N4)
     moving.group[N4].stop()
-    moving.group.run(PATIENCE_S + 5)
+    moving.group.run(LEARNER_TIMEOUT_S + 5)
     assert moving.configuration().learners == ("n4/1",)
 
 
@@ -87,7 +87,7 @@ def test_a_node_brings_few_shards_on_their_way_at_a_time() -> None:
     moving.homes = (N2, N3, N4)
     moving.group.run(5.0)
     learning = [shard for shard in range(4) if moving.configuration(ShardId(shard)).learners]
-    assert len(learning) == COMING_MAX
+    assert len(learning) == ADDING_MAX
     moving.group[N4].stop()
     moving.homes = (N2, N3, N5)
     moving.group.run_until(lambda: any("n5" in str(moving.configuration(shard)) for shard in range(4)))

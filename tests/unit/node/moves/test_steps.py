@@ -32,7 +32,7 @@ class Sees:
     def keeps_pace(self, learner: ReplicaId) -> bool:
         return learner not in self.slow
 
-    def is_hopeless(self, learner: ReplicaId) -> bool:
+    def has_timed_out(self, learner: ReplicaId) -> bool:
         return learner in self.hopeless
 
 

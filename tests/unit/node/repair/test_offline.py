@@ -11,7 +11,7 @@ import pytest
 from kvstore.errors import Corrupt, DiskFailed
 from kvstore.node.boot.identity import DataDirectory, DirectoryRefused
 from kvstore.node.disk.tablets import Tablets
-from kvstore.node.repair import verdicts
+from kvstore.node.repair import offline
 from kvstore.raft.messages import NORMAL, Configuration, Entry, SnapshotMeta
 from kvstore.store import commands
 from kvstore.store.engine.memory import MemoryEngines
@@ -80,16 +80,16 @@ class Stopped:
                 return
         raise AssertionError("nothing to flip")
 
-    def judge(self) -> verdicts.Finding:
+    def judge(self) -> offline.Examination:
         before = self.files.contents()
-        with verdicts.stopped_node(self.files, "/data") as held:
-            [finding] = verdicts.judge(self.files, self.engines, held)
+        with offline.stopped_node(self.files, "/data") as held:
+            [finding] = offline.examine(self.files, self.engines, held)
         assert self.files.contents() == before, "looking changes nothing"
         return finding
 
     def lift(self) -> None:
-        with verdicts.stopped_node(self.files, "/data") as held:
-            verdicts.lift(self.files, held, verdicts.judge(self.files, self.engines, held))
+        with offline.stopped_node(self.files, "/data") as held:
+            offline.lift(self.files, held, offline.examine(self.files, self.engines, held))
 
 
 @pytest.fixture
@@ -111,14 +111,14 @@ def node() -> Stopped:
 def test_a_replica_that_was_only_out_of_reach_comes_back_with_all_its_promises(
     node: Stopped, reason: str
 ) -> None:
-    with verdicts.stopped_node(node.files, "/data") as held:
-        before = verdicts._read_log(node.files, held).replicas[KEY]
+    with offline.stopped_node(node.files, "/data") as held:
+        before = offline._read_log(node.files, held).replicas[KEY]
     node.log(Quarantined(*KEY, reason))
     assert node.judge() == (KEY, "n1/1", reason, 1, 9, 6, None)
     node.lift()
-    with verdicts.stopped_node(node.files, "/data") as held:
-        assert verdicts._read_log(node.files, held).replicas[KEY] == before
-        assert verdicts.judge(node.files, node.engines, held) == []
+    with offline.stopped_node(node.files, "/data") as held:
+        assert offline._read_log(node.files, held).replicas[KEY] == before
+        assert offline.examine(node.files, node.engines, held) == []
 
 
 def test_a_replica_that_never_flushed_is_whole_by_its_log_alone(node: Stopped) -> None:
@@ -179,13 +179,13 @@ def test_one_that_is_not_whole_stays_out(
 ) -> None:
     harm(node)
     node.log(Quarantined(*KEY, DENIED))
-    with verdicts.stopped_node(node.files, "/data") as held:
-        findings = verdicts.judge(node.files, node.engines, held)
+    with offline.stopped_node(node.files, "/data") as held:
+        findings = offline.examine(node.files, node.engines, held)
         found = next(finding for finding in findings if finding.key == KEY)
         assert found.objection is not None
         assert re.fullmatch(objection, found.objection), found.objection
         with pytest.raises(AssertionError, match="only what is whole"):
-            verdicts.lift(node.files, held, [found])
+            offline.lift(node.files, held, [found])
 
 
 def test_what_can_not_be_read_is_neither_whole_nor_damaged(node: Stopped) -> None:
@@ -206,14 +206,14 @@ def test_a_log_that_lost_track_may_lack_a_successor(node: Stopped) -> None:
 def test_only_the_data_directory_of_a_stopped_node_is_touched(node: Stopped) -> None:
     node.files.mkdirs("/other")
     with (
-        verdicts.stopped_node(node.files, "/data"),
+        offline.stopped_node(node.files, "/data"),
         pytest.raises(DirectoryRefused, match="in use"),
-        verdicts.stopped_node(node.files, "/data"),
+        offline.stopped_node(node.files, "/data"),
     ):
         pass
     with (
         pytest.raises(DirectoryRefused, match="no data directory"),
-        verdicts.stopped_node(node.files, "/other"),
+        offline.stopped_node(node.files, "/other"),
     ):
         pass
     assert node.files.list("/other") == []
@@ -248,10 +248,10 @@ def quarantine_as_once(script: Script, monkeypatch: pytest.MonkeyPatch, *names: 
 
 def lift(script: Script, name: NodeId) -> None:
     machine = script.cluster.machines[name]
-    with verdicts.stopped_node(machine.files, "/data") as held:
-        findings = verdicts.judge(machine.files, machine.engines(), held)
+    with offline.stopped_node(machine.files, "/data") as held:
+        findings = offline.examine(machine.files, machine.engines(), held)
         assert [finding.objection for finding in findings] == [None] * 3
-        verdicts.lift(machine.files, held, findings)
+        offline.lift(machine.files, held, findings)
 
 
 def test_a_cluster_that_has_quarantined_every_replica_serves_again(

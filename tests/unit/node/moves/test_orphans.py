@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.node.moves.endings import ASK_ALL_EVERY, ASK_S, Endings
+from kvstore.node.moves.orphans import ASK_ALL_EVERY, ASK_S, Orphans
 from kvstore.raft.membership import Change
 from kvstore.types import NodeId, ReplicaId
 from kvstore.wire import peer
@@ -22,7 +22,7 @@ class Asked:
         self.group = HostGroup(4, homes=3)
         for node in self.group.nodes.values():
             node.host.features.rise(1)
-            node.endings = Endings(node.host, lambda shard: None)  # type: ignore[attr-defined]
+            node.orphans = Orphans(node.host, lambda shard: None)  # type: ignore[attr-defined]
         self.leader = self.group.lead(N1)
         self.core = self.leader.replica().core
         self.orders = self.group.watch(peer.DestroyReplica)
@@ -81,7 +81,7 @@ def test_a_member_that_comes_meanwhile_is_not_ended(asked: Asked) -> None:
 def test_only_who_hears_no_leader_asks(asked: Asked) -> None:
     questions = asked.group.watch(peer.MembershipQuestion)
     for node in asked.group.nodes.values():
-        node.endings.start()  # type: ignore[attr-defined]
+        node.orphans.start()  # type: ignore[attr-defined]
     asked.group.run(3.0)
     assert questions == []
     asked.group.part(N3)
@@ -100,7 +100,7 @@ def test_now_and_then_a_replica_asks_everybody(asked: Asked) -> None:
 
     asked.group.network.sift = look
     asked.group.network.cut |= {(home, N3) for home in (N1, N2)}
-    asked.group[N3].endings.start()  # type: ignore[attr-defined]
+    asked.group[N3].orphans.start()  # type: ignore[attr-defined]
     asked.group.run(5.0)
     assert targets == {N1, N2}
     asked.group.run(ASK_ALL_EVERY * ASK_S)
@@ -117,6 +117,6 @@ def test_who_knows_that_it_is_out_asks_and_hides_no_later_leader(asked: Asked) -
     assert node.router.leader_node(SHARD) is None
     node.router.hear_leader(SHARD, N1)
     assert node.router.leader_node(SHARD) == N1
-    node.endings.start()  # type: ignore[attr-defined]
+    node.orphans.start()  # type: ignore[attr-defined]
     asked.group.run_until(lambda: bool(asked.orders))
     assert asked.orders == [peer.DestroyReplica(SHARD, ReplicaId("n3/1"))]

@@ -33,7 +33,7 @@ _NOT_THERE: Final = re.compile(
 """Reasons that a disk can give which was not mounted. All others tell of damage, or of a successor."""
 
 
-class Finding(NamedTuple):
+class Examination(NamedTuple):
     """A quarantined replica, and whether it is whole."""
 
     key: Key
@@ -70,39 +70,39 @@ def stopped_node(files: Files, data: str) -> Iterator[DataDirectory]:
 # ---- a quarantine that was a mistake -----------------------------------------------------------------
 
 
-def judge(files: Files, engines: Engines, directory: DataDirectory) -> list[Finding]:
+def examine(files: Files, engines: Engines, directory: DataDirectory) -> list[Examination]:
     """Look at every quarantined replica, and read all of those that may come back. Changes nothing.
 
     Raises: Fatal, if something can not be read.
     """
     recovered = _read_log(files, directory)
     return [
-        _judge(files, engines, directory, recovered, key)
+        _examine(files, engines, directory, recovered, key)
         for key, replica in sorted(recovered.replicas.items())
         if replica.quarantined is not None
     ]
 
 
-def _judge(
+def _examine(
     files: Files, engines: Engines, directory: DataDirectory, recovered: Recovered, key: Key
-) -> Finding:
+) -> Examination:
     replica = recovered.replicas[key]
     assert replica.quarantined is not None
     me = replica_id(directory.identity.node, key[1])
     last = replica.first + len(replica.entries) - 1
-    finding = Finding(key, me, replica.quarantined, replica.first, last, None, None)
+    result = Examination(key, me, replica.quarantined, replica.first, last, None, None)
     try:
         _check_log(recovered, key)
         name = directory_of(replica)
         assert name is not None, "a replica whose log is whole has its creation"
         path = join(directory.path, "tablets", name)
         tablet = read_snapshot_meta(engines, path) if engines.verify(path) else NO_SNAPSHOT
-        finding = finding._replace(applied=tablet.index)
+        result = result._replace(applied=tablet.index)
         check_fit(tablet.index, replica)
         Core(me, RaftSettings(), restored(replica, tablet), lambda low, high: low)
     except Corrupt as error:
-        return finding._replace(objection=str(error))
-    return finding
+        return result._replace(objection=str(error))
+    return result
 
 
 def _check_log(recovered: Recovered, key: Key) -> None:
@@ -126,10 +126,10 @@ def _may_be_mistaken(reason: str) -> bool:
     return _NOT_THERE.fullmatch(reason) is not None
 
 
-def lift(files: Files, directory: DataDirectory, findings: Collection[Finding]) -> None:
-    """Take back the quarantine of replicas that `judge` has found whole, in this hold of the directory."""
-    assert all(finding.objection is None for finding in findings), "only what is whole comes back"
-    keys = [finding.key for finding in findings]
+def lift(files: Files, directory: DataDirectory, examinations: Collection[Examination]) -> None:
+    """Take back the quarantine of replicas that `examine` has found whole, in this hold of the directory."""
+    assert all(result.objection is None for result in examinations), "only what is whole comes back"
+    keys = [result.key for result in examinations]
     wal, _ = _open_log(files, directory)
     wal.forget_marks(keys)
     wal.close()

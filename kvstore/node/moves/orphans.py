@@ -33,10 +33,10 @@ ASK_S: Final = 1.0
 ASK_ALL_EVERY: Final = 10
 """One question in this many goes to all nodes, in case neither the replica nor the map knows the leader."""
 PROOF_S: Final = 5.0
-_NOTHING: Final = commands.encode(None, [])
+_NO_OP: Final = commands.encode(None, [])
 
 
-class Endings:
+class Orphans:
     def __init__(self, host: Host, homes_of: HomesOf) -> None:
         self._host = host
         self._homes_of = homes_of
@@ -55,11 +55,11 @@ class Endings:
         if self._host.features.may_move:
             for replica in self._host.replicas.values():
                 if replica.is_left_out or not replica.core.hears_leader:
-                    for node in self._who_may_know(replica):
+                    for node in self._nodes_to_ask(replica):
                         self._host.send_control(node, peer.MembershipQuestion(replica.shard, replica.me))
         self._host.runtime.call_later(ASK_S, self._ask)
 
-    def _who_may_know(self, replica: Replica) -> Sequence[NodeId]:
+    def _nodes_to_ask(self, replica: Replica) -> Sequence[NodeId]:
         if self._asked % ASK_ALL_EVERY == 0:
             return self._host.peers
         members = replica.core.configuration.members()
@@ -68,24 +68,24 @@ class Endings:
 
     def _on_question(self, node: NodeId, question: peer.MembershipQuestion) -> None:
         if node_of(question.replica) == node:
-            self.judge(node, question.shard, question.replica)
+            self.destroy_if_orphan(node, question.shard, question.replica)
 
-    def judge(self, node: NodeId, shard: ShardId, asking: ReplicaId) -> None:
+    def destroy_if_orphan(self, node: NodeId, shard: ShardId, member: ReplicaId) -> None:
         """Leader: order the end of a replica of `node` that asks, if its group has left it behind."""
         replica = self._host.replicas.get(shard)
         if replica is None or replica.led_term is None or shard in self._proving:
             return
         configuration = replica.core.configuration
-        if not is_left_out(configuration, asking):
+        if not is_left_out(configuration, member):
             return
 
         def committed(_answer: Any, error: BaseException | None) -> None:
             self._proving.discard(shard)
             if error is None and replica.core.configuration == configuration:
-                log.info("shard=%d replica=%s is no member any more: it may go", shard, asking)
-                self._host.send_control(node, peer.DestroyReplica(shard, asking))
+                log.info("shard=%d replica=%s is no member any more: it may go", shard, member)
+                self._host.send_control(node, peer.DestroyReplica(shard, member))
 
         self._proving.add(shard)
         deadline = self._host.runtime.now() + PROOF_S
         # As if forwarded already: the word of another leader would prove nothing about this one.
-        self._host.propose(replica, Call(shard, _NOTHING, deadline, committed, is_forwarded=True))
+        self._host.propose(replica, Call(shard, _NO_OP, deadline, committed, is_forwarded=True))
