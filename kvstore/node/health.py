@@ -111,7 +111,7 @@ class Health:
             is_ok = bool(reached) or not led or any(each.led_term is not None for each in led)
         else:
             is_ok = any(
-                2 * len(reached & {*homes}) > len(homes) for homes in self._node.router.homes.values()
+                2 * len(reached & {*homes}) > len(homes) for homes in self._node.router.desired_nodes.values()
             )
         if is_ok:
             return ""

@@ -36,13 +36,13 @@ class Observation(msgspec.Struct, frozen=True):
     members: tuple[Member, ...]
     silent: frozenset[NodeId]
     """They do not answer now: nothing is sent there."""
-    homes: Mapping[ShardId, tuple[NodeId, ...]]
+    desired: Mapping[ShardId, tuple[NodeId, ...]]
     """Where each shard is wished to be, the meta shard too."""
     groups: Mapping[ShardId, ObservedShard]
 
 
 class BalancerSteps(msgspec.Struct, frozen=True):
-    homes: dict[ShardId, tuple[NodeId, ...]]
+    desired: dict[ShardId, tuple[NodeId, ...]]
     """To be wished now."""
     under_way: int
     to_come: int
@@ -56,13 +56,13 @@ def starting_map(observation: Observation) -> Placement:
     was removed before anything came."""
     staying_nodes = {member.node for member in observation.members if not member.is_leaving}
     start = {}
-    for shard, homes in sorted(observation.homes.items()):
+    for shard, desired in sorted(observation.desired.items()):
         group = observation.groups.get(shard)
         voters = () if group is None else group.voters
-        start[shard] = homes
-        if len(voters) == len(homes) and not staying_nodes.issuperset({*homes} - {*voters}):
-            staying = (home for home in homes if home in voters)
-            start[shard] = *staying, *(voter for voter in voters if voter not in homes)
+        start[shard] = desired
+        if len(voters) == len(desired) and not staying_nodes.issuperset({*desired} - {*voters}):
+            staying = (node for node in desired if node in voters)
+            start[shard] = *staying, *(voter for voter in voters if voter not in desired)
     return start
 
 
@@ -77,15 +77,15 @@ def next_steps(
         *_too_few(observation.members, plan, replication),
     ]
     ready: list[tuple[int, ShardId, tuple[NodeId, ...]]] = []
-    for shard, homes in start.items():
+    for shard, desired in start.items():
         group, name = observation.groups.get(shard), _name(shard)
-        coming = [node for node in plan[shard] if node not in homes]
+        coming = [node for node in plan[shard] if node not in desired]
         to_come += len(coming)
         if group is None:
             if coming:
                 waiting.append(f"{name} has no leader")
-        elif homes == observation.homes[shard] and _is_moving(homes, group):
-            absent = sorted(observation.silent.intersection(homes).difference(group.voters))
+        elif desired == observation.desired[shard] and _is_moving(desired, group):
+            absent = sorted(observation.silent.intersection(desired).difference(group.voters))
             if absent:
                 waiting.append(f"{name} is to go to {', '.join(absent)}, which does not answer")
             else:
@@ -93,7 +93,7 @@ def next_steps(
         elif coming:
             lost = sorted({*group.voters} - group.live)
             able = [node for node in coming if node not in observation.silent]
-            leaving = [node for node in homes if node not in plan[shard]]
+            leaving = [node for node in desired if node not in plan[shard]]
             if lost and not set(lost).intersection(leaving):
                 waiting.append(f"{name} lacks its replica on {', '.join(lost)}")
             elif not able:
@@ -101,13 +101,13 @@ def next_steps(
             else:
                 sources = [node for node in leaving if node in lost] or leaving
                 changed = _exchange(
-                    homes, sources, able, {each.node: each.host for each in observation.members}
+                    desired, sources, able, {each.node: each.host for each in observation.members}
                 )
                 ready.append((len(group.live), shard, _led_by(plan[shard][0], changed)))
-        elif homes != observation.homes[shard]:
-            ready.append((len(group.live), shard, homes))
+        elif desired != observation.desired[shard]:
+            ready.append((len(group.live), shard, desired))
     chosen = sorted(ready)[: max(0, moves_max - under_way)]
-    return BalancerSteps({shard: homes for _, shard, homes in chosen}, under_way, to_come, tuple(waiting))
+    return BalancerSteps({shard: desired for _, shard, desired in chosen}, under_way, to_come, tuple(waiting))
 
 
 def next_transfer(
@@ -139,15 +139,15 @@ def next_transfer(
 
 def is_moving(shard: ShardId, observation: Observation) -> bool:
     """Whether the members of a shard, which has a leader, are not as wished yet."""
-    return _is_moving(observation.homes[shard], observation.groups[shard])
+    return _is_moving(observation.desired[shard], observation.groups[shard])
 
 
-def _is_moving(homes: Sequence[NodeId], group: ObservedShard) -> bool:
-    return bool(group.learners) or {*group.voters} != {*homes}
+def _is_moving(desired: Sequence[NodeId], group: ObservedShard) -> bool:
+    return bool(group.learners) or {*group.voters} != {*desired}
 
 
 def _exchange(
-    homes: tuple[NodeId, ...],
+    desired: tuple[NodeId, ...],
     sources: Sequence[NodeId],
     targets: Sequence[NodeId],
     hosts: Mapping[NodeId, str],
@@ -155,16 +155,16 @@ def _exchange(
     """One target in the place of a source, on a host that no other home is on if that can be had. With no
     source the shard gets a replica more."""
     options = [
-        tuple(target if home == source else home for home in homes)
+        tuple(target if node == source else node for node in desired)
         for source in sources
         for target in targets
     ]
-    options = options or [(*homes, target) for target in targets]
+    options = options or [(*desired, target) for target in targets]
     return max(options, key=lambda each: len({hosts.get(node, node) for node in each}))
 
 
-def _led_by(leader: NodeId, homes: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
-    return tuple(sorted(homes, key=lambda node: node != leader))
+def _led_by(leader: NodeId, desired: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
+    return tuple(sorted(desired, key=lambda node: node != leader))
 
 
 def _without_successor(members: Sequence[Member], plan: Placement, replication: int) -> Iterator[str]:

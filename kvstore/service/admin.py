@@ -95,7 +95,7 @@ class NodeView:
             nodes = {node_of(member): None for member in replica.core.configuration.members()}
             if nodes:
                 return list(nodes)
-        return list(self._node.router.homes.get(shard, ()))
+        return list(self._node.router.desired_nodes.get(shard, ()))
 
     def routes(self) -> Routes:
         rows = []
@@ -282,7 +282,7 @@ class NodeView:
 
     def _moves(self, led: LedShard, statuses: dict[NodeId, StatusReply]) -> list[Move]:
         wish = self._map.desired_placements.get(led.shard)
-        homes = None if wish is None else wish.homes
+        homes = None if wish is None else wish.nodes
         return moves_of(led, homes, lambda node: _fetched(led.shard, statuses.get(node)))
 
     # ---- transfer --------------------------------------------------------------------------------
@@ -322,7 +322,7 @@ class NodeView:
 
         def wanted(held: bytes | None) -> bytes | None:
             nonlocal homes
-            wished = present if held is None else decode_placement(held).homes
+            wished = present if held is None else decode_placement(held).nodes
             homes = moved(shard, wished, source, target, self._map.nodes)
             if homes == wished:
                 return None

@@ -19,7 +19,7 @@ def homes_of(cluster: SimCluster) -> Placement:
     """Where the shards are wished to be, or were founded, as the node with the newest map knows it."""
     processes = cluster.processes.values()
     newest = max(processes, key=lambda each: each.node.cluster_map.revision, default=None)
-    return {} if newest is None else dict(newest.node.router.homes)
+    return {} if newest is None else dict(newest.node.router.desired_nodes)
 
 
 def unrest(cluster: SimCluster) -> list[str]:

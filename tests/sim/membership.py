@@ -128,9 +128,9 @@ def unmet_wishes(cluster: SimCluster) -> list[str]:
         hosts: set[NodeId] = {
             name for name, each in cluster.processes.items() if shard in each.node.host.replicas
         }
-        if not {*wish.homes} == voters == hosts:
+        if not {*wish.nodes} == voters == hosts:
             unmet.append(
-                f"shard {shard} should be on {sorted(wish.homes)}, has members on {sorted(voters)} and "
+                f"shard {shard} should be on {sorted(wish.nodes)}, has members on {sorted(voters)} and "
                 f"replicas on {sorted(hosts)}"
             )
     return unmet

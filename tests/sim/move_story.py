@@ -42,7 +42,7 @@ class MoveStory(Story):
             self.world.after(AGAIN_S, self._write_wish)
 
     def _put_wish(self, node: Node, wanted: DesiredPlacement) -> None:
-        if wanted.homes == self.wished:
+        if wanted.nodes == self.wished:
             deadline = node.runtime.now() + AGAIN_S
             spawn(node.meta_records.replace(placement_key(SHARD), lambda held: encode(wanted), deadline))
 

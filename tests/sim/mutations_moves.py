@@ -22,11 +22,11 @@ from tests.sim.plant import planted
 def dropped_before_another_votes() -> Iterator[None]:
     following = steps.next_change
 
-    def too_soon(configuration: Any, homes: Any, view: Any) -> Change | None:
-        change = following(configuration, homes, view)
+    def too_soon(configuration: Any, desired: Any, view: Any) -> Change | None:
+        change = following(configuration, desired, view)
         if change is None or not change.learners or change.removed or len(configuration.voters) < 2:
             return change
-        return replace(change, removed=steps._surplus(configuration, homes or (), view))
+        return replace(change, removed=steps._surplus(configuration, desired or (), view))
 
     with patch.object(driver, "next_change", too_soon):
         yield

@@ -346,7 +346,7 @@ def test_a_node_that_answers_is_not_dead() -> None:
 def test_a_shard_without_a_copy_is_a_refusal_that_nobody_retries() -> None:
     script = Script(nodes=5, shards=8)
     script.start()
-    homes = next(each for each in script.process(N1).node.router.homes.values() if N1 not in each)
+    homes = next(each for each in script.process(N1).node.router.desired_nodes.values() if N1 not in each)
     lose(script, *homes)
     script.run(4.0)
     response = ask(script, "take", dead=list(homes))

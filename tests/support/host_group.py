@@ -183,7 +183,7 @@ class HostGroup:
             for shard in range(shards):
                 self.nodes[name].add_replica(shard, configuration, limits or ReplicaLimits())
         for node in self.nodes.values():
-            node.router.homes = {ShardId(shard): tuple(members) for shard in range(shards)}
+            node.router.desired_nodes = {ShardId(shard): tuple(members) for shard in range(shards)}
             node.start()
 
     def __getitem__(self, name: NodeId) -> HostedNode:

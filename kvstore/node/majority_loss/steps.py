@@ -198,7 +198,9 @@ class Recovery:
         self, shard: ShardId, dead: Collection[NodeId], loss: Loss | None, deadline: float
     ) -> None:
         def wanted(held: bytes | None) -> bytes | None:
-            homes = self._router.homes.get(shard, ()) if held is None else decode_placement(held).homes
+            homes = (
+                self._router.desired_nodes.get(shard, ()) if held is None else decode_placement(held).nodes
+            )
             left = homes_without(homes, dead, loss)
             return None if left == homes or not left else encode(DesiredPlacement(left))
 

@@ -63,19 +63,19 @@ class Balancer:
         status: Status,
         records: MetaRecords,
         shard_map: ShardMap,
-        homes: Callable[[], Mapping[ShardId, tuple[NodeId, ...]]],
+        desired: Callable[[], Mapping[ShardId, tuple[NodeId, ...]]],
         hand_over: Callable[[ShardId, NodeId], None],
         rebuild: Callable[[NodeId, ShardId, ReplicaId], Promise[ReplicaId]],
         settings: PlacementSettings,
     ) -> None:
-        """`homes` tells where each shard is wished to be or was founded. `rebuild` has a shard's leader
+        """`desired` tells where each shard is wished to be or was founded. `rebuild` has a shard's leader
         replace a lost replica by another on the same node."""
         self._map = cluster_map
         self._host = host
         self._status = status
         self._records = records
         self._shard_map = shard_map
-        self._homes = homes
+        self._homes = desired
         self._hand_over = hand_over
         self._rebuild = rebuild
         self._settings = settings
@@ -134,15 +134,15 @@ class Balancer:
             observation, plan, replication=self._map.settings.replication, moves_max=self._settings.moves_max
         )
         self._log_steps(steps)
-        for shard, homes in steps.homes.items():
+        for shard, desired in steps.desired.items():
             deadline = self._host.runtime.now() + WRITE_S
-            wanted = partial(_new_record, before=desired_placements.get(shard), homes=homes)
+            wanted = partial(_new_record, before=desired_placements.get(shard), desired=desired)
             await self._records.replace(placement_key(shard), wanted, deadline)
             if not self._leads(term):
                 return False
         has_handed_over = self._spread_leaders(observation, plan)
         await self._rebuild_lost(observation, steps)
-        return bool(steps.under_way or steps.to_come or steps.homes or has_handed_over or self._lost_s)
+        return bool(steps.under_way or steps.to_come or steps.desired or has_handed_over or self._lost_s)
 
     def _leads(self, term: Term) -> bool:
         meta = self._host.replicas.get(META_SHARD)
@@ -208,9 +208,9 @@ class Balancer:
     async def _rebuild_lost(self, observation: Observation, steps: BalancerSteps) -> None:
         """Have replicas made anew whose nodes have been without them for as long as a silent node is waited
         for: until then an operator may mend what is wrong there."""
-        count = self._settings.moves_max - steps.under_way - len(steps.homes)
+        count = self._settings.moves_max - steps.under_way - len(steps.desired)
         for (shard, lost), lost_s in sorted(self._lost_s.items()):
-            is_at_rest = shard not in steps.homes and not is_moving(shard, observation)
+            is_at_rest = shard not in steps.desired and not is_moving(shard, observation)
             if count > 0 and lost_s >= self._settings.replace_s and is_at_rest:
                 count -= 1
                 try:
@@ -269,11 +269,11 @@ def _lost(led: LedShard, statuses: Mapping[NodeId, StatusReply]) -> list[Replica
 
 
 def _new_record(
-    held: bytes | None, *, before: DesiredPlacement | None, homes: tuple[NodeId, ...]
+    held: bytes | None, *, before: DesiredPlacement | None, desired: tuple[NodeId, ...]
 ) -> bytes | None:
     """The new record, unless somebody has wished something else meanwhile."""
     return (
-        encode(DesiredPlacement(homes))
+        encode(DesiredPlacement(desired))
         if (None if held is None else decode_placement(held)) == before
         else None
     )

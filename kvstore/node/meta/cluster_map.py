@@ -72,7 +72,7 @@ def is_expected(record: NodeRecord) -> bool:
 class DesiredPlacement(msgspec.Struct, frozen=True):
     """Where a shard should be."""
 
-    homes: tuple[NodeId, ...]
+    nodes: tuple[NodeId, ...] = msgspec.field(name="homes")
     """The nodes that should have a voter; the first is the preferred leader."""
 
 
@@ -193,8 +193,8 @@ class ClusterMap:
             *access,
             *((node_key(node), encode(record)) for node, record in sorted(self.nodes.items())),
             *(
-                (placement_key(shard), encode(wish))
-                for shard, wish in sorted(self.desired_placements.items())
+                (placement_key(shard), encode(placement))
+                for shard, placement in sorted(self.desired_placements.items())
             ),
             (SETTINGS_KEY, encode(self.settings)),
             (LEVEL_KEY, b"%d" % self.level),

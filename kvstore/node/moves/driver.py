@@ -37,7 +37,7 @@ HAND_OVER_S: Final = 5.0
 ADDING_MAX: Final = 2
 """How many shards led by this node may add members at the same time: each has to send a copy."""
 
-HomesOf = Callable[[ShardId], Sequence[NodeId] | None]
+DesiredNodesOf = Callable[[ShardId], Sequence[NodeId] | None]
 """The nodes where a shard should be; None: there is no wish."""
 
 
@@ -54,12 +54,12 @@ class LearnerState(NamedTuple):
 
 
 class Moves:
-    """See the module. `homes_of` may be outdated: only committed configurations decide what is safe."""
+    """See the module. `desired_nodes_of` may be outdated: only committed configurations decide what is safe."""
 
-    def __init__(self, host: Host, transport: Transport, homes_of: HomesOf) -> None:
+    def __init__(self, host: Host, transport: Transport, desired_nodes_of: DesiredNodesOf) -> None:
         self._host = host
         self._transport = transport
-        self._homes_of = homes_of
+        self._desired_nodes_of = desired_nodes_of
         self._learners: dict[tuple[ShardId, ReplicaId], LearnerState] = {}
         self._noticed: dict[tuple[ShardId, ReplicaId], float] = {}
         self._handed_over: dict[ShardId, float] = {}
@@ -96,12 +96,12 @@ class Moves:
             return False  # a later configuration may be committed than the one in force here
         for learner in core.configuration.learners:
             self._track(replica, learner)
-        homes = self._homes_of(replica.shard) if self._host.features.may_move else None
-        change = next_change(core.configuration, homes, LeaderView(self, replica))
+        desired = self._desired_nodes_of(replica.shard) if self._host.features.may_move else None
+        change = next_change(core.configuration, desired, LeaderView(self, replica))
         if change is None or (change.learners and not core.configuration.learners and not may_begin):
             return False
         if replica.me in change.removed:
-            self._hand_over(replica, change, homes or ())
+            self._hand_over(replica, change, desired or ())
             return False
         try:
             self.propose(replica, change)
@@ -126,7 +126,7 @@ class Moves:
         goal = core.last_index if progress.match else LogIndex(0)
         self._learners[replica.shard, learner] = LearnerState(core.term, goal, answered_at, keeps_pace)
 
-    def _hand_over(self, replica: Replica, change: Change, homes: Sequence[NodeId]) -> None:
+    def _hand_over(self, replica: Replica, change: Change, desired: Sequence[NodeId]) -> None:
         """This leader has to leave: hand over, preferably to a voter that stays. The next leader goes on."""
         if replica.shard in self._handed_over:
             return
@@ -139,7 +139,7 @@ class Moves:
         if candidates:
             self._handed_over[replica.shard] = self._host.runtime.now()
             successor = max(
-                candidates, key=lambda voter: (node_of(voter) in homes, core.progress[voter].match)
+                candidates, key=lambda voter: (node_of(voter) in desired, core.progress[voter].match)
             )
             log.info("shard=%d is handed to %s: this replica is to leave", replica.shard, successor)
             core.transfer_leadership(successor)

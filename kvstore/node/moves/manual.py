@@ -11,7 +11,7 @@ from kvstore.types import NodeId, ShardId
 
 def moved(
     shard: ShardId,
-    homes: Sequence[NodeId],
+    desired: Sequence[NodeId],
     source: NodeId,
     target: NodeId,
     nodes: Mapping[NodeId, NodeRecord],
@@ -20,24 +20,24 @@ def moved(
 
     Raises: InvalidArgument, which says what was expected.
     """
-    if source not in homes and target in homes:
-        return tuple(homes)
-    if source not in homes:
-        raise InvalidArgument(f"{source} is no home of shard {shard}: {', '.join(homes)} are")
-    if target in homes:
-        raise InvalidArgument(f"{target} is a home of shard {shard} already, with {_others(homes, target)}")
+    if source not in desired and target in desired:
+        return tuple(desired)
+    if source not in desired:
+        raise InvalidArgument(f"{source} is no home of shard {shard}: {', '.join(desired)} are")
+    if target in desired:
+        raise InvalidArgument(f"{target} is a home of shard {shard} already, with {_others(desired, target)}")
     _check_target(target, nodes)
-    for home in homes:
-        if home != source and home in nodes and nodes[home].host == nodes[target].host != nodes[source].host:
+    for node in desired:
+        if node != source and node in nodes and nodes[node].host == nodes[target].host != nodes[source].host:
             raise InvalidArgument(
-                f"{target} and {home}, another home of shard {shard}, are both on host {nodes[home].host}: "
+                f"{target} and {node}, another home of shard {shard}, are both on host {nodes[node].host}: "
                 "they would fail together"
             )
-    return tuple(target if home == source else home for home in homes)
+    return tuple(target if node == source else node for node in desired)
 
 
-def _others(homes: Sequence[NodeId], node: NodeId) -> str:
-    return ", ".join(home for home in homes if home != node) or "nobody else"
+def _others(desired: Sequence[NodeId], node: NodeId) -> str:
+    return ", ".join(each for each in desired if each != node) or "no other node"
 
 
 def _check_target(target: NodeId, nodes: Mapping[NodeId, NodeRecord]) -> None:

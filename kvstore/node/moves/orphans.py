@@ -18,7 +18,7 @@ import logging
 from collections.abc import Sequence
 from typing import Any, Final
 
-from kvstore.node.moves.driver import HomesOf
+from kvstore.node.moves.driver import DesiredNodesOf
 from kvstore.node.moves.steps import is_left_out
 from kvstore.node.replication.calls import Call
 from kvstore.node.replication.host import Host
@@ -37,9 +37,9 @@ _NO_OP: Final = commands.encode(None, [])
 
 
 class Orphans:
-    def __init__(self, host: Host, homes_of: HomesOf) -> None:
+    def __init__(self, host: Host, desired_nodes_of: DesiredNodesOf) -> None:
         self._host = host
-        self._homes_of = homes_of
+        self._desired_nodes_of = desired_nodes_of
         self._asked = 0
         self._proving: set[ShardId] = set()
         """Shards with such an entry under way. Other questions are dropped meanwhile, and come again."""
@@ -63,8 +63,8 @@ class Orphans:
         if self._asked % ASK_ALL_EVERY == 0:
             return self._host.peers
         members = replica.core.configuration.members()
-        homes = {*map(node_of, members), *(self._homes_of(replica.shard) or ())}
-        return sorted(homes - {self._host.me})
+        desired = {*map(node_of, members), *(self._desired_nodes_of(replica.shard) or ())}
+        return sorted(desired - {self._host.me})
 
     def _on_question(self, node: NodeId, question: peer.MembershipQuestion) -> None:
         if node_of(question.replica) == node:

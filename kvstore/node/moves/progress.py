@@ -37,7 +37,7 @@ Fetched = Callable[[NodeId], SnapshotFetch | None]
 """How far a node is with the shard's snapshot; None: it fetches none."""
 
 
-def moves_of(led: LedShard, homes: Sequence[NodeId] | None, fetched: Fetched) -> list[Move]:
+def moves_of(led: LedShard, desired: Sequence[NodeId] | None, fetched: Fetched) -> list[Move]:
     """Replicas that are missing at the wished homes of a shard, and rebuilds."""
     voters = [node_of(voter) for voter in led.voters]
     learners = {node_of(learner): learner for learner in led.learners}
@@ -54,7 +54,7 @@ def moves_of(led: LedShard, homes: Sequence[NodeId] | None, fetched: Fetched) ->
         return Move(source, to, COPYING, fetch.copied_bytes, fetch.total_bytes, fetch.left_ms)
 
     rebuilt = [move(node, node) for node in learners if node in voters]
-    if homes is None:
+    if desired is None:
         return rebuilt
-    leaving: chain[NodeId | None] = chain((node for node in voters if node not in homes), repeat(None))
-    return rebuilt + [move(next(leaving), node) for node in homes if node not in voters]
+    leaving: chain[NodeId | None] = chain((node for node in voters if node not in desired), repeat(None))
+    return rebuilt + [move(next(leaving), node) for node in desired if node not in voters]

@@ -64,28 +64,28 @@ def is_left_out(configuration: Configuration, replica: ReplicaId) -> bool:
 
 
 def next_change(
-    configuration: Configuration, homes: Sequence[NodeId] | None, view: PeerView
+    configuration: Configuration, desired: Sequence[NodeId] | None, view: PeerView
 ) -> Change | None:
-    """The next step toward a voter on each of `homes`; None: there is nothing to do now. Without homes only
+    """The next step toward a voter on each of `desired`; None: there is nothing to do now. Without homes only
     rebuilds go on. If the change removes the leader itself, it has to hand over first."""
     if configuration.is_joint:
         return None  # Raft leaves it by itself
     for learner in configuration.learners:
-        change = _advance_learner(configuration, homes, learner, view)
+        change = _advance_learner(configuration, desired, learner, view)
         if change is not None:
             return change
-    if homes is None or configuration.learners:
+    if desired is None or configuration.learners:
         return None
     taken = _nodes(configuration.voters)
-    for node in homes:
+    for node in desired:
         if node not in taken and view.is_connected(node):
             return _add_learner(configuration, node)
-    return _remove_surplus(configuration, homes, view) if taken > set(homes) else None
+    return _remove_surplus(configuration, desired, view) if taken > set(desired) else None
 
 
-def _remove_surplus(configuration: Configuration, homes: Sequence[NodeId], view: PeerView) -> Change | None:
+def _remove_surplus(configuration: Configuration, desired: Sequence[NodeId], view: PeerView) -> Change | None:
     """All homes have a voter, and there is one voter too many."""
-    leaving = _surplus(configuration, homes, view)
+    leaving = _surplus(configuration, desired, view)
     following = [each for each in configuration.voters if each not in leaving]
     if sum(map(view.is_live, following)) < majority(len(following)):
         return None
@@ -93,20 +93,20 @@ def _remove_surplus(configuration: Configuration, homes: Sequence[NodeId], view:
 
 
 def _advance_learner(
-    configuration: Configuration, homes: Sequence[NodeId] | None, learner: ReplicaId, view: PeerView
+    configuration: Configuration, desired: Sequence[NodeId] | None, learner: ReplicaId, view: PeerView
 ) -> Change | None:
     node = node_of(learner)
     *older, newest = incarnations(configuration, node)
     is_rebuild = newest == learner and any(each in configuration.voters for each in older)
-    if homes is None and not is_rebuild:
+    if desired is None and not is_rebuild:
         return None  # a learner of a move, which has to wait for the homes
-    if homes is not None and (node not in homes or newest != learner):
+    if desired is not None and (node not in desired or newest != learner):
         return Change(removed=(learner,))
     if view.has_timed_out(learner):
         return _add_learner(configuration, node, instead=(learner,))
     if not (view.keeps_pace(learner) and view.is_live(learner)):
         return None
-    leaving = tuple(older) if is_rebuild else _surplus(configuration, homes or (), view)
+    leaving = tuple(older) if is_rebuild else _surplus(configuration, desired or (), view)
     if configuration.voters == (view.me,):
         leaving = ()  # a single voter cannot hand over before another votes
     following = [*(each for each in configuration.voters if each not in leaving), learner]
@@ -120,12 +120,14 @@ def _add_learner(configuration: Configuration, node: NodeId, instead: tuple[Repl
     return Change(learners=(replica_id(node, incarnation),), removed=instead, newest=incarnation)
 
 
-def _surplus(configuration: Configuration, homes: Sequence[NodeId], view: PeerView) -> tuple[ReplicaId, ...]:
+def _surplus(
+    configuration: Configuration, desired: Sequence[NodeId], view: PeerView
+) -> tuple[ReplicaId, ...]:
     """The voter that a new one replaces: a dead one first, the leader last. Empty if the shard has fewer
     voters than homes."""
-    if len(configuration.voters) < len(homes):
+    if len(configuration.voters) < len(desired):
         return ()
-    undesired = [voter for voter in configuration.voters if node_of(voter) not in homes]
+    undesired = [voter for voter in configuration.voters if node_of(voter) not in desired]
     return tuple(sorted(undesired, key=lambda each: (view.is_live(each), each == view.me, each))[:1])
 
 

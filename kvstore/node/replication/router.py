@@ -52,7 +52,7 @@ class Router:
         self._now = host.runtime.now
         self.shard_map = shard_map
         self.shard_of: Callable[[bytes], ShardId] = shard_map.shard_of
-        self.homes: Mapping[ShardId, tuple[NodeId, ...]] = {}
+        self.desired_nodes: Mapping[ShardId, tuple[NodeId, ...]] = {}
         """The nodes of each shard, for shards without a replica here."""
         self._leaders = KnownLeaders(host)
         self.leader_node = self._leaders.leader_node
@@ -330,7 +330,7 @@ class Router:
     def _any_node_for(self, call: Call) -> NodeId | None:
         """A node that may lead the shard or know who does. All that is known of its homes may be old: then
         anybody is asked, but only to read, for a write that gets lost may have happened."""
-        homes = self.homes.get(call.shard, ())
+        homes = self.desired_nodes.get(call.shard, ())
         connected = [node for node in homes if self._transport.is_connected(node)]
         if homes and not connected and not call.is_write:
             connected = [node for node in self._host.peers if self._transport.is_connected(node)]

@@ -48,78 +48,78 @@ def test_where_all_is_as_planned_nothing_is_done() -> None:
 
 def test_one_replica_of_a_shard_is_exchanged_at_a_time() -> None:
     found = steps(observation(AT_REST), STAY | {S0: (N4, N5, N1)})
-    assert [len({*homes} - {*FOUNDED}) for homes in found.homes.values()] == [1]
+    assert [len({*desired} - {*FOUNDED}) for desired in found.desired.values()] == [1]
     assert found.to_come == 2
 
 
 def test_shards_with_the_fewest_live_voters_go_first() -> None:
     plan = dict.fromkeys((S0, S1, S2), (N1, N2, N4))
     found = steps(observation(AT_REST | {S2: group(*FOUNDED, lost=(N3,))}), plan, moves_max=1)
-    assert found.homes == {S2: (N1, N2, N4)}
+    assert found.desired == {S2: (N1, N2, N4)}
 
 
 def test_what_is_under_way_takes_a_place_until_the_members_are_as_wished() -> None:
     plan = dict.fromkeys((S0, S1, S2), (N1, N2, N4))
-    homes = {S0: (N1, N2, N4), S1: FOUNDED, S2: FOUNDED}
+    desired = {S0: (N1, N2, N4), S1: FOUNDED, S2: FOUNDED}
     for unfinished in (group(*FOUNDED), group(N1, N2, N3, N4), group(N1, N2, N4, learners=(N3,))):
-        found = steps(observation(AT_REST | {S0: unfinished}, homes=homes), plan, moves_max=1)
-        assert (found.homes, found.under_way, found.to_come) == ({}, 1, 2)
-    finished = steps(observation(AT_REST | {S0: group(N1, N2, N4)}, homes=homes), plan, moves_max=1)
-    assert finished.homes == {S1: (N1, N2, N4)}
+        found = steps(observation(AT_REST | {S0: unfinished}, desired=desired), plan, moves_max=1)
+        assert (found.desired, found.under_way, found.to_come) == ({}, 1, 2)
+    finished = steps(observation(AT_REST | {S0: group(N1, N2, N4)}, desired=desired), plan, moves_max=1)
+    assert finished.desired == {S1: (N1, N2, N4)}
 
 
 def test_a_home_that_was_removed_before_anything_came_there_is_not_awaited() -> None:
     gone = NodeId("n9")
-    seen = observation(AT_REST, homes={S0: (N1, N2, gone), S1: FOUNDED, S2: FOUNDED})
+    seen = observation(AT_REST, desired={S0: (N1, N2, gone), S1: FOUNDED, S2: FOUNDED})
     assert starting_map(seen) == STAY
     found = steps(seen, STAY)
-    assert ({*found.homes[S0]}, found.under_way) == ({*FOUNDED}, 0)
+    assert ({*found.desired[S0]}, found.under_way) == ({*FOUNDED}, 0)
 
 
 def test_a_shard_without_a_leader_takes_no_place() -> None:
     plan = dict.fromkeys((S0, S1), (N1, N2, N4)) | {S2: FOUNDED}
     found = steps(observation({S1: group(*FOUNDED), S2: group(*FOUNDED)}), plan, moves_max=1)
-    assert found.homes == {S1: (N1, N2, N4)}
+    assert found.desired == {S1: (N1, N2, N4)}
     assert found.waiting == ("shard 0 has no leader",)
 
 
 def test_a_lost_voter_is_replaced_before_a_healthy_one_may_leave() -> None:
     lost = AT_REST | {S0: group(*FOUNDED, lost=(N3,))}
-    assert steps(observation(lost), STAY | {S0: (N1, N4, N5)}).homes == {S0: (N1, N2, N4)}
+    assert steps(observation(lost), STAY | {S0: (N1, N4, N5)}).desired == {S0: (N1, N2, N4)}
     waits = steps(observation(lost), STAY | {S0: (N1, N3, N4)})
-    assert (waits.homes, waits.waiting) == ({}, ("shard 0 lacks its replica on n3",))
+    assert (waits.desired, waits.waiting) == ({}, ("shard 0 lacks its replica on n3",))
 
 
 def test_shards_with_too_few_replicas_for_want_of_nodes_are_told() -> None:
     """As after the loss of a majority, when one copy is left."""
     alone = dict.fromkeys((S0, S1, S2), (N1,))
-    seen = observation(dict.fromkeys(alone, group(N1)), homes=alone, members=members()[:1])
+    seen = observation(dict.fromkeys(alone, group(N1)), desired=alone, members=members()[:1])
     found = steps(seen, alone)
     assert found.waiting == ("3 shards have fewer than 3 replicas, for there is only n1: add a node",)
     grown = steps(replace(seen, members=members()), STAY)
-    assert len(grown.homes) == 3
-    assert all(len(homes) == 2 for homes in grown.homes.values())
+    assert len(grown.desired) == 3
+    assert all(len(desired) == 2 for desired in grown.desired.values())
 
 
 def test_nothing_is_sent_to_a_node_that_does_not_answer() -> None:
     found = steps(observation(AT_REST, silent=frozenset({N4})), STAY | {S0: (N1, N2, N4)})
-    assert (found.homes, found.waiting) == ({}, ("shard 0 is to go to n4, which does not answer",))
+    assert (found.desired, found.waiting) == ({}, ("shard 0 is to go to n4, which does not answer",))
 
 
 def test_a_move_to_a_node_that_went_silent_takes_no_place_and_is_given_up_when_that_node_is() -> None:
-    homes = dict.fromkeys((S0, S1, S2), FOUNDED) | {S0: (N1, N2, N4)}
-    seen = observation(AT_REST, homes=homes, silent=frozenset({N4}))
-    assert starting_map(seen) == homes
-    assert steps(seen, homes | {S1: (N1, N2, N5)}, moves_max=1).homes == {S1: (N1, N2, N5)}
+    desired = dict.fromkeys((S0, S1, S2), FOUNDED) | {S0: (N1, N2, N4)}
+    seen = observation(AT_REST, desired=desired, silent=frozenset({N4}))
+    assert starting_map(seen) == desired
+    assert steps(seen, desired | {S1: (N1, N2, N5)}, moves_max=1).desired == {S1: (N1, N2, N5)}
     given_up = replace(seen, members=members(N4))
     assert starting_map(given_up) == STAY
-    assert steps(given_up, STAY).homes == {S0: FOUNDED}
+    assert steps(given_up, STAY).desired == {S0: FOUNDED}
 
 
 def test_a_replica_that_nobody_can_take_stays_and_the_reason_is_told() -> None:
     few = (Member(N1, "h1"), Member(N2, "h2"), Member(N3, "h3", is_leaving=True))
     found = steps(observation(AT_REST, members=few), STAY)
-    assert found.homes == {}
+    assert found.desired == {}
     assert found.waiting == (
         "n3 keeps 3 replicas: 3 of each shard need 3 other nodes, and there are 2 (n1, n2): add a node",
     )
@@ -129,7 +129,7 @@ def test_on_the_way_no_host_has_two_replicas_where_that_can_be_helped() -> None:
     hosts = {N1: "a", N2: "b", N3: "c", N4: "a", N5: "b"}
     crowd = tuple(Member(node, host) for node, host in hosts.items())
     found = steps(observation(AT_REST, members=crowd), STAY | {S0: (N3, N5, N4)})
-    assert {hosts[node] for node in found.homes[S0]} == {"a", "b", "c"}
+    assert {hosts[node] for node in found.desired[S0]} == {"a", "b", "c"}
 
 
 def test_leaders_move_only_from_nodes_that_lead_far_more_than_their_share() -> None:

@@ -19,10 +19,10 @@ class Moving:
 
     def __init__(self, shards: int = 1, *, is_hosted: bool = True) -> None:
         self.group = HostGroup(5, shards, homes=3)
-        self.homes: tuple[NodeId, ...] | None = None
+        self.desired: tuple[NodeId, ...] | None = None
         for node in self.group.nodes.values():
             node.host.features.rise(1)
-            Moves(node.host, node.transport, lambda shard: self.homes).start()
+            Moves(node.host, node.transport, lambda shard: self.desired).start()
         for name in (N4, N5) if is_hosted else ():
             for shard in range(shards):
                 self.group[name].add_replica(shard, Configuration(), ReplicaLimits())
@@ -49,13 +49,13 @@ def moving() -> Moving:
 
 
 def test_two_that_learn_at_a_time_do_not_hold_each_other_up(moving: Moving) -> None:
-    moving.homes = (N1, N4, N5)
+    moving.desired = (N1, N4, N5)
     moving.let_in(N4, N5)
     moving.group.run_until(lambda: moving.voters() == [N1, N4, N5], 10.0)
 
 
 def test_a_leader_that_is_to_leave_hands_over_first(moving: Moving) -> None:
-    moving.homes = (N2, N3, N4)
+    moving.desired = (N2, N3, N4)
     moving.let_in(N4)
     moving.group.run_until(lambda: moving.voters() == [N2, N3, N4], 10.0)
     leader = moving.group.leader()
@@ -65,7 +65,7 @@ def test_a_leader_that_is_to_leave_hands_over_first(moving: Moving) -> None:
 
 def test_a_learner_that_never_answers_makes_room_for_another() -> None:
     moving = Moving(is_hosted=False)
-    moving.homes = (N2, N3, N4)
+    moving.desired = (N2, N3, N4)
     moving.let_in(N4)
     moving.group.run(LEARNER_TIMEOUT_S - 5)
     assert moving.configuration().learners == ("n4/1",)
@@ -75,7 +75,7 @@ def test_a_learner_that_never_answers_makes_room_for_another() -> None:
 
 def test_a_node_that_is_away_is_waited_for() -> None:
     moving = Moving(is_hosted=False)
-    moving.homes = (N2, N3, N4)
+    moving.desired = (N2, N3, N4)
     moving.let_in(N4)
     moving.group[N4].stop()
     moving.group.run(LEARNER_TIMEOUT_S + 5)
@@ -84,12 +84,12 @@ def test_a_node_that_is_away_is_waited_for() -> None:
 
 def test_a_node_brings_few_shards_on_their_way_at_a_time() -> None:
     moving = Moving(shards=4, is_hosted=False)
-    moving.homes = (N2, N3, N4)
+    moving.desired = (N2, N3, N4)
     moving.group.run(5.0)
     learning = [shard for shard in range(4) if moving.configuration(ShardId(shard)).learners]
     assert len(learning) == ADDING_MAX
     moving.group[N4].stop()
-    moving.homes = (N2, N3, N5)
+    moving.desired = (N2, N3, N5)
     moving.group.run_until(lambda: any("n5" in str(moving.configuration(shard)) for shard in range(4)))
 
 
@@ -97,6 +97,6 @@ def test_nothing_moves_before_all_nodes_know_how(moving: Moving) -> None:
     for node in moving.group.nodes.values():
         node.host.features.level = 0
         node.host.features._bar()
-    moving.homes = (N2, N3, N4)
+    moving.desired = (N2, N3, N4)
     moving.group.run(3.0)
     assert moving.configuration().members() == ("n1/1", "n2/1", "n3/1")

@@ -30,12 +30,12 @@ def test_who_comes_is_told_with_the_one_it_comes_for() -> None:
 
 
 def test_each_step_is_told() -> None:
-    homes = (N2, N3, N4)
-    assert moves_of(led("n4/2"), homes, nothing) == [Move(N1, N4, "copying")]
-    assert moves_of(led("n4/2"), homes, lambda node: SnapshotFetch(3, 5, 20, 900)) == [
+    desired = (N2, N3, N4)
+    assert moves_of(led("n4/2"), desired, nothing) == [Move(N1, N4, "copying")]
+    assert moves_of(led("n4/2"), desired, lambda node: SnapshotFetch(3, 5, 20, 900)) == [
         Move(N1, N4, "copying", 5, 20, 900)
     ]
-    assert moves_of(led("n4/2", 7), homes, lambda node: SnapshotFetch(3, 5, 20, 900)) == [
+    assert moves_of(led("n4/2", 7), desired, lambda node: SnapshotFetch(3, 5, 20, 900)) == [
         Move(N1, N4, "catching up")
     ]
 

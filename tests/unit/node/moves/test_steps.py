@@ -39,7 +39,7 @@ class Sees:
 WELL = Sees()
 
 
-def homes(names: str) -> tuple[NodeId, ...]:
+def desired(names: str) -> tuple[NodeId, ...]:
     return tuple(map(NodeId, names.split()))
 
 
@@ -59,62 +59,62 @@ MOVING = group("n1/1 n2/1 n3/1", "n4/2")
 
 
 def test_a_shard_that_is_where_it_should_be_is_left_alone() -> None:
-    assert next_change(THREE, homes("n3 n1 n2"), WELL) is None
+    assert next_change(THREE, desired("n3 n1 n2"), WELL) is None
     assert next_change(THREE, None, WELL) is None
 
 
 def test_a_new_home_gets_a_learner_of_an_incarnation_that_nobody_had() -> None:
-    assert next_change(THREE, homes("n2 n3 n4"), WELL) == comes("n4/2")
+    assert next_change(THREE, desired("n2 n3 n4"), WELL) == comes("n4/2")
     once_more = Configuration(voters=THREE.voters, newest=Incarnation(7))
-    assert next_change(once_more, homes("n2 n3 n4"), WELL) == comes("n4/8")
+    assert next_change(once_more, desired("n2 n3 n4"), WELL) == comes("n4/8")
 
 
 def test_one_at_a_time_and_only_who_can_be_reached() -> None:
-    assert next_change(THREE, homes("n4 n5 n6"), WELL) == comes("n4/2")
-    assert next_change(THREE, homes("n4 n5 n6"), Sees(dead="n4/0")) == comes("n5/2")
-    assert next_change(MOVING, homes("n4 n5 n6"), Sees(slow="n4/2")) is None
+    assert next_change(THREE, desired("n4 n5 n6"), WELL) == comes("n4/2")
+    assert next_change(THREE, desired("n4 n5 n6"), Sees(dead="n4/0")) == comes("n5/2")
+    assert next_change(MOVING, desired("n4 n5 n6"), Sees(slow="n4/2")) is None
 
 
 def test_a_learner_that_keeps_pace_votes_for_the_one_that_leaves() -> None:
-    assert next_change(MOVING, homes("n2 n3 n4"), Sees(slow="n4/2")) is None
-    assert next_change(MOVING, homes("n2 n3 n4"), WELL) == votes("n4/2", "n1/1")
+    assert next_change(MOVING, desired("n2 n3 n4"), Sees(slow="n4/2")) is None
+    assert next_change(MOVING, desired("n2 n3 n4"), WELL) == votes("n4/2", "n1/1")
 
 
 def test_of_several_that_are_to_leave_a_dead_one_goes_first_and_the_leader_last() -> None:
-    assert next_change(MOVING, homes("n4 n5 n6"), Sees(dead="n3/1")) == votes("n4/2", "n3/1")
-    assert next_change(MOVING, homes("n4 n5 n6"), Sees(me="n1/1")) == votes("n4/2", "n2/1")
+    assert next_change(MOVING, desired("n4 n5 n6"), Sees(dead="n3/1")) == votes("n4/2", "n3/1")
+    assert next_change(MOVING, desired("n4 n5 n6"), Sees(me="n1/1")) == votes("n4/2", "n2/1")
 
 
 def test_an_only_voter_leaves_when_its_successor_votes_beside_it() -> None:
     """It leads, and could hand over to nobody: the move stood still for ever."""
     alone = Sees(me="n1/1")
-    assert next_change(group("n1/1", "n2/2"), homes("n2"), alone) == votes("n2/2")
+    assert next_change(group("n1/1", "n2/2"), desired("n2"), alone) == votes("n2/2")
     both = group("n1/1 n2/2")
-    assert next_change(both, homes("n2"), alone) == Change(removed=(ReplicaId("n1/1"),))
-    assert next_change(both, homes("n2"), Sees(me="n1/1", dead="n2/2")) is None
+    assert next_change(both, desired("n2"), alone) == Change(removed=(ReplicaId("n1/1"),))
+    assert next_change(both, desired("n2"), Sees(me="n1/1", dead="n2/2")) is None
 
 
 def test_nobody_leaves_a_shard_that_lacks_voters() -> None:
-    assert next_change(group("n1/1 n2/1", "n3/1"), homes("n1 n2 n3"), WELL) == votes("n3/1")
-    assert next_change(group("n1/1", ""), homes("n1 n2 n3"), WELL) == comes("n2/2")
+    assert next_change(group("n1/1 n2/1", "n3/1"), desired("n1 n2 n3"), WELL) == votes("n3/1")
+    assert next_change(group("n1/1", ""), desired("n1 n2 n3"), WELL) == comes("n2/2")
 
 
 def test_nobody_votes_where_a_majority_would_be_missing() -> None:
-    assert next_change(MOVING, homes("n2 n3 n4"), Sees(dead="n2/1 n3/1")) is None
-    assert next_change(MOVING, homes("n2 n3 n4"), Sees(dead="n4/2")) is None, "nor who is not there itself"
+    assert next_change(MOVING, desired("n2 n3 n4"), Sees(dead="n2/1 n3/1")) is None
+    assert next_change(MOVING, desired("n2 n3 n4"), Sees(dead="n4/2")) is None, "nor who is not there itself"
 
 
 def test_a_learner_that_nobody_wants_leaves() -> None:
-    assert next_change(MOVING, homes("n1 n2 n3"), WELL) == Change(removed=(ReplicaId("n4/2"),))
-    assert next_change(LEARNING, homes("n2 n3 n4"), WELL) == Change(removed=(NEW,))
+    assert next_change(MOVING, desired("n1 n2 n3"), WELL) == Change(removed=(ReplicaId("n4/2"),))
+    assert next_change(LEARNING, desired("n2 n3 n4"), WELL) == Change(removed=(NEW,))
 
 
 def test_a_learner_that_never_answers_is_replaced() -> None:
-    assert next_change(MOVING, homes("n2 n3 n4"), Sees(hopeless="n4/2")) == comes("n4/3", "n4/2")
+    assert next_change(MOVING, desired("n2 n3 n4"), Sees(hopeless="n4/2")) == comes("n4/3", "n4/2")
 
 
 def test_a_joint_group_leaves_that_by_itself() -> None:
-    assert next_change(JOINT, homes("n4 n5 n6"), WELL) is None
+    assert next_change(JOINT, desired("n4 n5 n6"), WELL) is None
 
 
 # ---- rebuilds
@@ -122,7 +122,7 @@ def test_a_joint_group_leaves_that_by_itself() -> None:
 
 def test_a_learner_beside_an_older_voter_of_its_node_comes_for_it_also_without_a_wish() -> None:
     assert next_change(LEARNING, None, WELL) == votes("n1/2", "n1/1")
-    assert next_change(LEARNING, homes("n1 n2 n3"), WELL) == votes("n1/2", "n1/1")
+    assert next_change(LEARNING, desired("n1 n2 n3"), WELL) == votes("n1/2", "n1/1")
 
 
 def test_without_a_wish_a_learner_of_another_purpose_is_left_alone() -> None:
@@ -204,7 +204,7 @@ def applied(configuration: Configuration, change: Change) -> Configuration:
 def test_wishes_are_met_without_losing_a_voter_and_no_incarnation_comes_twice(
     events: Sequence[list[NodeId] | NodeId | None],
 ) -> None:
-    configuration, wish, ever = THREE, homes("n1 n2 n3"), set(THREE.voters)
+    configuration, wish, ever = THREE, desired("n1 n2 n3"), set(THREE.voters)
     for event in (*events, *[None] * 12):
         change: Change | None = None
         if isinstance(event, list):
