@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.node.boot.identity import Identity, decode_identity, encode_identity
+from kvstore.node.boot.identity import DirectoryIdentity, decode_identity, encode_identity
 from kvstore.wire.boot_messages import MEMBER
 from kvstore.wire.peer import decode, encode
 from tests.compat.peer_samples import ADDRESS, BALLOT, GROWN, ID, N1, PROPOSAL, SAMPLES
 
 GOLDEN = Path(__file__).with_name("peer_frames.txt")
-IDENTITY = Identity(1, "demo", N1, ID, MEMBER, BALLOT, PROPOSAL, (ADDRESS,))
+IDENTITY = DirectoryIdentity(1, "demo", N1, ID, MEMBER, BALLOT, PROPOSAL, (ADDRESS,))
 SHORTER = {type(sample).__name__ for sample in GROWN} | {"Identity"}
 
 

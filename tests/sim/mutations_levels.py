@@ -29,7 +29,7 @@ def levels_ignored() -> Iterator[None]:
 def pledge_forgotten() -> Iterator[None]:
     encode = identity.encode_identity
 
-    def without_pledge(content: identity.Identity) -> bytes:
+    def without_pledge(content: identity.DirectoryIdentity) -> bytes:
         return encode(replace(content, version=identity.VERSION))
 
     with patch.object(identity, "encode_identity", without_pledge):

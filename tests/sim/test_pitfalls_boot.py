@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from kvstore.node.boot.agreement import Boot, ClusterKnowsMe
-from kvstore.node.boot.first_start import Settling
+from kvstore.node.boot.agreement import Boot, NodeIdTaken
+from kvstore.node.boot.first_start import StartupState
 from kvstore.node.boot.identity import DataDirectory
 from kvstore.node.disk.tablets import Tablets
 from kvstore.node.node import Node
@@ -60,7 +60,7 @@ def emptied_node_meets_one_that_lags() -> None:
     if script.leader() is not None:
         _assert_kept(script, N1, written)
     [(name, error)] = script.exits
-    assert (name, type(error)) == (N3, ClusterKnowsMe)
+    assert (name, type(error)) == (N3, NodeIdTaken)
     assert "restore the old directory" in str(error), "it says what to do"
     script.start(N2)
     _assert_kept(script, N1, written)
@@ -152,7 +152,7 @@ def two_nodes_are_emptied_while_the_third_is_cut_off(
     script.mend()
     script.run(3.0)
     assert sorted(name for name, _error in script.exits) == [N2, N3]
-    assert all(isinstance(error, ClusterKnowsMe) for _name, error in script.exits)
+    assert all(isinstance(error, NodeIdTaken) for _name, error in script.exits)
     assert script.value(N1, "k0", "stale") == written["k0"], "what was acknowledged is still there"
     script.check()
 
@@ -165,7 +165,7 @@ def _agree_among_those_who_are_there(patch: pytest.MonkeyPatch) -> None:
 
     patch.setattr(Boot, "__init__", create_without_n1)
     # It would notice that the new cluster lacks a node of the file.
-    patch.setattr(Settling, "check", lambda settling: None)
+    patch.setattr(StartupState, "check", lambda startup_state: None)
 
 
 def test_pitfall_26_two_emptied_nodes_begin_no_second_history() -> None:
@@ -196,9 +196,7 @@ def all_founders_are_emptied_while_the_cluster_lives_on_another_node(listens: bo
     script.network.delays = {(N4, name): 1.0 for name in (N1, N2, N3)}
     script.restart(N1, N2, N3)
     script.run(8.0)
-    assert [type(error) for _name, error in script.exits] == [ClusterKnowsMe] * 3, (
-        "a second history has begun"
-    )
+    assert [type(error) for _name, error in script.exits] == [NodeIdTaken] * 3, "a second history has begun"
 
 
 def test_emptied_founders_begin_no_second_history_beside_a_later_member() -> None:

@@ -19,7 +19,7 @@ from kvstore.errors import KvError
 from kvstore.http.messages import Headers, Request, Response
 from kvstore.node.features import Features
 from kvstore.node.meta.access import Access
-from kvstore.node.meta.cluster_map import ClusterMap, Settings
+from kvstore.node.meta.cluster_map import ClusterMap, ClusterSettings
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, Shortcut
 from kvstore.node.watch import Watches
@@ -528,7 +528,7 @@ def access_on(router: Any, runtime: Any) -> Access:
     """That of a node which has heard all of the meta shard."""
     features = Features()
     features.rise(features.supported)
-    cluster_map = ClusterMap({}, Settings(3, 8))
+    cluster_map = ClusterMap({}, ClusterSettings(3, 8))
     cluster_map.revision = 1
     return Access(router, runtime, MetaRecords(router, runtime), features, cluster_map)
 

@@ -38,7 +38,7 @@ from msgspec.structs import replace
 
 from kvstore.config import as_text
 from kvstore.errors import Fatal
-from kvstore.node.boot.identity import VERSION, Identity
+from kvstore.node.boot.identity import VERSION, DirectoryIdentity
 from kvstore.node.features import SUPPORTED
 from kvstore.types import NodeId
 from kvstore.wire.boot_messages import (
@@ -58,7 +58,7 @@ BALLOT_TICKS = 10
 """How long the lowest seed lets a ballot run before it tries another."""
 
 
-class ClusterKnowsMe(Fatal):
+class NodeIdTaken(Fatal):
     """The cluster has a node of this id with another data directory: this one may have voted before."""
 
 
@@ -66,7 +66,7 @@ class BootReady(msgspec.Struct, frozen=True):
     """What the host must do. Messages tell durable things only: send them at any time. `persist` must be
     made durable, then `Boot.persisted` called with it; until then no other is handed out."""
 
-    persist: Identity | None
+    persist: DirectoryIdentity | None
     messages: tuple[tuple[NodeId, BootState], ...]
 
 
@@ -81,7 +81,7 @@ class Boot:
 
     def __init__(
         self,
-        identity: Identity,
+        identity: DirectoryIdentity,
         seeds: Sequence[NodeId],
         facts: Mapping[str, Any],
         config_hash: bytes,
@@ -95,7 +95,7 @@ class Boot:
         assert identity.node in seeds or identity.is_member, "only seeds take part in the first boot"
         self.identity = identity
         """As durable. `is_member` may be believed."""
-        self.refusal: ClusterKnowsMe | None = None
+        self.refusal: NodeIdTaken | None = None
         """Set when this node must not start; the host raises it."""
         self._me = identity.node
         self._seeds = tuple(sorted(seeds))
@@ -113,7 +113,7 @@ class Boot:
         """Of the lowest seed: the ballot it is running, its own also after a restart."""
         self._listen_ticks = listen_ticks
         self._ballot_at = listen_ticks - BALLOT_TICKS
-        self._wanted: Identity | None = None
+        self._wanted: DirectoryIdentity | None = None
         self._is_persisting = False
         self._outbox: dict[NodeId, BootState] = {}
 
@@ -127,13 +127,13 @@ class Boot:
         """Call about every 200 ms until `is_member`."""
         self._ticks += 1
         if not self.is_member:
-            self._tell_all()
+            self._send_state_to_seeds()
             self._advance()
 
     def greet(self, node: NodeId) -> None:
         """A link to `node` has come up: let it know at once where we stand and what our settings are."""
         if node in self._seeds or self.is_member:
-            self._tell(node)
+            self._send_state(node)
 
     def on_message(self, node: NodeId, state: BootState) -> None:
         if state.node != node or node == self._me or self.refusal is not None:
@@ -141,7 +141,7 @@ class Boot:
         if self._newest().is_member:
             # Until that is durable, nothing new is promised and nothing said.
             if self.is_member and state.stage != MEMBER:
-                self._tell(node)
+                self._send_state(node)
             return
         if state.stage == MEMBER:
             self._on_member(state)
@@ -162,14 +162,14 @@ class Boot:
         self._is_persisting = True
         return BootReady(self._wanted, messages)
 
-    def persisted(self, identity: Identity) -> None:
+    def persisted(self, identity: DirectoryIdentity) -> None:
         """`identity`, handed out by `take_ready`, survives a crash from here on."""
         assert self._is_persisting, "nothing was handed out to persist"
         self._is_persisting = False
         if self._wanted == identity:
             self._wanted = None
         self.identity = identity
-        self._tell_all()
+        self._send_state_to_seeds()
         if not self.is_member:
             self._advance()
 
@@ -209,20 +209,20 @@ class Boot:
 
     def _on_member(self, theirs: BootState) -> None:
         """A cluster exists: we are of it, or we must not start."""
-        mine, word = self._newest(), theirs.accepted
+        mine, agreed = self._newest(), theirs.accepted
         self._heard[theirs.node] = theirs
         self._heard_at[theirs.node] = self._ticks
-        if word is not None and word.directory_of(self._me) == mine.directory:
+        if agreed is not None and agreed.directory_of(self._me) == mine.directory:
             # What a member holds is what all had accepted, so its word replaces a later try that can't
             # succeed because it needs this member. Another may have won since the speaker's disk was emptied.
             later = mine.accepted
             if later is not None and (
-                later.cluster_id == word.cluster_id or later.directory_of(theirs.node) == theirs.directory
+                later.cluster_id == agreed.cluster_id or later.directory_of(theirs.node) == theirs.directory
             ):
-                self._want(self._accept(replace(mine, stage=MEMBER), word))
+                self._want(self._accept(replace(mine, stage=MEMBER), agreed))
         elif theirs.knows_you and self.refusal is None:
-            cluster_id = word.cluster_id.hex() if word is not None else "unknown"
-            self.refusal = ClusterKnowsMe(
+            cluster_id = agreed.cluster_id.hex() if agreed is not None else "unknown"
+            self.refusal = NodeIdTaken(
                 f"cluster {self.identity.cluster!r} (id {cluster_id}) has or had a node {self._me}, with "
                 "another data directory. That one may have voted, so an empty directory must not take its "
                 "place: restore the old directory, or add a node with another id (`kvctl node add`)"
@@ -294,8 +294,10 @@ class Boot:
         return not is_proposed and all(self._heard[node].promised == ballot for node in others)
 
     def _propose(self, others: list[NodeId], ballot: Ballot) -> None:
-        held = [self._heard[node].accepted for node in others] + [self.identity.accepted]
-        newest = max((each for each in held if each is not None), key=lambda each: each.ballot, default=None)
+        effective = [self._heard[node].accepted for node in others] + [self.identity.accepted]
+        newest = max(
+            (each for each in effective if each is not None), key=lambda each: each.ballot, default=None
+        )
         found = [Directory(node, self._heard[node].directory) for node in others]
         found.append(Directory(self._me, self.identity.directory))
         directories = tuple(sorted(found, key=_node))
@@ -313,7 +315,7 @@ class Boot:
         proposal = Proposal(ballot, cluster_id, self._config_hash, plan, directories, level)
         self._want(self._accept(replace(self.identity, stage=PROPOSED), proposal))
 
-    def _accept(self, mine: Identity, proposal: Proposal) -> Identity:
+    def _accept(self, mine: DirectoryIdentity, proposal: Proposal) -> DirectoryIdentity:
         """`mine` with the proposal in it, and its level pledged. What this release does not support it does
         not accept: the lowest seed sees that and proposes less."""
         level = min(proposal.level, self._supported)
@@ -322,14 +324,14 @@ class Boot:
 
     # ---- small parts -------------------------------------------------------------------------------
 
-    def _newest(self) -> Identity:
+    def _newest(self) -> DirectoryIdentity:
         return self._wanted or self.identity
 
-    def _want(self, identity: Identity) -> None:
+    def _want(self, identity: DirectoryIdentity) -> None:
         if identity != self._newest():
             self._wanted = identity
 
-    def _tell(self, node: NodeId) -> None:
+    def _send_state(self, node: NodeId) -> None:
         mine = self.identity
         self._outbox[node] = BootState(
             self._me,
@@ -342,10 +344,10 @@ class Boot:
             self._supported,
         )
 
-    def _tell_all(self) -> None:
+    def _send_state_to_seeds(self) -> None:
         for node in self._seeds:
             if node != self._me:
-                self._tell(node)
+                self._send_state(node)
 
     def _reason(self, node: NodeId) -> str | None:
         """Why `node` keeps us waiting, if it does."""

@@ -23,14 +23,19 @@ from kvstore.runtime.protocols import Runtime
 log = logging.getLogger(__name__)
 
 
-class Settling:
-    """`written` is the configuration as its file says, `held` the one that this process runs with."""
+class StartupState:
+    """`written` is the configuration as its file says, `effective` the one that this process runs with."""
 
     def __init__(
-        self, written: Config, held: Config, directory: DataDirectory, addresses: Addresses, runtime: Runtime
+        self,
+        written: Config,
+        effective: Config,
+        directory: DataDirectory,
+        addresses: Addresses,
+        runtime: Runtime,
     ) -> None:
         self._written = written
-        self._held = held
+        self._effective = effective
         self._directory = directory
         self._addresses = addresses
         self._runtime = runtime
@@ -42,8 +47,8 @@ class Settling:
         Raises:
             Fatal: the cluster is not what this process was started for.
         """
-        if in_force(self._held, self._directory.identity)[0] != self._held:
-            raise Fatal(f"{self._held.file} was changed during the first boot: start this node again")
+        if in_force(self._effective, self._directory.identity)[0] != self._effective:
+            raise Fatal(f"{self._effective.file} was changed during the first boot: start this node again")
 
     def write_down(self, go_on: Callable[[], None]) -> None:
         """Call `go_on` once all is durable; at once if it was already."""

@@ -13,12 +13,12 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.config import Config, NodeConfig
-from kvstore.node.boot.identity import DirectoryRefused, Identity
+from kvstore.node.boot.identity import DirectoryIdentity, DirectoryRefused
 from kvstore.types import META_SHARD, NodeId
 from kvstore.wire.boot_messages import Proposal
 
 
-def in_force(config: Config, identity: Identity) -> tuple[Config, list[str]]:
+def in_force(config: Config, identity: DirectoryIdentity) -> tuple[Config, list[str]]:
     """The configuration that holds for a member, and what its file says in vain, one sentence each.
 
     Raises:
@@ -33,16 +33,16 @@ def in_force(config: Config, identity: Identity) -> tuple[Config, list[str]]:
             f"{config.file}: shards: expected {shards}, found {config.shards}{config.origin('shards')}: the "
             f"cluster was founded with {shards}, which can never change"
         )
-    held = replace(
+    effective = replace(
         config,
         replication=max(len(plan.voters) for plan in proposal.plan),
         virtual_nodes=int(identity.founded.get("virtual_nodes", config.virtual_nodes)),
         nodes=tuple(_members(config, identity, proposal)),
     )
-    return held, list(_said_in_vain(config, held))
+    return effective, list(_ignored_settings(config, effective))
 
 
-def _members(config: Config, identity: Identity, proposal: Proposal) -> Iterator[NodeConfig]:
+def _members(config: Config, identity: DirectoryIdentity, proposal: Proposal) -> Iterator[NodeConfig]:
     """The founders, in the order of the file, then those that it does not name."""
     members = [directory.node for directory in proposal.directories]
     yield from (node for node in config.nodes if node.id in members)
@@ -59,13 +59,13 @@ def _members(config: Config, identity: Identity, proposal: Proposal) -> Iterator
         yield NodeConfig(id=member, client=addresses[member].client, peer=addresses[member].peer, **labels)
 
 
-def _said_in_vain(config: Config, held: Config) -> Iterator[str]:
+def _ignored_settings(config: Config, effective: Config) -> Iterator[str]:
     for name in ("replication", "virtual_nodes"):
-        said, holds = getattr(config, name), getattr(held, name)
-        if said != holds:
+        written, in_use = getattr(config, name), getattr(effective, name)
+        if written != in_use:
             yield (
-                f"{config.file}: {name}: {said}{config.origin(name)} has no effect: the cluster was founded "
-                f"with {holds}, which holds"
+                f"{config.file}: {name}: {written}{config.origin(name)} has no effect: the cluster was founded "
+                f"with {in_use}, which holds"
             )
 
 

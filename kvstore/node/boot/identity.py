@@ -1,7 +1,7 @@
 """What a data directory is: whose, of which cluster, and how far into its first boot.
 
 One small file, `identity`, written before anything else and only ever replaced in one durable step:
-4 bytes `KVID`, CRC32C of the rest (big endian), MessagePack of `Identity` (`docs/data_on_disk.md`).
+4 bytes `KVID`, CRC32C of the rest (big endian), MessagePack of `DirectoryIdentity` (`docs/data_on_disk.md`).
 A directory says "empty" only while it holds nothing else: a node that lost this file but not its log
 must not pass for a new one (pitfall 20).
 
@@ -44,7 +44,7 @@ class Removed(Fatal):
     """The cluster has removed this node, which has nothing left to do."""
 
 
-class Identity(msgspec.Struct, frozen=True, array_like=True):
+class DirectoryIdentity(msgspec.Struct, frozen=True, array_like=True):
     """The content of the file. Replaced as a whole with `msgspec.structs.replace`."""
 
     version: Annotated[int, Meta(ge=1)]
@@ -74,7 +74,7 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
         return self.stage == EMPTY and self.promised == Ballot()
 
     @property
-    def pledged(self) -> int:
+    def min_level(self) -> int:
         """No release below this feature level may run here."""
         return self.version - VERSION
 
@@ -94,14 +94,14 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
 
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(Identity)
+_decoder = msgspec.msgpack.Decoder(DirectoryIdentity)
 
 
-def encode_identity(identity: Identity) -> bytes:
+def encode_identity(identity: DirectoryIdentity) -> bytes:
     return seal(MAGIC, _encoder.encode(identity))
 
 
-def decode_identity(content: bytes, path: str, supported: int = SUPPORTED) -> Identity:
+def decode_identity(content: bytes, path: str, supported: int = SUPPORTED) -> DirectoryIdentity:
     """Open the file's content.
 
     Raises:
@@ -115,11 +115,11 @@ def decode_identity(content: bytes, path: str, supported: int = SUPPORTED) -> Id
             "file from a backup, or empty the data directory and replace the node in its cluster"
         )
     try:
-        pledged = msgspec.msgpack.decode(body)[0] - VERSION
-        if pledged > supported:
+        min_level = msgspec.msgpack.decode(body)[0] - VERSION
+        if min_level > supported:
             raise DirectoryRefused(
-                f"{path} belongs to a cluster at feature level {pledged}, and this release works up to level "
-                f"{supported}: run {release_for(pledged)}"
+                f"{path} belongs to a cluster at feature level {min_level}, and this release works up to level "
+                f"{supported}: run {release_for(min_level)}"
             )
         return _decoder.decode(body)
     except (msgspec.MsgspecError, TypeError, LookupError) as error:
@@ -134,7 +134,7 @@ def was_member(files: Files, path: str) -> bool:
     return files.exists(file) and decode_identity(files.read(file), file).stage in (MEMBER, REMOVED)
 
 
-def refuse_removed(identity: Identity, path: str) -> None:
+def refuse_removed(identity: DirectoryIdentity, path: str) -> None:
     """Raises: DirectoryRefused, if the cluster has removed the node of this data directory."""
     if identity.stage == REMOVED:
         raise DirectoryRefused(
@@ -146,7 +146,7 @@ def refuse_removed(identity: Identity, path: str) -> None:
 class DataDirectory:
     """A locked data directory and its identity. All methods block."""
 
-    def __init__(self, files: Files, path: str, identity: Identity, lock: Lock) -> None:
+    def __init__(self, files: Files, path: str, identity: DirectoryIdentity, lock: Lock) -> None:
         self.path = path
         self.identity = identity
         self._files = files
@@ -184,7 +184,7 @@ class DataDirectory:
     @classmethod
     def _read(
         cls, files: Files, path: str, cluster: str, node: NodeId, supported: int, config_file: str
-    ) -> Identity:
+    ) -> DirectoryIdentity:
         file = join(path, FILE)
         if not files.exists(file):
             strange = [name for name in files.list(path) if name not in _HARMLESS]
@@ -193,7 +193,7 @@ class DataDirectory:
                     f"data directory {path} has no identity but is not empty ({', '.join(strange[:3])}): "
                     "it is not this program's, or its identity file was lost"
                 )
-            identity = Identity(VERSION, cluster, node, files.entropy(16))
+            identity = DirectoryIdentity(VERSION, cluster, node, files.entropy(16))
             files.write_atomic(file, encode_identity(identity))
             return identity
         identity = decode_identity(read_atomic(files, file), file, supported)
@@ -216,7 +216,7 @@ class DataDirectory:
         refuse_removed(identity, path)
         return identity
 
-    def save(self, identity: Identity) -> None:
+    def save(self, identity: DirectoryIdentity) -> None:
         """Make `identity` durable."""
         self._files.write_atomic(join(self.path, FILE), encode_identity(identity))
         self.identity = identity
@@ -225,9 +225,9 @@ class DataDirectory:
         """Make the identity durable with some of its fields replaced."""
         self.save(msgspec.structs.replace(self.identity, **fields))
 
-    def pledge(self, level: int) -> None:
+    def raise_min_level(self, level: int) -> None:
         """Keep releases below `level` out of this directory, for ever."""
-        if level > self.identity.pledged:
+        if level > self.identity.min_level:
             self.save(msgspec.structs.replace(self.identity, version=VERSION + level))
 
     def save_level(self, level: int) -> None:

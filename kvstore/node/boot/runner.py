@@ -12,7 +12,7 @@ from typing import Final
 
 from kvstore.errors import Fatal
 from kvstore.node.boot.agreement import Boot
-from kvstore.node.boot.identity import DataDirectory, Identity
+from kvstore.node.boot.identity import DataDirectory, DirectoryIdentity
 from kvstore.runtime.protocols import Runtime
 from kvstore.types import NodeId
 from kvstore.wire.boot_messages import BootState
@@ -36,7 +36,7 @@ class BootRunner:
         on_member: Callable[[], None],
         on_fatal: Callable[[BaseException], None],
         *,
-        prepare: Callable[[Identity, Callable[[], None]], None] = lambda identity, go_on: go_on(),
+        prepare: Callable[[DirectoryIdentity, Callable[[], None]], None] = lambda identity, go_on: go_on(),
         tick_s: float = TICK_S,
     ) -> None:
         self._boot = boot
@@ -48,8 +48,8 @@ class BootRunner:
         self._prepare = prepare
         self._tick_s = tick_s
         self._is_stopped = False
-        self._was_told = False
-        self._said: list[str] = []
+        self._has_announced = False
+        self._logged_reasons: list[str] = []
 
     def start(self) -> None:
         if self._boot.is_member:
@@ -77,8 +77,8 @@ class BootRunner:
         self._boot.tick()
         self._drain()
         waiting_for = self._boot.waiting_for()
-        if waiting_for != self._said:
-            self._said = waiting_for
+        if waiting_for != self._logged_reasons:
+            self._logged_reasons = waiting_for
             log.info("first boot waits for: %s", "; ".join(waiting_for) or "nothing")
         self._runtime.call_later(self._tick_s, self._tick)
 
@@ -91,12 +91,12 @@ class BootRunner:
                 self._persist(identity)
         if self._boot.refusal is not None:
             self._fail(self._boot.refusal)
-        elif self._boot.is_member and not self._was_told:
-            self._was_told = True
+        elif self._boot.is_member and not self._has_announced:
+            self._has_announced = True
             log.info("member: %s", self._boot.identity.describe())
             self._on_member()
 
-    def _persist(self, identity: Identity) -> None:
+    def _persist(self, identity: DirectoryIdentity) -> None:
         def done(_result: object, error: BaseException | None) -> None:
             if self._is_stopped:
                 return

@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 
 
 @contextmanager
-def one_line_for(data: str) -> Iterator[None]:
+def explaining_disk_errors(data: str) -> Iterator[None]:
     """Tell in one line what keeps a node from its data directory, and what helps.
 
     Raises: DiskFailed, for what the disk or the system refuses.
@@ -50,7 +50,7 @@ def one_line_for(data: str) -> Iterator[None]:
         raise DiskFailed(f"data directory {data} cannot be used: {error}{needed}: make room") from error
 
 
-class Opened(NamedTuple):
+class OpenedReplica(NamedTuple):
     """A replica as recovery found it, ready to be hosted."""
 
     shard: ShardId
@@ -170,7 +170,7 @@ class Tablets:
         rng: Callable[[int, int], int],
         make_machine: Callable[[Engine], Machine],
         observe: Callable[[ShardId], Callable[[str, dict[str, object]], None] | None],
-    ) -> Opened:
+    ) -> OpenedReplica:
         """Open one live replica.
 
         Raises:
@@ -196,7 +196,7 @@ class Tablets:
         if me in voters:
             # The first leaders of many shards are spread evenly over the nodes.
             core.order_first_campaign((voters.index(me) - shard) % len(voters))
-        return Opened(shard, me, core, machine, directory)
+        return OpenedReplica(shard, me, core, machine, directory)
 
     @staticmethod
     def _check_or_bootstrap(machine: Machine, replica: RecoveredReplica) -> None:

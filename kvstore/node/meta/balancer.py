@@ -269,11 +269,11 @@ def _lost(led: LedShard, statuses: Mapping[NodeId, StatusReply]) -> list[Replica
 
 
 def _new_record(
-    held: bytes | None, *, before: DesiredPlacement | None, desired: tuple[NodeId, ...]
+    stored: bytes | None, *, before: DesiredPlacement | None, desired: tuple[NodeId, ...]
 ) -> bytes | None:
     """The new record, unless somebody has wished something else meanwhile."""
     return (
         encode(DesiredPlacement(desired))
-        if (None if held is None else decode_placement(held)) == before
+        if (None if stored is None else decode_placement(stored)) == before
         else None
     )

@@ -5,7 +5,7 @@
 | `level` | the feature level in force, in decimal |
 | `node/ID` | a `NodeRecord` as JSON |
 | `wish/SHARD` | a `DesiredPlacement` as JSON; the shard in decimal |
-| `settings` | `Settings` as JSON |
+| `settings` | `ClusterSettings` as JSON |
 | `access` | users, roles and tokens: an `access.Directory` as JSON |
 
 Others may belong to the store rather than to its nodes: these are in backups (`IN_BACKUPS`).
@@ -24,7 +24,7 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.config import Config
-from kvstore.node.boot.identity import Identity
+from kvstore.node.boot.identity import DirectoryIdentity
 from kvstore.node.features import ACCESS_KEY, LEVEL_KEY, NODE_PREFIX, PLACEMENT_PREFIX, SETTINGS_KEY
 from kvstore.types import NodeId, ShardId
 
@@ -76,17 +76,17 @@ class DesiredPlacement(msgspec.Struct, frozen=True):
     """The nodes that should have a voter; the first is the preferred leader."""
 
 
-class Settings(msgspec.Struct, frozen=True):
+class ClusterSettings(msgspec.Struct, frozen=True):
     """What placement rests on."""
 
     replication: int
     virtual_nodes: int
 
 
-encode: Callable[[NodeRecord | DesiredPlacement | Settings], bytes] = msgspec.json.Encoder().encode
+encode: Callable[[NodeRecord | DesiredPlacement | ClusterSettings], bytes] = msgspec.json.Encoder().encode
 decode_node = msgspec.json.Decoder(NodeRecord).decode
 decode_placement = msgspec.json.Decoder(DesiredPlacement).decode
-_decode_settings = msgspec.json.Decoder(Settings).decode
+_decode_settings = msgspec.json.Decoder(ClusterSettings).decode
 
 
 def node_key(node: NodeId) -> bytes:
@@ -97,18 +97,18 @@ def placement_key(shard: ShardId) -> bytes:
     return PLACEMENT_PREFIX + b"%d" % shard
 
 
-def announced_over(held: bytes | None, said: NodeRecord) -> bytes | None:
+def announced_over(stored: bytes | None, reported: NodeRecord) -> bytes | None:
     """A node's record with what it says of itself; None: it stays as it is. Its state is the cluster's to
     decide, but who was expected has come."""
-    if held is None:
-        return encode(said)
-    record = decode_node(held)
+    if stored is None:
+        return encode(reported)
+    record = decode_node(stored)
     state = MEMBER if record.state == JOINING else record.state
-    renewed = replace(said, state=state, is_leaving=record.is_leaving)
-    return None if renewed == record else encode(renewed)
+    updated = replace(reported, state=state, is_leaving=record.is_leaving)
+    return None if updated == record else encode(updated)
 
 
-def founders(config: Config, identity: Identity) -> dict[NodeId, NodeRecord]:
+def founders(config: Config, identity: DirectoryIdentity) -> dict[NodeId, NodeRecord]:
     """What is known of the cluster's first nodes before they have written their records. `config` is what
     holds (`boot/founding.py`)."""
     proposal = identity.accepted if identity.is_member else None
@@ -130,7 +130,7 @@ def founders(config: Config, identity: Identity) -> dict[NodeId, NodeRecord]:
 class ClusterMap:
     """Read it at any time and keep nothing of it: `on_change` is called after each change, on the loop."""
 
-    def __init__(self, founders: Mapping[NodeId, NodeRecord], settings: Settings) -> None:
+    def __init__(self, founders: Mapping[NodeId, NodeRecord], settings: ClusterSettings) -> None:
         self.nodes: dict[NodeId, NodeRecord] = dict(founders)
         """All that ever were in the cluster, the removed ones too."""
         self.desired_placements: dict[ShardId, DesiredPlacement] = {}
@@ -165,8 +165,8 @@ class ClusterMap:
             self._take(key, value)
         self.revision = revision
         if before != (self.nodes, self.desired_placements, self.settings, self.level, self.access):
-            for told in list(self.on_change):
-                told()
+            for callback in list(self.on_change):
+                callback()
 
     def _take(self, key: bytes, value: bytes | None) -> None:
         if key.startswith(PLACEMENT_PREFIX):

@@ -20,7 +20,13 @@ from kvstore.config import Config, ConfigError, NodeConfig, as_tree, as_yaml, pa
 from kvstore.errors import Fatal
 from kvstore.files import Files, join, read_atomic
 from kvstore.node.boot.identity import FILE as IDENTITY
-from kvstore.node.boot.identity import VERSION, DataDirectory, Identity, decode_identity, refuse_removed
+from kvstore.node.boot.identity import (
+    VERSION,
+    DataDirectory,
+    DirectoryIdentity,
+    decode_identity,
+    refuse_removed,
+)
 from kvstore.node.meta import follower
 from kvstore.node.meta.cluster_map import DEAD, ClusterMap
 from kvstore.node.peers.handshake import Addresses
@@ -51,7 +57,9 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Welcome).decode
 
 
-def welcome(config: Config, identity: Identity, addresses: Addresses, cluster_map: ClusterMap) -> bytes:
+def welcome(
+    config: Config, identity: DirectoryIdentity, addresses: Addresses, cluster_map: ClusterMap
+) -> bytes:
     """What a member tells a new one. `config` is what its own file says."""
     assert identity.accepted is not None, "a member knows its plan"
     settings = as_tree(config) | msgspec.structs.asdict(cluster_map.settings)
@@ -96,7 +104,7 @@ def certificate_files(directory: str) -> dict[str, str]:
 
 
 def enter(
-    files: Files, directory: DataDirectory, mine: NodeConfig, told: bytes, certificates: str | None = None
+    files: Files, directory: DataDirectory, mine: NodeConfig, answer: bytes, certificates: str | None = None
 ) -> Config:
     """Make the directory a member's; the configuration to start it with. `certificates` is the directory
     where this machine has them, if not where the others do.
@@ -104,7 +112,7 @@ def enter(
     Raises: ConfigError, if `mine` or the lack of certificates does not go with the cluster; Fatal, OSError.
     """
     try:
-        known = _decode(told)
+        known = _decode(answer)
     except msgspec.MsgspecError as error:
         raise Fatal(f"the cluster's answer cannot be read: {error}") from error
     others = [each for each in known.settings["nodes"] if each["id"] != mine.id]

@@ -64,32 +64,34 @@ class Membership:
         """
         expected = NodeRecord("", "", "", "", "", 1.0, "", 0, JOINING, token_sha256=token_sha256)
 
-        def wanted(held: bytes | None) -> bytes | None:
-            record = self._held(node, held)
+        def wanted(stored: bytes | None) -> bytes | None:
+            record = self._held(node, stored)
             if record is None or is_expected(record):
                 return None if record == expected else encode(expected)
             raise _refusal(node, record)
 
         await self._records.replace(node_key(node), wanted, deadline)
 
-    async def admit(self, node: NodeId, said: NodeRecord, deadline: float) -> None:
-        """Bind the name to the data directory that `said` names. Asking again with the same one does no harm.
+    async def admit(self, node: NodeId, reported: NodeRecord, deadline: float) -> None:
+        """Bind the name to the data directory that `reported` names. Asking again with the same one does no harm.
 
         Raises: as `expect`; InvalidArgument, if an address is another node's.
         """
-        if said.feature_level < self._features.level:
+        if reported.feature_level < self._features.level:
             raise NodeRefused(
-                f"node {node} runs release {said.release}, and the cluster is at feature level "
+                f"node {node} runs release {reported.release}, and the cluster is at feature level "
                 f"{self._features.level}: run {release_for(self._features.level)} there"
             )
 
-        def wanted(held: bytes | None) -> bytes | None:
-            record = self._held(node, held)
+        def wanted(stored: bytes | None) -> bytes | None:
+            record = self._held(node, stored)
             if record is None or is_expected(record):
-                self._check_addresses(node, said)
+                self._check_addresses(node, reported)
                 # The answer may get lost: the token is needed until the node runs.
-                return encode(said if record is None else replace(said, token_sha256=record.token_sha256))
-            if record.directory == said.directory and record.state != REMOVED:
+                return encode(
+                    reported if record is None else replace(reported, token_sha256=record.token_sha256)
+                )
+            if record.directory == reported.directory and record.state != REMOVED:
                 return None
             raise _refusal(node, record)
 
@@ -141,8 +143,8 @@ class Membership:
             await sleep(self._runtime, ELECTION_POLL_S)
 
     async def _change(self, node: NodeId, state: str, deadline: float, *, is_leaving: bool) -> None:
-        def wanted(held: bytes | None) -> bytes | None:
-            record = self._held(node, held)
+        def wanted(stored: bytes | None) -> bytes | None:
+            record = self._held(node, stored)
             if record is None:
                 raise NotFound(f"there is no node {node}: {', '.join(self._map.present())} are")
             if record.state == REMOVED:
@@ -155,16 +157,16 @@ class Membership:
 
         await self._records.replace(node_key(node), wanted, deadline)
 
-    def _held(self, node: NodeId, held: bytes | None) -> NodeRecord | None:
+    def _held(self, node: NodeId, stored: bytes | None) -> NodeRecord | None:
         """Founders may have no record yet."""
-        return self._map.nodes.get(node) if held is None else decode_node(held)
+        return self._map.nodes.get(node) if stored is None else decode_node(stored)
 
-    def _check_addresses(self, node: NodeId, said: NodeRecord) -> None:
+    def _check_addresses(self, node: NodeId, reported: NodeRecord) -> None:
         for other in self._map.running():
             record = self._map.nodes[other]
             if record.state == DEAD:
                 continue  # a node may come to where one was that is gone for good
-            taken = {said.peer, said.client} & {record.peer, record.client}
+            taken = {reported.peer, reported.client} & {record.peer, record.client}
             if other != node and taken:
                 raise InvalidArgument(f"{min(taken)} is an address of {other}: expected free ones for {node}")
 

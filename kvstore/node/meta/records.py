@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 
 from kvstore.errors import KvError
 from kvstore.node.features import LEVEL_KEY, SETTINGS_KEY
-from kvstore.node.meta.cluster_map import NodeRecord, Settings, announced_over, encode, node_key
+from kvstore.node.meta.cluster_map import ClusterSettings, NodeRecord, announced_over, encode, node_key
 from kvstore.node.replication.router import Router
 from kvstore.runtime.promises import gather, spawn
 from kvstore.runtime.protocols import Runtime
@@ -31,7 +31,7 @@ class MetaRecords:
     def __init__(self, router: Router, runtime: Runtime) -> None:
         self._router = router
         self._runtime = runtime
-        self._announced: tuple[NodeId, NodeRecord, Settings, int] | None = None
+        self._announced: tuple[NodeId, NodeRecord, ClusterSettings, int] | None = None
 
     async def replace(
         self, key: bytes, wanted: Callable[[bytes | None], bytes | None], deadline: float
@@ -55,8 +55,8 @@ class MetaRecords:
     async def raise_level(self, level: int, deadline: float) -> None:
         """Raises: as `replace`."""
 
-        def higher(held: bytes | None) -> bytes | None:
-            return b"%d" % level if held is None or int(held) < level else None
+        def higher(stored: bytes | None) -> bytes | None:
+            return b"%d" % level if stored is None or int(stored) < level else None
 
         await self.replace(LEVEL_KEY, higher, deadline)
 
@@ -75,7 +75,7 @@ class MetaRecords:
 
     # ---- what this node says -----------------------------------------------------------------------
 
-    def announce(self, node: NodeId, record: NodeRecord, settings: Settings, level: int) -> None:
+    def announce(self, node: NodeId, record: NodeRecord, settings: ClusterSettings, level: int) -> None:
         """Keep this node's record, and see to it that what the cluster was founded with is written down: its
         level and settings. Tries until it has succeeded."""
         if self._announced != (node, record, settings, level):
@@ -91,9 +91,9 @@ class MetaRecords:
             deadline = self._runtime.now() + WRITE_S
             await self.raise_level(level, deadline)
             await self.replace(
-                SETTINGS_KEY, lambda held: encode(settings) if held is None else None, deadline
+                SETTINGS_KEY, lambda stored: encode(settings) if stored is None else None, deadline
             )
-            await self.replace(node_key(node), lambda held: announced_over(held, record), deadline)
+            await self.replace(node_key(node), lambda stored: announced_over(stored, record), deadline)
 
         def done(error: BaseException | None) -> None:
             if isinstance(error, KvError):

@@ -106,7 +106,7 @@ class Removals:
                 log.info("node %s is removed", node)
 
 
-def _removed(held: bytes | None) -> bytes | None:
-    if held is None or not decode_node(held).is_leaving:
+def _removed(stored: bytes | None) -> bytes | None:
+    if stored is None or not decode_node(stored).is_leaving:
         return None
-    return encode(replace(decode_node(held), state=REMOVED, is_leaving=False))
+    return encode(replace(decode_node(stored), state=REMOVED, is_leaving=False))

@@ -79,7 +79,7 @@ class Upgrade:
         self._check(await self._status.ask_all(), level)
         await self._check_keys(level, deadline)
         mine: Promise[None] = Promise()
-        self.pledge(level, lambda: mine.resolve(None))
+        self.raise_min_level(level, lambda: mine.resolve(None))
         await mine
         while True:
             statuses = await self._status.ask_all(level)
@@ -122,7 +122,7 @@ class Upgrade:
                 keys=names,
             )
 
-    def pledge(self, level: int, go_on: Callable[[], None]) -> None:
+    def raise_min_level(self, level: int, go_on: Callable[[], None]) -> None:
         """Before it is a member a node only pledges what it is founded at (`agreement.py`)."""
         if not self._is_started or level > self._features.supported:
             go_on()
@@ -132,7 +132,7 @@ class Upgrade:
             self._saved(result, error)
             go_on()
 
-        self._host.runtime.in_thread(lambda: self._directory.pledge(level), done, lane="files")
+        self._host.runtime.in_thread(lambda: self._directory.raise_min_level(level), done, lane="files")
 
     def _saved(self, _result: object, error: BaseException | None) -> None:
         if error is not None:

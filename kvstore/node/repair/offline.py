@@ -18,7 +18,14 @@ from typing import Final, NamedTuple
 from kvstore.errors import Corrupt
 from kvstore.files import Files, join, obstacle_in
 from kvstore.node.boot.identity import FILE, DataDirectory, DirectoryRefused, decode_identity
-from kvstore.node.disk.tablets import Tablets, check_fit, directory_of, needs_tablet, one_line_for, restored
+from kvstore.node.disk.tablets import (
+    Tablets,
+    check_fit,
+    directory_of,
+    explaining_disk_errors,
+    needs_tablet,
+    restored,
+)
 from kvstore.raft import NO_SNAPSHOT, Core, RaftSettings
 from kvstore.store import Engines, read_snapshot_meta
 from kvstore.types import ReplicaId, replica_id
@@ -55,7 +62,7 @@ def stopped_node(files: Files, data: str) -> Iterator[DataDirectory]:
 
     Raises: DirectoryRefused, DiskFailed, Corrupt.
     """
-    with one_line_for(data):
+    with explaining_disk_errors(data):
         file = join(data, FILE)
         if not files.exists(file):
             raise DirectoryRefused(f"{data} is no data directory of a node: it has no file {FILE!r}")

@@ -44,7 +44,7 @@ def newest_leaders(statuses: Mapping[NodeId, StatusReply]) -> dict[ShardId, LedS
 class Status:
     """Reports this node's status and collects that of its peers.
 
-    `on_leader(shard, node)` is called for every leader that `ask_all` finds. `on_pledge(level, go_on)` must
+    `on_leader(shard, node)` is called for every leader that `ask_all` finds. `on_min_level(level, go_on)` must
     raise the minimum feature level of the data directory and then call `go_on`. The other functions supply
     fields of `StatusReply`."""
 
@@ -55,21 +55,21 @@ class Status:
         *,
         is_hosting: Callable[[], bool],
         troubles: Callable[[], tuple[tuple[str, str], ...]],
-        pledged: Callable[[], int],
+        min_level: Callable[[], int],
         fetches: Callable[[], tuple[SnapshotFetch, ...]],
         reached: Callable[[], tuple[NodeId, ...]],
         on_leader: Callable[[ShardId, NodeId], None],
-        on_pledge: Callable[[int, Callable[[], None]], None],
+        on_min_level: Callable[[int, Callable[[], None]], None],
     ) -> None:
         self._host = host
         self._transport = transport
         self._is_hosting = is_hosting
         self._troubles = troubles
-        self._pledged = pledged
+        self._min_level = min_level
         self._fetches = fetches
         self.reached = reached
         self._on_leader = on_leader
-        self._on_pledge = on_pledge
+        self._on_min_level = on_min_level
         self._asked: dict[int, Callable[[NodeId, StatusReply], None]] = {}
         self._next_id = 0
         host.register({StatusRequest: self._on_request, StatusReply: self._on_reply})
@@ -84,15 +84,15 @@ class Status:
             hosted if self._is_hosting() else None,
             self._host.features.level,
             self._host.features.supported,
-            self._pledged(),
+            self._min_level(),
             self._host.features.release,
             self._troubles(),
             self._fetches(),
             self.reached(),
         )
 
-    def ask_all(self, pledge: int = 0) -> Promise[dict[NodeId, StatusReply]]:
-        """The answers of all nodes that can be reached, this one's included. The others are to `pledge` a
+    def ask_all(self, min_level: int = 0) -> Promise[dict[NodeId, StatusReply]]:
+        """The answers of all nodes that can be reached, this one's included. The others are to `min_level` a
         feature level first."""
         promise: Promise[dict[NodeId, StatusReply]] = Promise()
         self._next_id += 1
@@ -117,7 +117,7 @@ class Status:
 
         self._asked[number] = arrived
         for node in sorted(wanted):
-            self._host.post(node, Lane.CONTROL, StatusRequest(number, pledge))
+            self._host.post(node, Lane.CONTROL, StatusRequest(number, min_level))
         if not wanted:
             timer.cancel()
             finish()
@@ -127,8 +127,8 @@ class Status:
         def answer() -> None:
             self._host.post(node, Lane.CONTROL, self.mine(request.id))
 
-        if request.pledge > self._pledged():
-            self._on_pledge(request.pledge, answer)
+        if request.pledge > self._min_level():
+            self._on_min_level(request.pledge, answer)
         else:
             answer()
 

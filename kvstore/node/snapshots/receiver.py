@@ -25,7 +25,7 @@ from kvstore.node.snapshots.transfer import (
     SnapshotSettings,
     Yielding,
     chunk_length,
-    manifest_fault,
+    manifest_problem,
     total_bytes,
 )
 from kvstore.raft.messages import SnapshotMeta
@@ -203,7 +203,7 @@ class SnapshotReceiver:
             return
         if fetch.manifest is not None and fetch.manifest.snapshot == manifest.snapshot:
             return
-        if (fault := manifest_fault(manifest)) is not None:
+        if (fault := manifest_problem(manifest)) is not None:
             self._fail(fetch, f"manifest of node {node} is refused: {fault}")
             return
         kept = _same_places(fetch, manifest)

@@ -96,7 +96,7 @@ def total_bytes(manifest: SnapshotManifest) -> int:
     return sum(file.bytes for file in manifest.files)
 
 
-def manifest_fault(manifest: SnapshotManifest) -> str | None:
+def manifest_problem(manifest: SnapshotManifest) -> str | None:
     """Why this manifest must not be followed. Names come from another machine and become paths here."""
     names = [file.name for file in manifest.files]
     if len(set(names)) != len(names):

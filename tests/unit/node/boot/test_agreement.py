@@ -8,8 +8,8 @@ from random import Random
 import pytest
 
 from kvstore.node.boot import agreement as boot_module
-from kvstore.node.boot.agreement import Boot, ClusterKnowsMe
-from kvstore.node.boot.identity import VERSION, Identity
+from kvstore.node.boot.agreement import Boot, NodeIdTaken
+from kvstore.node.boot.identity import VERSION, DirectoryIdentity
 from kvstore.node.features import SUPPORTED
 from kvstore.types import NodeId, ReplicaId, ShardId
 from kvstore.wire.boot_messages import EMPTY, MEMBER, PROPOSED, BootState, Proposal, ShardPlan
@@ -26,7 +26,7 @@ class Life:
 
     def __init__(self, node: NodeId, number: int) -> None:
         self.node = node
-        self.durable = Identity(VERSION, "demo", node, number.to_bytes(16, "big"))
+        self.durable = DirectoryIdentity(VERSION, "demo", node, number.to_bytes(16, "big"))
         self.member_since: int | None = None
         self.ended_at: int | None = None
 
@@ -43,8 +43,8 @@ class Seeds:
         self.lives: list[Life] = []
         self.life: dict[NodeId, Life] = {}
         self.boot: dict[NodeId, Boot | None] = dict.fromkeys(SEEDS)
-        self.persisting: dict[NodeId, Identity] = {}
-        self.refusals: dict[NodeId, ClusterKnowsMe] = {}
+        self.persisting: dict[NodeId, DirectoryIdentity] = {}
+        self.refusals: dict[NodeId, NodeIdTaken] = {}
         """Processes that ended because the cluster knows their node."""
         self.flying: list[tuple[NodeId, NodeId, BootState]] = []
         self.facts: dict[NodeId, dict[str, object]] = {node: dict(FACTS) for node in SEEDS}
@@ -61,7 +61,7 @@ class Seeds:
     def start(self, node: NodeId) -> None:
         facts = self.facts[node]
         # A release below what its directory has pledged refuses it.
-        supported = max(self.supported[node], self.life[node].durable.pledged)
+        supported = max(self.supported[node], self.life[node].durable.min_level)
         self.boot[node] = self.kind(
             self.life[node].durable,
             SEEDS,
@@ -134,7 +134,7 @@ class Seeds:
         assert len(levels) == 1, f"one cluster, founded at several levels: {levels}"
         assert life.durable.accepted is not None
         named = {each.id for each in life.durable.accepted.directories}
-        pledged = [each.durable.pledged for each in self.lives if each.durable.directory in named]
+        pledged = [each.durable.min_level for each in self.lives if each.durable.directory in named]
         assert min(pledged) >= life.durable.level, "a seed can still go back to an earlier release"
         for earlier in self.lives:
             if earlier.node != life.node or earlier is life or earlier.member_since is None:
@@ -364,7 +364,7 @@ def test_pitfall_20_a_wiped_node_of_a_living_cluster_refuses_and_says_what_to_ru
 
 def test_the_lowest_seed_listens_before_its_first_ballot() -> None:
     boot = Boot(
-        Identity(VERSION, "demo", N1, b"d" * 16),
+        DirectoryIdentity(VERSION, "demo", N1, b"d" * 16),
         [N1],
         FACTS,
         b"h",
@@ -517,7 +517,7 @@ def test_a_seed_that_goes_back_before_the_end_has_the_cluster_begin_at_its_level
         for node in SEEDS:
             seeds.tick(node)
         seeds.run_dry()
-    assert [seeds.life[node].durable.pledged for node in SEEDS] == [1, 1, 0]
+    assert [seeds.life[node].durable.min_level for node in SEEDS] == [1, 1, 0]
     seeds.crash(N3)
     seeds.supported[N3] = 0
     seeds.cut = lambda source, target: False
@@ -527,7 +527,7 @@ def test_a_seed_that_goes_back_before_the_end_has_the_cluster_begin_at_its_level
 
 
 def test_a_single_seed_boots_alone() -> None:
-    identity = Identity(VERSION, "demo", N1, b"d" * 16)
+    identity = DirectoryIdentity(VERSION, "demo", N1, b"d" * 16)
     boot = Boot(identity, [N1], FACTS, b"h", lambda: PLAN, lambda: b"i" * 16)
     boot.tick()
     written = []

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from kvstore.config import Config, config_hash, parse_config
 from kvstore.errors import Fatal
-from kvstore.node.boot.first_start import Settling
+from kvstore.node.boot.first_start import StartupState
 from kvstore.node.boot.identity import DataDirectory
 from kvstore.node.peers.handshake import Addresses
 from kvstore.types import NodeId
@@ -33,14 +33,14 @@ class Member:
         self.directory.save_with(stage=MEMBER, accepted=accepted)
         self.hosts = 0
 
-    def start(self, addition: str = "", held: Config | None = None) -> Settling:
+    def start(self, addition: str = "", held: Config | None = None) -> StartupState:
         config = parse_config(TEXT + addition)
         self.addresses = Addresses()
         self.addresses.announce(N1, "n1:2", "n1:1")
-        settling = Settling(config, held or config, self.directory, self.addresses, self.runtime)
-        settling.check()
-        settling.write_down(self._host)
-        return settling
+        startup_state = StartupState(config, held or config, self.directory, self.addresses, self.runtime)
+        startup_state.check()
+        startup_state.write_down(self._host)
+        return startup_state
 
     def _host(self) -> None:
         self.hosts += 1
@@ -74,9 +74,9 @@ def test_an_address_that_is_learnt_during_that_wait_is_kept() -> None:
     member = Member()
     member.start("timeouts: {election_ms_min: 1500}")
     member.runtime.run()
-    settling = member.start("timeouts: {election_ms_min: 900}")
+    startup_state = member.start("timeouts: {election_ms_min: 900}")
     member.addresses.merge([NodeAddress(NodeId("n2"), 3, "n2:4", "n2:3")], me=N1)
-    settling.save_addresses()
+    startup_state.save_addresses()
     member.runtime.run(2.0)
     assert [each.peer for each in member.directory.identity.addresses] == ["n1:2", "n2:4"]
 

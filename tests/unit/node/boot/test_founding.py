@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from kvstore.config import Config, agreed_facts, as_text, parse_config
 from kvstore.node.boot.founding import in_force
-from kvstore.node.boot.identity import VERSION, DirectoryRefused, Identity
+from kvstore.node.boot.identity import VERSION, DirectoryIdentity, DirectoryRefused
 from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId
 from kvstore.wire.boot_messages import EMPTY, MEMBER, Ballot, Directory, Proposal, ShardPlan
 from kvstore.wire.peer import NodeAddress
@@ -31,7 +31,7 @@ PROPOSAL = Proposal(
     tuple(ShardPlan(shard, VOTERS) for shard in (ShardId(0), ShardId(1), META_SHARD)),
     tuple(Directory(name, b"d" * 16) for name in MEMBERS),
 )
-IDENTITY = Identity(
+IDENTITY = DirectoryIdentity(
     VERSION,
     "demo",
     MEMBERS[0],
@@ -50,7 +50,7 @@ def config(old: str = "", new: str = "", **environment: str) -> Config:
 
 
 @pytest.mark.parametrize("identity", [IDENTITY, OF_THE_FIRST_RELEASE])
-def test_the_file_of_the_founding_holds_as_it_is(identity: Identity) -> None:
+def test_the_file_of_the_founding_holds_as_it_is(identity: DirectoryIdentity) -> None:
     assert in_force(config(), identity) == (config(), [])
 
 
@@ -60,7 +60,7 @@ def test_before_the_founding_the_file_alone_counts() -> None:
 
 
 @pytest.mark.parametrize("identity", [IDENTITY, OF_THE_FIRST_RELEASE])
-def test_another_number_of_shards_is_refused_by_name(identity: Identity) -> None:
+def test_another_number_of_shards_is_refused_by_name(identity: DirectoryIdentity) -> None:
     with pytest.raises(DirectoryRefused, match=r"^cluster\.yaml: shards: expected 2, found 4: "):
         in_force(config("shards: 2", "shards: 4"), identity)
     with pytest.raises(DirectoryRefused, match=r"expected 2, found 8 \(set by KVSTORE_SHARDS\)"):

@@ -13,8 +13,8 @@ from kvstore.node.boot.identity import (
     FILE,
     VERSION,
     DataDirectory,
+    DirectoryIdentity,
     DirectoryRefused,
-    Identity,
     decode_identity,
     encode_identity,
 )
@@ -70,7 +70,7 @@ def test_what_was_saved_is_what_is_opened(tmp_path: Path) -> None:
 
 
 def test_only_a_member_has_a_cluster_id() -> None:
-    proposed = Identity(VERSION, "demo", N1, b"d" * 16, stage=1, accepted=PROPOSAL)
+    proposed = DirectoryIdentity(VERSION, "demo", N1, b"d" * 16, stage=1, accepted=PROPOSAL)
     assert proposed.cluster_id is None
 
 
@@ -154,7 +154,7 @@ def test_a_removed_node_stays_removed_and_is_told_so(tmp_path: Path) -> None:
 
 
 def test_every_flipped_byte_and_every_truncation_is_seen() -> None:
-    content = encode_identity(Identity(VERSION, "demo", N1, b"d" * 16, accepted=PROPOSAL))
+    content = encode_identity(DirectoryIdentity(VERSION, "demo", N1, b"d" * 16, accepted=PROPOSAL))
     for position in range(len(content)):
         flipped = bytearray(content)
         flipped[position] ^= 0x40
@@ -165,24 +165,24 @@ def test_every_flipped_byte_and_every_truncation_is_seen() -> None:
 
 
 def test_a_directory_that_has_pledged_more_than_this_release_supports_is_refused() -> None:
-    newer = encode_identity(Identity(VERSION + SUPPORTED + 1, "demo", N1, b"d" * 16))
+    newer = encode_identity(DirectoryIdentity(VERSION + SUPPORTED + 1, "demo", N1, b"d" * 16))
     with pytest.raises(DirectoryRefused, match=f"at feature level {SUPPORTED + 1}.* run a later release"):
         decode_identity(newer, "identity")
     with pytest.raises(DirectoryRefused, match=r"works up to level 0: run release 0\.2\.0 or later"):
-        decode_identity(encode_identity(Identity(2, "demo", N1, b"d" * 16)), "identity", supported=0)
+        decode_identity(encode_identity(DirectoryIdentity(2, "demo", N1, b"d" * 16)), "identity", supported=0)
 
 
 def test_a_pledge_and_the_level_in_force_are_kept_and_never_fall(tmp_path: Path) -> None:
     directory = opened(tmp_path)
     directory.save(replace(directory.identity, stage=MEMBER, accepted=PROPOSAL))
-    directory.pledge(1)
-    assert (directory.identity.pledged, directory.identity.level) == (1, 0)
+    directory.raise_min_level(1)
+    assert (directory.identity.min_level, directory.identity.level) == (1, 0)
     directory.save_level(1)
-    directory.pledge(0)
+    directory.raise_min_level(0)
     directory.save_level(0)
     directory.release()
     again = opened(tmp_path).identity
-    assert (again.version, again.pledged, again.level) == (2, 1, 1)
+    assert (again.version, again.min_level, again.level) == (2, 1, 1)
 
 
 def test_a_good_checksum_over_something_else_is_corrupt() -> None:

@@ -9,8 +9,8 @@ import pytest
 
 from kvstore.errors import Fatal
 from kvstore.files import OsFiles
-from kvstore.node.boot.agreement import Boot, ClusterKnowsMe
-from kvstore.node.boot.identity import DataDirectory, Identity
+from kvstore.node.boot.agreement import Boot, NodeIdTaken
+from kvstore.node.boot.identity import DataDirectory, DirectoryIdentity
 from kvstore.node.boot.runner import BootRunner
 from kvstore.types import NodeId, ReplicaId, ShardId
 from kvstore.wire.boot_messages import MEMBER, BootState, ShardPlan
@@ -30,7 +30,9 @@ class Cluster:
         self.directories: dict[NodeId, DataDirectory] = {}
         self.members: list[NodeId] = []
         self.fatal: dict[NodeId, BaseException] = {}
-        self.prepare: Callable[[Identity, Callable[[], None]], None] = lambda identity, go_on: go_on()
+        self.prepare: Callable[[DirectoryIdentity, Callable[[], None]], None] = lambda identity, go_on: (
+            go_on()
+        )
 
     def start(self, node: NodeId) -> BootRunner:
         files = OsFiles()
@@ -100,7 +102,7 @@ def test_pitfall_20_an_emptied_node_stops_with_what_to_run(tmp_path: Path) -> No
     (tmp_path / N3 / "identity").unlink()
     cluster.start(N3)
     cluster.runtime.run(2.0)
-    assert isinstance(cluster.fatal[N3], ClusterKnowsMe)
+    assert isinstance(cluster.fatal[N3], NodeIdTaken)
     assert cluster.members.count(N3) == 1
     assert cluster.directories[N3].identity.stage != MEMBER
 
@@ -112,7 +114,7 @@ def test_a_disk_that_cannot_store_the_promise_stops_the_node(
     for node in SEEDS:
         cluster.start(node)
 
-    def broken(identity: Identity) -> None:
+    def broken(identity: DirectoryIdentity) -> None:
         raise OSError(5, "Input/output error")
 
     monkeypatch.setattr(cluster.directories[N2], "save", broken)
@@ -125,7 +127,7 @@ def test_membership_waits_for_what_must_be_durable_before_it(tmp_path: Path) -> 
     cluster = Cluster(tmp_path)
     held: list[Callable[[], None]] = []
 
-    def prepare(identity: Identity, go_on: Callable[[], None]) -> None:
+    def prepare(identity: DirectoryIdentity, go_on: Callable[[], None]) -> None:
         if identity.is_member:
             held.append(go_on)
         else:

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.errors import Corrupt, DiskFailed, Fatal
 from kvstore.node.boot.identity import DirectoryRefused
-from kvstore.node.disk.tablets import Opened, Tablets
+from kvstore.node.disk.tablets import OpenedReplica, Tablets
 from kvstore.raft import RaftSettings
 from kvstore.raft.messages import NORMAL, Configuration, Entry, HardState, SnapshotMeta
 from kvstore.store import commands
@@ -63,7 +63,7 @@ class Shelf:
         machine.apply(entries(1, upto))
         machine.flush()()
 
-    def open(self, replica: RecoveredReplica, at: Key = key(0)) -> Opened:  # noqa: B008 - immutable
+    def open(self, replica: RecoveredReplica, at: Key = key(0)) -> OpenedReplica:  # noqa: B008 - immutable
         def make_machine(engine: Engine) -> Machine:
             return Machine(engine)
 

@@ -6,9 +6,9 @@ from kvstore.node.features import SETTINGS_KEY
 from kvstore.node.meta.cluster_map import (
     REMOVED,
     ClusterMap,
+    ClusterSettings,
     DesiredPlacement,
     NodeRecord,
-    Settings,
     encode,
     node_key,
     placement_key,
@@ -23,7 +23,7 @@ def record(host: str, state: str = "member") -> NodeRecord:
 
 
 def founded() -> ClusterMap:
-    return ClusterMap({N1: record("h1"), N2: record("h2")}, Settings(3, 64))
+    return ClusterMap({N1: record("h1"), N2: record("h2")}, ClusterSettings(3, 64))
 
 
 def test_founders_are_members_before_they_have_a_record() -> None:
@@ -60,7 +60,7 @@ def test_wishes_come_and_go_also_that_of_the_meta_shard() -> None:
 def test_who_wants_to_know_is_told_once_for_each_change_and_only_then() -> None:
     found, told = founded(), []
     found.on_change.append(lambda: told.append(found.revision))
-    found.take([(node_key(N3), encode(record("h3"))), (SETTINGS_KEY, encode(Settings(5, 64)))], 5)
+    found.take([(node_key(N3), encode(record("h3"))), (SETTINGS_KEY, encode(ClusterSettings(5, 64)))], 5)
     found.take([(node_key(N3), encode(record("h3")))], 6)
     assert told == [5]
     assert found.settings.replication == 5
@@ -75,7 +75,7 @@ def test_a_copy_is_built_again_from_its_rows() -> None:
         ],
         5,
     )
-    again = ClusterMap({}, Settings(1, 1))
+    again = ClusterMap({}, ClusterSettings(1, 1))
     again.take(found.rows(), 5)
     assert (again.nodes, again.desired_placements, again.settings) == (
         found.nodes,

@@ -16,11 +16,11 @@ def status_of(node: HostedNode, *, is_hosting: bool) -> Status:
         node.transport,
         is_hosting=lambda: is_hosting,
         troubles=tuple,
-        pledged=int,
+        min_level=int,
         fetches=tuple,
         reached=tuple,
         on_leader=ignore,
-        on_pledge=ignore,
+        on_min_level=ignore,
     )
 
 

@@ -8,7 +8,7 @@ from kvstore.node.snapshots.transfer import (
     Yielding,
     chunk_count,
     chunk_length,
-    manifest_fault,
+    manifest_problem,
     total_bytes,
 )
 from kvstore.raft.messages import Configuration, SnapshotMeta
@@ -27,19 +27,19 @@ def test_chunks_cover_a_file_and_the_last_is_what_is_left() -> None:
     assert [chunk_count(count, 10) for count in (0, 1, 10, 11)] == [0, 1, 1, 2]
     assert [chunk_length(manifest, manifest.files[0], chunk) for chunk in range(3)] == [10, 10, 5]
     assert total_bytes(manifest) == 25
-    assert manifest_fault(manifest) is None
+    assert manifest_problem(manifest) is None
 
 
 @pytest.mark.parametrize("name", ["..", ".", "a/b", "../x", "/etc/passwd", "a\\b", "a\0b"])
 def test_a_name_that_could_leave_the_directory_is_refused(name: str) -> None:
-    assert "not the name of a file" in str(manifest_fault(manifest_of(SnapshotFile(name, 0, ()))))
+    assert "not the name of a file" in str(manifest_problem(manifest_of(SnapshotFile(name, 0, ()))))
 
 
 def test_a_manifest_that_does_not_add_up_is_refused() -> None:
     twice = manifest_of(SnapshotFile("a", 0, ()), SnapshotFile("a", 0, ()))
-    assert "twice" in str(manifest_fault(twice))
+    assert "twice" in str(manifest_problem(twice))
     short = manifest_of(SnapshotFile("a", 11, (1,)))
-    assert "1 checksums for 11 bytes" in str(manifest_fault(short))
+    assert "1 checksums for 11 bytes" in str(manifest_problem(short))
 
 
 def test_pace_lets_a_burst_pass_and_then_the_rate() -> None:
