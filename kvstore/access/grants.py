@@ -54,10 +54,10 @@ class Rights:
         "_caches",
         "_documents",
         "_features",
-        "_reserved_reads",
-        "_reserved_writes",
         "_locks",
         "_reads",
+        "_reserved_reads",
+        "_reserved_writes",
         "_writes",
         "is_admin",
     )

@@ -30,7 +30,7 @@ def encode(request: Request, address: str, token: str | None = None) -> bytes:
 class Response:
     """One answer, as far as it has come."""
 
-    __slots__ = ("_chunks", "_left", "_rest", "headers", "is_last", "is_complete", "status")
+    __slots__ = ("_chunks", "_left", "_rest", "headers", "is_complete", "is_last", "status")
 
     def __init__(self) -> None:
         self.status = 0

@@ -1,4 +1,5 @@
-"""From the plan (`planner.plan_placement`) to the next steps: which shard exchanges which replica, who should lead.
+"""From the plan (`planner.plan_placement`) to the next steps: which shard exchanges which replica, who should
+lead.
 
 A step is a changed wish: the shard's homes with one of them exchanged. The shard's own leader carries it out,
 and until the shard's members are as wished it gets no other. Pure functions of what is seen at one moment;

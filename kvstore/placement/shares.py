@@ -7,7 +7,7 @@ from typing import TypeVar
 from kvstore.placement.ring import Member
 from kvstore.types import NodeId
 
-Who = TypeVar("Who", str, NodeId)
+Owner = TypeVar("Owner", str, NodeId)
 
 
 def fair_shares(members: Sequence[Member], shard_count: int, replication: int) -> dict[NodeId, Fraction]:
@@ -33,15 +33,15 @@ def host_rule_binds(members: Sequence[Member], replication: int) -> bool:
     return len({member.host for member in members}) >= replication
 
 
-def _split(total: Fraction, weights: Mapping[Who, Fraction], limit: Fraction) -> dict[Who, Fraction]:
-    shares: dict[Who, Fraction] = {}
+def _split(total: Fraction, weights: Mapping[Owner, Fraction], limit: Fraction) -> dict[Owner, Fraction]:
+    shares: dict[Owner, Fraction] = {}
     open_ = dict(weights)
     while open_:
         per_weight = (total - sum(shares.values())) / sum(open_.values())
-        full = [who for who, weight in open_.items() if weight * per_weight >= limit]
+        full = [owner for owner, weight in open_.items() if weight * per_weight >= limit]
         if not full:
-            return shares | {who: weight * per_weight for who, weight in open_.items()}
-        for who in full:
-            shares[who] = limit
-            del open_[who]
+            return shares | {owner: weight * per_weight for owner, weight in open_.items()}
+        for owner in full:
+            shares[owner] = limit
+            del open_[owner]
     return shares

@@ -22,7 +22,7 @@ from kvstore.node.replication.router import Router
 from kvstore.node.scans import scan_all
 from kvstore.node.watch import Interest, Watches
 from kvstore.node.watch.events import Event
-from kvstore.node.watch.watcher import Part
+from kvstore.node.watch.watcher import Subscription
 from kvstore.runtime.promises import Promise, sleep
 from kvstore.runtime.protocols import Runtime
 from kvstore.runtime.turns import Slices, Turns, detach
@@ -70,7 +70,7 @@ class Documents:
         parse: Callable[[bytes, Document], Any] | None = None,
     ) -> None:
         self.interest = Interest(None, prefix)
-        self.parts_not_live = 0
+        self.not_live_count = 0
         self.held: dict[bytes, Document] = {}
         self.turns = Turns(runtime)
         """For all long work with these documents."""
@@ -234,7 +234,7 @@ class Documents:
         if self._deleted.get(name, event.revision + 1) <= event.revision:
             del self._deleted[name]
 
-    def compacted(self, part: Part, oldest: int) -> None:
+    def compacted(self, part: Subscription, oldest: int) -> None:
         """This node was cut off for longer than the log goes back."""
         assert self._missing is not None, "somebody has asked"
         self._watches.unfollow(part)

@@ -10,7 +10,7 @@ from kvstore.node.leases.ends import LeaseEnds
 from kvstore.node.replication import replica
 from kvstore.node.replication.replica import Replica
 from kvstore.node.watch import positions
-from kvstore.node.watch.feed import Feed, Run
+from kvstore.node.watch.feed import Feed, LogCursor
 from kvstore.store import commands, expiry
 from kvstore.store.kv import attachments
 from kvstore.store.kv.ops import Expire
@@ -75,7 +75,7 @@ def ends_not_followed_up() -> Iterator[None]:
 
 @planted(24, "a watch goes on behind what was compacted, and says nothing")
 def compacted_changes_left_out() -> Iterator[None]:
-    def skip(self: Feed, run: Run, oldest: int) -> None:
+    def skip(self: Feed, run: LogCursor, oldest: int) -> None:
         run.at = positions.before(oldest)
 
     with patch.object(Feed, "_skip_to", skip):

@@ -19,7 +19,7 @@ from kvstore.node.disk.maintenance import MaintenanceSettings
 from kvstore.node.replication.router import Router
 from kvstore.node.watch import positions
 from kvstore.node.watch.events import Event
-from kvstore.node.watch.feed import Feed, Run
+from kvstore.node.watch.feed import Feed, LogCursor
 from kvstore.node.watch.watcher import Watcher
 from kvstore.raft.messages import AppendRequest
 from kvstore.service.scans import Scan
@@ -137,7 +137,7 @@ def history_goes_while_a_reader_is_slow() -> None:
 def _go_on_behind_the_gap(patch: pytest.MonkeyPatch) -> None:
     """What is compacted is passed over."""
 
-    def skip(feed: Feed, run: Run, oldest: int) -> None:
+    def skip(feed: Feed, run: LogCursor, oldest: int) -> None:
         run.at = positions.before(oldest)
 
     patch.setattr(Feed, "_skip_to", skip)
@@ -216,14 +216,14 @@ def readers_of_different_age_share_a_replay() -> None:
 
 def _tell_all_that_is_read(patch: pytest.MonkeyPatch) -> None:
     """A part is told what its run reads, wherever it stood itself."""
-    tell = Feed._tell
+    tell = Feed._deliver
 
-    def everything(feed: Feed, run: Run, events: list[Any]) -> None:
-        for part in run.interests.parts:
+    def everything(feed: Feed, run: LogCursor, events: list[Any]) -> None:
+        for part in run.interests.subscriptions:
             part.at = 0
         tell(feed, run, events)
 
-    patch.setattr(Feed, "_tell", everything)
+    patch.setattr(Feed, "_deliver", everything)
 
 
 # --- 24: several changes of one revision

@@ -20,7 +20,7 @@ from kvstore.node.meta.cluster_map import ClusterMap, placement_key
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.router import Router
 from kvstore.node.scans import scan_all
-from kvstore.node.watch.source import Source
+from kvstore.node.watch.source import ChangeSource
 from kvstore.runtime.promises import Promise, spawn
 from kvstore.store.kv.ops import Item
 from kvstore.store.kv.queries import ChangePage, ChangeRow, Row
@@ -72,7 +72,7 @@ class MapFollower:
         self._host = host
         self._runtime = host.runtime
         self._router = router
-        self._source = Source(META_SHARD, router, host.runtime)
+        self._source = ChangeSource(META_SHARD, router, host.runtime)
         self._files = files
         self._path = join(data, FILE)
         self._is_complete = cluster_map.revision > 0

@@ -73,7 +73,8 @@ class Membership:
         await self._records.replace(node_key(node), wanted, deadline)
 
     async def admit(self, node: NodeId, reported: NodeRecord, deadline: float) -> None:
-        """Bind the name to the data directory that `reported` names. Asking again with the same one does no harm.
+        """Bind the name to the data directory that `reported` names. Asking again with the same one does no
+        harm.
 
         Raises: as `expect`; InvalidArgument, if an address is another node's.
         """

@@ -54,7 +54,8 @@ class LearnerState(NamedTuple):
 
 
 class Moves:
-    """See the module. `desired_nodes_of` may be outdated: only committed configurations decide what is safe."""
+    """See the module. `desired_nodes_of` may be outdated: only committed configurations decide what is
+    safe."""
 
     def __init__(self, host: Host, transport: Transport, desired_nodes_of: DesiredNodesOf) -> None:
         self._host = host

@@ -44,9 +44,9 @@ def newest_leaders(statuses: Mapping[NodeId, StatusReply]) -> dict[ShardId, LedS
 class Status:
     """Reports this node's status and collects that of its peers.
 
-    `on_leader(shard, node)` is called for every leader that `ask_all` finds. `on_min_level(level, go_on)` must
-    raise the minimum feature level of the data directory and then call `go_on`. The other functions supply
-    fields of `StatusReply`."""
+    `on_leader(shard, node)` is called for every leader that `ask_all` finds. `on_min_level(level, go_on)`
+    must raise the minimum feature level of the data directory and then call `go_on`. The other functions
+    supply fields of `StatusReply`."""
 
     def __init__(
         self,

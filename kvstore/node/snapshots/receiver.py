@@ -21,8 +21,8 @@ import google_crc32c
 
 from kvstore.files import Files, is_full, join, parent
 from kvstore.node.snapshots.transfer import (
-    Pace,
     SnapshotSettings,
+    TransferPace,
     Yielding,
     chunk_length,
     manifest_problem,
@@ -43,7 +43,7 @@ from kvstore.wire.snapshot_messages import (
 
 log = logging.getLogger(__name__)
 
-Place = tuple[int, int]
+ChunkId = tuple[int, int]
 """(file, chunk), as places in the manifest."""
 
 FREE_BYTES_MIN = 64 << 20
@@ -52,7 +52,7 @@ SYNC_EVERY_BYTES = 1 << 20
 """Not for durability: if a whole snapshot went to the disk at once, syncs of the log would wait for it."""
 
 
-class Progress(NamedTuple):
+class FetchProgress(NamedTuple):
     source: NodeId
     meta: SnapshotMeta
     bytes_done: int
@@ -74,7 +74,7 @@ class Fetch:
         self.directory = directory
         self.manifest: SnapshotManifest | None = None
         """Of `meta`, once it has come."""
-        self.leftovers: tuple[SnapshotManifest, set[Place]] | None = None
+        self.leftovers: tuple[SnapshotManifest, set[ChunkId]] | None = None
         """What the directory holds of an earlier snapshot."""
         self.owns_directory = False
         """It did not exist before: whatever happens, only then may it be removed."""
@@ -87,10 +87,10 @@ class Fetch:
         self.is_finishing = False
         self.is_over = False
         self.round = 0
-        self.missing: deque[Place] = deque()
-        self.asked: dict[Place, float] = {}
-        self.writing: set[Place] = set()
-        self.written: set[Place] = set()
+        self.missing: deque[ChunkId] = deque()
+        self.asked: dict[ChunkId, float] = {}
+        self.writing: set[ChunkId] = set()
+        self.written: set[ChunkId] = set()
         self.bytes_done = 0
         self.manifest_at = now
         self.bytes_reused = 0
@@ -110,7 +110,7 @@ class Fetch:
     def waits_for_pace(self) -> bool:
         return self.is_prepared and not self.is_gone and bool(self.missing) and not self.on_the_way
 
-    def on_disk(self) -> tuple[SnapshotManifest, set[Place]] | None:
+    def on_disk(self) -> tuple[SnapshotManifest, set[ChunkId]] | None:
         """The chunks that the directory holds, as places in the manifest they came by."""
         return (self.manifest, self.written) if self.manifest is not None else self.leftovers
 
@@ -137,7 +137,7 @@ class SnapshotReceiver:
         self._on_complete = on_complete
         self._on_failed = on_failed
         self._fetches: dict[ShardId, Fetch] = {}
-        self._pace = Pace(settings.bytes_per_s)
+        self._pace = TransferPace(settings.bytes_per_s)
         self._yielding = yielding or Yielding()
         self._written_at = 0.0
         self._turn = 0
@@ -178,14 +178,14 @@ class SnapshotReceiver:
         if fetch is not None:
             self._discard(fetch)
 
-    def progress(self, shard: ShardId) -> Progress | None:
+    def progress(self, shard: ShardId) -> FetchProgress | None:
         fetch = self._fetches.get(shard)
         if fetch is None:
             return None
         total = total_bytes(fetch.manifest) if fetch.manifest is not None else 0
         fetched, elapsed_s = fetch.bytes_done - fetch.bytes_reused, self._runtime.now() - fetch.manifest_at
         left_ms = round(1000 * elapsed_s * (total - fetch.bytes_done) / fetched) if fetched else None
-        return Progress(fetch.source, fetch.meta, fetch.bytes_done, total, left_ms)
+        return FetchProgress(fetch.source, fetch.meta, fetch.bytes_done, total, left_ms)
 
     def under_way(self) -> tuple[peer.SnapshotFetch, ...]:
         known = ((shard, self.progress(shard)) for shard in sorted(self._fetches))
@@ -203,10 +203,10 @@ class SnapshotReceiver:
             return
         if fetch.manifest is not None and fetch.manifest.snapshot == manifest.snapshot:
             return
-        if (fault := manifest_problem(manifest)) is not None:
-            self._fail(fetch, f"manifest of node {node} is refused: {fault}")
+        if (problem := manifest_problem(manifest)) is not None:
+            self._fail(fetch, f"manifest of node {node} is refused: {problem}")
             return
-        kept = _same_places(fetch, manifest)
+        kept = _reusable_chunks(fetch, manifest)
         fetch.manifest = manifest
         fetch.is_prepared = False
         fetch.round += 1
@@ -235,7 +235,7 @@ class SnapshotReceiver:
     def _prepared(self, fetch: Fetch) -> None:
         fetch.is_prepared = True
         self._pump()
-        self._finish_if_whole(fetch)
+        self._finish_if_complete(fetch)
 
     def _ask_manifest(self, fetch: Fetch) -> None:
         fetch.manifest_asked_at = self._runtime.now()
@@ -261,38 +261,38 @@ class SnapshotReceiver:
 
     def on_chunk(self, node: NodeId, chunk: SnapshotChunk) -> None:
         fetch = self._fetches.get(chunk.shard)
-        place = (chunk.file, chunk.chunk)
-        if fetch is None or fetch.source != node or fetch.manifest is None or place not in fetch.asked:
+        chunk_id = (chunk.file, chunk.chunk)
+        if fetch is None or fetch.source != node or fetch.manifest is None or chunk_id not in fetch.asked:
             return
         manifest = fetch.manifest
         if manifest.snapshot != chunk.snapshot:
             return
         file = manifest.files[chunk.file]
-        del fetch.asked[place]
+        del fetch.asked[chunk_id]
         if (
             len(chunk.content) != chunk_length(manifest, file, chunk.chunk)
             or int(google_crc32c.value(chunk.content)) != file.chunk_crcs[chunk.chunk]
         ):
-            self._on_damaged(fetch, place, file)
+            self._on_damaged(fetch, chunk_id, file)
             return
         self.bytes_received += len(chunk.content)
-        self._write(fetch, place, file, chunk.content)
+        self._write(fetch, chunk_id, file, chunk.content)
         self._pump()
 
-    def _on_damaged(self, fetch: Fetch, place: Place, file: SnapshotFile) -> None:
+    def _on_damaged(self, fetch: Fetch, chunk_id: ChunkId, file: SnapshotFile) -> None:
         fetch.damaged += 1
-        log.warning("shard=%d chunk %d of %s arrived damaged", fetch.shard, place[1], file.name)
+        log.warning("shard=%d chunk %d of %s arrived damaged", fetch.shard, chunk_id[1], file.name)
         if fetch.damaged >= self._settings.damaged_max:
             self._fail(fetch, f"node {fetch.source} sent {fetch.damaged} damaged chunks")
             return
-        fetch.missing.append(place)
+        fetch.missing.append(chunk_id)
         self._pump()
 
-    def _write(self, fetch: Fetch, place: Place, file: SnapshotFile, content: bytes) -> None:
+    def _write(self, fetch: Fetch, chunk_id: ChunkId, file: SnapshotFile, content: bytes) -> None:
         assert fetch.manifest is not None
-        fetch.writing.add(place)
+        fetch.writing.add(chunk_id)
         path = join(fetch.directory, file.name)
-        offset = place[1] * fetch.manifest.chunk_bytes
+        offset = chunk_id[1] * fetch.manifest.chunk_bytes
         queued_at = self._runtime.now()
 
         def written() -> None:
@@ -302,12 +302,12 @@ class SnapshotReceiver:
                 worked_s = now - max(queued_at, self._written_at)
                 self._pace.stretch(len(content), self._yielding.rest_s(now, worked_s))
             self._written_at = now
-            fetch.writing.discard(place)
-            fetch.written.add(place)
+            fetch.writing.discard(chunk_id)
+            fetch.written.add(chunk_id)
             fetch.bytes_done += len(content)
             self._note_progress(fetch)
             self._pump()
-            self._finish_if_whole(fetch)
+            self._finish_if_complete(fetch)
 
         self._run(fetch, lambda: _write(self._files, path, offset, content), written)
 
@@ -321,12 +321,12 @@ class SnapshotReceiver:
                 break
             manifest = fetch.manifest
             assert manifest is not None
-            place = fetch.missing.popleft()
-            fetch.asked[place] = now
+            chunk_id = fetch.missing.popleft()
+            fetch.asked[chunk_id] = now
             self._turn += 1
             fetch.turn = self._turn
-            self._pace.take(now, chunk_length(manifest, manifest.files[place[0]], place[1]))
-            request = SnapshotChunkRequest(fetch.shard, manifest.snapshot, *place)
+            self._pace.take(now, chunk_length(manifest, manifest.files[chunk_id[0]], chunk_id[1]))
+            request = SnapshotChunkRequest(fetch.shard, manifest.snapshot, *chunk_id)
             requests.setdefault(fetch.source, []).append(request)
         for node, batch in requests.items():
             self._send(node, batch)
@@ -352,7 +352,7 @@ class SnapshotReceiver:
 
     # ---- the end -----------------------------------------------------------------------------------
 
-    def _finish_if_whole(self, fetch: Fetch) -> None:
+    def _finish_if_complete(self, fetch: Fetch) -> None:
         if fetch.missing or fetch.asked or fetch.writing or not fetch.is_prepared or fetch.is_finishing:
             return
         assert fetch.manifest is not None
@@ -400,11 +400,11 @@ class SnapshotReceiver:
     def _successor(self, fetch: Fetch, source: NodeId, meta: SnapshotMeta) -> Fetch:
         """The same directory for another snapshot; `on_manifest` sorts out what of it can stay."""
         fetch.is_over = True
-        heir = Fetch(fetch.shard, source, meta, fetch.directory, self._runtime.now())
-        heir.leftovers = fetch.on_disk()
-        heir.owns_directory = fetch.owns_directory
-        heir.is_urgent = True
-        return heir
+        successor = Fetch(fetch.shard, source, meta, fetch.directory, self._runtime.now())
+        successor.leftovers = fetch.on_disk()
+        successor.owns_directory = fetch.owns_directory
+        successor.is_urgent = True
+        return successor
 
     # ---- time --------------------------------------------------------------------------------------
 
@@ -426,9 +426,9 @@ class SnapshotReceiver:
         self._schedule_sweep()
 
     def _retry(self, fetch: Fetch, now: float) -> None:
-        patience_s = self._settings.retry_s * 2 ** min(fetch.timeouts, 3)
+        timeout_s = self._settings.retry_s * 2 ** min(fetch.timeouts, 3)
         if fetch.manifest is None:
-            if now - fetch.manifest_asked_at >= patience_s:
+            if now - fetch.manifest_asked_at >= timeout_s:
                 fetch.timeouts += 1
                 self._ask_manifest(fetch)
             return
@@ -438,12 +438,12 @@ class SnapshotReceiver:
             if now - fetch.manifest_asked_at >= self._settings.keep_s / 4:
                 self._ask_manifest(fetch)
             return
-        late = [place for place, asked_at in fetch.asked.items() if now - asked_at >= patience_s]
+        late = [chunk_id for chunk_id, asked_at in fetch.asked.items() if now - asked_at >= timeout_s]
         if late:
             fetch.timeouts += 1
-        for place in late:
-            del fetch.asked[place]
-            fetch.missing.appendleft(place)
+        for chunk_id in late:
+            del fetch.asked[chunk_id]
+            fetch.missing.appendleft(chunk_id)
 
     def _note_progress(self, fetch: Fetch) -> None:
         fetch.progress_at = self._runtime.now()
@@ -472,7 +472,7 @@ class SnapshotReceiver:
         self._transport.send(node, Lane.SNAPSHOT, peer.encode(messages))
 
 
-def _same_places(fetch: Fetch, manifest: SnapshotManifest) -> set[Place]:
+def _reusable_chunks(fetch: Fetch, manifest: SnapshotManifest) -> set[ChunkId]:
     """Chunks already on disk of files that are the same in `manifest`, as places in it."""
     on_disk = fetch.on_disk()
     if on_disk is None or on_disk[0].chunk_bytes != manifest.chunk_bytes:

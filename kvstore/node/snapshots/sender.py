@@ -15,7 +15,13 @@ from collections.abc import Callable
 import google_crc32c
 
 from kvstore.files import Files, join
-from kvstore.node.snapshots.transfer import Pace, SnapshotSettings, Yielding, chunk_count, chunk_length
+from kvstore.node.snapshots.transfer import (
+    SnapshotSettings,
+    TransferPace,
+    Yielding,
+    chunk_count,
+    chunk_length,
+)
 from kvstore.raft.messages import SnapshotMeta
 from kvstore.runtime.protocols import Lane, Runtime, Transport
 from kvstore.types import LogIndex, NodeId, ShardId, Term
@@ -35,7 +41,7 @@ WAITING_MAX = 256
 """Chunk requests that may wait for the disk and the pace; more are dropped, and asked again."""
 
 
-class Kept:
+class Checkpoint:
     """One checkpoint on offer."""
 
     def __init__(
@@ -71,8 +77,8 @@ class SnapshotSender:
         self._files = files
         self._settings = settings
         self._on_missing = on_missing
-        self._kept: dict[ShardId, Kept] = {}
-        self._pace = Pace(settings.bytes_per_s)
+        self._checkpoints: dict[ShardId, Checkpoint] = {}
+        self._pace = TransferPace(settings.bytes_per_s)
         self._yielding = yielding or Yielding()
         self._waiting: deque[tuple[NodeId, SnapshotChunkRequest]] = deque()
         self._is_reading = False
@@ -85,66 +91,69 @@ class SnapshotSender:
     @property
     def has_room(self) -> bool:
         """Whether an `offer` for a new shard would be taken."""
-        return len(self._kept) < self._settings.kept_max or self._idlest() is not None
+        return len(self._checkpoints) < self._settings.kept_max or self._idlest() is not None
 
     def offer(self, shard: ShardId, meta: SnapshotMeta, directory: str) -> bool:
         """Take over a checkpoint. False: too many are in use; the directory is removed all the same."""
         if self._is_closed:
             return False
-        is_renewed = shard in self._kept
-        if is_renewed:
+        is_replacement = shard in self._checkpoints
+        if is_replacement:
             self.drop(shard)
-        elif len(self._kept) >= self._settings.kept_max:
+        elif len(self._checkpoints) >= self._settings.kept_max:
             idle = self._idlest()
             if idle is None:
                 self._remove(directory)
                 return False
             self.drop(idle.shard)
-        kept = Kept(shard, meta, directory, self._runtime.rng.randbytes(16), self._runtime.now())
-        kept.is_urgent = is_renewed
-        self._kept[shard] = kept
+        checkpoint = Checkpoint(shard, meta, directory, self._runtime.rng.randbytes(16), self._runtime.now())
+        checkpoint.is_urgent = is_replacement
+        self._checkpoints[shard] = checkpoint
         self._runtime.in_thread(
             lambda: self._files.list(directory),
-            lambda names, error: self._listed(kept, names, error),
+            lambda names, error: self._listed(checkpoint, names, error),
             lane="files",
         )
         self._schedule_sweep()
         return True
 
-    def kept(self, shard: ShardId) -> SnapshotMeta | None:
+    def checkpoint(self, shard: ShardId) -> SnapshotMeta | None:
         """The checkpoint on offer for `shard`, which another peer may as well be offered."""
-        kept = self._kept.get(shard)
-        return kept.meta if kept is not None else None
+        checkpoint = self._checkpoints.get(shard)
+        return checkpoint.meta if checkpoint is not None else None
 
     def pins(self) -> dict[ShardId, LogIndex]:
         """For each shard the index of its kept checkpoint: whoever fetches it will need the log from
         there on, so the log should not be cut above it (pitfall 18). Pins end with `keep_s`."""
-        return {shard: kept.meta.index for shard, kept in self._kept.items()}
+        return {shard: checkpoint.meta.index for shard, checkpoint in self._checkpoints.items()}
 
     def drop(self, shard: ShardId) -> None:
-        kept = self._kept.pop(shard, None)
-        if kept is not None:
-            kept.is_dropped = True
-            self._remove(kept.directory)
+        checkpoint = self._checkpoints.pop(shard, None)
+        if checkpoint is not None:
+            checkpoint.is_dropped = True
+            self._remove(checkpoint.directory)
 
     def close(self) -> None:
-        for shard in list(self._kept):
+        for shard in list(self._checkpoints):
             self.drop(shard)
         self._is_closed = True
 
     # ---- requests ----------------------------------------------------------------------------------
 
     def on_manifest_request(self, node: NodeId, request: SnapshotManifestRequest) -> None:
-        kept = self._kept.get(request.shard)
-        if kept is None or (kept.meta.index, kept.meta.term) != (request.index, request.term):
+        checkpoint = self._checkpoints.get(request.shard)
+        if checkpoint is None or (checkpoint.meta.index, checkpoint.meta.term) != (
+            request.index,
+            request.term,
+        ):
             self._send(node, SnapshotGone(request.shard, request.index, request.term, b""))
             self._on_missing(request.shard, node)
             return
-        kept.used_at = self._runtime.now()
-        if kept.manifest is None:
-            kept.waiting_for_manifest.add(node)
+        checkpoint.used_at = self._runtime.now()
+        if checkpoint.manifest is None:
+            checkpoint.waiting_for_manifest.add(node)
         else:
-            self._send(node, kept.manifest)
+            self._send(node, checkpoint.manifest)
 
     def on_chunk_request(self, node: NodeId, request: SnapshotChunkRequest) -> None:
         if self._find(request) is None:
@@ -155,14 +164,16 @@ class SnapshotSender:
             self._waiting.append(job)
             self._read_next()
 
-    def _find(self, request: SnapshotChunkRequest) -> tuple[Kept, SnapshotManifest, SnapshotFile] | None:
-        kept = self._kept.get(request.shard)
-        if kept is None or kept.snapshot != request.snapshot or kept.manifest is None:
+    def _find(
+        self, request: SnapshotChunkRequest
+    ) -> tuple[Checkpoint, SnapshotManifest, SnapshotFile] | None:
+        checkpoint = self._checkpoints.get(request.shard)
+        if checkpoint is None or checkpoint.snapshot != request.snapshot or checkpoint.manifest is None:
             return None
-        if request.file >= len(kept.manifest.files):
+        if request.file >= len(checkpoint.manifest.files):
             return None
-        file = kept.manifest.files[request.file]
-        return (kept, kept.manifest, file) if request.chunk < len(file.chunk_crcs) else None
+        file = checkpoint.manifest.files[request.file]
+        return (checkpoint, checkpoint.manifest, file) if request.chunk < len(file.chunk_crcs) else None
 
     def _read_next(self) -> None:
         """One read at a time: the pace is per node, and the lane is shared with the receiver's writes."""
@@ -179,15 +190,15 @@ class SnapshotSender:
             self._gone(node, request)
             self._read_next()
             return
-        kept, manifest, file = found
-        kept.used_at = now
-        path = join(kept.directory, file.name)
+        checkpoint, manifest, file = found
+        checkpoint.used_at = now
+        path = join(checkpoint.directory, file.name)
         offset, length = request.chunk * manifest.chunk_bytes, chunk_length(manifest, file, request.chunk)
         self._pace.take(now, length)
         self._is_reading = True
         self._runtime.in_thread(
             lambda: _read(self._files, path, offset, length),
-            lambda content, error: self._read(node, request, kept, now, content, error),
+            lambda content, error: self._read(node, request, checkpoint, now, content, error),
             lane="files",
         )
 
@@ -199,21 +210,21 @@ class SnapshotSender:
         self,
         node: NodeId,
         request: SnapshotChunkRequest,
-        kept: Kept,
+        checkpoint: Checkpoint,
         begun_at: float,
         content: bytes,
         error: BaseException | None,
     ) -> None:
         self._is_reading = False
         if error is not None:
-            self._fail(kept, error)
-        elif not kept.is_dropped:
+            self._fail(checkpoint, error)
+        elif not checkpoint.is_dropped:
             self.bytes_sent += len(content)
             self._send(
                 node,
                 SnapshotChunk(request.shard, request.snapshot, request.file, request.chunk, content),
             )
-            self._pace.stretch(len(content), self._rest_s(kept, begun_at))
+            self._pace.stretch(len(content), self._rest_s(checkpoint, begun_at))
         self._read_next()
 
     def _gone(self, node: NodeId, request: SnapshotChunkRequest) -> None:
@@ -221,56 +232,60 @@ class SnapshotSender:
 
     # ---- the manifest ------------------------------------------------------------------------------
 
-    def _listed(self, kept: Kept, names: list[str], error: BaseException | None) -> None:
+    def _listed(self, checkpoint: Checkpoint, names: list[str], error: BaseException | None) -> None:
         if error is not None:
-            self._fail(kept, error)
+            self._fail(checkpoint, error)
         else:
-            self._checksum(kept, deque(sorted(names)), [])
+            self._checksum(checkpoint, deque(sorted(names)), [])
 
-    def _checksum(self, kept: Kept, names: deque[str], done: list[SnapshotFile]) -> None:
+    def _checksum(self, checkpoint: Checkpoint, names: deque[str], done: list[SnapshotFile]) -> None:
         """One file per piece of work, so that other users of the lane get their turn in between."""
-        if kept.is_dropped:
+        if checkpoint.is_dropped:
             return
         if not names:
-            self._complete(kept, done)
+            self._complete(checkpoint, done)
             return
         name, chunk_bytes = names.popleft(), self._settings.chunk_bytes
         begun_at = self._runtime.now()
 
         def checked(file: SnapshotFile, error: BaseException | None) -> None:
             if error is not None:
-                self._fail(kept, error)
+                self._fail(checkpoint, error)
             else:
                 done.append(file)
-                self._runtime.call_later(self._rest_s(kept, begun_at), self._checksum, kept, names, done)
+                self._runtime.call_later(
+                    self._rest_s(checkpoint, begun_at), self._checksum, checkpoint, names, done
+                )
 
-        path = join(kept.directory, name)
+        path = join(checkpoint.directory, name)
         self._runtime.in_thread(
             lambda: _describe(self._files, path, name, chunk_bytes), checked, lane="files"
         )
 
-    def _complete(self, kept: Kept, files: list[SnapshotFile]) -> None:
-        kept.manifest = SnapshotManifest(
-            kept.shard, kept.snapshot, kept.meta, self._settings.chunk_bytes, tuple(files)
+    def _complete(self, checkpoint: Checkpoint, files: list[SnapshotFile]) -> None:
+        checkpoint.manifest = SnapshotManifest(
+            checkpoint.shard, checkpoint.snapshot, checkpoint.meta, self._settings.chunk_bytes, tuple(files)
         )
-        kept.used_at = self._runtime.now()
-        for node in sorted(kept.waiting_for_manifest):
-            self._send(node, kept.manifest)
-        kept.waiting_for_manifest.clear()
+        checkpoint.used_at = self._runtime.now()
+        for node in sorted(checkpoint.waiting_for_manifest):
+            self._send(node, checkpoint.manifest)
+        checkpoint.waiting_for_manifest.clear()
 
     # ---- small parts -------------------------------------------------------------------------------
 
-    def _rest_s(self, kept: Kept, begun_at: float) -> float:
+    def _rest_s(self, checkpoint: Checkpoint, begun_at: float) -> float:
         now = self._runtime.now()
-        return 0.0 if kept.is_urgent else self._yielding.rest_s(now, now - begun_at)
+        return 0.0 if checkpoint.is_urgent else self._yielding.rest_s(now, now - begun_at)
 
-    def _fail(self, kept: Kept, error: BaseException) -> None:
-        if kept.is_dropped:
+    def _fail(self, checkpoint: Checkpoint, error: BaseException) -> None:
+        if checkpoint.is_dropped:
             return
-        log.warning("shard=%d snapshot index=%d cannot be read: %s", kept.shard, kept.meta.index, error)
-        for node in kept.waiting_for_manifest:
-            self._send(node, SnapshotGone(kept.shard, kept.meta.index, kept.meta.term, b""))
-        self.drop(kept.shard)
+        log.warning(
+            "shard=%d snapshot index=%d cannot be read: %s", checkpoint.shard, checkpoint.meta.index, error
+        )
+        for node in checkpoint.waiting_for_manifest:
+            self._send(node, SnapshotGone(checkpoint.shard, checkpoint.meta.index, checkpoint.meta.term, b""))
+        self.drop(checkpoint.shard)
 
     def _send(self, node: NodeId, message: peer.PeerMessage) -> None:
         self._transport.send(node, Lane.SNAPSHOT, peer.encode([message]))
@@ -282,11 +297,11 @@ class SnapshotSender:
 
         self._runtime.in_thread(lambda: self._files.remove_tree(directory), removed, lane="files")
 
-    def _idlest(self) -> Kept | None:
+    def _idlest(self) -> Checkpoint | None:
         """The checkpoint that has been idle longest, if long enough to make room by it."""
         idle_since = self._runtime.now() - self._settings.stall_s
-        idle = [kept for kept in self._kept.values() if kept.used_at < idle_since]
-        return min(idle, key=lambda kept: kept.used_at, default=None)
+        idle = [checkpoint for checkpoint in self._checkpoints.values() if checkpoint.used_at < idle_since]
+        return min(idle, key=lambda checkpoint: checkpoint.used_at, default=None)
 
     def _schedule_sweep(self) -> None:
         if not self._is_sweeping:
@@ -297,11 +312,13 @@ class SnapshotSender:
         self._is_sweeping = False
         unused_since = self._runtime.now() - self._settings.keep_s
         wanted = {request.shard for _node, request in self._waiting}
-        for kept in list(self._kept.values()):
-            if kept.used_at <= unused_since and kept.shard not in wanted:
-                log.info("shard=%d snapshot index=%d dropped: unused", kept.shard, kept.meta.index)
-                self.drop(kept.shard)
-        if self._kept:
+        for checkpoint in list(self._checkpoints.values()):
+            if checkpoint.used_at <= unused_since and checkpoint.shard not in wanted:
+                log.info(
+                    "shard=%d snapshot index=%d dropped: unused", checkpoint.shard, checkpoint.meta.index
+                )
+                self.drop(checkpoint.shard)
+        if self._checkpoints:
             self._schedule_sweep()
 
 

@@ -42,7 +42,7 @@ class SnapshotSettings(msgspec.Struct, frozen=True):
     """Chunks with a wrong checksum after which a fetch is given up."""
 
 
-class Pace:
+class TransferPace:
     """Spreads bytes over time: at most `burst_s` of the rate at once, then evenly."""
 
     def __init__(self, bytes_per_s: int, burst_s: float = 0.05) -> None:

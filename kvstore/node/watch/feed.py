@@ -17,8 +17,8 @@ from kvstore.errors import Compacted
 from kvstore.node.watch.events import Event
 from kvstore.node.watch.interests import Interests
 from kvstore.node.watch.positions import At, before, revision_of
-from kvstore.node.watch.source import Arrived, Source
-from kvstore.node.watch.watcher import Part
+from kvstore.node.watch.source import Arrived, ChangeSource
+from kvstore.node.watch.watcher import Subscription
 from kvstore.store.kv.ops import Item
 from kvstore.store.kv.queries import ChangePage, ChangeRow
 from kvstore.types import ShardId
@@ -32,7 +32,7 @@ SLICE_BYTES: Final = 256 << 10
 RETRY_S: Final = 0.2
 
 
-class Run:
+class LogCursor:
     """A place in a shard's log that moves on, and who follows it. It stands between revisions."""
 
     __slots__ = ("asked", "at", "interests", "is_live")
@@ -51,21 +51,21 @@ class Run:
 class Feed:
     """Made for its first part, dropped after its last."""
 
-    def __init__(self, shard: ShardId, at: At, source: Source, watches: Watches) -> None:
+    def __init__(self, shard: ShardId, at: At, source: ChangeSource, watches: Watches) -> None:
         self.shard = shard
-        self.live = Run(at, is_live=True)
-        self.replay: Run | None = None
+        self.live = LogCursor(at, is_live=True)
+        self.replay: LogCursor | None = None
         self.is_closed = False
         self._source = source
         self._watches = watches
-        self._ahead: dict[Part, None] = {}
+        self._ahead: dict[Subscription, None] = {}
         """Parts that follow the live run but have seen more, at another node."""
-        self._behind: dict[Part, None] = {}
+        self._behind: dict[Subscription, None] = {}
         """Parts that wait for the next replay."""
         self._is_waking = False
         self.user_count = 0
         """Parts that are not closed, paused ones too."""
-        self.patient_count = 0
+        self.background_count = 0
         """Those of them who need not hear at once."""
 
     @property
@@ -89,24 +89,24 @@ class Feed:
 
     # ---- parts -----------------------------------------------------------------------------------
 
-    def join(self, part: Part) -> None:
-        if part.at >= self.live.at:
-            part.follow(self.live)
-            if part.at == self.live.at:
-                part.be_live()
+    def join(self, subscription: Subscription) -> None:
+        if subscription.at >= self.live.at:
+            subscription.follow(self.live)
+            if subscription.at == self.live.at:
+                subscription.become_live()
             else:
-                self._ahead[part] = None
+                self._ahead[subscription] = None
             self.wake()
-        elif self.replay is not None and part.at >= self.replay.at:
-            part.follow(self.replay)
+        elif self.replay is not None and subscription.at >= self.replay.at:
+            subscription.follow(self.replay)
         else:
-            self._behind[part] = None
+            self._behind[subscription] = None
             self._watches.want_replay(self)
 
-    def leave(self, part: Part) -> None:
-        part.unfollow()
-        self._ahead.pop(part, None)
-        self._behind.pop(part, None)
+    def leave(self, subscription: Subscription) -> None:
+        subscription.unfollow()
+        self._ahead.pop(subscription, None)
+        self._behind.pop(subscription, None)
 
     # ---- the live run ----------------------------------------------------------------------------
 
@@ -125,9 +125,9 @@ class Feed:
         if self.live.asked is None and self.live.interests:
             self._read(self.live, self._live_arrived, wait=True)
 
-    def _read(self, run: Run, arrived: Arrived, *, wait: bool) -> None:
-        run.asked = run.options()
-        self._source.read(revision_of(run.at), run.asked, arrived, wait=wait)
+    def _read(self, cursor: LogCursor, arrived: Arrived, *, wait: bool) -> None:
+        cursor.asked = cursor.options()
+        self._source.read(revision_of(cursor.at), cursor.asked, arrived, wait=wait)
 
     def _live_arrived(self, answer: list[Any] | None, error: BaseException | None) -> None:
         live = self.live
@@ -146,25 +146,25 @@ class Feed:
         live = self.live
         self._deliver(live, page.rows)
         live.at = before(page.next_revision)
-        for part in [part for part in self._ahead if part.at <= live.at]:
-            del self._ahead[part]
-            part.be_live()
+        for subscription in [subscription for subscription in self._ahead if subscription.at <= live.at]:
+            del self._ahead[subscription]
+            subscription.become_live()
         self._watches.flush()
 
-    def _failed(self, run: Run, error: BaseException) -> None:
+    def _failed(self, cursor: LogCursor, error: BaseException) -> None:
         if isinstance(error, Compacted):
-            self._skip_to(run, error.fields["compacted"])
+            self._skip_to(cursor, error.fields["compacted"])
             self.wake()
         else:
             self._watches.runtime.call_later(RETRY_S, self.wake)
 
-    def _skip_to(self, run: Run, oldest: int) -> None:
+    def _skip_to(self, cursor: LogCursor, oldest: int) -> None:
         """What comes next in this run is gone: whoever wanted it must be told, nobody else."""
         at = before(oldest)
-        run.at, stood_at = at, run.at
-        for part in list(run.interests.parts):
-            if max(part.at, stood_at) < at:
-                part.watcher.compacted(part, oldest)
+        cursor.at, old_at = at, cursor.at
+        for subscription in list(cursor.interests.subscriptions):
+            if max(subscription.at, old_at) < at:
+                subscription.watcher.compacted(subscription, oldest)
 
     # ---- the replay ------------------------------------------------------------------------------
 
@@ -178,11 +178,11 @@ class Feed:
         if replay is None:
             if not self._behind:
                 return
-            start = before(revision_of(min(part.at for part in self._behind)))
-            replay = self.replay = Run(start, is_live=False)
+            start = before(revision_of(min(subscription.at for subscription in self._behind)))
+            replay = self.replay = LogCursor(start, is_live=False)
             waiting, self._behind = self._behind, {}
-            for part in waiting:
-                part.follow(replay)
+            for subscription in waiting:
+                subscription.follow(replay)
         self._read(replay, self._replay_arrived, wait=False)
 
     def _replay_arrived(self, answer: list[Any] | None, error: BaseException | None) -> None:
@@ -207,27 +207,27 @@ class Feed:
         if self.replay is not None or self._behind:
             self._watches.want_replay(self)
 
-    def _end_replay(self, replay: Run) -> None:
+    def _end_replay(self, replay: LogCursor) -> None:
         self.replay = None
-        for part in list(replay.interests.parts):
-            part.unfollow()
-            self.join(part)
+        for subscription in list(replay.interests.subscriptions):
+            subscription.unfollow()
+            self.join(subscription)
 
     # ---- delivery --------------------------------------------------------------------------------
 
-    def _deliver(self, run: Run, rows: list[Any]) -> None:
-        of = run.interests.of
+    def _deliver(self, cursor: LogCursor, rows: list[Any]) -> None:
+        of = cursor.interests.of
         for packed in rows:
             row = ChangeRow(*packed)
-            parts = of(row.key)
-            if not parts:
+            subscriptions = of(row.key)
+            if not subscriptions:
                 continue
             at = before(row.revision, row.before)
             after = at + 1 if row.after else before(row.revision + 1)
             item, prev = row.item and Item(*row.item), row.prev and Item(*row.prev)
             event = Event(self.shard, row.revision, row.kind, row.key, item or None, prev or None, after)
-            for part in parts:
-                if at >= part.at:
-                    part.at = after
-                    part.watcher.take(event)
+            for subscription in subscriptions:
+                if at >= subscription.at:
+                    subscription.at = after
+                    subscription.watcher.take(event)
                     self._watches.event_count += 1

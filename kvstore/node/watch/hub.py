@@ -12,8 +12,8 @@ from kvstore.node.watch.events import Encoding, Event, Stream
 from kvstore.node.watch.feed import Feed
 from kvstore.node.watch.interests import Interest
 from kvstore.node.watch.positions import At, behind, seal_all, seal_one
-from kvstore.node.watch.source import Source
-from kvstore.node.watch.watcher import Listener, Part, Watcher
+from kvstore.node.watch.source import ChangeSource
+from kvstore.node.watch.watcher import Listener, Subscription, Watcher
 from kvstore.runtime.protocols import Runtime
 from kvstore.types import ShardId
 
@@ -94,22 +94,22 @@ class Watches:
         self._tick_on()
         return watcher
 
-    def follow(self, listener: Listener, shard: ShardId, revision: int) -> Part:
+    def follow(self, listener: Listener, shard: ShardId, revision: int) -> Subscription:
         """Tell a part of this node every change of a shard behind `revision`, which the shard has reached. It
         can wait a little, so that nobody applies or reads anything at once for its sake."""
         feed = self._feed(shard, revision)
-        feed.patient_count += 1
-        part = Part(listener, feed, behind(revision))
+        feed.background_count += 1
+        subscription = Subscription(listener, feed, behind(revision))
         feed.user_count += 1
-        listener.parts_not_live += 1
-        feed.join(part)
+        listener.not_live_count += 1
+        feed.join(subscription)
         self._tick_on()
-        return part
+        return subscription
 
-    def unfollow(self, part: Part) -> None:
-        part.feed.leave(part)
-        part.feed.user_count -= 1
-        part.feed.patient_count -= 1
+    def unfollow(self, subscription: Subscription) -> None:
+        subscription.feed.leave(subscription)
+        subscription.feed.user_count -= 1
+        subscription.feed.background_count -= 1
 
     def forget(self, watcher: Watcher) -> None:
         """A watch is closed."""
@@ -126,7 +126,7 @@ class Watches:
     def _feed(self, shard: ShardId, newest: int) -> Feed:
         feed = self.feeds.get(shard)
         if feed is None:
-            source = Source(shard, self._router, self.runtime)
+            source = ChangeSource(shard, self._router, self.runtime)
             here = source.newest()
             feed = Feed(shard, behind(newest if here is None else here), source, self)
             self.feeds[shard] = feed
@@ -198,12 +198,12 @@ class Watches:
         self._bucket = (self._bucket + 1) % BUCKETS
         bucket = self._buckets[self._bucket]
         if bucket:
-            self._tell_progress(list(bucket))
+            self._send_progress(list(bucket))
         for feed in list(self.feeds.values()):
             if not feed.user_count:
                 self._drop(feed)
             else:
-                if feed.user_count == feed.patient_count:
+                if feed.user_count == feed.background_count:
                     self._on_applied.pop(feed.shard, None)
                 # The replica here may have come or gone without having applied anything.
                 feed.wake()
@@ -216,22 +216,22 @@ class Watches:
         self._replays.pop(feed, None)
         self._on_applied.pop(feed.shard, None)
 
-    def _tell_progress(self, watchers: list[Watcher]) -> None:
+    def _send_progress(self, watchers: list[Watcher]) -> None:
         """No line while a shard's leader has not been heard for long: silence tells the reader to go on
         elsewhere."""
         stale = {shard for shard, feed in self.feeds.items() if not feed.is_fresh}
         lines: dict[Any, bytes] = {}
         for watcher in watchers:
-            if stale and not stale.isdisjoint(watcher.parts):
+            if stale and not stale.isdisjoint(watcher.subscriptions):
                 continue
-            watcher.tell_progress(self._progress_line(watcher, lines))
+            watcher.send_progress(self._progress_line(watcher, lines))
 
     def _progress_line(self, watcher: Watcher, lines: dict[Any, bytes]) -> bytes:
         encoding = watcher.encoding
-        if watcher.parts_not_live:
+        if watcher.not_live_count:
             return encoding.notice("progress", watcher.position())
         if watcher.is_single:
-            [shard] = watcher.parts
+            [shard] = watcher.subscriptions
             name: Any = (encoding, shard)
         else:
             name = encoding

@@ -9,7 +9,7 @@ import msgspec
 from kvstore.types import ShardId
 
 if TYPE_CHECKING:
-    from kvstore.node.watch.watcher import Part
+    from kvstore.node.watch.watcher import Subscription
 
 FILTERED_MAX: Final = 64
 """Up to so many keys and prefixes are named to the log's reader, so that it leaves out the rest."""
@@ -26,45 +26,45 @@ class Interest(msgspec.Struct, frozen=True):
 class Interests:
     """Followers of one run through the log."""
 
-    __slots__ = ("_exact", "_filter", "_prefixes", "_wants_prev", "parts")
+    __slots__ = ("_exact", "_filter", "_prefixes", "_wants_prev", "subscriptions")
 
     def __init__(self) -> None:
-        self.parts: dict[Part, None] = {}
-        self._exact: dict[bytes, dict[Part, None]] = {}
-        self._prefixes: dict[int, dict[bytes, dict[Part, None]]] = {}
+        self.subscriptions: dict[Subscription, None] = {}
+        self._exact: dict[bytes, dict[Subscription, None]] = {}
+        self._prefixes: dict[int, dict[bytes, dict[Subscription, None]]] = {}
         self._wants_prev = 0
         self._filter: dict[str, Any] | None = None
 
     def __len__(self) -> int:
-        return len(self.parts)
+        return len(self.subscriptions)
 
-    def add(self, part: Part) -> None:
-        self.parts[part] = None
-        interest = part.watcher.interest
-        if (keys := _exact_keys(part)) is not None:
+    def add(self, subscription: Subscription) -> None:
+        self.subscriptions[subscription] = None
+        interest = subscription.watcher.interest
+        if (keys := _exact_keys(subscription)) is not None:
             for key in keys:
-                self._exact.setdefault(key, {})[part] = None
+                self._exact.setdefault(key, {})[subscription] = None
         else:
             table = self._prefixes.setdefault(len(interest.prefix), {})
-            table.setdefault(interest.prefix, {})[part] = None
-        self._wants_prev += part.watcher.wants_prev
+            table.setdefault(interest.prefix, {})[subscription] = None
+        self._wants_prev += subscription.watcher.wants_prev
         self._filter = None
 
-    def remove(self, part: Part) -> None:
-        del self.parts[part]
-        interest = part.watcher.interest
-        if (keys := _exact_keys(part)) is not None:
+    def remove(self, subscription: Subscription) -> None:
+        del self.subscriptions[subscription]
+        interest = subscription.watcher.interest
+        if (keys := _exact_keys(subscription)) is not None:
             for key in keys:
-                _discard(self._exact, key, part)
+                _discard(self._exact, key, subscription)
         else:
             length = len(interest.prefix)
-            _discard(self._prefixes[length], interest.prefix, part)
+            _discard(self._prefixes[length], interest.prefix, subscription)
             if not self._prefixes[length]:
                 del self._prefixes[length]
-        self._wants_prev -= part.watcher.wants_prev
+        self._wants_prev -= subscription.watcher.wants_prev
         self._filter = None
 
-    def of(self, key: bytes) -> list[Part]:
+    def of(self, key: bytes) -> list[Subscription]:
         found = list(self._exact.get(key, ()))
         for length, table in self._prefixes.items():
             # A shorter key cannot be found: a table holds prefixes of one length only.
@@ -88,16 +88,16 @@ class Interests:
         return options
 
 
-def _exact_keys(part: Part) -> list[bytes] | None:
+def _exact_keys(subscription: Subscription) -> list[bytes] | None:
     """What it wants of its shard; None: a prefix."""
-    interest = part.watcher.interest
+    interest = subscription.watcher.interest
     if interest.keys is not None:
-        return interest.keys.get(part.feed.shard, [])
+        return interest.keys.get(subscription.feed.shard, [])
     return None if interest.key is None else [interest.key]
 
 
-def _discard(table: dict[bytes, dict[Part, None]], name: bytes, part: Part) -> None:
-    parts = table[name]
-    del parts[part]
-    if not parts:
+def _discard(table: dict[bytes, dict[Subscription, None]], name: bytes, subscription: Subscription) -> None:
+    subscriptions = table[name]
+    del subscriptions[subscription]
+    if not subscriptions:
         del table[name]

@@ -17,9 +17,9 @@ from kvstore.types import ShardId
 from kvstore.wire import api
 
 At = int
-PLACE_BITS: Final = 24
+ORDINAL_BITS: Final = 24
 """More changes of one revision than any op may make."""
-_PLACE_MAX: Final = (1 << PLACE_BITS) - 1
+_ORDINAL_MAX: Final = (1 << ORDINAL_BITS) - 1
 
 
 class OtherShard(InvalidArgument):
@@ -36,16 +36,16 @@ class OtherShard(InvalidArgument):
 
 def behind(revision: int) -> At:
     """Behind everything of this revision and before."""
-    return (revision + 1) << PLACE_BITS
+    return (revision + 1) << ORDINAL_BITS
 
 
-def before(revision: int, place: int = 0) -> At:
-    return revision << PLACE_BITS | place
+def before(revision: int, ordinal: int = 0) -> At:
+    return revision << ORDINAL_BITS | ordinal
 
 
 def revision_of(at: At) -> int:
     """The revision of the change at `at`: the first one not seen whole."""
-    return at >> PLACE_BITS
+    return at >> ORDINAL_BITS
 
 
 def seal_all(ats: Sequence[At]) -> str:
@@ -85,14 +85,14 @@ def unseal(text: str, shards: Sequence[ShardId], wanted: Sequence[ShardId]) -> d
 
 
 def _packed(at: At) -> int | list[int]:
-    revision, place = at >> PLACE_BITS, at & _PLACE_MAX
-    return [revision - 1, place] if place else revision - 1
+    revision, ordinal = at >> ORDINAL_BITS, at & _ORDINAL_MAX
+    return [revision - 1, ordinal] if ordinal else revision - 1
 
 
 def _unpacked(packed: Any) -> At:
     match packed:
         case int(revision) if 0 <= revision <= api.INT64_MAX:
             return behind(revision)
-        case [int(revision), int(place)] if 0 <= revision <= api.INT64_MAX and 0 < place <= _PLACE_MAX:
-            return before(revision + 1, place)
+        case [int(revision), int(ordinal)] if 0 <= revision <= api.INT64_MAX and 0 < ordinal <= _ORDINAL_MAX:
+            return before(revision + 1, ordinal)
     raise InvalidArgument("the position is not one this service gave out", parameter="from")

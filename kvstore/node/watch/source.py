@@ -20,7 +20,7 @@ Arrived = Callable[[list[Any] | None, BaseException | None], None]
 """Takes `[events, next revision]`, or None if there is nothing yet, or an error."""
 
 
-class Source:
+class ChangeSource:
     def __init__(self, shard: ShardId, router: Router, runtime: Runtime) -> None:
         self.shard = shard
         self._router = router

@@ -16,7 +16,7 @@ from kvstore.node.watch.positions import At, before, seal_all, seal_one
 from kvstore.types import ShardId
 
 if TYPE_CHECKING:
-    from kvstore.node.watch.feed import Feed, Run
+    from kvstore.node.watch.feed import Feed, LogCursor
     from kvstore.node.watch.hub import Watches
 
 
@@ -24,22 +24,22 @@ class Listener(Protocol):
     """Who is told of changes: a `Watcher`, or a part of the node."""
 
     interest: Interest
-    parts_not_live: int
+    not_live_count: int
 
     @property
     def wants_prev(self) -> bool: ...
 
     def take(self, event: Event) -> None: ...
 
-    def compacted(self, part: Part, oldest: int) -> None:
-        """Changes before revision `oldest` are gone, and `part` has not been told all of them."""
+    def compacted(self, subscription: Subscription, oldest: int) -> None:
+        """Changes before revision `oldest` are gone, and `subscription` has not been told all of them."""
         ...
 
 
-class Part:
+class Subscription:
     """A listener's place in one shard."""
 
-    __slots__ = ("at", "feed", "is_live", "run", "watcher")
+    __slots__ = ("at", "cursor", "feed", "is_live", "watcher")
 
     def __init__(self, watcher: Listener, feed: Feed, at: At) -> None:
         self.watcher = watcher
@@ -47,34 +47,34 @@ class Part:
         self.at = at
         """Nothing before this is ever told (again); behind it, `position` knows better."""
         self.is_live = False
-        self.run: Run | None = None
+        self.cursor: LogCursor | None = None
         """The run through the log that it follows, None while it waits for one or is paused."""
 
     @property
     def position(self) -> At:
         """Where it stands: whatever it wanted of what its run has passed, it has been given."""
-        run = self.run
-        return self.at if run is None or run.at < self.at else run.at
+        cursor = self.cursor
+        return self.at if cursor is None or cursor.at < self.at else cursor.at
 
-    def follow(self, run: Run) -> None:
-        assert self.run is None, "a part follows one run"
-        self.run = run
-        run.interests.add(self)
+    def follow(self, cursor: LogCursor) -> None:
+        assert self.cursor is None, "a part follows one run"
+        self.cursor = cursor
+        cursor.interests.add(self)
 
-    def be_live(self) -> None:
+    def become_live(self) -> None:
         """It follows the live run and stands where that does: its position needs no more thought."""
         self.is_live = True
-        self.watcher.parts_not_live -= 1
+        self.watcher.not_live_count -= 1
 
     def unfollow(self) -> None:
-        run = self.run
-        if run is not None:
+        cursor = self.cursor
+        if cursor is not None:
             self.at = self.position
-            self.run = None
-            run.interests.remove(self)
+            self.cursor = None
+            cursor.interests.remove(self)
             if self.is_live:
                 self.is_live = False
-                self.watcher.parts_not_live += 1
+                self.watcher.not_live_count += 1
 
 
 class Watcher:
@@ -83,15 +83,15 @@ class Watcher:
         "_watches",
         "bucket",
         "credentials",
+        "encoding",
         "hidden",
         "interest",
         "is_closed",
         "is_paused",
         "is_single",
-        "parts",
-        "parts_not_live",
+        "not_live_count",
         "stream",
-        "encoding",
+        "subscriptions",
     )
 
     def __init__(
@@ -103,9 +103,9 @@ class Watcher:
         self.stream = stream
         self.is_single = is_single
         """Looks at one shard only, and its positions name only that one."""
-        self.parts: dict[ShardId, Part] = {}
+        self.subscriptions: dict[ShardId, Subscription] = {}
         """In token order."""
-        self.parts_not_live = 0
+        self.not_live_count = 0
         self.credentials: tuple[str | None, str, str] = (None, "", "")
         """Of who reads it: judged again when users or roles change."""
         self.hidden: tuple[bytes, ...] = ()
@@ -120,9 +120,9 @@ class Watcher:
         return self.encoding.wants_prev
 
     def add(self, feed: Feed, at: At) -> None:
-        self.parts[feed.shard] = Part(self, feed, at)
+        self.subscriptions[feed.shard] = Subscription(self, feed, at)
         feed.user_count += 1
-        self.parts_not_live += 1
+        self.not_live_count += 1
 
     def begin(self) -> None:
         """Say where the watch begins, and join the feeds there."""
@@ -136,7 +136,7 @@ class Watcher:
         """Put an event into the next piece of the stream."""
         if self.hidden and event.key.startswith(self.hidden):
             return
-        if self.parts_not_live and not self.is_single:
+        if self.not_live_count and not self.is_single:
             line = self.encoding.change(event, self.position())
         else:
             line = self._watches.shared_line(self.encoding, event, self.is_single)
@@ -150,11 +150,11 @@ class Watcher:
 
     def position(self) -> str:
         if self.is_single:
-            [(shard, part)] = self.parts.items()
-            return seal_one(shard, part.position)
-        return seal_all([part.position for part in self.parts.values()])
+            [(shard, subscription)] = self.subscriptions.items()
+            return seal_one(shard, subscription.position)
+        return seal_all([subscription.position for subscription in self.subscriptions.values()])
 
-    def tell_progress(self, line: bytes) -> None:
+    def send_progress(self, line: bytes) -> None:
         self.flush()
         if not (self.is_paused or self.is_closed):
             self._write(line)
@@ -172,11 +172,11 @@ class Watcher:
     def _pause(self) -> None:
         self.is_paused = True
         self._watches.paused_count += 1
-        for part in self.parts.values():
-            part.feed.leave(part)
-        self.stream.on_drain(self._go_on)
+        for subscription in self.subscriptions.values():
+            subscription.feed.leave(subscription)
+        self.stream.on_drain(self._resume)
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         if self.is_closed:
             return
         if not self.stream.is_open:
@@ -186,20 +186,20 @@ class Watcher:
         self._join()
 
     def _join(self) -> None:
-        for part in self.parts.values():
-            part.feed.join(part)
+        for subscription in self.subscriptions.values():
+            subscription.feed.join(subscription)
 
     # ---- ending ----------------------------------------------------------------------------------
 
-    def compacted(self, part: Part, oldest: int) -> None:
+    def compacted(self, subscription: Subscription, oldest: int) -> None:
         """The log no longer holds what comes next: say so, and where it goes on."""
-        part.unfollow()
-        part.at = before(oldest)
+        subscription.unfollow()
+        subscription.at = before(oldest)
         self._watches.compacted_count += 1
         self.flush()
         position = self.position()
         self.end(
-            self.encoding.notice("compacted", position, shard=part.feed.shard, compacted=oldest),
+            self.encoding.notice("compacted", position, shard=subscription.feed.shard, compacted=oldest),
             self.encoding.notice("end", position),
         )
 
@@ -220,7 +220,7 @@ class Watcher:
         if self.is_closed:
             return
         self.is_closed = True
-        for part in self.parts.values():
-            part.feed.leave(part)
-            part.feed.user_count -= 1
+        for subscription in self.subscriptions.values():
+            subscription.feed.leave(subscription)
+            subscription.feed.user_count -= 1
         self._watches.forget(self)

@@ -112,7 +112,7 @@ def test_a_copy_that_was_cut_off_for_too_long_is_made_anew(group: HostGroup) -> 
     put(group, "old", "1")
     ask(group, documents)
     group.run(0.5)
-    part: Any = next(iter(documents._watches.feeds[0].live.interests.parts))
+    part: Any = next(iter(documents._watches.feeds[0].live.interests.subscriptions))
     part.feed.leave(part)
     write(group, commands.delete(PREFIX + b"old"))
     for number in range(9):

@@ -97,7 +97,7 @@ class TestMaking:
         assert host.pins() == {SHARD: replica.machine.applied}
         script.run(0.2)
         assert len(made) == 1
-        assert host.sender.kept(SHARD) is not None
+        assert host.sender.checkpoint(SHARD) is not None
 
     def test_a_kept_checkpoint_serves_the_next_peer_while_the_log_reaches_it(self, script: Script) -> None:
         made = count_checkpoints(script)
@@ -171,7 +171,7 @@ class TestMaking:
         snapshots(script)._provide(replica, REPLICA_3)
         script.process(N1).node.host.halt(replica, "damaged")
         script.run(0.3)
-        assert snapshots(script).sender.kept(SHARD) is None
+        assert snapshots(script).sender.checkpoint(SHARD) is None
 
 
 def _fail_checkpoint(script: Script, error: Exception) -> None:

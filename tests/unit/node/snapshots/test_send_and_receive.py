@@ -572,7 +572,7 @@ def test_a_sender_that_waits_for_its_pace_keeps_what_was_asked_for(tmp_path: Pat
 def test_unused_checkpoints_are_dropped_and_pin_the_log_no_longer(transfer: Transfer) -> None:
     directory = transfer.offer(40, contents_of(1, 3_000))
     assert transfer.sender.pins() == {SHARD: 40}
-    assert transfer.sender.kept(SHARD) == meta_at(40)
+    assert transfer.sender.checkpoint(SHARD) == meta_at(40)
     transfer.runtime.run(100)
     assert transfer.sender.pins() == {SHARD: 40}
     transfer.runtime.run(100)
@@ -617,5 +617,5 @@ def test_a_checkpoint_that_cannot_be_read_is_withdrawn(transfer: Transfer) -> No
     transfer.sender.offer(SHARD, meta_at(40), directory)
     transfer.fetch(40)
     transfer.runtime.run(1)
-    assert transfer.sender.kept(SHARD) is None
+    assert transfer.sender.checkpoint(SHARD) is None
     assert not transfer.completed

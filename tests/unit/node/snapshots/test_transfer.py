@@ -4,7 +4,7 @@ import pytest
 
 from kvstore.node.snapshots.transfer import (
     REST_S_MAX,
-    Pace,
+    TransferPace,
     Yielding,
     chunk_count,
     chunk_length,
@@ -43,7 +43,7 @@ def test_a_manifest_that_does_not_add_up_is_refused() -> None:
 
 
 def test_pace_lets_a_burst_pass_and_then_the_rate() -> None:
-    pace = Pace(1000, burst_s=0.1)
+    pace = TransferPace(1000, burst_s=0.1)
     now, taken = 50.0, 0
     while now < 52.0:
         if (delay := pace.delay(now)) > 0:
@@ -55,7 +55,7 @@ def test_pace_lets_a_burst_pass_and_then_the_rate() -> None:
 
 
 def test_pace_does_not_save_up_while_idle() -> None:
-    pace = Pace(1000, burst_s=0.1)
+    pace = TransferPace(1000, burst_s=0.1)
     pace.take(0.0, 50)
     taken = 0
     while pace.delay(1000.0) == 0:
@@ -65,7 +65,7 @@ def test_pace_does_not_save_up_while_idle() -> None:
 
 
 def test_stretching_slows_the_pace_but_never_speeds_it_up() -> None:
-    pace = Pace(1000, burst_s=0.0)
+    pace = TransferPace(1000, burst_s=0.0)
     pace.take(0.0, 100)
     pace.stretch(100, 0.01)
     assert pace.delay(0.0) == pytest.approx(0.1)

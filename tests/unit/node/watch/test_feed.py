@@ -115,7 +115,7 @@ def test_a_watch_from_the_past_reads_the_log_and_then_goes_live(group: HostGroup
     watcher, reader = watching.open(revision=1)
     group.run(0.1)
     assert [key for _, key, _ in reader.events] == ["b", "c"]
-    assert watcher.parts_not_live == 0
+    assert watcher.not_live_count == 0
     put_all(group, "d")
     assert [revision for revision, _, _ in reader.events] == [2, 3, 4]
 
@@ -126,11 +126,11 @@ def test_a_watch_ahead_of_this_replica_is_told_nothing_it_has_seen(group: HostGr
     put_all(group, "cd")
     watching = Watching(group, N2)
     watcher, reader = watching.open(revision=3)
-    assert watcher.parts_not_live == 1
+    assert watcher.not_live_count == 1
     group.network.cut.clear()
     group.run(3.0)
     assert [key for _, key, _ in reader.events] == ["d"]
-    assert watcher.parts_not_live == 0
+    assert watcher.not_live_count == 0
 
 
 def test_watches_behind_share_one_reading_of_the_log(group: HostGroup) -> None:
@@ -167,7 +167,7 @@ def test_a_slow_reader_is_fed_from_the_log_once_it_reads_again(group: HostGroup)
     slow.drain(100)
     put_all(group, "f")
     assert [key for _, key, _ in slow.events] == list("abcdef")
-    assert watcher.parts_not_live == 0
+    assert watcher.not_live_count == 0
     assert watching.watches.paused_count == 2
 
 
@@ -381,5 +381,5 @@ def test_every_reader_sees_the_history_of_what_it_watches(seed: int) -> None:
             and (change[2] == interest.key if interest.key else change[2].startswith(interest.prefix))
         ]
         assert reader.events == wanted
-        assert watcher.parts_not_live == 0
+        assert watcher.not_live_count == 0
         assert unseal(watcher.position(), [SHARD], [SHARD]) == {ShardId(0): behind(machine.revision)}

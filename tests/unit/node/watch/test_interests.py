@@ -6,7 +6,7 @@ from random import Random
 from typing import Any, cast
 
 from kvstore.node.watch.interests import FILTERED_MAX, Interest, Interests
-from kvstore.node.watch.watcher import Part
+from kvstore.node.watch.watcher import Subscription
 
 
 class FakeWatcher:
@@ -20,8 +20,8 @@ class FakePart:
         self.watcher = FakeWatcher(interest, wants_prev)
 
 
-def part(key: bytes | None = None, prefix: bytes = b"", wants_prev: bool = False) -> Part:
-    return cast(Part, FakePart(Interest(key, prefix), wants_prev))
+def part(key: bytes | None = None, prefix: bytes = b"", wants_prev: bool = False) -> Subscription:
+    return cast(Subscription, FakePart(Interest(key, prefix), wants_prev))
 
 
 def test_everybody_who_wants_a_key_is_found_once() -> None:
@@ -51,7 +51,7 @@ def test_everybody_who_wants_a_key_is_found_once() -> None:
 def test_any_set_of_interests_finds_what_comparing_finds() -> None:
     rng = Random(7)
     interests = Interests()
-    held: list[Part] = []
+    held: list[Subscription] = []
     for _ in range(300):
         if held and rng.random() < 0.4:
             interests.remove(held.pop(rng.randrange(len(held))))
