@@ -1,11 +1,10 @@
-"""The feature level: what nodes of this cluster may send and write while two releases run in it.
+"""The feature level: what the nodes of a cluster may send and write while they run different releases.
 
-The level is one number for the whole cluster, and it never falls. Every release that works at a level can
-read all that the level allows, so that a node may be renewed, or taken back, while the others go on.
-Whoever adds a peer message, an op, an option, a query, a log record or a key of the meta shard enters it in
-`LEVELS`: what is not in force yet does not leave this node (`Host.post`, `Host.propose`, `LogWriter.add`).
+The level is one number for the cluster and never decreases (`meta/upgrade.py` raises it). Every release that
+supports a level can read everything that the level allows, so nodes can be upgraded or downgraded one by one.
+`Host.post`, `Host.propose` and `LogWriter.add` refuse anything above the current level.
 
-How the level is raised is in `upgrade.py`.
+Ops and queries declare their own level. Add each new peer message, log record or meta shard key to `LEVELS`.
 """
 
 from __future__ import annotations
@@ -22,31 +21,31 @@ from kvstore.wal import record as wal
 from kvstore.wire import boot_messages, peer, snapshot_messages
 
 LEVEL_KEY: Final = b"level"
-"""In the meta shard: the level in force, in decimal."""
+"""The meta shard key that holds the current level, in decimal."""
 NODE_PREFIX: Final = b"node/"
 PLACEMENT_PREFIX: Final = b"wish/"
 SETTINGS_KEY: Final = b"settings"
-"""In the meta shard: nodes, where shards should be, and what that rests on (`meta/cluster_map.py`)."""
+"""Meta shard keys of nodes, desired placements and the settings behind them (`meta/cluster_map.py`)."""
 ACCESS_KEY: Final = b"access"
-"""In the meta shard: users, roles and tokens, and whether requests need a name (`meta/access.py`)."""
+"""The meta shard key of users, roles, tokens and whether authentication is on (`meta/access.py`)."""
 
 
 class Level(NamedTuple):
-    """What may be used from this level on."""
+    """The features that a level introduces."""
 
     release: str
-    """The first release that works at this level."""
+    """The first release that supports this level."""
     messages: tuple[type, ...] = ()
-    """Peer messages, and Raft's inside of them."""
+    """Peer messages, and the Raft messages inside them."""
     ops: tuple[int | str, ...] = ()
-    """Codes of ops, and names of their options."""
+    """Op codes and option names."""
     queries: tuple[str, ...] = ()
     records: tuple[type, ...] = ()
-    """Of the log."""
+    """Log records."""
     meta_keys: tuple[bytes, ...] = ()
-    """How keys of the meta shard begin."""
+    """Prefixes of meta shard keys."""
     reserved: tuple[bytes, ...] = ()
-    """How keys of users must not begin: the cluster or its own clients keep something there."""
+    """Key prefixes that become reserved, so no user key may have them."""
 
 
 LEVELS: Final = (
@@ -103,7 +102,7 @@ LEVELS: Final = (
             wal.ClockRecord,
             wal.Inventory,
         ),
-        # Written by who raises the level, when every node has pledged the next one.
+        # Level 0 includes this key, because writing it is what raises the level.
         meta_keys=(LEVEL_KEY,),
     ),
     Level(
@@ -124,18 +123,18 @@ LEVELS: Final = (
     ),
 )
 SUPPORTED: Final = len(LEVELS) - 1
-"""The highest level that this release works at."""
+"""The highest level that this release supports."""
 
 
 def release_for(level: int) -> str:
-    """Which releases work at `level`, for people."""
+    """Describes the releases that support `level`, for messages."""
     return f"release {LEVELS[level].release} or later" if level < len(LEVELS) else "a later release"
 
 
 class Features:
-    """The level in force, as far as this node knows, and what may not be used at it.
-
-    `supported` is below `SUPPORTED` only where a test plays an earlier release."""
+    """The cluster's level as far as this node knows. The attributes `messages`, `ops`, `queries`, `records`
+    and `meta_keys` hold what is NOT allowed yet. `supported` is lower only in tests that imitate an old
+    release."""
 
     def __init__(self, supported: int = SUPPORTED) -> None:
         self.supported = supported
@@ -145,8 +144,8 @@ class Features:
         self._bar()
 
     def rise(self, level: int) -> None:
-        """Somebody says that `level` is in force. It never falls, so the highest word is the newest. Who
-        speaks of one that this release does not support is refused before (`handshake.py`)."""
+        """Adopts a level that a peer or the meta shard reports, if it is higher. The handshake has already
+        refused peers with a level that this release does not support."""
         if self.level < level <= self.supported:
             self.level = level
             self._bar()
@@ -160,16 +159,15 @@ class Features:
         self.queries = frozenset(each for level in above for each in level.queries)
         self.records = frozenset(each for level in above for each in level.records)
         self.meta_keys = tuple(each for level in above for each in level.meta_keys)
-        """All of these: not to be used yet."""
         self.bars_some = bool(above)
 
     @property
     def may_move(self) -> bool:
-        """Whether replicas may come to other nodes, and leave them."""
+        """Whether the level allows moving replicas between nodes."""
         return PLACEMENT_PREFIX not in self.meta_keys
 
     def check_command(self, command: bytes, *, is_meta: bool = False) -> None:
-        """Raises: Unsupported, if the command holds what is not in force yet."""
+        """Raises Unsupported if the command uses a feature above the current level."""
         if self.ops and not self.ops.isdisjoint(commands.parts_used(command)):
             raise self._too_early("this write")
         if is_meta and self._holds_barred_key(command):
@@ -181,7 +179,7 @@ class Features:
         return any(isinstance(each, bytes) and each.startswith(self.meta_keys) for each in subjects)
 
     def check_query(self, name: str) -> None:
-        """Raises: Unsupported, if another node may not know such a query."""
+        """Raises Unsupported if the query is above the current level, so that other nodes may not know it."""
         if name in self.queries:
             raise self._too_early("this read")
 

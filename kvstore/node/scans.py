@@ -1,4 +1,4 @@
-"""All keys of a range in one shard. One scan gives only a page of them."""
+"""Reads all keys of a range in one shard, page by page."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvstore.store.kv.queries import ScanPage
 from kvstore.types import ShardId
 
 PAGE_BYTES: Final = 256 << 10
-"""A page is read in one go, and must fit into a frame between nodes together with its last value."""
+"""A page is read without yielding, and must fit into a frame between nodes even with a large last value."""
 PAGE_KEYS: Final = 1000
 
 
@@ -22,8 +22,8 @@ async def scan_all(
     deadline: Callable[[], float],
     on_page: Callable[[list[Any]], Any] | None = None,
 ) -> tuple[list[Any], int]:
-    """The rows as of one revision, and that revision. `deadline` is asked for each page. `on_page` is awaited
-    with the rows of each page, which it may change. Raises: KvError."""
+    """Returns the packed `Row`s as of one revision, and that revision. `deadline` is called for each page.
+    `on_page` is awaited with the rows of each page and may modify them. Raises: KvError."""
     rows: list[Any] = []
     options: dict[str, Any] = {"bytes": PAGE_BYTES, "limit": PAGE_KEYS}
     while True:

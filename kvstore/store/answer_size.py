@@ -1,5 +1,6 @@
-"""Bounds the values that one query or command reads: its answer must fit into a frame between nodes, and it
-holds the node's loop. The error says how much fits, so that the sender can ask in parts."""
+"""Bounds the values that one query or command reads, because the answer must fit into a frame between nodes
+and reading blocks the event loop. The error reports how much fits, so that the sender can split the request.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +12,10 @@ from kvstore.store.ops import KEY_CODES, Packed
 from kvstore.store.txn.ops import transaction_of
 
 SHARD_ANSWER_BYTES_MAX: Final = 8 << 20
-"""With the 4 MiB that a transaction may read, this leaves room for keys in a frame of 16 MiB."""
+"""With the 4 MiB that a transaction may read, this leaves room for the keys in a frame of 16 MiB."""
 FEW_KEYS: Final = 8
 MANY_KEYS: Final = 64
-"""Keys of one look-up in the engine: few at first, and many while their records turn out small."""
+"""Keys per engine look-up: few at first, and many as long as the records turn out to be small."""
 SMALL_BYTES: Final = 1 << 20
 SAMPLE_EVERY: Final = 32
 
@@ -22,9 +23,9 @@ LookUp = Callable[[list[bytes]], list[bytes | None]]
 
 
 def read_heads(look_up: LookUp, keys: Sequence[bytes]) -> list[bytes | None]:
-    """The head record of each key. One record may be of any size.
+    """Reads the head record of each key. A single key is always read, whatever its size.
 
-    Raises: TooLarge, whose field `fits` counts the first keys whose records are within the bound."""
+    Raises: TooLarge, whose field `fits` is the number of leading keys that stay within the bound."""
     found: list[bytes | None] = []
     byte_count = 0
     step = FEW_KEYS
@@ -44,17 +45,15 @@ def read_heads(look_up: LookUp, keys: Sequence[bytes]) -> list[bytes | None]:
 
 
 def check_prev(look_up: LookUp, ops: Sequence[Packed]) -> None:
-    """Judge the values that ops with the option `prev` would return, if they were applied now.
+    """Checks the size of the values that ops with the option `prev` would return if they were applied now.
 
-    Raises: TooLarge, whose field `fits` counts the first ops that are within the bound."""
+    Raises: TooLarge, whose field `fits` is the number of leading ops that stay within the bound."""
     _check(look_up, list(_asking_for_prev(ops)))
 
 
 def check_replaced(look_up: LookUp, ops: Sequence[Packed]) -> None:
-    """Judge the values that a long list of ops would replace: one apply moves them all into the history.
-    Looking every key up would slow bulk loads down, so a sample decides whether to do that.
-
-    Raises: as `check_prev`."""
+    """Checks the size of the values that a long list of ops would move into the history. Looking up every key
+    would slow down bulk loads, so a sample decides whether that is necessary. Raises like `check_prev`."""
     sample = [op[1] for op in ops[SAMPLE_EVERY - 1 :: SAMPLE_EVERY] if op[0] in KEY_CODES]
     try:
         sample_bytes = sum(map(len, filter(None, read_heads(look_up, sample))))
@@ -73,7 +72,7 @@ def _check(look_up: LookUp, indexed_keys: list[tuple[int, bytes]]) -> None:
 
 
 def _asking_for_prev(ops: Sequence[Packed]) -> Iterator[tuple[int, bytes]]:
-    """Place and key of each such op. Those of a transaction have the transaction's place."""
+    """Yields the position and key of each op with `prev`. A nested op has the position of its transaction."""
     for position, op in enumerate(ops):
         transaction = transaction_of(op)
         for each in (op,) if transaction is None else (*transaction.then, *transaction.otherwise):
@@ -91,5 +90,5 @@ def too_large(fits: int) -> TooLarge:
 
 
 def fitting_count(error: BaseException | None) -> int:
-    """How many keys or ops fit, if that is what the error is about; else 0."""
+    """The number of keys or ops that fit, if `error` came from `too_large`; otherwise 0."""
     return int(error.fields.get("fits", 0)) if isinstance(error, TooLarge) else 0

@@ -1,4 +1,4 @@
-"""Runs the ops of commands by one table of all there are."""
+"""Executes the ops of a command, exactly once if the command has an identity."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from kvstore.store.sessions import EarlierResults, Session, runs_of
 from kvstore.store.write_batch import WriteBatch
 
 NOWHERE: Final[deque[Result]] = deque(maxlen=0)
-"""For results that nobody asks for."""
+"""Discards whatever is appended. Followers use it for results that they do not need."""
 
 
 def apply_once(batch: WriteBatch, command: list[Any]) -> CommandResult:
-    """Carry out what of an identified command was not carried out yet, and answer all of it."""
+    """Executes the ops that the command's session has no result for, and returns the results of all ops."""
     identity, ops = Identity(*command[0]), command[1:]
     sessions = batch.sessions
     session = sessions.find(identity)
@@ -51,7 +51,7 @@ def apply_once(batch: WriteBatch, command: list[Any]) -> CommandResult:
 def _resume(
     batch: WriteBatch, session: Session, identity: Identity, ops: list[Packed], earlier: EarlierResults
 ) -> CommandResult:
-    """At least a part of the request was carried out: do the rest, answer all."""
+    """Handles a retry of a request that was applied in part or completely."""
     sessions, intents = batch.sessions, batch.intents
     indexes = range(identity.first_index, identity.first_index + len(ops))
     missing = {index: op for index, op in zip(indexes, ops, strict=True) if index not in earlier.results}
@@ -72,7 +72,7 @@ def _resume(
 
 
 def _final(results: dict[int, Result]) -> dict[int, Result]:
-    """Without those that say to try again."""
+    """Drops the REFUSED results, so that a retry executes those ops again."""
     return {index: result for index, result in results.items() if result[0] != REFUSED}
 
 

@@ -1,20 +1,10 @@
-"""What a NORMAL log entry may say, and how it is packed.
+"""Builds, packs and validates the commands in NORMAL log entries.
 
-An entry's payload is one msgpack array `[clock_ms, command, command, ...]`; a command is
-`[identity | None, op, op, ...]`; an op is `[code, ...]` (`ops`). A command is packed once, on the node that
-took the request, and travels from there to every tablet as the same bytes: the leader only concatenates.
+An entry's payload is the msgpack array `[clock_ms, command, ...]`, and a command is `[identity or None, op,
+...]`. The node that accepts a request packs the command once. The same bytes reach every tablet; the leader
+only concatenates them.
 
-| codes | ops |
-|---|---|
-| 1 to 6 | `key_commands`; most have functions here that make them |
-| 7 to 12 | `lease_commands` |
-| 16 to 21 | `txn_commands` |
-| 24 to 26 | `lock_commands` |
-| 28 to 31 | `backup_commands` |
-| 32 to 35 | `counter_commands` |
-| 40 to 42 | `recovery_commands` |
-
-Apply trusts what is in an entry, so whoever takes bytes from outside must pass them through `check` first.
+Apply trusts the contents of an entry, so bytes from outside the process must pass `check` first.
 """
 
 from __future__ import annotations
@@ -100,7 +90,6 @@ def incr(key: bytes, by: int = 1, min_value: int | None = None, max_value: int |
 
 
 def delete_range(start: bytes, end: bytes | None, *, limit: int | None = None) -> Op:
-    """Delete keys in [start, end); `end` None: to the last key."""
     return DeleteRange(start, end, {"limit": limit}) if limit is not None else [DELETE_RANGE, start, end]
 
 
@@ -113,7 +102,7 @@ def expire(term: int, limit: int) -> Expire:
 
 
 def encode(identity: Identity | Sequence[Any] | None, ops: Iterable[Op]) -> bytes:
-    """Pack one command. `ops` may be empty when an identity only acknowledges."""
+    """Packs one command. `ops` may be empty if the identity only acknowledges earlier results."""
     return _encode([identity, *ops])
 
 
@@ -123,13 +112,13 @@ def decode(command: bytes) -> tuple[Identity | None, list[Packed]]:
 
 
 def grows(command: bytes) -> bool:
-    """Whether carrying out the command may need space that a nearly full disk must keep for deletes."""
+    """Whether the command may need disk space, so that a node with a nearly full disk must refuse it."""
     _identity, ops = decode(command)
     return any(Runs.ON_FULL_DISK not in OPS[op[0]].shape.SPEC.runs for op in ops)
 
 
 def payload(clock_ms: int, commands: Sequence[bytes]) -> bytes:
-    """Payload of a NORMAL entry: the commands' bytes behind the shard clock, nothing packed again."""
+    """Builds the payload of a NORMAL entry without packing the commands again."""
     count = len(commands) + 1
     if count < 16:
         head = bytes((0x90 | count,))
@@ -141,14 +130,13 @@ def payload(clock_ms: int, commands: Sequence[bytes]) -> bytes:
 
 
 def clock_of(packed: bytes) -> int:
-    """The shard clock that the payload of a NORMAL entry carries."""
     clock_ms: int = _decode(packed)[0]
     return clock_ms
 
 
 def parts_used(command: bytes) -> Iterator[int | str]:
-    """Codes and options of the command's ops, those of transactions' branches included: what a release must
-    know to apply it."""
+    """Yields the op codes and option names in the command, including those in the branches of
+    transactions."""
     _identity, ops = decode(command)
     for op in ops:
         transaction = transaction_of(op)
@@ -167,10 +155,7 @@ def parts_of_level(level: int) -> tuple[int | str, ...]:
 
 
 def check(command: bytes) -> list[Packed]:
-    """Refuse a command that `Machine.apply` could not carry out; gives its ops.
-
-    Raises: InvalidArgument, with the first fault in `detail`.
-    """
+    """Validates a command and returns its ops. Raises: InvalidArgument, describing the first problem."""
     try:
         parts = _decode(command)
     except (msgspec.DecodeError, ValueError, TypeError, RecursionError) as error:
@@ -189,7 +174,7 @@ def check(command: bytes) -> list[Packed]:
             and type(op[1]) is type(op[2]) is bytes
             and op[1]
         ):
-            # Hundreds of them come in one command.
+            # Fast path: one command may hold hundreds of plain puts.
             continue
         if not isinstance(op, list) or not op or type(op[0]) is not int:
             raise InvalidArgument("an op is a list that begins with its code")

@@ -1,8 +1,8 @@
-"""What is due when, in the shard clock: one index for everything that ends by time.
+"""One index, ordered by shard clock, of everything in a tablet that expires.
 
-A deadline is an empty record under `d`, due clock, kind, subject. Whoever sets one removes it again when
-its subject goes or gets another; what a deadline does when it comes is decided in `expiry`. The kinds are
-disk format.
+A deadline is an empty record whose key holds the due time, a kind and a subject. Code that sets a deadline
+must remove it when the subject is deleted or gets another deadline. `expiry` has a handler for each kind. The
+kinds are disk format; the comments below describe their subjects.
 """
 
 from __future__ import annotations
@@ -13,21 +13,20 @@ from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 
 KEY: Final = 1
-"""Subject: the key. It is removed."""
 LEASE: Final = 2
-"""Subject: the lease's id. It ends."""
+"""The lease id."""
 LEASE_TOMBSTONE: Final = 3
-"""Subject: the rest of an end mark's record key. The mark is removed."""
+"""The tombstone's record key without its first byte."""
 TXN_REFUSAL: Final = 4
-"""Subject: the id of a transaction that is over. What the tablet remembers of it is removed."""
+"""The transaction id."""
 LOCK_ENTRY: Final = 5
-"""Subject: length of the lock's name, name, order. The entry leaves its queue."""
+"""The length of the lock's name, the name, and the entry's order."""
 LOCK_CLAIM: Final = 6
-"""Subject: length of the lock's name, name, claim. The mark is removed."""
+"""The length of the lock's name, the name, and the claim."""
 TXN_GROUP: Final = 7
-"""Subject: the first id of a group of transactions that are over. What is remembered of them is removed."""
+"""The first transaction id in a group of finished transactions."""
 COUNTER: Final = 8
-"""Subject: the rest of a counter's record key. It is removed if nothing in it counts any more."""
+"""The counter's record key without its first byte."""
 
 
 def deadline_key(due_ms: int, kind: int, subject: bytes) -> bytes:
@@ -35,14 +34,13 @@ def deadline_key(due_ms: int, kind: int, subject: bytes) -> bytes:
 
 
 def parts(key: bytes) -> tuple[int, int, bytes]:
-    """Due clock (ms), kind and subject."""
+    """Splits a deadline's key into due time, kind and subject."""
     return int.from_bytes(key[1:9], "big"), key[9], key[10:]
 
 
 class Deadlines:
-    """A lower bound of the first deadline, so that a leader need not look while nothing can be due.
-
-    It decides when to look and where to begin, never what is due: one that is too low costs a longer look."""
+    """Caches a lower bound of the first deadline, so that a leader need not scan while nothing can be due. A
+    bound that is too low costs a longer scan, but never changes what expires."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -50,7 +48,6 @@ class Deadlines:
         self.reset()
 
     def reset(self) -> None:
-        """Take the bound from the tablet."""
         self.next_ms = None
         for key, _ in self._engine.scan(keys.DEADLINE, keys.DEADLINE_END):
             self.next_ms = parts(key)[0]
@@ -58,7 +55,7 @@ class Deadlines:
 
     @property
     def start(self) -> bytes:
-        """No deadline lies before this record key."""
+        """The record key at which a scan for deadlines can begin."""
         return keys.DEADLINE_END if self.next_ms is None else b"d" + keys.number(self.next_ms)
 
     def note(self, due_ms: int) -> None:
@@ -66,5 +63,5 @@ class Deadlines:
             self.next_ms = due_ms
 
     def looked(self, next_ms: int | None) -> None:
-        """The first deadline that is left after a look at all that were due."""
+        """Raises the bound to the first deadline that a scan has left in place."""
         self.next_ms = next_ms

@@ -1,11 +1,11 @@
-"""Carries out deadlines that have come, a paced few with each EXPIRE op of the leader.
+"""Applies the EXPIRE op, which handles a limited number of due deadlines.
 
-An EXPIRE op names the term of the leader that proposed it and is void in an entry of any other (pitfall 3).
-What is due is judged here, by the entry's clock and the tablet alone, so that nothing dies by a leader's
-own opinion: what was renewed in the meantime has another deadline.
+An EXPIRE op names the term of the leader that proposed it and does nothing in an entry of another term
+(pitfall 3). Only the entry's clock and the tablet determine what is due, so a lease that was renewed after
+the proposal survives.
 
-Each kind of deadline has a handler `(batch, due_ms, subject) -> bool`. It must remove the deadline or
-set a later one; False: its subject cannot go now (a transaction holds it), the deadline stays.
+The handler of a deadline must remove it or replace it with a later one. If a transaction holds the subject,
+the handler returns False and the deadline stays.
 """
 
 from __future__ import annotations
@@ -28,27 +28,26 @@ from kvstore.store.txn.apply import expire_group, expire_refusal
 from kvstore.store.write_batch import WriteBatch
 
 EXPIRED_MAX: Final = 1000
-"""Most deadlines of one EXPIRE op, whatever it asks for."""
+"""Caps the `limit` of an EXPIRE op."""
 
 Handler = Callable[[WriteBatch, int, bytes], bool]
 
 
 @applies(Expire)
 def apply_expire(batch: WriteBatch, op: Expire) -> Result:
-    """-> `[OK, revision, carried out, more]`."""
     if op.term != batch.term:
         return ExpireResult(OK, batch.revision, 0, False).as_list()
     limit = min(op.limit, EXPIRED_MAX)
     due: list[bytes] = []
     following: int | None = None
-    # From the bound on: what was carried out lies before it, and the engine steps over each that is gone.
+    # Start at the cached bound: the engine would have to step over every deleted deadline before it.
     for record_key, _ in batch.scan(batch.deadlines.start, keys.DEADLINE_END):
         due_ms = deadlines.parts(record_key)[0]
         if due_ms > batch.clock_ms or len(due) == limit:
             following = due_ms
             break
         due.append(record_key)
-    # Before the handlers, which may set deadlines of their own.
+    # Update the bound before the handlers run, because they may set new deadlines.
     batch.deadlines.looked(following)
     done = 0
     for record_key in due:

@@ -1,4 +1,4 @@
-"""Who asks, and for which time: what makes a retry of a write exact (`sessions`)."""
+"""Session and sequence number, by which a retried write is applied exactly once (see `sessions`)."""
 
 from __future__ import annotations
 
@@ -15,24 +15,25 @@ PRINCIPAL_BYTES_MAX: Final = 64
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True):
-    """Of a command. An op is known by (session, sequence, index in the request)."""
+    """Identifies a command's request. An op is identified by session, sequence and its index in the
+    request."""
 
     session: Annotated[bytes, Meta(min_length=1, max_length=SESSION_BYTES_MAX)]
     sequence: Count
     first_index: Count = 0
-    """Index, among the request's ops for this shard, of the command's first op."""
+    """The index of the command's first op among the request's ops for this shard."""
     acked_below: Count = 0
-    """The client has the answers of all sequences below: their results may go."""
+    """The client has the results of all lower sequences, so the shard may delete them."""
     since_ms: Count | None = None
-    """Shard clock the client knew when it first tried. Past half a result's lifetime from it, a missing
-    result no longer proves that the write did not happen."""
+    """The shard clock that the client knew at its first try. More than half a session lifetime later, a
+    missing result no longer proves that the write was not applied."""
     body_hash: bytes | None = None
     principal: Annotated[bytes, Meta(max_length=PRINCIPAL_BYTES_MAX)] = b""
-    """Whose share of the session space this takes: the principal's name, else its address."""
+    """The user, or else the client address, whose share of the session storage this request uses."""
 
 
 class TxnIdentity(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Of a transaction over several shards, which is one op in each: `Identity` without an index."""
+    """Identifies a transaction over several shards. It is a single op in each shard, so it needs no index."""
 
     session: bytes
     sequence: int
@@ -54,7 +55,6 @@ class TxnIdentity(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 
 
 def check_identity(parts: Any) -> None:
-    """Raises: InvalidArgument, if these are not the fields of an `Identity`."""
     try:
         msgspec.convert(parts, Identity, builtin_types=(bytes,))
     except msgspec.ValidationError as error:

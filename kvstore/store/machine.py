@@ -1,19 +1,14 @@
-"""The replicated state machine of one replica: entries in, results out, a tablet underneath.
+"""The replicated state machine of one replica: it applies log entries to a tablet and answers queries.
 
-The host that owns the replica drives it from one thread:
+The replica host calls it from one thread. `apply` takes committed entries in order, each exactly once. They
+become one engine write, together with the applied index, term, configuration, revision, clock, sessions and
+state hash. So a crash leaves the tablet as it was after some entry, and the tablet names that entry. The log
+may be cut only up to `durable_applied`.
 
-- `apply` takes committed entries in order, each index exactly once. All of them become one engine write,
-  together with the applied index, term, configuration, revision, clock, sessions and state hash: whatever
-  a crash leaves behind is a tablet as it was after some entry, and says after which one.
-- `flush` and `checkpoint` do their blocking part in a thread. The log may be cut only up to
-  `durable_applied`.
-
-Apply is deterministic: entry and replicated state, nothing else. A failure that is part of an op's meaning
-is a result. A full disk is raised as `DiskFull`: nothing of the write batch is in and the same entries may
-be applied again. Anything else is `Fatal` (`Corrupt` if the tablet is damaged):
-nothing of the write batch is in, and this replica must stop.
-
-What it does not do: read a clock, know about Raft beyond the entry, decide what a caller may do.
+Apply depends only on the entry and the replicated state; it reads no clock and authorizes nothing. An op that
+fails returns a result. A full disk raises `DiskFull`, and the same entries may be applied again. Any other
+failure is `Fatal` (`Corrupt` for a damaged tablet) and the replica must stop. Nothing is written in either
+case.
 """
 
 from __future__ import annotations
@@ -49,7 +44,8 @@ from kvstore.types import ClockMs, LogIndex, Revision, Term
 
 HASH_EVERY: Final = 128
 HASHES_KEPT: Final = 16
-"""The state hash is remembered at multiples of `HASH_EVERY`, which busy replicas have in common."""
+"""The state hash is remembered at indexes that are multiples of `HASH_EVERY`, so that replicas at different
+indexes have some hashes to compare."""
 
 _decode = msgspec.msgpack.Decoder().decode
 _decode_shell = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
@@ -59,11 +55,10 @@ _NOTHING: dict[bytes, bytes | None] = {}
 
 
 class Machine:
-    """Opens on what the engine holds; an empty engine needs `bootstrap` or an installed snapshot.
+    """An empty engine needs `bootstrap` or an installed snapshot before entries can be applied.
 
-    `limits` are the ones this node is configured for. They do nothing by themselves, see
-    `limits_to_propose`. `budget` bounds the small records kept in memory for hot keys.
-    """
+    `limits` come from this node's configuration and take effect only through `limits_to_propose`. `budget`
+    bounds the cache of head records."""
 
     def __init__(
         self, engine: Engine, limits: StoreLimits = _DEFAULT_LIMITS, budget: HeadCacheBudget | None = None
@@ -75,7 +70,7 @@ class Machine:
         self._compaction = Compaction()
         self._deadlines = Deadlines(engine)
         self.intents = Intents(engine)
-        """Only to look at: which keys are held, and which transactions are open."""
+        """Locked keys and open transactions. Read-only for other modules."""
         self._ends = EndedCount(engine)
         self._restoring = Restoring(engine)
         self._failure: str | None = None
@@ -85,14 +80,13 @@ class Machine:
         self.configuration = Configuration() if members is None else _decode_configuration(members)
         self.limits = StoreLimits() if stored_limits is None else records.unpack_limits(stored_limits)
         self.durable_applied = LogIndex(self._meta.applied)
-        """The log may be cut up to and including this index. What an engine holds when it is opened is on
-        disk; after that only flushes move this."""
+        """The log may be cut up to and including this index. Only flushes advance it."""
         self._hashes: deque[tuple[LogIndex, int]] = deque(maxlen=HASHES_KEPT)
         self.written_count = 0
-        """Records that applies have written or removed."""
+        """The number of records that applies have written or deleted."""
         self.keeps_written = False
         self.written: dict[bytes, bytes | None] = {}
-        """If wanted: all records that the last apply wrote, by record key, for who waits for one of them."""
+        """If `keeps_written` is set, the records that the last apply wrote. They wake waiting reads."""
 
     @property
     def applied(self) -> LogIndex:
@@ -112,17 +106,17 @@ class Machine:
 
     @property
     def compacted(self) -> Revision:
-        """First revision that can still be read."""
+        """The oldest readable revision."""
         return Revision(self._meta.compacted)
 
     @property
     def next_deadline_ms(self) -> int | None:
-        """No deadline lies before this shard clock; None: there is none. A lower bound."""
+        """A lower bound of the first deadline; None if there is no deadline."""
         return self._deadlines.next_ms
 
     @property
     def is_closed(self) -> bool:
-        """The shard is being filled from a backup, or settles transactions after it was recovered."""
+        """Whether the shard is being restored from a backup, or recovered from a lost majority."""
         return self._restoring.is_closed
 
     @property
@@ -131,7 +125,7 @@ class Machine:
 
     @property
     def has_lease_ends(self) -> bool:
-        """Leases of this shard have ended, and other shards may still hold keys of theirs."""
+        """Whether leases of this home shard have ended whose keys are not all deleted yet."""
         return self._ends.open_count > 0
 
     @property
@@ -144,14 +138,14 @@ class Machine:
         return self._meta.state_hash
 
     def recent_hashes(self) -> list[tuple[LogIndex, int]]:
-        """Index and state hash, oldest first: those that are remembered, and the present one."""
+        """The remembered pairs of index and state hash, oldest first, followed by the current pair."""
         return [*self._hashes, (self.applied, self.state_hash)]
 
     def snapshot_meta(self) -> SnapshotMeta:
         return SnapshotMeta(self.applied, self.applied_term, self.configuration)
 
     def bootstrap(self, configuration: Configuration) -> None:
-        """Make the empty tablet of a new shard's first replicas. Not durable before a flush."""
+        """Initializes the tablet of a new shard's first replicas. Not durable until the next flush."""
         assert self.is_empty, "bootstrap of a tablet that holds something"
         self._engine.write(
             {keys.META: self._meta.pack(), keys.CONFIGURATION: membership.encode(configuration)}
@@ -160,11 +154,10 @@ class Machine:
         self.is_empty = False
 
     def apply(self, entries: Sequence[Entry], *, is_asked: bool = True) -> list[list[CommandResult]]:
-        """Apply committed entries as one engine write; results per entry, per command. Without `is_asked`, as
-        on followers, commands without an identity have none.
+        """Applies committed entries as one engine write, and returns each entry's command results. With
+        `is_asked` False, as on followers, commands without an identity return no result.
 
-        Raises: DiskFull (may be repeated), Fatal (this replica must not go on).
-        """
+        Raises: DiskFull (the call may be repeated), Fatal (the replica must stop)."""
         if self._failure is not None:
             raise Fatal(self._failure)
         if not entries:
@@ -173,7 +166,8 @@ class Machine:
         configuration = self.configuration
         try:
             heads = self._heads
-            # With hot keys each command is unpacked when its turn comes, and read while it is in the cache.
+            # A cold head cache is filled first, which needs all commands decoded. Otherwise each command is
+            # decoded just before it runs, while its bytes are in the CPU cache.
             decode = _decode if heads.is_cold else _decode_shell
             payloads = [decode(entry.payload) if entry.kind == NORMAL else None for entry in entries]
             if heads.is_cold:
@@ -211,7 +205,7 @@ class Machine:
         return results
 
     def _check_order(self, entries: Sequence[Entry]) -> None:
-        """Refuse a gap, a repetition or a term that goes back, before anything is touched."""
+        """Raises Fatal for a gap, a repeated index or a decreasing term."""
         index, term = self._meta.applied, self._meta.applied_term
         for entry in entries:
             index += 1
@@ -220,8 +214,8 @@ class Machine:
             term = entry.term
 
     def _give_up(self, entries: Sequence[Entry], error: Exception) -> None:
-        """Nothing is in the engine: the mirrors, which are ahead of it, start again. All but a full disk is
-        final."""
+        """Resets the caches after a failed apply, because they are ahead of the engine. Every error except
+        DiskFull stops the machine for good."""
         self._heads.clear()
         self._sessions.reset()
         self._compaction.reset()
@@ -239,7 +233,7 @@ class Machine:
     def _apply_commands(
         self, batch: WriteBatch, payload: list[Any], *, is_asked: bool
     ) -> list[CommandResult]:
-        """`payload` is decoded whole, or its parts are `msgspec.Raw`."""
+        """The elements of `payload` are either all decoded or all `msgspec.Raw`."""
         parts = iter(payload) if type(payload[0]) is int else map(_decode, payload)
         batch.clock_ms = max(batch.clock_ms, next(parts))
         answers: list[CommandResult] = []
@@ -257,16 +251,17 @@ class Machine:
             elif is_asked:
                 answers.append(CommandResult(False, apply_ops(batch, command)))
             else:
-                # Made and dropped at once: a follower would only keep them cold.
                 run_ops(batch, command, NOWHERE)
         self._compaction.step(batch, batch.close_changes())
         self._sessions.expire(batch)
         return answers
 
     def query(self, query: list[Any]) -> Any:
-        """Answer a read from the applied state, see `queries`. Present values of keys go by the hot heads.
+        """Answers a query from the applied state. The newest versions of keys are read through the head
+        cache.
 
-        Raises: Compacted, RevisionInFuture, InvalidArgument; Fatal or Corrupt if the tablet fails."""
+        Raises: Compacted, RevisionInFuture, InvalidArgument, NotReady; Fatal or Corrupt if the tablet fails.
+        """
         name = query[0]
         self._restoring.check_query(name)
         if name == "wait" or (name == "get" and (len(query) == 2 or query[2] is None)):
@@ -278,17 +273,17 @@ class Machine:
         return queries.unpack(query).answer(self._engine, self._meta)
 
     def check_size(self, command: bytes, ops: Sequence[Packed]) -> None:
-        """For a leader, before it proposes a command with its ops. Raises: TooLarge, see `answer_size`."""
+        """The leader calls this before it proposes a command. Raises: TooLarge, see `answer_size`."""
         if b"prev" in command:
             answer_size.check_prev(self._heads.get_all, ops)
         if len(ops) >= answer_size.SAMPLE_EVERY:
             answer_size.check_replaced(self._heads.get_all, ops)
 
     def refusal(self, command: bytes, now_ms: int) -> CommandResult | None:
-        """The answer to a command of nothing but charges of rate limits that would all be refused: that need
-        not be logged. None: it must, also to repeat what an earlier try has answered.
+        """Answers a command without the log, if it consists of rate limit charges that would all be refused.
+        Returns None if the command must be logged, which includes a retry whose first result may be stored.
 
-        For a leader, who knows `now_ms` and that nobody else leads."""
+        The caller must have confirmed that it is the leader. `now_ms` is its shard clock."""
         identity, ops = commands.decode(command)
         if identity is not None and self._sessions.may_know(identity):
             return None
@@ -296,17 +291,15 @@ class Machine:
         return None if results is None else CommandResult(False, results)
 
     def limits_to_propose(self) -> bytes | None:
-        """A command that brings this node's configured limits into the shard, None if they are in force.
-        To be proposed by a leader, once it has applied its term's first entry."""
+        """Returns a command that sets the shard's limits to this node's configuration, or None if they are
+        equal. The leader proposes it after applying the first entry of its term."""
         if self.limits == self._wanted_limits:
             return None
         return commands.encode(None, [commands.set_limits(self._wanted_limits)])
 
     def flush(self) -> Callable[[], LogIndex]:
-        """Call on the loop; run what it returns in a thread. That makes everything applied up to now durable,
-        advances `durable_applied` and returns it.
-
-        Raises (the returned function): DiskFull, Fatal.
+        """Call this on the event loop, and run the returned function in a thread. That function makes
+        everything applied so far durable and returns the new `durable_applied`. It raises DiskFull or Fatal.
         """
         captured = self.applied
 
@@ -318,11 +311,8 @@ class Machine:
         return work
 
     def checkpoint(self, directory: str) -> SnapshotMeta:
-        """Copy the tablet to `directory` (absent yet), blocking, safe in a thread beside `apply`.
-
-        The meta that comes back is read from the copy itself: by now this tablet may be further.
-        Raises: DiskFull, Fatal.
-        """
+        """Copies the tablet to a new `directory`. Blocks, and may run in a thread beside `apply`, which is
+        why the returned meta is read from the copy. Raises: DiskFull, Fatal."""
         self._engine.checkpoint(directory)
         return read_snapshot_meta(self._engine.engines, directory)
 
@@ -337,10 +327,8 @@ class Machine:
 
 
 def read_snapshot_meta(engines: Engines, directory: str) -> SnapshotMeta:
-    """What the closed tablet in `directory` stands for, by its own records.
-
-    Raises: Corrupt if it is not a complete tablet.
-    """
+    """Reads the applied position and configuration of a closed tablet. Raises: Corrupt if it is
+    incomplete."""
     meta, members = engines.read(directory, [keys.META, keys.CONFIGURATION])
     if meta is None or members is None:
         raise Corrupt(f"{directory} holds no complete tablet")

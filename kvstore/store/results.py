@@ -74,15 +74,13 @@ class RevisionResult(Ok):
 
 
 class CommandResult(msgspec.Struct, frozen=True, array_like=True):
-    """Results of one command's ops, in their order."""
-
     replayed: bool
-    """Every op had been carried out by an earlier try; nothing was executed now."""
+    """All ops had been applied by an earlier try, and nothing was executed this time."""
     results: list[Result]
 
 
 def is_txn_result(result: Result) -> bool:
-    """Whether a transaction answered this, if it was carried out."""
+    """False if `result` is a success of an op that is not a transaction, as when an identity was reused."""
     return result[0] != OK or (len(result) == 4 and isinstance(result[2], list))
 
 
@@ -95,7 +93,7 @@ def require_ok(result: Result) -> Result:
 
 
 def error_of(result: Result) -> KvError | None:
-    """The error a caller sees for a result that is not OK, else None."""
+    """The error that the caller gets for a result; None if the result is OK."""
     match result[0]:
         case 0:
             return None

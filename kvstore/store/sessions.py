@@ -1,19 +1,16 @@
-"""Exactly once: what an identified write answered is kept in the tablet, and a retry gets that answer.
+"""Applies retried writes exactly once, by storing their results in the tablet.
 
-A session is one client's line of numbered requests. Per request (session, sequence) one record keeps the
-results of its ops by their index in the request, so that a request split over several entries resumes
-where it stood. A kept result goes when the client acknowledges it, when it falls out of the window behind
-the newest sequence, or after its lifetime; a session goes a lifetime after its last command.
+A session is one client's series of numbered requests. One record per request holds the results by op index,
+so a request that is split over several entries resumes where it stopped. The record is deleted when the
+client acknowledges it, when it falls out of the session's window, or after its lifetime. A session is deleted
+one lifetime after its last command. An `Idempotency-Key` is a session with only sequence 0 and a body hash.
 
-What keeps a write from happening twice although records go:
-- a sequence below the session's floor (acknowledged, or out of the window) is never executed;
-- `since`, the shard clock when the client first tried: a missing record proves "not applied" only within
-  half a lifetime of it, and past that the answer is SESSION_UNKNOWN.
+Two rules prevent a second execution after a record has been deleted:
+- A sequence below the session's floor is never executed.
+- A missing record counts as "not applied" only for half a lifetime after the client's first try (`since_ms`).
+  Later the result is SESSION_UNKNOWN.
 
-An `Idempotency-Key` is a session of its own with the one sequence 0 and the hash of the request's body.
-
-All of this is replicated state and lives in the tablet; the objects here only mirror it, are built when
-first needed, and are dropped whole when a write batch fails. Expiry is paced: a few sessions per entry.
+The objects in this module only cache the records. They are dropped when a write batch fails.
 """
 
 from __future__ import annotations
@@ -30,10 +27,10 @@ from kvstore.store.results import IDENTITY_MISMATCH, SESSION_UNKNOWN, Result
 from kvstore.store.write_batch import WriteBatch
 
 SESSION_BYTES: Final = 128
-"""What a session counts against the caps besides its kept results."""
+"""The bytes that a session counts against the caps, in addition to its stored results."""
 EXPIRED_PER_ENTRY: Final = 8
 MIRRORED_MAX: Final = 16_384
-"""Sessions plus kept results mirrored in memory, checked between write batches."""
+"""Bounds the number of cached sessions plus cached results."""
 
 _NEVER: Final = 1 << 64
 
@@ -58,13 +55,11 @@ class Session(msgspec.Struct, eq=False):
 
 
 class EarlierResults(NamedTuple):
-    """What is kept of earlier tries of a request."""
-
     results: dict[int, Result]
-    """By index of the op in the request."""
+    """By the op's index in the request."""
     body_hash: bytes | None
     is_stale: bool
-    """So long after the first try a missing result no longer proves that the op was not carried out."""
+    """The first try is so old that a missing result no longer proves that the op was not applied."""
 
 
 class Sessions:
@@ -73,28 +68,28 @@ class Sessions:
         self.reset()
 
     def reset(self) -> None:
-        """Forget the mirrors; the tablet has it all."""
         self._mirrors: dict[bytes, Session] = {}
         self._mirrored_results = 0
         self._bytes_of: dict[bytes, int] | None = None
         self._next_due_ms = 0
 
     def trim(self) -> None:
-        """Bound the memory of the mirrors. Only between write batches, when the engine has all they say."""
+        """Bounds the cache. Call only between write batches, when the engine has everything that is
+        cached."""
         if len(self._mirrors) + self._mirrored_results > MIRRORED_MAX:
             self._mirrors = {}
             self._mirrored_results = 0
 
     def find(self, identity: Identity | TxnIdentity) -> Session:
-        """The session of a request; one that does not exist yet belongs to the request's principal."""
+        """Returns the request's session, which may not exist yet."""
         session = self._mirrors.get(identity.session) or self._load(identity.session)
         if not session.exists:
             session.principal = identity.principal
         return session
 
     def may_know(self, identity: Identity) -> bool:
-        """Whether an earlier try of the request may have been carried out. Between write batches, and without
-        a mirror: many ask this whose requests leave no session."""
+        """Whether an earlier try of the request may have been applied. Call only between write batches.
+        Bypasses the cache, because most callers are refused rate limit checks that never create a session."""
         header, result = self._engine.get_many(
             [keys.session(identity.session), keys.result(identity.session, identity.sequence)]
         )
@@ -103,8 +98,8 @@ class Sessions:
         )
 
     def _load(self, session_id: bytes) -> Session:
-        """Mirror a session from the engine. That is up to date: what the write batch at hand has written of a
-        session left its mirror."""
+        """Loads a session from the engine, which is current: a session that this batch has changed is
+        cached."""
         record = self._engine.get(keys.session(session_id))
         session = Session(session_id)
         if record is not None:
@@ -129,8 +124,8 @@ class Sessions:
     def recall(
         self, batch: WriteBatch, session: Session, identity: Identity | TxnIdentity
     ) -> EarlierResults | Result | None:
-        """What earlier tries of a request have answered, None if there were none. A result: why the request
-        must not be carried out."""
+        """Returns the stored results of the request, or None if it is new, or a failed result if it must not
+        be executed."""
         sequence, since_ms = identity.sequence, identity.since_ms
         if sequence < max(session.floor, identity.acked_below):
             return [SESSION_UNKNOWN]
@@ -145,35 +140,34 @@ class Sessions:
     def _kept(
         self, batch: WriteBatch, session: Session, sequence: int
     ) -> tuple[bytes | None, dict[int, Result]]:
-        """Hash of the request's body, and its results by index of the op."""
+        """Reads the request's body hash and its results by op index."""
         record = batch.get(keys.result(session.session_id, sequence))
         assert record is not None, "a mirrored result has no record"
         _, body_hash, runs = records.unpack_result(record)
         return body_hash, {first + offset: result for first, run in runs for offset, result in enumerate(run)}
 
     def has_room(self, batch: WriteBatch, session: Session) -> bool:
-        """Whether a session that does not exist yet fits under the caps."""
+        """Whether a new session fits under the caps of the tablet and of its principal."""
         limits = batch.limits
         if batch.session_bytes + SESSION_BYTES > limits.sessions_bytes_max:
             return False
         return self._usage().get(session.principal, 0) + SESSION_BYTES <= limits.session_share_bytes_max
 
     def open(self, batch: WriteBatch, session: Session) -> None:
-        """Begin a session that does not exist yet."""
         session.exists = True
         due_ms = batch.clock_ms + batch.limits.session_lifetime_ms
         batch.writes[keys.expiry(due_ms, session.session_id)] = b""
         self._next_due_ms = min(self._next_due_ms, due_ms)
 
     def keep_decided(self, batch: WriteBatch, identity: TxnIdentity, result: Result) -> None:
-        """Keep the result of a transaction that was carried out, whatever the caps say by now."""
+        """Stores the result of a committed transaction, even if that exceeds the caps."""
         session, sequence = self.find(identity), identity.sequence
         if not session.exists:
             self.open(batch, session)
         if sequence >= session.floor:
             known: dict[int, Result] = {}
             if sequence in session.kept:
-                # The mark of the request's body, which its node has left before.
+                # Preserve what the coordinator stored earlier to record the request's body hash.
                 known = self._kept(batch, session, sequence)[1]
             self.keep(batch, session, sequence, identity.body_hash, runs_of(known | {0: result}))
         self.settle(batch, session, identity.acked_below, sequence)
@@ -186,7 +180,7 @@ class Sessions:
         body_hash: bytes | None,
         runs: list[list[Any]],
     ) -> None:
-        """Keep the results of a request, `runs` as in `records.pack_result`."""
+        """Stores the results of a request. `records.pack_result` describes `runs`."""
         record = records.pack_result(batch.clock_ms, body_hash, runs)
         if len(record) > batch.limits.result_bytes_max:
             slim = [[first, [records.without_values(result) for result in run]] for first, run in runs]
@@ -198,7 +192,8 @@ class Sessions:
         session.kept_bytes += len(record) - replaced_bytes
 
     def settle(self, batch: WriteBatch, session: Session, acked_below: int, sequence: int) -> None:
-        """Move the floor, free what is below it or past its lifetime, count and write the header."""
+        """Advances the floor, deletes results that are below it or expired, and writes the session's
+        header."""
         kept = session.kept
         session.newest = max(session.newest, sequence)
         session.used_ms = batch.clock_ms
@@ -231,7 +226,7 @@ class Sessions:
         session.kept_bytes -= byte_count
 
     def _count(self, batch: WriteBatch, session: Session) -> None:
-        """Bring the sums up to the session's bytes."""
+        """Adds the change in the session's size to the totals of the tablet and of the principal."""
         grown = session.kept_bytes - session.counted_bytes
         if grown:
             usage = self._usage()
@@ -240,7 +235,7 @@ class Sessions:
             session.counted_bytes = session.kept_bytes
 
     def _usage(self) -> dict[bytes, int]:
-        """Bytes per principal. First built before anything of the write batch at hand was counted."""
+        """The bytes that each principal uses. Must first be called before this batch changes any total."""
         if self._bytes_of is None:
             usage: dict[bytes, int] = {}
             for _, record in self._engine.scan(keys.SESSION, keys.SESSION_END):
@@ -250,10 +245,10 @@ class Sessions:
         return self._bytes_of
 
     def expire(self, batch: WriteBatch) -> None:
-        """Remove sessions whose lifetime has passed, at most `EXPIRED_PER_ENTRY` looked at.
+        """Deletes expired sessions, examining at most `EXPIRED_PER_ENTRY`.
 
-        A session has one `e` record. It is due a lifetime after the session's first command; a session
-        that was used since then gets a later one."""
+        Each session has one expiry record, due one lifetime after its first command. If the session has been
+        used since, the record is replaced by a later one."""
         if batch.clock_ms <= self._next_due_ms:
             return
         due: list[bytes] = []
@@ -280,12 +275,13 @@ class Sessions:
         session.kept_bytes = 0
         self._count(batch, session)
         batch.writes[keys.session(session.session_id)] = None
-        # Stays as the mirror of nothing: until the write batch is written the engine still has the session.
+        # Keep an empty cache entry: the engine has the session until this batch is written, and must not be
+        # asked.
         self._mirrors[session.session_id] = Session(session.session_id)
 
 
 def runs_of(by_index: dict[int, Result]) -> list[list[Any]]:
-    """Results by index of their op, as `keep` takes them."""
+    """Groups results into runs of consecutive op indexes, as `keep` takes them."""
     runs: list[list[Any]] = []
     for index in sorted(by_index):
         if runs and index == runs[-1][0] + len(runs[-1][1]):

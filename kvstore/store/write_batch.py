@@ -1,9 +1,8 @@
-"""What a run of entries writes, before any of it is in the engine.
+"""Collects the writes of a run of entries, so that the engine gets them atomically.
 
-Ops of one apply must see what earlier ones wrote, and nothing may be in the engine until all of it is. So
-writes collect here, per entry for the state hash and over all entries for the engine, and reads look
-here first. Order matters: the hash runs over the writes in the order in which they were first made, which
-follows from the entries and the replicated state alone.
+Ops must see the writes of earlier ops, so reads look in the batch first. The state hash covers each entry's
+records in the order in which they were first written. That order must depend only on the entries and the
+replicated state.
 """
 
 from __future__ import annotations
@@ -21,7 +20,8 @@ from kvstore.store.format import keys, records
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.store.format.records import CHANGE_FIELDS, INLINE_BYTES_MAX, SAME_REVISION, Logged, Meta
 
-# Ops reach what mirrors the tablet through the write batch, and the mirrors write into it.
+# These modules import this one: ops reach their caches through the batch, and the caches write into the
+# batch.
 if TYPE_CHECKING:
     from kvstore.store.leases.ended_count import EndedCount
     from kvstore.store.restore.apply import Restoring
@@ -34,7 +34,7 @@ _extend = google_crc32c.extend
 
 
 class WriteBatch:
-    """Counters of `Meta` as they will be, and the writes that lead there."""
+    """Holds the pending writes, and the fields of `Meta` as they will be after those writes."""
 
     def __init__(
         self,
@@ -58,9 +58,9 @@ class WriteBatch:
         self.ends = ends
         self.restoring = restoring
         self.has_refused = False
-        """An op answered REFUSED: its result must not be kept."""
+        """Set when an op returns REFUSED, which sessions must not store."""
         self.term = 0
-        """Of the entry at hand."""
+        """The term of the current entry."""
         self.revision = meta.revision
         self.clock_ms = meta.clock_ms
         self.compacted = meta.compacted
@@ -68,24 +68,24 @@ class WriteBatch:
         self.session_bytes = meta.session_bytes
         self.state_hash = meta.state_hash
         self.pending: dict[bytes, bytes | None] = {}
-        """Writes of entries that are finished."""
+        """The writes of the finished entries."""
         self.writes: dict[bytes, bytes | None] = {}
-        """Writes of the entry at hand."""
+        """The writes of the current entry."""
         self.heads = heads
-        """Head records as they are now, by record key: what was looked up and what was written."""
+        """The current head records that were read or written, by record key."""
         self.large_heads: list[bytes] = []
-        """Keys whose new head is too long to be kept in memory afterwards."""
+        """The record keys of new heads that are too large to stay in the head cache."""
         self.changes: list[Any] = []
-        """Flat, see `records.pack_change`."""
+        """The changes of the current entry, in the flat form of `records.pack_change`."""
         self.others: list[bytes] = []
-        """Keys of marks and old versions that belong to `changes`."""
+        """The record keys of the version markers and large old versions that belong to `changes`."""
         self._first_revision = meta.revision + 1
         self._shared: bool | None = None
-        """None: each change takes a revision of its own. Else they share one, and this says whether the first
-        of them has taken it."""
+        """None while each change gets its own revision. Otherwise whether the shared revision is allocated
+        yet."""
 
     def get(self, record_key: bytes) -> bytes | None:
-        """A record that is not a head."""
+        """Reads any record except a head."""
         if record_key in self.writes:
             return self.writes[record_key]
         if record_key in self.pending:
@@ -100,8 +100,8 @@ class WriteBatch:
             return found
 
     def keep_old(self, key: bytes, old: bytes, revision: int, has_marker: bool) -> bytes | bool:
-        """Keep the record that the change at `revision` replaces. Gives what the change says of it: the
-        record itself, or True for a large one, which lies apart. A small one without a mark needs no call."""
+        """Preserves the record that the change at `revision` replaces. Returns the value for the change
+        record: `old` itself, or True if `old` is large and stored separately."""
         if has_marker:
             marker = keys.marker(key, revision)
             self.writes[marker] = b""
@@ -114,11 +114,11 @@ class WriteBatch:
         return True
 
     def share_revision(self, shares: bool) -> None:
-        """Whether all changes from here on have one revision, or each its own."""
+        """Sets whether the following changes share one revision."""
         self._shared = False if shares else None
 
     def take_revision(self) -> int:
-        """Give the next change its revision. The flag that its kind must carry."""
+        """Allocates the revision of the next change, and returns the flag to add to the change's kind."""
         if self._shared:
             return SAME_REVISION
         if self._shared is not None:
@@ -132,7 +132,6 @@ class WriteBatch:
             self.large_heads.append(record_key)
 
     def set_deadline(self, due_ms: int, kind: int, subject: bytes) -> None:
-        """`kind` and `subject` are as in `deadlines`."""
         self.writes[deadline_key(due_ms, kind, subject)] = b""
         self.deadlines.note(due_ms)
 
@@ -140,7 +139,8 @@ class WriteBatch:
         self.writes[deadline_key(due_ms, kind, subject)] = None
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Ascending pairs, what was written here included. Must be used up before the next write."""
+        """Yields records in key order, including this batch's writes. Finish iterating before the next
+        write."""
         over = {key for layer in (self.pending, self.writes) for key in layer if start <= key < end}
         if not over:
             yield from self.engine.scan(start, end)
@@ -162,7 +162,7 @@ class WriteBatch:
             yield key, value
 
     def close_changes(self) -> Logged | None:
-        """Write the entry's record in the change log, if it has changed something."""
+        """Writes the change record of the current entry, if the entry changed any key."""
         logged = None
         if self.changes:
             key, count = keys.change(self._first_revision), len(self.changes) // CHANGE_FIELDS
@@ -174,14 +174,14 @@ class WriteBatch:
         return logged
 
     def skip_to(self, revision: int) -> None:
-        """Count on from a higher revision. Nothing below it can be read any more."""
+        """Advances the revision to at least `revision`, and marks all earlier revisions as compacted."""
         self.close_changes()
         self.revision = max(self.revision, revision)
         self.compacted = self.revision
         self._first_revision = self.revision + 1
 
     def finish_entry(self, index: int, term: int) -> None:
-        """Chain the entry's writes into the state hash and open the next entry."""
+        """Adds the entry's writes to the state hash and begins the next entry."""
         writes = self.writes
         names = b"".join(writes)
         values = writes.values()

@@ -1,1 +1,1 @@
-"""Backups: which revisions of the shards belong together."""
+"""Chooses the revisions of all shards that make a consistent backup."""

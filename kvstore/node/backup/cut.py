@@ -1,14 +1,12 @@
-"""Finds a revision of each shard so that no transaction is on one side in one shard and on the other side in
-another.
+"""Finds one revision per shard such that every transaction is included in all of its shards or in none.
 
-All shards are paused: they vote no to new transactions. Where none is prepared any more, the shard's revision
-is named. When every shard has named one, each is asked whether its pause still lasts. If so, the revisions
-belong together. For suppose that a transaction was carried out in shard A at or before its revision, and in
-shard B behind its own. B had nothing prepared at its revision, so it voted yes later, when its pause was
-over. That is after every shard had named its revision, A too; and A carries it out only when B has voted. So
-it is behind A's revision as well.
+All shards are paused, so they vote no to new transactions. Each shard's revision is taken once it has no
+prepared transaction. Afterwards every shard is asked whether its pause still lasts. If all do, the cut is
+consistent. Single writes may fall on either side of it.
 
-What is written by single requests may fall on either side.
+Proof: suppose that shard A committed a transaction at or before its revision, and shard B after its own. B
+had nothing prepared at its revision, so it voted yes after its pause had ended, which is after A's revision
+was taken. But A commits only after B's vote, so A committed after its revision too: a contradiction.
 """
 
 from __future__ import annotations
@@ -24,24 +22,23 @@ from kvstore.store.txn.ops import Pause, PauseResult
 from kvstore.types import ShardId
 
 OPEN_S_MAX: Final = 1.0
-"""How long new transactions wait for old ones to end. Those of dead coordinators take longer: then it is
-tried again."""
+"""How long a pause waits for prepared transactions. If some remain, as after a coordinator's crash, the cut
+is tried again later."""
 PAUSE_MS: Final = 3000
-"""Time to name all revisions and to ask once more. If this node dies, transactions go on after it."""
+"""Long enough to take all revisions and confirm the pauses. If this node dies, transactions resume after
+it."""
 LOOK_S: Final = 0.01
 AGAIN_S: Final = 2.0
 
 
 class CutPoint(NamedTuple):
-    """Where a shard was cut."""
-
     revision: int
     clock_ms: int
 
 
 async def cut(router: Router, runtime: Runtime, deadline: float) -> dict[ShardId, CutPoint]:
-    """Raises: Unavailable, if there were open transactions each time; what the router raises, if a shard can
-    not be asked."""
+    """Raises: Unavailable if transactions were open at every attempt; the router's errors if a shard is
+    down."""
     while True:
         found = await _attempt(router, runtime, deadline)
         if found is not None:
@@ -82,5 +79,5 @@ async def _attempt(router: Router, runtime: Runtime, deadline: float) -> dict[Sh
         return {shard: point for shard, point in zip(shards, points, strict=True) if point is not None}
     finally:
         for shard in shards:
-            # Nobody waits for it: a pause ends by itself too.
+            # No need to wait for the answer, because the pause also expires.
             router.write(shard, end, True, deadline)

@@ -1,1 +1,1 @@
-"""Leases and keys that end."""
+"""Attaching keys to leases, renewing leases, and driving the expiry of leases and keys."""

@@ -1,8 +1,7 @@
-"""Carries the ends of leases to the shards of their keys: each home's leader, until all have acknowledged.
+"""Deletes the keys of ended leases in the background. The leader of each home shard drives this.
 
-What has ended and who must still be told is in the home's tablet, so whoever leads next goes on. Telling
-twice is harmless. A lease with very many keys goes in slices, a few in each tick, and a shard that does
-not answer holds up nobody but its own keys.
+The home's tablet lists the ended generations and their remaining shards, so a new leader continues the work.
+The ops are idempotent. Keys are deleted in slices, and an unreachable shard delays only its own keys.
 """
 
 from __future__ import annotations
@@ -26,14 +25,14 @@ from kvstore.types import ShardId
 log = logging.getLogger(__name__)
 
 NODE_KEYS: Final = 100
-"""Keys that this node has deleted in a tick, over all shards."""
+"""The number of keys whose deletion this node requests per tick, over all shards."""
 SLICE_MIN: Final = 20
 GENERATIONS_MAX: Final = 100
-"""Ended grants that one round takes up."""
+"""The number of ended generations that one round handles."""
 DEADLINE_S: Final = 2.0
 SKIP_S: Final = 2.0
 REVOKER_S: Final = 1.0
-"""Whoever revoked is telling the shards: for so long nobody else needs to."""
+"""For this long after a revoke, deleting the keys is left to the revoke request."""
 BACK_OFF_S: Final = 0.1
 BACK_OFF_MAX_S: Final = 1.6
 
@@ -56,10 +55,10 @@ class LeaseEnds:
         self._router = router
         self._homes: dict[ShardId, _Home] = {}
         self._skipped: dict[ShardId, float] = {}
-        """Until when shards that did not answer are left alone."""
+        """For each shard that did not answer, the time until which it is skipped."""
 
     def sweep(self) -> None:
-        """Each tick: one round for every home that has something to tell."""
+        """Called on each tick. Starts a round for every home shard led here that has ended leases."""
         now = self._host.runtime.now()
         open_homes = []
         for shard, replica in self._host.replicas.items():
@@ -91,7 +90,7 @@ class LeaseEnds:
         home.until = self._host.runtime.now() + home.back_off_s
 
     async def _delete_slice(self, replica: Replica, home: _Home, room: int, now: float) -> int:
-        """One round; how many grants or keys it got rid of."""
+        """Runs one round. Returns the number of deleted keys plus finished generations."""
         rows = [EndedRow(*row) for row in replica.machine.query(["lease_ends", home.after, GENERATIONS_MAX])]
         home.after = rows[-1].generation if len(rows) == GENERATIONS_MAX else 0
         by_shard: dict[ShardId, list[EndedGeneration]] = {}

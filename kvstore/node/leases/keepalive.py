@@ -1,12 +1,12 @@
-"""Leases as a node works with them: tying keys to them, renewing many at once, ending them.
+"""The node's side of leases: attaching keys, renewing in batches, and deleting the keys after a revoke.
 
-A lease's home is the shard of the token of `_leases/ID`. To tie a key of another shard to it, that shard is
-registered at home first; the put then names the grant and a not-after. Both rest on what was known before
-home was asked: the not-after counts from a clock of the key's shard that was read before, so that it lies
-at most `HORIZON_MS` behind the end of a grant that was alive then, however long this node sleeps between.
+A lease's home is the shard of the key `_leases/ID`. To attach a key of another shard, that shard is first
+registered at the home shard. The put then carries the generation and a `not_after`. The `not_after` counts
+from a clock of the key's shard that was read BEFORE the home shard confirmed the lease. So it is at most
+`HORIZON_MS` after the lease's end, however long this node is suspended in between.
 
-Renewals of one pass of the loop travel together, one query and at most one command for each shard, and
-those that would move the deadline by little are answered with what is logged.
+Renewals from one pass of the event loop are batched into one query and at most one command per shard. A
+renewal that would barely move the deadline is answered from the query.
 """
 
 from __future__ import annotations
@@ -41,13 +41,14 @@ from kvstore.types import ShardId
 log = logging.getLogger(__name__)
 
 HOME_PREFIX: Final = b"_leases/"
-"""What stands before a lease's id when its home is looked up. No key has this name."""
+"""Prefixed to a lease id to find its home shard. No key with this prefix is stored."""
 HORIZON_MS: Final = 10_000
 ATTACHMENTS_MAX: Final = 20
-"""Refusals of one put: each one taught this node the clock or the grant, so that it hardly needs three."""
+"""The maximum tries of a put with a lease. Each refusal brings a newer clock or generation, so more than two
+are rare."""
 RENEWALS_PER_COMMAND: Final = 2_000
 SLICE: Final = 100
-"""Keys of a shard that whoever revokes deletes by itself; what is more goes at the drivers' pace."""
+"""Keys per shard that the revoke request deletes. The rest are deleted in the background."""
 POLL_S: Final = 0.1
 
 
@@ -57,7 +58,7 @@ class Renewed(NamedTuple):
 
 
 class _Renewals(NamedTuple):
-    """The ids of one keepalive request that live on one shard."""
+    """The lease ids of one keepalive request that have the same home shard."""
 
     ids: list[bytes]
     deadline: float
@@ -73,12 +74,10 @@ class Leases:
     def home_of(self, lease_id: bytes) -> ShardId:
         return self._router.shard_of(HOME_PREFIX + lease_id)
 
-    # ---- ties ------------------------------------------------------------------------------------
-
     async def attach_all(
         self, ops: Sequence[commands.Op], shard: ShardId, deadline: float
     ) -> list[commands.Op]:
-        """The ops, with what their puts need to know of their leases. Raises: as `attach`."""
+        """Returns the ops with the options from `attach` added to each put that has a lease."""
         named = [lease_of(op) for op in ops]
         lease_ids = sorted({each for each in named if each is not None})
         found = await gather([spawn(self.attach(each, shard, deadline)) for each in lease_ids])
@@ -88,12 +87,12 @@ class Leases:
         ]
 
     async def attach(self, lease_id: bytes, shard: ShardId, deadline: float) -> PutOptions:
-        """Options of a put that tie its key, which lives on `shard`, to the lease.
+        """Returns the options with which a put on `shard` attaches its key to the lease.
 
-        Home is asked every time. Since an earlier answer the lease may have been revoked and granted again,
-        and the end of the old grant, still on its way to `shard`, would delete the new key.
+        The generation is never cached. If the lease had been revoked and granted again, the pending deletion
+        of the old generation's keys would delete the new key.
 
-        Raises: NotApplied, if home does not answer."""
+        Raises: NotApplied if the home shard does not answer."""
         if self.home_of(lease_id) == shard:
             return {"lease": lease_id}
         try:
@@ -121,10 +120,9 @@ class Leases:
         until_ms = clock_ms + HORIZON_MS
         return {"lease": lease_id, "lease_generation": generation, "lease_until_ms": until_ms}
 
-    # ---- renewals --------------------------------------------------------------------------------
-
     async def renew(self, lease_ids: Sequence[bytes], deadline: float) -> list[Renewed | KvError | None]:
-        """For each lease how long it now lasts, None if there is none, or why that can't be told."""
+        """Returns for each lease its remaining time, None if it does not exist, or the error of its home
+        shard."""
         found: Promise[list[Renewed | KvError | None]] = Promise()
         scatter = Scatter([self.home_of(lease_id) for lease_id in lease_ids], found.resolve)
 
@@ -143,7 +141,7 @@ class Leases:
             spawn(self._renew_on(shard, parts))
 
     async def _renew_on(self, shard: ShardId, parts: list[_Renewals]) -> None:
-        """Never fails: whoever waits is told instead."""
+        """Renews the leases of all `parts`. Errors become the results of the affected leases."""
         wanted = list(dict.fromkeys(lease_id for part in parts for lease_id in part.ids))
         deadline = max(part.deadline for part in parts)
         known: dict[bytes, Renewed | KvError | None] = {}
@@ -182,11 +180,9 @@ class Leases:
             for lease_id, row in zip(to_renew, rows, strict=True):
                 known[lease_id] = None if row is None else Renewed(*row)
 
-    # ---- ends ------------------------------------------------------------------------------------
-
     async def finish(self, lease_id: bytes, generation: int, kind: int, deadline: float) -> list[ShardId]:
-        """Have the keys of a grant deleted that has ended, and wait for it. Shards that have not done so
-        by the deadline; what is left then is done all the same."""
+        """Deletes the keys of an ended generation and waits for that. Returns the shards that are not done by
+        the deadline; their keys are deleted in the background."""
         home = self.home_of(lease_id)
         shards = [ShardId(keys.HOME_SHARD)]
         try:
@@ -209,7 +205,7 @@ class Leases:
     async def _delete_slice(
         self, home: ShardId, shard: ShardId, generations: list[EndedGeneration], deadline: float
     ) -> None:
-        """One slice; what it leaves, or its failure, is the drivers' business."""
+        """Deletes one slice of keys. The background task in `ends.py` handles the rest, and any failure."""
         try:
             await delete_keys(self._router, home, shard, generations, SLICE, deadline)
         except KvError:
@@ -224,10 +220,8 @@ async def delete_keys(
     limit: int,
     deadline: float,
 ) -> tuple[int, int]:
-    """Tell a shard, as registered at `home`, that grants `[id, generation, kind]` have ended, and home which
-    of them the shard has finished. How many keys went, and how many grants are finished there.
-
-    Raises: KvError."""
+    """Deletes up to `limit` keys of ended generations in `shard`, and reports the finished generations to
+    `home`. Returns the numbers of deleted keys and finished generations. Raises: KvError."""
     where = home if shard == keys.HOME_SHARD else shard
     command = commands.encode(None, [Ended(generations, limit)])
     answer = await router.write(where, command, True, deadline)

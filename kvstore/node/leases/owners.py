@@ -1,5 +1,4 @@
-"""Whose leases are, where requests need a name: a lease is its maker's, and one of before belongs to whoever
-uses it first."""
+"""With authentication on, a lease belongs to its creator. One created earlier belongs to its first user."""
 
 from __future__ import annotations
 
@@ -19,9 +18,7 @@ async def of_others(
     user: bytes,
     deadline: float,
 ) -> frozenset[bytes]:
-    """Which of these leases belong to somebody else than `user`. Those of nobody are the user's from here on.
-
-    Raises: KvError."""
+    """Returns the leases that belong to other users, and assigns unowned ones to `user`. Raises: KvError."""
     homes = _by_home(home_of, lease_ids)
     found = await gather(
         [spawn(_of_others(router, home, ids, user, deadline)) for home, ids in homes.items()]
@@ -32,7 +29,7 @@ async def of_others(
 async def owners_of(
     router: Router, home_of: Callable[[bytes], ShardId], lease_ids: Sequence[bytes], deadline: float
 ) -> dict[bytes, bytes]:
-    """Of those leases that have an owner. Raises: KvError."""
+    """Maps each of the leases that has an owner to that owner. Raises: KvError."""
     homes = _by_home(home_of, lease_ids)
     reads = [
         router.read(home, ["lease_owners", ids], "linearizable", deadline) for home, ids in homes.items()

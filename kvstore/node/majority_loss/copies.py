@@ -1,12 +1,12 @@
-"""What a node does with its copies of shards that have lost their majority.
+"""Reports, promotes and sets aside this node's copies of shards that have lost their majority.
 
-The heir of a shard is a new incarnation, alone in its group. Its tablet is made beside the old one: a
-checkpoint, all that the log has beyond it, and two entries more, which close the shard and name its only
-voter. Nothing of that counts before one batch of the node's log says that the heir is there and the old
-replica is not. A crash on any line leaves one of the two, and never both.
+The *heir* of a shard is a new incarnation that is the only member of its group. Its tablet is built beside
+the old one from a checkpoint, the rest of the log, and two new entries that close the shard and make the heir
+its only voter. One batch in the node's log then replaces the old replica by the heir, so a crash leaves
+exactly one of the two.
 
-Other nodes write out their copies in the same way, log and all, below `DIR/aside`: nothing ever looks there
-again but people. After that their replicas go as any that the group does without (`moves/endings.py`).
+The other nodes write their copies, with the rest of the log applied, to `DIR/aside` for the operator. Their
+replicas are then removed like any replica that has left its group (`moves/endings.py`).
 """
 
 from __future__ import annotations
@@ -41,12 +41,12 @@ ENTRIES_AT_ONCE: Final = 500
 
 
 class LogTail(NamedTuple):
-    """A replica as it was when its copy was begun: if it has gone on since, the copy is of no use."""
+    """The end of a replica's log when copying began. If the log has changed since, the copy is discarded."""
 
     last_index: LogIndex
     last_term: Term
     entries: tuple[Entry, ...]
-    """What may not be applied yet."""
+    """The entries that were not applied yet."""
 
 
 class Copies:
@@ -60,7 +60,7 @@ class Copies:
         hosting: Hosting,
         make_machine: Callable[[Engine], Machine],
     ) -> None:
-        """`make_machine` is called in a thread, and must share nothing with other tablets."""
+        """`make_machine` is called in a thread, and its machine must share no state with other tablets."""
         self._host = host
         self._transport = transport
         self._files = files
@@ -71,7 +71,7 @@ class Copies:
         self._asked: dict[int, Callable[[NodeId, peer.CopiesReply | peer.CopyTaken], None]] = {}
         self._next_id = 0
         self._under_way: dict[ShardId, list[Callable[[str], None]]] = {}
-        """Whom to answer once a copy is taken."""
+        """For each shard that is being copied, the callbacks that send the replies."""
         host.register(
             {
                 peer.CopiesRequest: self._on_request,
@@ -81,10 +81,8 @@ class Copies:
             }
         )
 
-    # ---- asking ----------------------------------------------------------------------------------
-
     def ask(self, nodes: Sequence[NodeId]) -> Promise[dict[NodeId, tuple[peer.Copy, ...]]]:
-        """What each of these nodes has; who does not answer soon is left out."""
+        """Asks the nodes which copies they have. Nodes that do not answer within `ANSWER_S` are left out."""
         promise: Promise[dict[NodeId, tuple[peer.Copy, ...]]] = Promise()
         found: dict[NodeId, tuple[peer.Copy, ...]] = {}
         able = [node for node in nodes if node == self._host.me or self._transport.is_connected(node)]
@@ -108,9 +106,8 @@ class Copies:
     def take(
         self, nodes: Sequence[NodeId], shard: ShardId, heir: ReplicaId, revision: int, deadline: float
     ) -> Promise[list[None]]:
-        """Have these nodes do with their copies what `TakeCopy` says.
-
-        Fails with Unavailable, if one of them can not, or OutcomeUnknown: ask again."""
+        """Sends `TakeCopy` to the nodes. Fails with Unavailable or OutcomeUnknown; repeating the call is
+        safe."""
         return gather([self._take(node, shard, heir, revision, deadline) for node in nodes])
 
     def _take(
@@ -145,8 +142,6 @@ class Copies:
         arrived = self._asked.get(reply.id)
         if arrived is not None:
             arrived(node, reply)
-
-    # ---- answering -------------------------------------------------------------------------------
 
     def _on_request(self, node: NodeId, request: peer.CopiesRequest) -> None:
         copies = tuple(
@@ -202,8 +197,6 @@ class Copies:
         for answer in self._under_way.pop(shard):
             answer(error)
 
-    # ---- the heir --------------------------------------------------------------------------------
-
     def _make_heir(self, old: Replica, heir: ReplicaId, revision: int) -> None:
         tail, term = _tail_of(old), Term(max(old.core.term, old.core.log.last_term) + 1)
         created = ShardCreated(
@@ -246,7 +239,8 @@ class Copies:
         )
 
     def _write_out(self, machine: Machine, entries: Sequence[Entry], path: str) -> SnapshotMeta:
-        """Make the tablet at `path`: what `machine` holds, and what of the entries it has not applied."""
+        """Creates a tablet at `path` from a checkpoint of `machine` and the entries that it has not
+        applied."""
         applied = machine.checkpoint(path).index
         copy = self._make_machine(self._tablets.open_engine(path))
         try:
@@ -258,15 +252,13 @@ class Copies:
         finally:
             copy.close()
 
-    # ---- the others ------------------------------------------------------------------------------
-
     def _put_aside(self, replica: Replica) -> None:
         tail = _tail_of(replica)
         path = join(self._aside, f"{replica.shard}-{replica.incarnation}")
 
         def work() -> None:
             self._files.mkdirs(self._aside)
-            # A run that was cut off may have left a part. The replica itself is still there.
+            # An interrupted run may have left a partial copy. Deleting it is safe: the replica still exists.
             self._files.remove_tree(path)
             self._write_out(replica.machine, tail.entries, path)
             self._files.sync_dir(self._aside)

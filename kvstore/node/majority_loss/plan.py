@@ -1,10 +1,7 @@
-"""Which shards have lost their majority, and which of the copies left each goes on from.
+"""Pure functions that find the shards without a majority, and choose the copy that each continues from.
 
-The copy whose log is the newest, by Raft's own rule for votes: it has all that any other copy knows to be
-committed. What only the lost replicas had is gone, and nobody here can tell how much that is; but a copy has
-all that was committed when it last heard its leader.
-
-Pure functions of what the living nodes say.
+The copy with the most up-to-date log wins, by Raft's rule for votes, so it has every entry that another copy
+knows to be committed. Entries that only the lost replicas had are gone, and their number is unknown.
 """
 
 from __future__ import annotations
@@ -17,28 +14,28 @@ from kvstore.types import Incarnation, NodeId, ReplicaId, ShardId, incarnation_o
 from kvstore.wire.peer import Copy
 
 UNKNOWN_MAX: Final = 1000
-"""The lost replicas may have given out so many incarnations that no copy knows of."""
+"""The heir's incarnation skips this many numbers, which the lost replicas may have issued unseen."""
 
 
 class Loss(NamedTuple):
-    """A shard that nobody can lead any more."""
+    """A shard that can no longer elect a leader."""
 
     shard: ShardId
     copy: Copy | None
-    """It goes on from this one; None: no copy is left."""
+    """The copy that the shard continues from; None if no copy is left."""
     others: tuple[Copy, ...]
-    """To be put aside."""
+    """The copies to set aside."""
 
     @property
     def heir(self) -> ReplicaId:
-        """Who the shard goes on as: nobody ever was that."""
+        """The replica id under which the shard continues. It has never been used before."""
         assert self.copy is not None, "a shard without a copy has no heir"
         known = [max(each.newest, incarnation_of(each.replica)) for each in (self.copy, *self.others)]
         return replica_id(node_of(self.copy.replica), Incarnation(max(known) + UNKNOWN_MAX))
 
 
 def losses(shards: Iterable[ShardId], copies: Mapping[NodeId, Sequence[Copy]]) -> list[Loss]:
-    """`copies` are those of all nodes that will ever answer again."""
+    """`copies` must cover every node that will ever run again."""
     held: dict[ShardId, list[Copy]] = {}
     for each in (copy for node in sorted(copies) for copy in copies[node]):
         held.setdefault(each.shard, []).append(each)
@@ -64,7 +61,7 @@ def _has_majority(voters: Sequence[ReplicaId], living: Collection[ReplicaId]) ->
 
 
 def homes_without(homes: Sequence[NodeId], dead: Collection[NodeId], loss: Loss | None) -> tuple[NodeId, ...]:
-    """Where a shard should be once the dead nodes are out; the heir's node must be among them."""
+    """The shard's desired nodes without the dead ones, and with the heir's node."""
     left = tuple(node for node in homes if node not in dead)
     if loss is None or loss.copy is None:
         return left

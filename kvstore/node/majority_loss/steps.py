@@ -1,12 +1,11 @@
-"""Recovers all shards without a majority, in steps that may be repeated: plan, take, settle, open.
+"""Recovers all shards that have lost their majority, in three steps after `plan`:
 
-    take      the meta shard first, where the dead nodes are removed for ever; then each other shard goes on
-              from one copy, closed
-    settle    transactions over several shards are decided, and those named that are torn
-    open      all shards serve
+1. `take` recovers the meta shard and removes the dead nodes for good. Then every other lost shard continues
+from one copy, closed to clients.
+2. `settle` decides the transactions across shards, and reports the torn ones.
+3. `open` lets the shards serve again.
 
-Nothing is remembered here. What is done shows in the shards, so that after a crash of anybody the same steps
-go on, from any node.
+Progress is stored only in the shards, so after any crash the steps can be repeated from any node.
 """
 
 from __future__ import annotations
@@ -54,26 +53,26 @@ log = logging.getLogger(__name__)
 LOOK_S: Final = 0.1
 ROWS: Final = 2_000
 OPS_MAX: Final = 500
-"""Decisions in one command."""
+"""The maximum number of decisions in one command."""
 NAMED_MAX: Final = 1_000
-"""Torn transactions whose keys are looked up."""
+"""Keys are looked up for at most this many torn transactions."""
 
 
 class RecoveryPlan(NamedTuple):
     losses: list[Loss]
-    """The meta shard first."""
+    """The meta shard comes first."""
     unsettled: list[ShardId]
-    """Shards that an earlier run has left closed."""
+    """The shards that an earlier run has left closed."""
 
 
 class TornKeys(NamedTuple):
     torn: Torn
     keys: list[bytes]
-    """What it has written, as far as that is known."""
+    """The keys that the transaction wrote, as far as the history still shows them."""
 
 
 class Recovery:
-    """`shards` are the data shards."""
+    """`shards` excludes the meta shard."""
 
     def __init__(
         self,
@@ -91,14 +90,11 @@ class Recovery:
         self._copies = copies
         self._shards = shards
 
-    # ---- plan ------------------------------------------------------------------------------------
-
     async def plan(self, dead: Collection[NodeId], deadline: float) -> RecoveryPlan:
-        """Changes nothing.
+        """Finds the lost shards, and changes nothing.
 
-        Raises: InvalidArgument, for a node that there is not; NodeRefused, if a dead node answers, or one
-        that
-            is not dead does not; NotReady, while some shard may still find a leader; Unsupported."""
+        Raises: InvalidArgument for an unknown node; NodeRefused if a node in `dead` answers or another does
+        not; NotReady while a lost shard still hears a leader; Unsupported below feature level 1."""
         if PLACEMENT_PREFIX in self._host.features.meta_keys:
             raise Unsupported("recovery needs feature level 1, and this cluster was never upgraded to it")
         self._check_dead(dead)
@@ -142,14 +138,12 @@ class Recovery:
                 f"{', '.join(silent)} does not answer, and may have better copies: start it, or name it dead"
             )
 
-    # ---- take ------------------------------------------------------------------------------------
-
     async def take(self, dead: Collection[NodeId], revision: int, deadline: float) -> RecoveryPlan:
-        """Have every lost shard go on from one copy, and remove the dead nodes. Where none is lost nothing is
-        done.
+        """Continues every lost shard from one copy and removes the dead nodes. Does nothing if no shard is
+        lost.
 
-        Raises: as `plan`; NodeRefused, if a shard has no copy left; Unavailable, if a node can not take one;
-            NoLeader, OutcomeUnknown: ask again."""
+        Raises: like `plan`; NodeRefused if a shard has no copy left; Unavailable if a node cannot use its
+        copy; NoLeader or OutcomeUnknown, after which the call can be repeated."""
         plan = await self.plan(dead, deadline)
         gone = [each.shard for each in plan.losses if each.copy is None]
         if gone:
@@ -180,11 +174,12 @@ class Recovery:
         others = [node_of(each.replica) for each in loss.others]
         await self._copies.take(others, shard, heir, revision, deadline)
         await self._copies.take([node_of(heir)], shard, heir, revision, deadline)
-        # It has a leader once it answers.
+        # Wait until the shard has a leader.
         await self._router.read(shard, ("restore",), "linearizable", deadline)
 
     async def _remove(self, node: NodeId, deadline: float) -> None:
-        """None of its replicas may ever speak again: two of them could make a majority of old members."""
+        """Marks the node as removed, which locks it out: old replicas could otherwise form a second
+        majority."""
 
         def wanted(held: bytes | None) -> bytes | None:
             record = self._map.nodes[node] if held is None else decode_node(held)
@@ -206,12 +201,10 @@ class Recovery:
 
         await self._records.replace(placement_key(shard), wanted, deadline)
 
-    # ---- settle ----------------------------------------------------------------------------------
-
     async def settle(self, deadline: float) -> list[TornKeys]:
-        """Decide what is undecided in the closed shards; the transactions that are torn.
+        """Decides the open transactions in the closed shards, and returns the torn ones.
 
-        Raises: NoLeader, OutcomeUnknown: ask again."""
+        Raises: NoLeader or OutcomeUnknown, after which the call can be repeated."""
         closed = await self._closed(deadline)
         if not closed:
             return []
@@ -249,7 +242,7 @@ class Recovery:
         return rows
 
     async def _closed(self, deadline: float) -> dict[ShardId, bytes]:
-        """Shards that wait for the settlement, with the id of their recovery."""
+        """Maps each shard that waits for settlement to the id of its recovery."""
         reads = [self._router.read(shard, ("restore",), "linearizable", deadline) for shard in self._shards]
         states = zip(self._shards, (RestoreAnswer(*each.value) for each in await gather(reads)), strict=True)
         return {shard: found.restore_id for shard, found in states if found.state == SETTLING}
@@ -286,12 +279,8 @@ class Recovery:
                 found.update(answer.value)
         return sorted(found)
 
-    # ---- open ------------------------------------------------------------------------------------
-
     async def open(self, revision: int, deadline: float) -> list[ShardId]:
-        """Have all closed shards serve. Only after `settle`.
-
-        Raises: NoLeader, OutcomeUnknown: ask again."""
+        """Opens all closed shards. Call only after `settle`, and repeat after NoLeader or OutcomeUnknown."""
         closed = await self._closed(deadline)
         await gather(
             [

@@ -1,14 +1,12 @@
-"""What becomes of transactions over several shards when some of the shards have lost what they had committed.
+"""Pure functions that decide transactions across shards after some of the shards have lost committed entries.
 
-All shards are looked at. Where one has carried a transaction out, whoever has it prepared carries it out too;
-else it is decided as its coordinator would have, and what is not prepared everywhere is dropped for good.
+If any shard has committed a transaction, all shards that have it prepared commit too. If all have it
+prepared, the votes decide. Otherwise it is aborted.
 
-A shard that knows nothing of a transaction that another has carried out has either lost it, or has forgotten
-it, as all do some time after the end. The copy's clock tells which: a shard prepares a transaction up to its
-not-after only. A copy that came further had it, so it must have seen the end. One that did not come so far
-has lost its part, and the transaction is *torn*: nobody has the other part any more.
-
-Pure functions.
+A shard that does not know a transaction which another shard has committed has either lost it, or finished and
+deleted it. The clock of the surviving copy shows which, because a shard prepares only until `not_after`. A
+copy whose clock is past `not_after` had the prepare, so it must have finished the transaction. A copy with an
+earlier clock has lost its part for good, and the transaction is *torn*.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ from kvstore.types import ShardId
 
 
 class Known(NamedTuple):
-    """What a shard says of a transaction, see `store.recovery.transactions_of`."""
+    """A shard's record of a transaction: a `TxnRow` without the id."""
 
     state: int
     participants: Sequence[tuple[int, int]] = ()
@@ -30,10 +28,10 @@ class Known(NamedTuple):
 
 
 class Ledger(NamedTuple):
-    """One shard, as far as transactions go."""
+    """The transactions that one shard knows."""
 
     clock_ms: int
-    """How far it came; of a shard that was recovered, how far the copy came."""
+    """The shard's clock or, if the shard was recovered, the clock that the surviving copy had reached."""
     is_recovered: bool
     known: dict[bytes, Known]
 
@@ -44,19 +42,19 @@ Ledgers = Mapping[ShardId, Ledger]
 class Torn(NamedTuple):
     txid: bytes
     done: dict[ShardId, int]
-    """Shards that have carried it out, each with the revision; 0: that is only likely."""
+    """The shards that have committed, each with the revision. 0 means that the commit is only probable."""
     lost: list[ShardId]
-    """Shards that lack their part."""
+    """The shards that lack their part."""
 
 
 class Settlement(NamedTuple):
     ops: dict[ShardId, list[Decide | Ask]]
-    """For the recovered shards. The others find out by themselves."""
+    """Ops for the recovered shards. In the other shards the resolver does the work."""
     torn: list[Torn]
 
 
 class _Transaction:
-    """One transaction as all its shards know it."""
+    """One transaction, as recorded in each of its shards."""
 
     def __init__(self, txid: bytes, not_after_ms: Mapping[ShardId, int], ledgers: Ledgers) -> None:
         self.txid = txid
@@ -68,7 +66,7 @@ class _Transaction:
         return [shard for shard, each in self.known.items() if each is not None and each.state == state]
 
     def absent(self, *, is_past: bool) -> list[ShardId]:
-        """Shards that know nothing of it, by whether they are past its not-after."""
+        """The shards without a record of the transaction whose clock is, or is not, past its `not_after`."""
         return [
             shard
             for shard, each in self.known.items()
@@ -80,8 +78,8 @@ class _Transaction:
 
 
 def questions(ledgers: Ledgers) -> Iterator[tuple[ShardId, Ask]]:
-    """Shards that go on all the time may still prepare what a recovered one is about to drop: have them say
-    no for good, and enter in their ledgers what they answer."""
+    """Yields forced asks for healthy shards that could still prepare a transaction which a recovered shard is
+    about to abort. The caller must send them and enter the answers in the ledgers before `settle`."""
     for each in _reaching_into_recovered(ledgers):
         if each.in_state(YES) and not each.in_state(COMMITTED):
             for shard in each.absent(is_past=False):
@@ -90,7 +88,7 @@ def questions(ledgers: Ledgers) -> Iterator[tuple[ShardId, Ask]]:
 
 
 def settle(ledgers: Ledgers) -> Settlement:
-    """`ledgers` are those of all shards. The recovered ones must not change meanwhile."""
+    """`ledgers` must cover all shards, and the recovered shards must not change meanwhile."""
     found = Settlement({}, [])
     for each in _reaching_into_recovered(ledgers):
         prepared = [shard for shard in each.in_state(YES) if ledgers[shard].is_recovered]
@@ -98,7 +96,7 @@ def settle(ledgers: Ledgers) -> Settlement:
         for shard in prepared:
             found.ops.setdefault(shard, []).append(decision)
         if prepared and not decision.commit:
-            # Its coordinator may live, and send what it has not sent yet.
+            # The coordinator may be alive and still send a prepare, so force a no.
             for shard in each.absent(is_past=False):
                 if ledgers[shard].is_recovered:
                     found.ops.setdefault(shard, []).append(each.refusal(shard))
@@ -119,7 +117,7 @@ def _reaching_into_recovered(ledgers: Ledgers) -> Iterator[_Transaction]:
 def _decide(each: _Transaction, torn: list[Torn]) -> Decide:
     done = {shard: each.ledgers[shard].known[each.txid].detail for shard in each.in_state(COMMITTED)}
     if done:
-        # A no beside a commit was said after the loss.
+        # If another shard has committed, a no can only date from after the loss.
         lost = sorted((*each.absent(is_past=False), *each.in_state(NO)))
         if lost:
             torn.append(Torn(each.txid, {shard: revision for shard, (_, revision) in done.items()}, lost))
@@ -129,7 +127,7 @@ def _decide(each: _Transaction, torn: list[Torn]) -> Decide:
     if len(prepared) == len(each.known):
         decision = decision_of([known.detail for known in each.known.values() if known is not None])
         return Decide(each.txid, decision.commits, decision.branch)
-    # Whoever is past it may have carried it out, and forgotten it since.
+    # A shard that is past `not_after` may have committed the transaction and deleted its record.
     forgotten = each.absent(is_past=True)
     if prepared and forgotten and not each.in_state(NO):
         torn.append(Torn(each.txid, dict.fromkeys(forgotten, 0), prepared))

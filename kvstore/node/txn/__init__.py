@@ -1,1 +1,1 @@
-"""Transactions over several shards: carried by one node, ended by any."""
+"""Transactions across shards: one node coordinates each, and any shard leader can resolve it."""

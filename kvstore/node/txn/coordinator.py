@@ -1,21 +1,18 @@
-"""Carries a transaction through the shards of its keys, on the node where the request arrived.
+"""Coordinates a transaction on the node that received the request.
 
-One shard: one op. Several: a prepare on each, and when all have voted yes, the decision on each
-(`store.transactions` says what the ops do). Nothing is remembered here. If this node dies, the leaders of
-the shards find the prepares and bring them to their end (`recovery`), and decide from the votes as this
-does.
+Within one shard a transaction is one op. Across shards it is a prepare on each and, once all have voted yes,
+a decision on each (`store/txn/apply.py`). The coordinator stores nothing. If it dies, the shard leaders reach
+the same decision from the votes (`resolver.py`).
 
-What must hold whatever is lost:
-- A commit is sent only when all shards said yes, an abort only when one of them can not any more: it said
-  no, or its prepare was surely never proposed. With a vote missing nobody knows, and nothing is decided here.
-- A shard forgets a finished transaction, and then refuses its prepare like one that it never saw. So the
-  refusal of a resent prepare does not prove that the try is dead: recovery may have committed it long ago.
-- Each try is a transaction of its own, with an id that no other has, and begins when the one before is dead.
-- A request with an identity is found again by its session: a shard that has carried it out answers every
-  later prepare with the result (pitfall 32).
-- No two wait for each other. The first tries ask all shards at once and never wait. From the third on, shards
-  are asked one after another in ascending order, and each may let the prepare wait: whoever waits holds keys
-  of lower shards only, so a circle would need a shard that is lower than itself.
+Invariants, whichever messages are lost:
+- A commit is sent only after every shard has voted yes. An abort is sent only if the votes require it, or if
+  some shard can no longer vote yes. While a vote is missing, the coordinator decides nothing.
+- A shard eventually forgets a finished transaction and refuses its prepare. So the refusal of a resent
+  prepare does not prove an abort: the resolver may have committed the transaction long ago.
+- Each try has a new transaction id, and begins only when the previous try can no longer change anything.
+- A shard that has committed a request with an identity answers later prepares with its result (pitfall 32).
+- There are no deadlocks. The first tries prepare all shards at once and never wait. Later tries prepare the
+  shards in ascending order and may wait, so a waiting transaction holds keys of lower shards only.
 """
 
 from __future__ import annotations
@@ -67,34 +64,34 @@ from kvstore.store.txn.ops import (
 from kvstore.types import ShardId
 
 NOT_AFTER_MS: Final = 10_000
-"""How long, in the shard's clock, a prepare may be applied."""
+"""A prepare is refused if it is applied later than this, by the shard's clock."""
 IN_ORDER_FROM: Final = 3
-"""The try from which on shards are asked one after another."""
+"""From this try on, shards are prepared one after another."""
 BACK_OFF_S: Final = 0.004
 BACK_OFF_MAX_S: Final = 0.15
 PAUSED_POLL_S: Final = 0.03
 FINISH_EVERY_S: Final = 1.0
-"""Soon enough that nobody is reminded (`recovery`), late enough that one entry ends many."""
+"""Shorter than the resolver's `REMIND_S`, but long enough that one entry finishes many transactions."""
 FINISH_DEADLINE_S: Final = 2.0
 FINISH_MAX: Final = 1000
-"""Transactions of one FINISH."""
+"""The maximum number of transactions in one `Finish` op."""
 
 RESEND_S: Final = 1.0
-"""A prepare or decision without an answer is sent again after this, and then after twice as long, and so on:
-more often than it is answered would only add to what keeps the shards busy."""
+"""An unanswered prepare or decision is resent after this time, which doubles with each resend so that resends
+do not add to an overload."""
 RESEND_PAUSE_S: Final = 0.05
 
 
 class TxnPart:
-    """What of a transaction lies in one shard. `positions` are those of its ops in the two branches."""
+    """The part of a transaction in one shard. `positions` gives each op's index in the complete branch."""
 
     def __init__(self) -> None:
         self.compares: list[Compare] = []
         self.branches: tuple[list[commands.Op], list[commands.Op]] = ([], [])
-        """Else-ops and then-ops, so that `succeeded` is the index."""
+        """The else-ops and the then-ops, so that `succeeded` is the index."""
         self.positions: tuple[list[int], list[int]] = ([], [])
         self.leases: list[bytes] = []
-        """That puts tie their keys to."""
+        """The ids of the leases that this shard's puts use."""
 
     @property
     def parts(self) -> Parts:
@@ -106,7 +103,7 @@ class TxnPart:
 
 
 class Plan:
-    """A transaction, cut by shard; `counts` are the lengths of the else- and the then-branch."""
+    """A transaction, split by shard. `counts` holds the lengths of the else-branch and the then-branch."""
 
     def __init__(self) -> None:
         self.parts: dict[ShardId, TxnPart] = defaultdict(TxnPart)
@@ -126,33 +123,33 @@ class Plan:
 
     @property
     def is_pure(self) -> bool:
-        """It changes nothing, so doing it twice is harmless."""
+        """Whether the transaction only reads, so that running it twice is harmless."""
         return all(part.is_pure for part in self.parts.values())
 
 
 class Done(NamedTuple):
-    """A transaction that was carried out. `results` are those of the branch's ops, in their order."""
+    """A committed transaction. `results` has the result of each op of the branch that ran, in order."""
 
     succeeded: bool
     results: list[Any]
     revisions: dict[ShardId, int]
     clock_ms: int
-    """The lowest of its shards: from it on, whoever tries again counts the age of this one."""
+    """The lowest clock among the shards. A client that retries counts the age of the request from it."""
     replayed: bool
 
 
 class FailedTry(NamedTuple):
-    """A try that ended without a result, and will change nothing from now on."""
+    """A try that ended without a result and can no longer change anything."""
 
     is_doubtful: bool
-    """The request may have been carried out, or may still be: by an earlier try that this one met, or by this
-    one, if the shards have forgotten it."""
+    """The request may have been committed, or may still be: by an earlier try that this one ran into, or by
+    this try if the shards have forgotten it."""
     error: KvError | None = None
-    """Why another try would be in vain."""
+    """Set if another try would be pointless."""
 
 
 class ShardReply(NamedTuple):
-    """A shard's answer, or why there is none."""
+    """A shard's answer, or the error that came instead."""
 
     answer: Answer | None
     error: BaseException | None
@@ -172,12 +169,12 @@ class ShardReply(NamedTuple):
 
     @property
     def is_missing(self) -> bool:
-        """It may have voted yes, or still do so."""
+        """No answer came, but the shard may have applied the op or may still apply it."""
         return self.answer is None and not isinstance(self.error, NotApplied)
 
     @property
     def may_be_forgotten(self) -> bool:
-        """The shard refuses the prepare, but may have voted yes to an earlier copy and committed it."""
+        """The shard refused a resent prepare, but may have voted yes to an earlier copy and committed it."""
         return self.answer is not None and self.answer.was_resent and self.result[0] == REFUSED
 
 
@@ -192,11 +189,11 @@ class Transactions:
         self._is_finish_due = False
 
     async def run(self, plan: Plan, identity: commands.Identity | None, deadline: float) -> Done:
-        """Carry out a plan, whole or not at all.
+        """Executes the plan atomically.
 
-        Raises: TxnConflict, if other transactions held its keys until the deadline; NotANumber, OutOfRange,
-        TooLarge, LeaseNotFound, if an op of the branch cannot be done; OutcomeUnknown, if it may have been
-        committed or may still be; what the router raises, if nothing was proposed."""
+        Raises: TxnConflict if other transactions held its keys until the deadline; NotANumber, OutOfRange,
+        TooLarge or LeaseNotFound if an op of the branch fails; OutcomeUnknown if it may have been committed
+        or may still be; the router's errors if nothing was proposed."""
         shards = sorted(plan.parts)
         if len(shards) == 1:
             return await self._in_one_shard(shards[0], plan, identity, deadline)
@@ -222,8 +219,8 @@ class Transactions:
                 raise TxnConflict(f"other transactions held its keys until the deadline, {attempt} tries")
 
     async def _back_off(self, attempt: int, deadline: float) -> bool:
-        """Wait for the next try; False if there is no time for one. While a backup pauses the shards, tries
-        would only fill their logs with refusals, and so prolong the pause."""
+        """Sleeps until the next try, or returns False if the deadline is too near. Also waits out a backup's
+        pause, because tries would only fill the logs with refusals and prolong the pause."""
         wait_s = self._rng.uniform(0.0, min(BACK_OFF_S * 2**attempt, BACK_OFF_MAX_S))
         while self._now() + wait_s < deadline:
             await sleep(self._runtime, wait_s)
@@ -249,14 +246,12 @@ class Transactions:
         return self._done(plan, {shard: TxnResult(*result)}, [answer], replayed=answer.result.replayed)
 
     async def _attach(self, plan: Plan, deadline: float) -> None:
-        """Tell the puts what they need to know of their leases."""
+        """Adds the generation and `not_after` of its lease to each put that has one."""
         wanted = [(shard, lease_id) for shard, part in plan.parts.items() for lease_id in part.leases]
         attachments = [spawn(self._leases.attach(lease_id, shard, deadline)) for shard, lease_id in wanted]
         for (shard, lease_id), options in zip(wanted, await gather(attachments), strict=True):
             for ops in plan.parts[shard].branches:
                 ops[:] = [attached(op, options) if lease_of(op) == lease_id else op for op in ops]
-
-    # ---- one try over several shards -------------------------------------------------------------
 
     async def _try(
         self,
@@ -270,7 +265,7 @@ class Transactions:
         txid = self._rng.randbytes(16)
         votes = await self._prepare(txid, plan, shards, identity, deadline, is_ordered=is_ordered)
         if any(vote.has_state(COMMITTED) for vote in votes.values()):
-            # Whoever recovers has been quicker.
+            # A resolver has already committed the transaction.
             branch = next(
                 TxnResult(*vote.status.detail).succeeded
                 for vote in votes.values()
@@ -294,7 +289,7 @@ class Transactions:
             raise OutcomeUnknown(
                 "the votes were lost, and the shards no longer know whether it was committed"
             )
-        # The next try finds the result in the session, if there is one.
+        # If this try was committed, the next try finds its result in the session.
         return FailedTry(is_doubtful=True)
 
     async def _prepare(
@@ -307,7 +302,8 @@ class Transactions:
         *,
         is_ordered: bool,
     ) -> dict[ShardId, ShardReply]:
-        """The votes of the shards that were asked: all, or when in order, up to the first no."""
+        """Returns the votes of the shards that were asked. With `is_ordered`, asking stops at the first
+        no."""
         limits = [(int(shard), (self._router.clock_of(shard) or 0) + NOT_AFTER_MS) for shard in shards]
         txn_identity = None if identity is None else TxnIdentity.of(identity)
 
@@ -326,7 +322,7 @@ class Transactions:
         votes: dict[ShardId, ShardReply] = {}
         for number, shard in enumerate(shards):
             vote = votes[shard] = await ask(number, waits=True)
-            # Where an earlier try is over, the others have its result too, or will.
+            # Continue after EARLIER, to collect the earlier try's result from the other shards too.
             if not vote.has_state(YES) and not vote.has_state(EARLIER):
                 break
         return votes
@@ -334,8 +330,8 @@ class Transactions:
     async def _commit(
         self, txid: bytes, plan: Plan, shards: Sequence[ShardId], branch: bool, deadline: float
     ) -> Done:
-        """It is decided, so from here on nothing else can come of it; who is not reached here is by
-        `recovery`."""
+        """Sends the commit. The outcome is fixed: the resolver finishes any shard that cannot be reached
+        now."""
         op = Decide(txid, commit=True, branch=branch)
         votes = await self._send_to(op, shards, deadline)
         if not all(vote.has_state(COMMITTED) for vote in votes):
@@ -347,7 +343,7 @@ class Transactions:
         return self._done(plan, results, [vote.answer for vote in votes if vote.answer], replayed=False)
 
     async def _abort(self, txid: bytes, shards: Sequence[ShardId], deadline: float) -> list[ShardReply]:
-        """Let the keys go before the next try meets them."""
+        """Sends the abort, which releases the keys for the next try."""
         return await self._send_to(Decide(txid, commit=False, branch=False), shards, deadline)
 
     async def _send_to(self, op: commands.Op, shards: Sequence[ShardId], deadline: float) -> list[ShardReply]:
@@ -355,8 +351,7 @@ class Transactions:
         return await gather([spawn(self._ask(shard, command, deadline)) for shard in shards])
 
     async def _ask(self, shard: ShardId, command: bytes, deadline: float) -> ShardReply:
-        """Send a command again and again: its answer may get lost, and it may be applied any number of
-        times."""
+        """Sends an idempotent command until it is answered, fails for certain, or the deadline passes."""
         is_doubtful, wait_s = False, RESEND_S
         while True:
             until = min(deadline, self._now() + wait_s)
@@ -375,7 +370,7 @@ class Transactions:
                 await sleep(self._runtime, RESEND_PAUSE_S)
 
     def _earlier(self, plan: Plan, votes: dict[ShardId, ShardReply]) -> Done | FailedTry:
-        """What a dead try ends in: the result of an earlier one, the error it died of, or another try."""
+        """Evaluates an aborted try. Returns the result of an earlier try if every shard reported one."""
         is_doubtful = any(vote.has_state(EARLIER) or vote.has_state(IN_PROGRESS) for vote in votes.values())
         if all(vote.has_state(EARLIER) for vote in votes.values()) and len(votes) == len(plan.parts):
             results = {shard: TxnResult(*vote.status.detail) for shard, vote in votes.items()}
@@ -399,10 +394,8 @@ class Transactions:
         revisions = {shard: found[shard].revision for shard in sorted(found)}
         return Done(succeeded, results, revisions, clock_ms, replayed)
 
-    # ---- the end ---------------------------------------------------------------------------------
-
     def _finish(self, txid: bytes, shards: Iterable[ShardId]) -> None:
-        """All shards have carried it out: their records may go. Nobody waits for this."""
+        """Queues a `Finish`, which lets the shards delete their records of the transaction."""
         for shard in shards:
             self._finished.setdefault(shard, []).append(txid)
         if not self._is_finish_due:
@@ -420,12 +413,13 @@ class Transactions:
 
 
 def _is_final(vote: ShardReply) -> bool:
-    """Whether the shard will never vote yes: it said so, or was never asked and never will be."""
+    """Whether the shard can never vote yes: it answered otherwise, or the prepare was certainly not
+    applied."""
     return not vote.is_missing and not vote.has_state(YES)
 
 
 def _never_committed(votes: Iterable[ShardReply], aborts: Iterable[ShardReply]) -> bool:
-    """Whether some shard has never voted yes, or still held the transaction undecided when it was aborted."""
+    """Whether some shard certainly never voted yes, or still held the transaction undecided at the abort."""
     has_no = any(_is_final(vote) and not vote.may_be_forgotten for vote in votes)
     return has_no or any(answer.has_state(NO) for answer in aborts)
 

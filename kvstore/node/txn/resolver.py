@@ -1,18 +1,17 @@
-"""Brings transactions to their end whose coordinator does not: each leader looks after its shard.
+"""Resolves transactions whose coordinator has died or stalled. Each leader does this for its own shard.
 
-A prepare younger than `ASK_S` is left alone: its coordinator is at it. After that the other participants are
-asked for their votes, and when all are in, everybody knows the decision and this carries it out. Only past
-`FORCE_S` a participant that knows nothing is made to say no for good. So readers and writers that meet a slow
-transaction wait for it and never kill it (pitfall 45), and a dead one holds its keys a little above two
-seconds. A participant without a quorum can not be asked: what it has to say is what everybody waits for.
+Once a prepare is older than `ASK_S`, the leader asks the other participants for their votes, and carries out
+the decision if all have voted. Only after `FORCE_S` does it force a participant that has not seen the prepare
+to vote no. So readers and writers wait for a slow transaction and never abort it (pitfall 45), and an
+abandoned one holds its keys for a little over two seconds. A participant without a quorum blocks the
+decision.
 
-To be asked about is work too: an entry for each participant. On nodes that are too busy every transaction is
-slow, and if all of them were asked about, by all their leaders, again and again, that alone would keep them
-busy for ever. So the leaders of the first participants ask before the others, all of them ask less often the
-older a transaction is, and how early follows from how long it takes to ask, also in vain.
+Asking costs a log entry on each participant. On overloaded nodes every transaction is slow, and asking about
+all of them could sustain the overload. So the first participants ask before the others, older transactions
+are asked about less often, and the initial wait grows with the measured time of a round of asking.
 
-A committed record is kept until every participant has carried out the decision; after `REMIND_S` this tells
-those that may have missed it. They hold keys, and so have asked long before.
+A committed record stays until every participant has committed. After `REMIND_S` the leader resends the
+commit.
 """
 
 from __future__ import annotations
@@ -35,17 +34,17 @@ LOOK_EVERY_S: Final = 0.25
 ASK_S: Final = 0.25
 FORCE_S: Final = 2.0
 ROUNDS: Final = 6
-"""So many times what asking takes at present, a living coordinator is surely given."""
+"""A live coordinator gets this many times the duration of a round of asking before the resolver steps in."""
 ROUND_DECAY: Final = 0.9
-"""What asking took counts less with each look."""
+"""The measured duration of a round is multiplied by this at each look."""
 AGAIN_S_MAX: Final = 3.0
 LATER: Final = 2
-"""The second participant's leader waits twice as long as the first, the others once more as long."""
+"""The second participant waits twice as long as the first, and all others three times as long."""
 REMIND_S: Final = 3.0
-"""A transaction carried out here for so long was surely meant to be finished by now: are the others done?"""
+"""A committed transaction that is still pending after this time has probably lost its coordinator."""
 DEADLINE_S: Final = 2.0
 AT_ONCE_MAX: Final = 64
-"""Transactions that one node brings to their end at a time."""
+"""The maximum number of transactions that one node resolves at a time."""
 
 
 class TxnRecovery:
@@ -54,11 +53,11 @@ class TxnRecovery:
         self._router = router
         self._busy: set[tuple[ShardId, bytes]] = set()
         self._again: dict[tuple[ShardId, bytes], float] = {}
-        """When those that were asked about in vain are asked about again."""
+        """The earliest time of the next attempt for each transaction that was tried recently."""
         self._round_s = 0.0
-        """What it takes at present to ask, or tell, all participants."""
+        """The recent maximum of the time that a round of ops to all participants took."""
         self.finished = 0
-        """Transactions that this node has brought to their end."""
+        """The number of transactions that this node has resolved."""
 
     def start(self) -> None:
         self._host.runtime.call_later(LOOK_EVERY_S, self._look)
@@ -90,7 +89,7 @@ class TxnRecovery:
             spawn(self._resolve(replica.shard, txid, pending, age_s))
 
     def _wait_s(self, shard: ShardId, pending: Pending) -> float:
-        """The age from which on a transaction is looked after here."""
+        """The age at which this shard's leader begins to resolve the transaction."""
         if pending.is_committed:
             return REMIND_S
         rank = [each for each, _ in pending.participants].index(shard)
@@ -103,7 +102,7 @@ class TxnRecovery:
             else:
                 await self._decide(shard, txid, pending, force=age_s >= FORCE_S)
         except KvError:
-            # Somebody could not be reached: the next look tries again.
+            # A participant was unreachable. A later look tries again.
             return
         finally:
             self._busy.discard((shard, txid))
@@ -129,9 +128,9 @@ class TxnRecovery:
                 await self._abort(txid, pending)
 
     async def _commit(self, txid: bytes, pending: Pending, branch: bool) -> None:
-        """Commit it wherever it is not yet; then it is finished."""
+        """Commits the transaction on all participants, and then sends `Finish`."""
         votes = await self._send_to_all(pending, Decide(txid, commit=True, branch=branch))
-        # Who knows nothing of it any more has carried it out, and was told that all have.
+        # UNKNOWN means that the participant has committed, finished and deleted the transaction.
         if all(vote.has_state(COMMITTED) or vote.has_state(UNKNOWN) for vote in votes):
             self.finished += 1
             await self._send_to_all(pending, Finish([txid]))

@@ -1,16 +1,16 @@
-"""The counters of rate limits: records without versions, that no watch tells of.
+"""Applies the ops of rate limit counters. Counters have no versions and are invisible to watches.
 
 | record | content |
 |---|---|
-| `a` length of group, group, subject | its deadline (8 bytes), then the state (`limiter.algorithms`) |
-| `b` group | the bytes of the group's counters (8 bytes), then the subject that was last looked at |
+| `a` length of group, group, subject | the counter's deadline (8 bytes) and state (`limiter.algorithms`) |
+| `b` group | the size of the group's counters (8 bytes), and the subject where eviction continues |
 
-**Deadlines.** A counter has one, which charges do not move. When it comes, a counter in which nothing counts
-any more goes; another is looked at again when that may be so, a minute later at the earliest.
+**Deadlines.** Charges do not move a counter's deadline. At the deadline the counter is deleted if all its
+charges have aged out. Otherwise it gets a new deadline, at least a minute later.
 
-**Room.** A new counter of a group that is full takes the place of the least charged of eight, but of none
-above half of its limit. If there is no such one, the newcomer is judged and not remembered. A counter that is
-there is always charged, so made-up names neither fill the tablet nor let anybody pass who is counted.
+**Eviction.** A new counter in a full group evicts the least charged of every eight candidates, but none that
+has spent more than half of its limit. If no room is freed, the request is evaluated but not recorded.
+Existing counters are always charged, so made-up subjects neither fill the tablet nor reset a busy counter.
 """
 
 from __future__ import annotations
@@ -41,21 +41,21 @@ from kvstore.store.results import OK, Result
 from kvstore.store.write_batch import WriteBatch
 
 LOOK_MS_MIN: Final = 60_000
-"""A counter is not looked at more often than this."""
+"""The minimum time between two deadlines of a counter."""
 LOOKED_AT: Final = 8 * CANDIDATES
-"""Counters looked at when a group is full: the least charged of each eight goes."""
+"""The number of counters that one eviction examines."""
 VERDICT_FIELDS: Final = 6
-"""allowed, remaining, retry after, reset and delay (ms), the packed limit that this was judged by"""
+"""The number of fields of a `CounterVerdict`."""
 
 _DUE_BYTES: Final = 8
 
 
 @applies(Charge)
 def apply_charge(batch: WriteBatch, op: Charge) -> Result:
-    """-> `[OK, clock, place, verdict fields of each counter, one after the other]`."""
+    """Returns the flat list that `ChargeResult.of` reads."""
     now_ms = batch.clock_ms
     if len(op.counters) == 1:
-        # Most checks are of one counter, and hundreds may come in an entry.
+        # Fast path: most checks have one counter, and an entry may hold hundreds of checks.
         [(group, subject, packed)] = op.counters
         counter = _Counter(batch, group, subject)
         held, limit = counter.state, limit_of(packed)
@@ -73,7 +73,7 @@ def apply_charge(batch: WriteBatch, op: Charge) -> Result:
 def _evaluate(
     states: list[bytes | None], op: Charge, now_ms: int
 ) -> tuple[Result, list[bytes | None] | None]:
-    """The result, and the new states if all allow it."""
+    """Returns the result, and the new states if all counters allow the charge."""
     charges = [
         algorithms.Charge(state, limit_of(packed), op.cost)
         for state, (_, _, packed) in zip(states, op.counters, strict=True)
@@ -97,7 +97,7 @@ def _fields(verdict: Verdict, limit: Limit) -> tuple[Any, ...]:
 
 
 def newer_limit(state: bytes | None, limit: Limit) -> Limit:
-    """The limit that counts: that of the state, if it is of a later revision."""
+    """Returns the limit stored in `state` if it has a later revision than `limit`; otherwise `limit`."""
     if state is None or state.startswith(limit.packed):
         return limit
     held = limit_of(state[:HEAD_BYTES])
@@ -107,8 +107,8 @@ def newer_limit(state: bytes | None, limit: Limit) -> Limit:
 def refusals(
     find: Callable[[bytes], bytes | None], ops: Sequence[Packed], now_ms: int, *, is_identified: bool
 ) -> list[Result] | None:
-    """The results of ops that would all be refused, so that nobody need log them; else None. `find` looks a
-    record up."""
+    """Returns the results if all ops are charges that would be refused and need not be logged; otherwise
+    None. `find` looks up a record."""
     results = []
     for op in ops:
         if op[0] != CHARGE:
@@ -126,7 +126,6 @@ def refusals(
 
 @applies(GiveBack)
 def apply_give_back(batch: WriteBatch, op: GiveBack) -> Result:
-    """-> `[OK, clock]`."""
     for group, subject, packed in op.counters:
         counter = _Counter(batch, group, subject)
         if counter.state is not None:
@@ -137,7 +136,6 @@ def apply_give_back(batch: WriteBatch, op: GiveBack) -> Result:
 
 @applies(Reset)
 def apply_reset(batch: WriteBatch, op: Reset) -> Result:
-    """-> `[OK, clock, whether there was a counter]`."""
     counter = _Counter(batch, op.group, op.subject)
     existed = counter.state is not None
     counter.keep(None, 0)
@@ -146,7 +144,6 @@ def apply_reset(batch: WriteBatch, op: Reset) -> Result:
 
 @applies(Take)
 def apply_take(batch: WriteBatch, op: Take) -> Result:
-    """-> `[OK, clock, granted, for how long (ms)]`."""
     group, subject, packed = op.counter
     counter, outstanding = _Counter(batch, group, subject), _Counter(batch, taken_of(group), subject)
     grant = allowance.allot(
@@ -159,12 +156,12 @@ def apply_take(batch: WriteBatch, op: Take) -> Result:
 
 
 def taken_of(group: bytes) -> bytes:
-    """The group that counts what processes hold in advance of another group's limits."""
+    """The group that counts the allowances which processes hold for the counters of `group`."""
     return group + b"/"
 
 
 def expire_counter(batch: WriteBatch, due_ms: int, subject: bytes) -> bool:
-    """A counter's deadline has come; `subject` is what follows the first byte of its record key."""
+    """Handles a counter's deadline. `subject` is the counter's record key without its first byte."""
     end = 1 + subject[0]
     counter = _Counter(batch, subject[1:end], subject[end:])
     if counter.state is None or counter.due_ms != due_ms:
@@ -186,7 +183,7 @@ def state_in(record: bytes | None) -> bytes | None:
 
 
 class _Counter:
-    """A counter as the write batch has it."""
+    """Reads and changes one counter through a write batch."""
 
     __slots__ = ("_batch", "_group", "_subject", "due_ms", "key", "state")
 
@@ -200,10 +197,10 @@ class _Counter:
         self.due_ms = 0 if record is None else int.from_bytes(record[:_DUE_BYTES], "big")
 
     def keep(self, state: bytes | None, room_bytes: int) -> None:
-        """Write the new state; None: the counter goes."""
+        """Writes the new state, or deletes the counter if `state` is None."""
         if state is self.state:
             return
-        # Another counter of the same op may have taken its place since it was read.
+        # Another counter of the same op may have evicted this one since it was read.
         held = None if self._batch.heads[self.key] is None else self.state
         self.state = state
         is_as_long = held is not None and state is not None and len(held) == len(state)
@@ -222,7 +219,7 @@ class _Counter:
             self._write()
 
     def look_at(self, due_ms: int) -> None:
-        """Set the deadline, and write the counter."""
+        """Sets the deadline and writes the counter."""
         self.due_ms = due_ms
         self._batch.set_deadline(due_ms, deadlines.COUNTER, self.key[1:])
         self._write()
@@ -236,7 +233,7 @@ class _Counter:
 
 
 class _GroupUsage:
-    """What the counters of a group take."""
+    """The bytes that the counters of one group occupy."""
 
     def __init__(self, batch: WriteBatch, group: bytes) -> None:
         self._batch = batch
@@ -252,7 +249,7 @@ class _GroupUsage:
         self._batch.set_head(self._key, record)
 
     def has(self, growth: int, bytes_max: int) -> bool:
-        """Whether a newcomer fits in, if need be in the place of others."""
+        """Whether `growth` more bytes fit, after evicting counters if necessary."""
         if self._taken + growth > bytes_max:
             self._remove_some()
         return self._taken + growth <= bytes_max
@@ -265,14 +262,15 @@ class _GroupUsage:
             spent, subject = min((spent_permille(state, now_ms), subject) for subject, state in eight)
             if spent <= 500:
                 _Counter(self._batch, self._group, subject).keep(None, 0)
-        # Each of those that went has written the room anew.
+        # Each eviction has rewritten the usage record, so read it again.
         record = self._batch.head(self._key) or bytes(8)
         self._taken = int.from_bytes(record[:8], "big")
         self._looked_at = found[-1][0] if found else b""
         self.take(0)
 
     def _next(self) -> list[tuple[bytes, bytes]]:
-        """Subjects and states of the counters whose turn it is to be looked at."""
+        """Returns the subjects and states of the next eviction candidates, wrapping around at the group's
+        end."""
         prefix = keys.counters_of(self._group)
         start, end = prefix + self._looked_at + b"\x00", prefix + b"\xff"
         found = list(islice(self._batch.scan(start, end), LOOKED_AT))

@@ -1,7 +1,7 @@
-"""Ops of rate limits: charge counters, give back, forget, take in advance. What they do is in `counters`.
+"""Ops of rate limit counters.
 
-They carry resolved numbers: which policies count a caller, and by which rate, was decided before. A counter
-is named by a *group*, whose counters share a bound on memory, and a subject in it.
+The ops carry resolved limits; the sender has already matched the policies. A counter is named by a *group*
+and a *subject*. The counters of a group share one bound on their size.
 """
 
 from __future__ import annotations
@@ -24,16 +24,15 @@ RESET: Final = 34
 TAKE: Final = 35
 
 COUNTERS_MAX: Final = 1024
-"""Of one op."""
+"""The maximum number of counters in one op."""
 SUBJECT_BYTES_MAX: Final = 4096
 
 Group = Annotated[bytes, Meta(max_length=255)]
 Subject = Annotated[bytes, Meta(min_length=1, max_length=SUBJECT_BYTES_MAX)]
 PackedLimit = Annotated[bytes, Meta(min_length=HEAD_BYTES, max_length=HEAD_BYTES)]
-"""`Limit.packed`."""
 Cost = Annotated[int, Meta(ge=1, le=RATE_MAX)]
 Counted = tuple[Group, Subject, PackedLimit]
-"""A counter, and the limit that it is judged by."""
+"""A counter, and the `Limit.packed` to evaluate it against."""
 Counters = Annotated[tuple[Counted, ...], Meta(min_length=1, max_length=COUNTERS_MAX)]
 
 
@@ -67,25 +66,25 @@ class ChargeResult(ClockResult):
 
 
 class Charge(BaseOp, frozen=True, tag=CHARGE):
-    """Charge all of the counters or, if one refuses, none."""
+    """Charges all of the counters, or none if any of them refuses."""
 
     SPEC = Spec(level=1, result=ChargeResult, runs=Runs.WHILE_CLOSED)
     cost: Cost
     room_bytes: Count
-    """What the counters of each group may take in this tablet."""
+    """The bytes that the counters of each group may occupy in this tablet."""
     counters: Counters
     position: Count = 0
-    """Of the check in its request, for who repeats that under other policies."""
+    """The check's position in its request. A retry uses it to detect that the policies have changed."""
     is_kept: bool = False
-    """A refusal is logged too, if the command has an identity, for whoever carries out another copy of it:
-    one is on its way, or other shards judge the same check and give back what this one refuses."""
+    """Log a refusal too if the command has an identity, so that a duplicate gets the same result. Needed if a
+    duplicate is in flight, or if other shards refund their part of the check after this refusal."""
 
     def problem(self) -> str | None:
         return _problem(self.counters)
 
 
 class GiveBack(BaseOp, frozen=True, tag=GIVE_BACK):
-    """Undo a charge that was made at `charged_ms`. To be applied once: its command has an identity."""
+    """Refunds a charge that was made at `charged_ms`. Not idempotent: the command must have an identity."""
 
     SPEC = Spec(level=1, result=ClockResult, runs=Runs.ALWAYS)
     cost: Cost
@@ -101,7 +100,7 @@ class ResetResult(ClockResult):
 
 
 class Reset(BaseOp, frozen=True, tag=RESET):
-    """Forget what a subject has spent."""
+    """Deletes a subject's counter."""
 
     SPEC = Spec(level=1, result=ResetResult, runs=Runs.ALWAYS)
     group: Group
@@ -115,7 +114,7 @@ class TakeResult(ClockResult):
 
 
 class Take(BaseOp, frozen=True, tag=TAKE):
-    """Charge up to `wanted` at once, for a process to spend (`limiter.allowance`)."""
+    """Charges up to `wanted` in advance, for a process to spend locally (`limiter.allowance`)."""
 
     SPEC = Spec(level=1, result=TakeResult, runs=Runs.WHILE_CLOSED)
     wanted: Cost

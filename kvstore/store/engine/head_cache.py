@@ -1,11 +1,10 @@
-"""Head records that were used lately, so that a hot key costs no look-up in the engine.
+"""Caches recently used head records, so that a hot key costs 0.1 us instead of 2 to 4 us in RocksDB.
 
-Between write batches every record here equals the engine's: one machine owns a tablet and all writes pass
-it. A write batch reads and writes the young generation itself, so a write batch that fails must be followed
-by `clear`. A look-up of a present key in RocksDB takes 2 to 4 us, here 0.1.
+Between write batches every cached record equals the engine's, because all writes to a tablet pass through its
+one machine. A write batch updates the young generation directly, so call `clear` after a batch fails.
 
-Two generations instead of an order of use: what is used moves to the young one, and when the young ones of
-all machines that share a budget are full together, each drops its old one and the young ones age.
+Two generations approximate LRU. A record that a batch uses moves to the young generation. When the young
+generations that share a budget are full, each cache drops its old generation and the young one becomes old.
 """
 
 from __future__ import annotations
@@ -17,14 +16,14 @@ from weakref import WeakSet
 from kvstore.store.engine.interface import Engine
 
 RECORD_BYTES_MAX: Final = 512
-"""Longer records are not kept between write batches."""
+"""Longer records are dropped after each write batch."""
 _COLD_SHARE: Final = 16
-"""More than one look-up in so many missed: the next write batch should look up all its keys at once."""
+"""The cache counts as cold if more than one in this many look-ups of a write batch missed."""
 _UNKNOWN: Final = object()
 
 
 class HeadCacheBudget:
-    """How many records, of about 250 bytes each, the machines that share this keep together."""
+    """Bounds the total number of records, of about 250 bytes each, in the caches that share it."""
 
     def __init__(self, count_max: int) -> None:
         self._generation_max = count_max // 2
@@ -35,7 +34,7 @@ class HeadCacheBudget:
         self._sharers.add(heads)
 
     def grow(self, count: int) -> None:
-        """The young generations have grown by so many records; negative: shrunk."""
+        """Accounts for `count` more records in the young generations. `count` may be negative."""
         self._young_count += count
         if self._young_count > self._generation_max:
             for heads in self._sharers:
@@ -49,18 +48,18 @@ class HeadCache:
         self._budget = budget
         self._old: dict[bytes, bytes | None] = {}
         self.young: dict[bytes, bytes | None] = {}
-        """Record by record key, None for a key that is absent."""
+        """Records by record key. None means that the key is absent."""
         self._counted = 0
-        """Records of `young` that the budget knows of."""
+        """The number of records in `young` that have been reported to the budget."""
         self._missed = 0
         self._large: list[bytes] = []
         self.is_cold = True
-        """The last write batch missed so often that the next one should `fetch` first: look-ups of many
-        keys at once cost two thirds of single ones, but finding out which are needed costs as well."""
+        """The last write batch missed so often that the next should `fetch` first. A bulk look-up costs two
+        thirds as much per key as single ones, but collecting the keys has a cost too."""
         budget.join(self)
 
     def get(self, record_key: bytes) -> bytes | None:
-        """For a read between write batches: it does not make the record a hot one."""
+        """Reads a record between write batches, without promoting it."""
         for generation in (self.young, self._old):
             record = generation.get(record_key, _UNKNOWN)
             if record is not _UNKNOWN:
@@ -68,7 +67,6 @@ class HeadCache:
         return self._engine.get(record_key)
 
     def get_all(self, record_keys: list[bytes]) -> list[bytes | None]:
-        """`get` of many keys, in their order."""
         found: dict[bytes, bytes | None] = {}
         missing: list[bytes] = []
         for key in record_keys:
@@ -83,7 +81,7 @@ class HeadCache:
         return [found[key] for key in record_keys]
 
     def find(self, record_key: bytes) -> bytes | None:
-        """Bring a record into the young generation, where a write batch has not found it."""
+        """Moves or loads a record into the young generation, after a write batch has missed it there."""
         record = self._old.pop(record_key, _UNKNOWN)
         if record is _UNKNOWN:
             self._missed += 1
@@ -94,7 +92,7 @@ class HeadCache:
         return record  # type: ignore[return-value]
 
     def fetch(self, record_keys: Iterable[bytes]) -> None:
-        """Bring the records of all keys into the young generation, whatever is missing by one look-up."""
+        """Like `find` for many keys, with a single engine look-up for all misses."""
         young, old = self.young, self._old
         missing = []
         for key in record_keys:
@@ -113,8 +111,8 @@ class HeadCache:
                     self._large.append(key)
 
     def settle(self, looked_up: int, large: list[bytes]) -> None:
-        """A write batch is in the engine: bound what it left here. `looked_up`: about how many heads it used.
-        `large`: the keys whose new records are longer than `RECORD_BYTES_MAX`."""
+        """Call after a write batch is written, to drop large records and update the budget. `looked_up`
+        estimates how many heads the batch used. `large` names its new records above `RECORD_BYTES_MAX`."""
         self.is_cold = self._missed * _COLD_SHARE > looked_up
         self._missed = 0
         for key in (*large, *self._large):

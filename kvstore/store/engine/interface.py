@@ -1,17 +1,13 @@
-"""The ordered key-value engine under one tablet, and the seam between RocksDB and memory.
+"""The interface of the ordered key-value engine under a tablet, implemented by RocksDB and in memory.
 
-An engine keeps bytes under bytes in key order, and knows nothing of what they mean. It promises little:
+- `write` is atomic and ordered: after a crash, a write is either complete or absent, and if it is complete,
+  so are all earlier writes. It is *not* durable; the Raft log replays what a crash has lost.
+- `flush` makes all earlier writes durable. The Raft log may be cut only below what a flush has covered.
+- `flush` and `checkpoint` block, and may run in a thread beside reads and writes. All other methods must be
+  called from one thread.
 
-- `write` is atomic: after a crash all of a write is there or nothing of it, and if one is there, so
-  are all earlier ones. It is *not* durable; the Raft log is what brings back what a crash took.
-- `flush` makes everything written before the call durable. Only below what a flush covered may the Raft
-  log be cut.
-- `flush` and `checkpoint` block and may run in a thread beside reads and writes. All else belongs to
-  one thread.
-
-An engine reports failure as `DiskFull` (nothing of the write is in, the same call may be repeated) or as
-`Fatal`: `Corrupt` only where what it reads contradicts itself, and `DiskFailed` where the system or the disk
-keeps it from its files.
+An engine raises `DiskFull` (nothing was written, and the call may be repeated) or `Fatal`. Among the latter,
+`Corrupt` means that stored data is inconsistent, and `DiskFailed` that the files are inaccessible.
 """
 
 from __future__ import annotations
@@ -23,7 +19,7 @@ from kvstore.errors import DiskFailed
 from kvstore.files import Files, explained, join
 
 MARKER_FILES: Final = {"rocksdb": "CURRENT", "memory": "tablet"}
-"""Kinds of engines, as `storage.engine` names them, each with a file that all its flushed tablets have."""
+"""For each value of `storage.engine`, a file that every flushed tablet of that kind contains."""
 
 
 class Engine(Protocol):
@@ -31,60 +27,57 @@ class Engine(Protocol):
 
     @property
     def engines(self) -> Engines:
-        """What opened it, and can read its checkpoints."""
+        """The factory that opened this engine and can read its checkpoints."""
         ...
 
     def get(self, key: bytes) -> bytes | None: ...
 
     def get_many(self, keys: list[bytes]) -> Sequence[bytes | None]:
-        """Values in the order of `keys`; cheaper than as many `get`."""
+        """Returns the values in the order of `keys`. Cheaper than calling `get` for each."""
         ...
 
     def scan(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        """Pairs with start <= key < end in key order, descending if `reverse`. The iterator must not be
-        used after the next `write`."""
+        """Yields the pairs with start <= key < end in key order. The next `write` invalidates the
+        iterator."""
         ...
 
     def write(self, writes: Mapping[bytes, bytes | None]) -> None:
-        """Apply all of it as one step; None removes a key, absent or not."""
+        """Applies all writes atomically. A value of None deletes the key, which need not exist."""
         ...
 
     def flush(self) -> None: ...
 
     def checkpoint(self, directory: str) -> None:
-        """Make `directory` (absent, its parent present) a durable copy of a state between two writes that
-        is no older than the call."""
+        """Writes a durable, consistent copy that includes all earlier writes. `directory` must not exist, but
+        its parent must."""
         ...
 
     def byte_count(self) -> int:
-        """About how many bytes the tablet takes on disk and in write buffers."""
+        """The approximate size of the tablet on disk and in write buffers."""
         ...
 
     def close(self) -> None:
-        """Release files and locks. What was not flushed may be lost."""
+        """Releases files and locks. Writes that were not flushed may be lost."""
         ...
 
 
 class Engines(Protocol):
-    """Opens tablets of one kind that share memory budgets."""
+    """Opens tablets of one kind, which share memory budgets."""
 
     kind: str
-    """One of `MARKER_FILES`."""
+    """A key of `MARKER_FILES`."""
 
     def open(self, directory: str) -> Engine:
-        """Open a tablet, made empty if `directory` is absent or empty."""
+        """Opens a tablet, or creates one if `directory` is absent or empty."""
         ...
 
     def read(self, directory: str, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Look keys up in a tablet that nobody has open, without changing it."""
+        """Looks up keys in a closed tablet without changing it."""
         ...
 
     def verify(self, directory: str) -> bool:
-        """Read all of a tablet that nobody has open, checksums included, without changing it. False: it is
-        absent, or nothing was ever flushed to it.
-
-        Raises: Corrupt, if any of it is damaged; other Fatal, if it can not be read.
-        """
+        """Reads a closed tablet completely and verifies its checksums. Returns False if the tablet is absent
+        or was never flushed. Raises: Corrupt if it is damaged, another Fatal if it cannot be read."""
         ...
 
     def are_buffers_filling(self) -> bool:
@@ -92,19 +85,17 @@ class Engines(Protocol):
         ...
 
     def trim_cache(self, stored_bytes: int) -> None:
-        """Free the part of the read cache that tablets of so many bytes, all together, cannot need."""
+        """Frees the part of the read cache that tablets with a total of `stored_bytes` cannot need."""
         ...
 
     def destroy(self, directory: str) -> None:
-        """Remove a closed tablet. Absent is fine."""
+        """Deletes a closed tablet, if it exists."""
         ...
 
 
 def kinds_of(files: Files, directory: str) -> set[str]:
-    """Which engines have written the tablet in `directory`; none for one that was never flushed.
-
-    Raises: DiskFailed.
-    """
+    """The kinds of engine that have written to `directory`; none if it was never flushed. Raises:
+    DiskFailed."""
     try:
         return {kind for kind, name in MARKER_FILES.items() if files.exists(join(directory, name))}
     except OSError as error:

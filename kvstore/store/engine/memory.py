@@ -1,10 +1,8 @@
-"""Engine in a sorted dict, for simulation, tests and throw-away clusters.
+"""An engine in a sorted dict, for the simulator, tests and throw-away clusters.
 
-All of the tablet is one file, `tablet`, rewritten by each flush, so that a crash loses exactly what was
-not flushed: the same promise that RocksDB gives with its log off.
-
-File: 8 bytes magic and format, CRC32C of the rest (big-endian), then a msgpack array
-`[key, value, key, value, ...]` in key order.
+Each flush rewrites the single file `tablet`. So a crash loses exactly the writes that were not flushed, as
+with RocksDB when its write-ahead log is off. The file holds 8 bytes of magic and format, the big-endian
+CRC32C of the rest, and the msgpack array `[key, value, key, value, ...]` in key order.
 """
 
 from __future__ import annotations
@@ -91,10 +89,7 @@ class MemoryEngine:
 
 
 def load(files: Files, directory: str) -> dict[bytes, bytes]:
-    """Pairs of the tablet in `directory`, none if there is no file.
-
-    Raises: Corrupt, DiskFailed.
-    """
+    """Reads the tablet in `directory`; empty if it has no file. Raises: Corrupt, DiskFailed."""
     path = join(directory, FILE)
     try:
         if not files.exists(path):

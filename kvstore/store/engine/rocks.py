@@ -1,13 +1,12 @@
-"""Engine on RocksDB. The only import of the binding, and the border where its errors become ours.
+"""The RocksDB engine. Only this module imports the binding, and it translates the binding's errors.
 
-One database per tablet, so that a snapshot is a directory of hard links and dropping a replica is removing
-a directory. Its own log is off: the Raft log brings back what a crash took. Everything lives in the one
-default column family, because without its log RocksDB flushes column families apart, and a crash would
-then leave data and applied index of different ages (`docs/data_on_disk.md`, Tablets).
+Each tablet is its own database, so a snapshot is a directory of hard links and dropping a replica deletes a
+directory. The write-ahead log is off, because the Raft log replays what a crash has lost. There is only one
+column family: without that log RocksDB flushes families separately, and a crash could leave the data and the
+applied index at different entries (`docs/data_on_disk.md`, Tablets).
 
-The binding holds the GIL in reads and writes and releases it in `flush`, `checkpoint` and background work,
-so reads and writes belong on the loop, in small batches, and the others in a thread. It raises bare
-`Exception`, so that is what is caught here.
+The binding holds the GIL during reads and writes, so they run on the event loop in small batches. It releases
+the GIL in `flush`, `checkpoint` and background work. It raises bare `Exception`, so this module catches that.
 """
 
 from __future__ import annotations
@@ -34,20 +33,20 @@ KIB: Final = 1 << 10
 MIB: Final = 1 << 20
 TABLES_MAX: Final = 54
 _UNCOUNTED_FILES: Final = 10
-"""RocksDB takes them off `max_open_files` for files that are no tables."""
+"""RocksDB reserves this many of `max_open_files` for files that are not tables."""
 BUFFER_BYTES_MIN: Final = 16 * KIB
-"""The least share of the write buffers with which a tablet is not flushed after every few writes."""
+"""With a smaller share of the write buffers, a tablet would be flushed after every few writes."""
 _FEW: Final = 16
-"""Writes of so many records are not worth preparing."""
+"""Up to this many records, a plain loop is faster than the bulk path of `write`."""
 _UNPACKED_TIMES: Final = 8
-"""A generous guess of how much larger a block is in the cache than compressed on disk."""
+"""A generous estimate of how much larger a block is in the cache than compressed on disk."""
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 _FAILED_WRITE: Final = re.compile(
     r"while (f?datasync|fsync|sync|msync|append|p?write|writing|renam|mkdir|creat|link|unlink|lock|reopen"
     r"|clos|ftruncat|fallocat|open a file for (append|lock))",
     re.IGNORECASE,
 )
-"""What fails so has not been found damaged: the disk refused."""
+"""Matches errors of writing, which mean that the disk refused and not that data is damaged."""
 
 
 class RocksEngine:
@@ -83,7 +82,7 @@ class RocksEngine:
         bounds = rocksdict.ReadOptions()
         bounds.set_iterate_upper_bound(end)
         try:
-            # Not the binding's `items()`: that ends at a damaged block as if the tablet ended there.
+            # The binding's `items()` would stop silently at a damaged block, so use a cursor.
             cursor = self._database.iter(bounds)
             if not reverse:
                 cursor.seek(start)
@@ -91,7 +90,7 @@ class RocksEngine:
                     yield cursor.key(), cursor.value()
                     cursor.next()
             else:
-                # The binding's lower bound sets the upper one (0.3.29): the lower end is found by hand.
+                # The binding's lower bound sets the upper one (0.3.29), so compare with `start` here.
                 cursor.seek_to_last()
                 while cursor.valid() and (key := cursor.key()) >= start:
                     yield key, cursor.value()
@@ -114,7 +113,7 @@ class RocksEngine:
             for key in [key for key, value in writes.items() if value is None]:
                 batch.delete(key)
                 del kept[key]
-            # No line of Python per record: 0.2 us each instead of 0.45.
+            # Loop in C: 0.2 us per record instead of 0.45.
             deque(starmap(put, kept.items()), maxlen=0)
         try:
             self._database.write(batch)
@@ -141,7 +140,7 @@ class RocksEngine:
         try:
             self._database.close()
         except Exception as error:  # noqa: BLE001 - the binding has no narrower type
-            # It flushes once more, which only spares the next start some work: the Raft log has it all.
+            # Closing flushes once more. A failure only slows the next start, which replays the Raft log.
             log.warning("%s", _translated(error, f"cannot flush tablet {self.directory} at its end"))
 
 
@@ -160,17 +159,17 @@ class RocksEngines:
         shard_count: int = 1,
     ) -> None:
         self.tables_max = TABLES_MAX
-        """Files of tables that each tablet opened from now on keeps open."""
+        """The number of table files that each tablet opened from now on keeps open."""
         self._files = files
         self._cache = Cache(block_cache_bytes)
         self._cache_bytes = block_cache_bytes
         self.write_buffer_bytes = max(write_buffer_bytes, shard_count * BUFFER_BYTES_MIN)
-        """The budget in force."""
-        # A stall would hold the loop. Past the budget RocksDB instead flushes each tablet that is written to.
+        """The configured budget, raised to the minimum for this many shards."""
+        # Stalls are off because they would block the event loop. Over budget, RocksDB flushes instead.
         self._buffers = WriteBufferManager(self.write_buffer_bytes, False)
         self._tablet_buffer_bytes = max(64 * KIB, min(8 * MIB, self.write_buffer_bytes // 4))
-        # A write buffer takes its whole filter and a whole arena block from the budget, however little it
-        # holds. Each gets an eighth of a tablet's share at most. The meta shard has a tablet too.
+        # Even a nearly empty write buffer charges its full filter and one arena block to the budget. So each
+        # of the two gets at most an eighth of a tablet's share. The extra tablet is the meta shard's.
         eighth = self.write_buffer_bytes // (shard_count + 1) // 8
         self._arena_block_bytes = max(4 * KIB, min(64 * KIB, eighth))
         self._filter_ratio = min(0.05, eighth / self._tablet_buffer_bytes)
@@ -220,7 +219,7 @@ class RocksEngines:
         return self._buffers.get_usage() > self.write_buffer_bytes * 3 // 4
 
     def trim_cache(self, stored_bytes: int) -> None:
-        """Blocks of removed tables stay in the cache until others push them out."""
+        """Blocks of deleted tables stay cached until they are evicted, so shrink the cache for a moment."""
         self._cache.set_capacity(min(self._cache_bytes, stored_bytes * _UNPACKED_TIMES))
         self._cache.set_capacity(self._cache_bytes)
 
@@ -233,11 +232,12 @@ class RocksEngines:
         options.set_write_buffer_manager(self._buffers)
         options.set_write_buffer_size(self._tablet_buffer_bytes)
         options.set_max_write_buffer_number(4)
-        # Two buffers make one file, without what the second replaces or forgets; and more files wait for one
-        # compaction. Together 0.5 us of background work less per put. Look-ups pay with filters in memory.
+        # Merging two buffers into one file drops overwritten records. With the higher compaction trigger
+        # below, this saves 0.5 us of background work per put, at the cost of more filters to check in
+        # look-ups.
         options.set_min_write_buffer_number_to_merge(2)
         options.set_arena_block_size(self._arena_block_bytes)
-        # Most puts of new keys ask for a head that is not there: 0.28 us with this filter, 1.1 without.
+        # A put of a new key looks up an absent head: 0.28 us with this filter, 1.1 without.
         options.set_memtable_prefix_bloom_ratio(self._filter_ratio)
         options.set_memtable_whole_key_filtering(True)
         options.set_block_based_table_factory(self._table_options())
@@ -248,16 +248,17 @@ class RocksEngines:
         options.set_max_bytes_for_level_base(64 * MIB)
         options.set_target_file_size_base(16 * MIB)
         options.set_max_background_jobs(2)
-        # Tables go to the disk as they are written, so that no sync of the log waits behind a whole one.
+        # Sync tables incrementally, so that a sync of the Raft log never waits behind a complete table.
         options.set_bytes_per_sync(MIB)
-        # Background work shares two cores with the loop; artificial delays would be spent with the GIL held.
+        # High triggers: background work shares two cores with the event loop, and a write delay would hold
+        # the GIL.
         options.set_level_zero_file_num_compaction_trigger(8)
         options.set_level_zero_slowdown_writes_trigger(40)
         options.set_level_zero_stop_writes_trigger(80)
-        # What ends by time, such as counters of made-up names, would else stay on disk behind its deletions
-        # until other writes have filled eight files. A file that is half deletions is compacted by itself.
+        # Compact a file that is half deletions right away. Otherwise expired records, such as counters of
+        # made-up subjects, would stay on disk until other writes have filled eight files.
         options.add_compact_on_deletion_collector_factory(10_000, 5_000, 0.5)
-        # Quick to open, few descriptors, silent when idle.
+        # Open quickly, use few descriptors, and write nothing when idle.
         options.set_max_open_files(self.tables_max + _UNCOUNTED_FILES)
         options.set_max_file_opening_threads(1)
         options.set_skip_stats_update_on_db_open(True)
@@ -283,8 +284,8 @@ class RocksEngines:
 
 
 def _translated(error: Exception, what: str) -> Exception:
-    """Damage is only what contradicts itself: a wrong checksum, or a file that others name and that is not
-    there. What can not be reached says nothing of what it holds, however RocksDB wraps it."""
+    """Maps a RocksDB error to ours. Only inconsistent data is Corrupt: a wrong checksum, or a missing file
+    that the database refers to. An inaccessible file is not, even if RocksDB reports it as corruption."""
     text = " ".join(str(error).split())
     message = f"{what}: {text}"
     obstacle = obstacle_in(text)
@@ -292,7 +293,7 @@ def _translated(error: Exception, what: str) -> Exception:
         return DiskFull(message)
     if obstacle is not None:
         message = f"{message}: {REMEDIES[obstacle]}"
-        # A block that the disk fails to read costs this tablet; anything else may come to any of them.
+        # A failed read of a block affects only this tablet. Any other I/O error may affect all tablets.
         is_a_read = obstacle == errno.EIO and not _FAILED_WRITE.search(text)
         return Fatal(message) if is_a_read else DiskFailed(message)
     if "Corruption" in text:

@@ -1,32 +1,28 @@
-"""Where things lie in a tablet. All keys are ordered bytes; the first byte says what a record is.
+"""The keys of a tablet's records. The first byte gives the kind of record.
 
 | key | record |
 |---|---|
 | `m` | counters and the applied position, rewritten by every apply (`records.Meta`) |
-| `mc` | the Raft configuration in force at the applied index |
-| `ml` | the replicated limits (`limits.StoreLimits`) |
-| `mr` | whether the tablet is being filled from a backup (`restore`) |
-| `mh` | revisions that backups are reading (`compaction`) |
-| `mp` | until when no transaction is prepared (`intents`) |
+| `mc` | the Raft configuration at the applied index |
+| `ml` | the replicated limits (`bounds.StoreLimits`) |
+| `mr` | the state of a restore or recovery (`restore/apply.py`) |
+| `mh` | the revisions that backups have pinned (`kv/compaction.py`) |
 | `h` key | the key's head: its newest version (`records.pack_head`) |
-| `c` first revision | what one entry changed, with what it replaced (`records.pack_change`) |
+| `c` first revision | the changes of one entry, with the replaced versions (`records.pack_change`) |
 | `o` revision, key | a replaced version that is too large for its change record |
-| `v` escaped key, complement of revision | empty; marks a revision at which to enter the key's past |
+| `v` escaped key, complement of revision | empty; a version marker (`records.MARK_EVERY`) |
 | `s` session | a session (`records.SessionHeader`) |
-| `r` length of session, session, sequence | kept results of one request |
-| `e` due clock, session | when to look whether the session has expired |
-| `d` due clock, kind, subject | empty; a deadline (`deadlines`) |
-| `q` length of name, name[, order] | a lock's queue, and its entries (`lock_queue`) |
-| `u` length of name, name, claim | what became of a claim on a lock (`lock_queue`) |
-| `p` txid | a transaction that was prepared, committed or refused here (`intents`) |
-| `f` txid | transactions whose records go together (`intents`) |
-| `a` length of group, group, subject | a counter of rate limits (`counters`) |
-| `b` group | the room that the counters of a group take (`counters`) |
-| `l`, `k`, `n` | leases, the keys of their grants, and end marks (`leases`) |
+| `r` length of session, session, sequence | the stored results of one request |
+| `e` due clock, session | empty; when to check whether the session has expired |
+| `d` due clock, kind, subject | empty; a deadline (`deadlines.py`) |
+| `q`, `u` | the queues of locks, and their claims (`locks/queue.py`) |
+| `p`, `f`, `mp` | transactions, and their pause for a backup (`txn/intents.py`) |
+| `a`, `b` | rate limit counters (`counters/apply.py`) |
+| `l`, `k`, `n` | leases, their keys and their tombstones (`leases/apply.py`) |
 
-Numbers are 8 bytes big-endian, so that they sort. Marks of a key follow each other newest first. In `v`
-keys a key's 0x00 bytes become 0x00 0xff and the key ends with 0x00 0x00, so that no key's marks lie among
-those of a key that it is a prefix of, and the order is that of the keys.
+Numbers are 8 bytes big-endian, so that they sort. The version markers of a key sort newest first. An escaped
+key has each 0x00 replaced by 0x00 0xff and ends with 0x00 0x00. This preserves the order of keys, and keeps
+the markers of a key apart from those of longer keys that begin with it.
 """
 
 from __future__ import annotations
@@ -68,7 +64,8 @@ LEASE_OWNER: Final = b"l\x05"
 LEASED_KEY: Final = b"k"
 LEASE_TOMBSTONE: Final = b"n"
 HOME_SHARD: Final = (1 << 32) - 1
-"""In registrations: the home shard itself, whose number its tablet does not know."""
+"""Stands for the home shard in a lease's registrations, because a tablet does not know its own shard
+number."""
 
 REVISION_MAX: Final = (1 << 63) - 1
 _ALL_ONES: Final = (1 << 64) - 1
@@ -91,7 +88,7 @@ def marker(key: bytes, revision: int) -> bytes:
 
 
 def markers_of(key: bytes) -> bytes:
-    """Prefix, and lower end, of all marks of `key`."""
+    """The prefix of all version markers of `key`."""
     return MARKER + escaped(key)
 
 
@@ -100,12 +97,12 @@ def markers_end(key: bytes) -> bytes:
 
 
 def marker_parts(record_key: bytes) -> tuple[bytes, int]:
-    """The key and revision of a mark."""
+    """Splits a version marker into key and revision."""
     return unescaped(record_key[1:-8]), _ALL_ONES - int.from_bytes(record_key[-8:], "big")
 
 
 def old(revision: int, key: bytes) -> bytes:
-    """Where the version of `key` lies that the change at `revision` replaced."""
+    """The record key of the large version of `key` that the change at `revision` replaced."""
     return OLD + number(revision) + key
 
 
@@ -118,7 +115,7 @@ def session(session_id: bytes) -> bytes:
 
 
 def results_of(session_id: bytes) -> bytes:
-    """Prefix of all kept results of a session."""
+    """The prefix of all stored results of a session."""
     return b"r%c%b" % (len(session_id), session_id)
 
 
@@ -135,7 +132,7 @@ def expiry_parts(record_key: bytes) -> tuple[int, bytes]:
 
 
 def queue_subject(name: bytes, rest: bytes) -> bytes:
-    """A lock's name and what follows it, so that no name runs into another."""
+    """Joins a lock's name and a suffix. The length prefix keeps the names apart."""
     return b"%b%b%b" % (len(name).to_bytes(2, "big"), name, rest)
 
 
@@ -145,7 +142,7 @@ def queue_subject_parts(subject: bytes) -> tuple[bytes, bytes]:
 
 
 def queue(name: bytes) -> bytes:
-    """Head of a lock's queue, and prefix of its entries."""
+    """The record key of a queue's head, which is also the prefix of its entries."""
     return b"q" + queue_subject(name, b"")
 
 
@@ -154,7 +151,7 @@ def claim_record(name: bytes, claim: bytes) -> bytes:
 
 
 def counters_of(group: bytes) -> bytes:
-    """Prefix of all counters of a group."""
+    """The prefix of all counters of a group."""
     return b"a%c%b" % (len(group), group)
 
 
@@ -167,7 +164,7 @@ def lease(lease_id: bytes) -> bytes:
 
 
 def lease_shards_of(generation: int) -> bytes:
-    """Prefix of the shards that are registered for a grant."""
+    """The prefix of the registrations of shards for one generation of a lease."""
     return b"l\x01" + number(generation)
 
 
@@ -180,7 +177,7 @@ def ended_generation(generation: int) -> bytes:
 
 
 def leased_keys_of(lease_id: bytes, generation: int) -> bytes:
-    """Prefix, and lower end, of all keys of a grant."""
+    """The prefix of the keys that are attached to one generation of a lease."""
     return b"k%c%b%b" % (len(lease_id), lease_id, number(generation))
 
 

@@ -1,6 +1,6 @@
-"""Bytes of a tablet's records. The keys they lie under are in `keys.py`; docs: `docs/data_on_disk.md`.
+"""The values of a tablet's records. See `keys.py` for their keys, and `docs/data_on_disk.md`.
 
-A replaced version is kept as the head record that it was, so that history is made without packing again.
+A replaced version is stored as the unchanged head record, so keeping history needs no repacking.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from kvstore.store.results import OK
 FORMAT: Final = 1
 
 HEAD: Final = struct.Struct(">BQQQ")
-"""flags, revision, create revision, version; then attributes if flagged, then the value."""
+"""Flags, revision, create revision and version. The attributes, if flagged, and the value follow."""
 HEAD_BYTES: Final = HEAD.size
 HAS_ATTRIBUTES: Final = 1
-"""Two bytes of length and a msgpack array `[content type, lease, deadline]` stand before the value."""
+"""Flag: a two-byte length and the msgpack array of `Attributes` precede the value."""
 pack_plain_head = HEAD.pack
 unpack_head = HEAD.unpack_from
 
@@ -29,24 +29,22 @@ CHANGE_DELETE: Final = 1
 CHANGE_EXPIRE: Final = 2
 CHANGE_KIND: Final = 0x0F
 SAME_REVISION: Final = 0x10
-"""Flag of a change that shares its revision with the change before it, as in a range delete."""
+"""Flags a change that has the same revision as the previous change, as in a range delete."""
 
 INLINE_BYTES_MAX: Final = 1024
-"""A replaced record up to this size is kept inside the change record that replaced it, others apart."""
+"""A replaced record up to this size is stored inside the change record. Larger ones are stored separately."""
 MARK_EVERY: Final = 16
-"""Every 16th version of a key, and each deletion, leaves a mark: a read at an older revision begins at a
-mark, and then follows at most 16 changes."""
+"""Every 16th version of a key and every deletion leave a version marker. A read at an old revision starts at
+the nearest marker, so it follows at most 16 changes."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
 
 
 class Attributes(NamedTuple):
-    """What a key carries besides its value. Most have none."""
-
     content_type: str | None = None
     lease: bytes | None = None
-    """8 bytes of generation, then the id."""
+    """The generation in 8 bytes, followed by the lease id."""
     deadline_ms: int | None = None
 
 
@@ -74,7 +72,7 @@ def value_and_attributes(record: bytes) -> tuple[bytes, Attributes]:
 
 
 def item(record: bytes) -> list[Any]:
-    """A head or version record as the item that queries and results give out."""
+    """Converts a head record to a packed `Item`."""
     flags, revision, create_revision, version = HEAD.unpack_from(record)
     if not flags:
         return [record[HEAD_BYTES:], revision, create_revision, version, None, None, None]
@@ -84,11 +82,12 @@ def item(record: bytes) -> list[Any]:
 
 
 def pack_change(clock_ms: int, last_revision: int, others: list[bytes], changes: list[Any]) -> bytes:
-    """What one entry changed. `others` are the keys of the marks and old versions that go with it.
+    """Packs the changes of one entry. `others` are the record keys to delete together with this record.
 
-    `changes` is flat: key, revision of the version it replaced (0: none), kind and flags, the replaced
-    record (None: none, True: too large, it lies under `keys.old`), and so on. The first has the record's
-    first revision, each next one the next unless flagged SAME_REVISION."""
+    `changes` has four elements per change: the key, the revision of the replaced version (0 if none), the
+    kind with its flags, and the replaced record (True if it is stored under `keys.old`). The first change has
+    the record's first revision. Each further change has the next revision, unless it is flagged
+    SAME_REVISION."""
     head = _encode([clock_ms, last_revision, len(changes) // CHANGE_FIELDS, others])
     return b"".join((len(head).to_bytes(4, "big"), head, _encode(changes)))
 
@@ -104,7 +103,7 @@ class ChangeHead(msgspec.Struct, frozen=True, gc=False):
 
 
 Logged = tuple[bytes, int, int, int, int, list[bytes]]
-"""A record of the change log: its key, its first revision, the fields of its head."""
+"""Describes a change record: its key, its first revision, and the fields of its `ChangeHead`."""
 
 
 class Change(NamedTuple):
@@ -132,7 +131,6 @@ def unpack_changes(first_revision: int, record: bytes) -> list[Change]:
 
 
 def find_change(first_revision: int, record: bytes, revision: int, key: bytes) -> Change | None:
-    """The change of `key` at `revision`."""
     flat = _decode(record[4 + int.from_bytes(record[:4], "big") :])
     at = first_revision - 1
     for position in range(0, len(flat), CHANGE_FIELDS):
@@ -145,7 +143,7 @@ def find_change(first_revision: int, record: bytes, revision: int, key: bytes) -
 
 
 def without_values(result: list[Any]) -> list[Any]:
-    """An OK result in which the items, read or replaced, have lost their values."""
+    """Returns the result with None for the value of every item in it."""
     last = result[-1]
     if result[0] != OK:
         return result
@@ -160,14 +158,14 @@ _META: Final = struct.Struct(">BQQQQQQQI")
 
 
 class Meta(NamedTuple):
-    """Where a tablet stands. Written by every apply, so that it is exactly as old as its data."""
+    """A tablet's position and counters. Every apply writes this record atomically with the data."""
 
     applied: int = 0
     applied_term: int = 0
     revision: int = 0
     clock_ms: int = 0
     compacted: int = 0
-    """First revision from which reads and the change log are complete."""
+    """The first revision from which reads and the change log are complete."""
     key_count: int = 0
     session_bytes: int = 0
     state_hash: int = 0
@@ -188,13 +186,11 @@ _SESSION: Final = struct.Struct(">QQQQ")
 
 
 class SessionHeader(NamedTuple):
-    """A session as stored; its kept results are records of their own."""
-
     floor: int
-    """Sequences below are acknowledged or forgotten, and never executed again."""
+    """Lower sequences are acknowledged or forgotten, and are never executed again."""
     newest: int
     used_ms: int
-    """Shard clock of its newest command: it lives for a lifetime from there."""
+    """The shard clock of the session's latest command, from which its lifetime counts."""
     kept_bytes: int
     principal: bytes
 
@@ -208,7 +204,8 @@ class SessionHeader(NamedTuple):
 
 
 def pack_result(clock_ms: int, body_hash: bytes | None, runs: list[list[Any]]) -> bytes:
-    """`runs` is `[[index of the first op, [result, ...]], ...]`, ascending, not touching."""
+    """`runs` is `[[index of the first op, [result, ...]], ...]`, in ascending order and with gaps between
+    runs."""
     return _encode([clock_ms, body_hash, runs])
 
 

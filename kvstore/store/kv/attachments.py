@@ -11,10 +11,10 @@ from kvstore.store.results import LEASE_NOT_FOUND, REFUSED, Result
 from kvstore.store.write_batch import WriteBatch
 
 AHEAD_MS_MAX: Final = 60_000
-"""A not-after further ahead comes from a node whose idea of the clock is wrong."""
+"""A `not_after` that is further ahead comes from a node with a wrong estimate of the shard clock."""
 RESERVED: Final = b"\x01"
 ATTACHED: Final = "tied"
-"""Option of a put in a prepared transaction: what `claim` has said. Never in an entry."""
+"""An option that `reserve` adds to a prepared put: its packed generation and lease id. Never in the log."""
 
 _LEASE: Final = struct.Struct(">QQQBI")
 
@@ -24,9 +24,9 @@ class LeaseRecord(NamedTuple):
     ttl_ms: int
     deadline_ms: int
     is_home_used: bool
-    """Keys may be attached on the home shard itself."""
+    """Keys on the home shard itself may be attached."""
     shard_count: int
-    """Other shards that are registered."""
+    """The number of other shards that are registered."""
 
     def pack(self) -> bytes:
         return _LEASE.pack(*self)
@@ -46,7 +46,7 @@ def write_lease(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord) -> None:
 
 
 def refusal_of(batch: WriteBatch, options: Mapping[str, Any]) -> Result | None:
-    """Why a put with these options can not be tied to the lease that they name, else None."""
+    """The failed result of a put that cannot be attached to the lease in its options; otherwise None."""
     generation = options.get("lease_generation")
     if generation is None:
         return [LEASE_NOT_FOUND] if find_lease(batch, options["lease"]) is None else None
@@ -61,7 +61,7 @@ def refusal_of(batch: WriteBatch, options: Mapping[str, Any]) -> Result | None:
 
 
 def resolve(batch: WriteBatch, options: Mapping[str, Any]) -> tuple[bytes | None, Result | None]:
-    """What ties a put to the lease that its options name, as kept in the key's head; or why it can't be."""
+    """Returns the `Attributes.lease` for a put with these options, or else the put's failed result."""
     refusal = refusal_of(batch, options)
     return (None, refusal) if refusal is not None else (_attach(batch, options), None)
 
@@ -80,8 +80,8 @@ def _attach(batch: WriteBatch, options: Mapping[str, Any]) -> bytes:
 
 
 def reserve(batch: WriteBatch, key: bytes, options: Mapping[str, Any]) -> dict[str, Any]:
-    """Have the end of a put's lease wait for the transaction that will, or will not, put the key. The options
-    with which the put is carried out, whatever has become of the lease by then."""
+    """Reserves the key of a prepared put under its lease, so that deleting the lease's keys waits for the
+    decision. Returns options with which the put succeeds even if the lease has ended by then."""
     packed = _attach(batch, options)
     record_key = keys.leased_key(packed[8:], packed[:8], key)
     if batch.get(record_key) is None:
@@ -91,7 +91,7 @@ def reserve(batch: WriteBatch, key: bytes, options: Mapping[str, Any]) -> dict[s
 
 
 def unreserve(batch: WriteBatch, key: bytes, packed: bytes) -> None:
-    """The transaction is decided: a key that is tied only if its put is carried out is not tied now."""
+    """Removes the reservation once the transaction is decided. An existing attachment stays."""
     record_key = keys.leased_key(packed[8:], packed[:8], key)
     if batch.get(record_key) == RESERVED:
         batch.writes[record_key] = None

@@ -1,7 +1,7 @@
-"""The change log read forward, in slices: what watches are made of.
+"""Reads the change log forward, in slices, for watches.
 
-A slice holds whole revisions, so that what one op changed at once arrives at once. It ends after `limit`
-changes looked at or `bytes` of values found, at the next border between revisions.
+A slice ends at the first boundary between revisions after it has examined `limit` changes or collected
+`bytes` of values. So all changes of one op arrive together.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ LIMIT_MAX: Final = 1_000
 BYTES_MAX: Final = 4 << 20
 
 RecordAt = Callable[[bytes, int], bytes | None]
-"""The record of a key as of a revision."""
+"""Looks up the record of a key as of a revision."""
 
 
 class ChangeOptions(TypedDict, total=False):
@@ -33,7 +33,7 @@ class ChangeOptions(TypedDict, total=False):
 def read(
     engine: Engine, newest: int, from_revision: int, options: ChangeOptions, record_at: RecordAt
 ) -> list[Any]:
-    """`[events, next revision]`, see `queries`; `newest` is the tablet's revision."""
+    """Returns a packed `ChangePage`. `newest` is the tablet's revision."""
     if from_revision > newest:
         return [[], from_revision]
     limit = min(options.get("limit") or LIMIT_MAX, LIMIT_MAX)
@@ -62,7 +62,7 @@ def read(
 def _complete_revisions(
     engine: Engine, newest: int, from_revision: int, limit: int
 ) -> tuple[list[Change], int]:
-    """About `limit` changes from a revision on, and the revision behind them."""
+    """Returns about `limit` changes, starting at `from_revision`, and the revision that follows them."""
     changes: list[Change] = []
     for change in _log(engine, from_revision):
         if len(changes) >= limit and change.revision != changes[-1].revision:
@@ -74,7 +74,7 @@ def _complete_revisions(
 def _log(engine: Engine, from_revision: int) -> Iterator[Change]:
     start = keys.CHANGE
     for key, _ in engine.scan(keys.CHANGE, keys.change(from_revision + 1), reverse=True):
-        # The record that holds the revision begins with it or earlier.
+        # The last record that begins at or before `from_revision` contains that revision.
         start = key
         break
     for key, record in engine.scan(start, keys.CHANGE_END):
@@ -84,7 +84,7 @@ def _log(engine: Engine, from_revision: int) -> Iterator[Change]:
 
 
 def _chosen(changes: list[Change], options: ChangeOptions) -> list[int]:
-    """Positions of the changes of the wanted keys: all, or those of `keys` and below `prefixes`."""
+    """The positions of the changes that match the options `keys` and `prefixes`."""
     if "keys" not in options and "prefixes" not in options:
         return list(range(len(changes)))
     exact = frozenset(options.get("keys") or ())
@@ -93,7 +93,7 @@ def _chosen(changes: list[Change], options: ChangeOptions) -> list[int]:
 
 
 def _neighbours(changes: list[Change]) -> list[tuple[int, int]]:
-    """For each change how many of the same revision come before it, and after it."""
+    """For each change, the numbers of changes before and after it that have the same revision."""
     if not changes or changes[-1].revision - changes[0].revision == len(changes) - 1:
         return [(0, 0)] * len(changes)
     before = [0] * len(changes)
@@ -108,8 +108,8 @@ def _neighbours(changes: list[Change]) -> list[tuple[int, int]]:
 
 
 class _Values:
-    """Finds the records that changes of a slice wrote. Most lie in the slice itself: what one change wrote
-    is what the key's next change replaced."""
+    """Finds the records that the changes of a slice wrote. Many need no look-up, because the key's next
+    change in the slice holds the record as the version that it replaced."""
 
     def __init__(self, engine: Engine, record_at: RecordAt, changes: list[Change]) -> None:
         self._engine = engine
@@ -132,7 +132,7 @@ class _Values:
         return change.old or None
 
     def _link(self) -> list[int]:
-        """For each change the position of the key's next one, 0 if there is none."""
+        """For each change, the position of the next change of the same key, or 0 if there is none."""
         newest: dict[bytes, int] = {}
         links = [0] * len(self._changes)
         for at in range(len(self._changes) - 1, -1, -1):

@@ -1,17 +1,14 @@
-"""Forgets old versions, a little with each entry.
+"""Deletes old versions, a few with each entry.
 
-A replaced version lives in the change record of the entry that replaced it, so forgetting is removing the
-oldest change records, with the few marks and large versions that each one names. Nothing is searched for.
-What is removed, and when, follows from the entry, the limits and the records in the tablet: all replicas
-forget the same at the same index.
+A replaced version is stored in the change record of the entry that replaced it. So compaction deletes the
+oldest change records, with the version markers and large versions that they name, and needs no search. It
+depends only on replicated state: all replicas delete the same records at the same index.
 
-A change record goes when the state it left behind has been replaced for longer than `history_ms`, or lies
-more than `history_revisions` back. `compacted` is then the first revision of the oldest record kept:
-reads at it and above see everything, and the change log is complete from it on, deletions included. The
-newest record is never removed, so there is always something to read at.
+A change record is deleted when the next one is older than `history_ms` or more than `history_revisions` back.
+`compacted` becomes the first revision of the oldest remaining record. The newest record is never deleted.
 
-A backup may take longer than the history reaches, so it pins its revision. A pin ends by the shard clock
-unless it is renewed: a backup that died holds nothing for long.
+A backup may take longer than the history lasts, so it pins its revision. A pin expires unless it is renewed,
+so an abandoned backup does not block compaction for long.
 """
 
 from __future__ import annotations
@@ -26,15 +23,16 @@ from kvstore.store.format.records import ChangeHead, Logged
 from kvstore.store.write_batch import WriteBatch
 
 CHANGES_PER_ENTRY: Final = 64
-"""Changes forgotten per entry, besides twice as many as it made: enough to catch up under any load."""
+"""An entry compacts this many changes plus twice the number that it made, so compaction keeps up with any
+load."""
 _RECORDS_AHEAD: Final = 32
 _RECORDS_KEPT: Final = 1024
-"""How many records are remembered as they are written, so that they need not be read again: with 100
-changes each, all that a shard keeps by default."""
+"""This many change records are cached as they are written, so that compaction need not read them again. At
+100 changes each, they cover the default history."""
 PINS_MAX: Final = 16
 
 Pins = dict[int, int]
-"""For each pinned revision, the shard clock at which the pin ends."""
+"""Maps each pinned revision to the shard clock at which the pin expires."""
 _decode_pins = msgspec.msgpack.Decoder(Pins).decode
 
 
@@ -47,18 +45,16 @@ class _Record(msgspec.Struct, gc=False):
 class Compaction:
     def __init__(self) -> None:
         self._oldest: deque[_Record] = deque()
-        """The oldest records, without a gap."""
+        """The oldest change records, without gaps."""
         self._pins: Pins | None = None
-        """None: not read yet."""
+        """None until the pins are read from the tablet."""
 
     def reset(self) -> None:
-        """Forget what is at hand."""
         self._oldest.clear()
         self._pins = None
 
     def step(self, batch: WriteBatch, logged: Logged | None) -> None:
-        """Forget what the limits no longer keep. `logged` is what the entry at hand has written to the
-        change log."""
+        """Deletes history beyond the limits. `logged` is the change record of the current entry."""
         if self._pins is None or keys.PINS in batch.writes:
             self._pins = _pins_in_force(batch)
         budget = CHANGES_PER_ENTRY
@@ -66,7 +62,7 @@ class Compaction:
             key, first_revision, clock_ms, last_revision, count, others = logged
             budget += 2 * count
             known = self._oldest
-            # Only if all records up to this one are at hand.
+            # Cache the new record only if that leaves no gap.
             if known and known[-1].head.last_revision + 1 == first_revision and len(known) < _RECORDS_KEPT:
                 known.append(_Record(key, first_revision, ChangeHead(clock_ms, last_revision, count, others)))
         while budget > 0:
@@ -83,13 +79,13 @@ class Compaction:
             for other in oldest.head.others:
                 batch.writes[other] = None
             batch.writes[oldest.key] = None
-            # What is older than a restore lies below `compacted` already.
+            # After a restore, `compacted` may already be above the remaining records.
             batch.compacted = max(batch.compacted, following.first_revision)
             budget -= oldest.head.change_count
             self._oldest.popleft()
 
     def _read_ahead(self, batch: WriteBatch) -> bool:
-        """Have the two oldest records at hand; False if there are not two."""
+        """Loads more of the oldest records. Returns False if fewer than two exist."""
         start = keys.CHANGE
         if self._oldest:
             last = self._oldest[-1]

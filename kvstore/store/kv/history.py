@@ -11,7 +11,7 @@ from kvstore.store.format import keys, records
 from kvstore.store.format.records import Change, Meta, unpack_head
 
 _STEPS_BEFORE_SEEK: Final = 8
-"""A step costs 0.25 us and a seek 4: skipping more marks than this is cheaper by seek."""
+"""A step costs 0.25 us and a seek 4 us. After this many markers of one key, seek to the next key."""
 
 
 def readable(meta: Meta, revision: int | None) -> int:
@@ -29,7 +29,7 @@ def readable(meta: Meta, revision: int | None) -> int:
 
 
 def record_at(engine: Engine, key: bytes, revision: int) -> bytes | None:
-    """The key's record as of `revision`, None if it was absent. Must not be below the compaction point."""
+    """The key's record as of `revision`, which must not be compacted; None if the key was absent."""
     head = engine.get(b"h" + key)
     if head is not None and unpack_head(head)[1] <= revision:
         return head
@@ -37,10 +37,10 @@ def record_at(engine: Engine, key: bytes, revision: int) -> bytes | None:
 
 
 def _replaced_after(engine: Engine, key: bytes, revision: int, head: bytes | None) -> bytes | None:
-    """The record that the first change of `key` above `revision` replaced.
+    """Finds the record that the first change of `key` after `revision` replaced.
 
-    Enter the key's past at the nearest mark above, or at the head, and follow the changes down. There is
-    always a mark where the key was deleted, so that the way never leads through an absence."""
+    Starts at the nearest later version marker, or at the head, and follows the changes backwards. Every
+    deletion has a marker, so the chain never crosses a time at which the key was absent."""
     at = 0 if head is None else unpack_head(head)[1]
     for marker, _ in engine.scan(keys.markers_of(key), keys.marker(key, revision), reverse=True):
         at = keys.marker_parts(marker)[1]
@@ -65,13 +65,13 @@ def _change_of(engine: Engine, key: bytes, revision: int) -> Change:
 def visible(
     engine: Engine, meta: Meta, start: bytes, end: bytes | None, revision: int, reverse: bool
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Keys that exist at `revision`, with their records as of it."""
+    """Yields the keys that existed at `revision`, each with its record as of that revision."""
     heads = engine.scan(b"h" + start, keys.HEAD_END if end is None else b"h" + end, reverse=reverse)
     if revision == meta.revision:
         for record_key, record in heads:
             yield record_key[1:], record
         return
-    # Keys deleted since then have no head, but a mark.
+    # Keys that were deleted after `revision` have no head, but they have a version marker.
     marked = _marked_keys(engine, start, end, reverse)
     head, key = next(heads, None), next(marked, None)
     while head is not None or key is not None:
@@ -93,7 +93,7 @@ def visible(
 
 
 def _marked_keys(engine: Engine, start: bytes, end: bytes | None, reverse: bool) -> Iterator[bytes]:
-    """Each key that has marks, once."""
+    """Yields each key in the range that has version markers, once."""
     low = keys.MARKER + keys.escaped(start)
     high = keys.MARKER_END if end is None else keys.MARKER + keys.escaped(end)
     while True:

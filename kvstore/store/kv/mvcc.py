@@ -1,8 +1,7 @@
-"""What each op does to a tablet. Deterministic: the write batch and the op are all it looks at.
+"""Applies the ops on keys.
 
-A write of a key replaces its head. The old head goes, as it is, into the entry's change record, so that
-history costs no record of its own; marks lead to it (`records.MARK_EVERY`). Every op that changes
-something takes the next revision.
+A write replaces the key's head and moves the old head, unchanged, into the entry's change record. So history
+needs no records of its own. Every op that changes a key gets the next revision.
 """
 
 from __future__ import annotations
@@ -37,14 +36,14 @@ from kvstore.store.write_batch import WriteBatch
 
 RANGE_KEYS_MAX: Final = 10_000
 RANGE_BYTES_MAX: Final = 8 << 20
-"""Bounds of one range delete, so that one entry can not hold up a node; the result says `more`."""
+"""One range delete stops at these bounds, so that a single entry cannot stall the node."""
 
 _NO_OPTIONS: Final[Mapping[str, Any]] = {}
 _UNKNOWN: Final = object()
 
 
 def heads_of(payloads: list[list[Any] | None]) -> list[bytes]:
-    """Record keys of the heads that the commands of some entries will look at."""
+    """The record keys of the heads that these entries will access, for prefetching."""
     return [
         b"h" + op[1]
         for payload in payloads
@@ -58,8 +57,8 @@ def heads_of(payloads: list[list[Any] | None]) -> list[bytes]:
 def apply_plain_puts(
     batch: WriteBatch, ops: list[Packed], position: int, results: list[Result] | deque[Result]
 ) -> int:
-    """The hot loop: a run of puts without options, from `position` on; gives the position behind it.
-    Same effect as `_apply_put`, which a test compares."""
+    """The hot loop. Applies the run of puts without options that starts at `position`, and returns the
+    position after it. It has the same effect as `_apply_put`, which a test verifies."""
     writes, heads = batch.writes, batch.heads
     changed, answer, known = batch.changes.extend, results.append, heads.get
     revision, created = batch.revision, 0
@@ -98,7 +97,7 @@ def apply_plain_puts(
 
 
 def _refusal(old: bytes | None, options: Mapping[str, Any]) -> Result | None:
-    """The result of a condition that does not hold."""
+    """Returns PRECONDITION_FAILED if a condition in `options` does not hold."""
     current = unpack_head(old)[1] if old is not None else 0
     wanted = options.get("if_revision")
     if (
@@ -111,7 +110,7 @@ def _refusal(old: bytes | None, options: Mapping[str, Any]) -> Result | None:
 
 
 def detach(batch: WriteBatch, key: bytes, old: bytes) -> None:
-    """Forget what else in the tablet leads to the key, before its head `old` goes, which has attributes."""
+    """Removes the deadline and the lease attachment of the head `old`, which is about to be replaced."""
     _, attributes = records.value_and_attributes(old)
     if attributes.deadline_ms is not None:
         batch.remove_deadline(attributes.deadline_ms, deadlines.KEY, key)
@@ -122,7 +121,7 @@ def detach(batch: WriteBatch, key: bytes, old: bytes) -> None:
 def write_head(
     batch: WriteBatch, key: bytes, old: bytes | None, value: bytes, attributes: Attributes
 ) -> tuple[int, int]:
-    """Make `value` the key's newest version. Returns its revision and version."""
+    """Makes `value` the key's newest version. Returns the new revision and version."""
     assert key not in batch.intents.locks, "a write of a key that a transaction holds"
     flag = batch.take_revision()
     revision = batch.revision
@@ -187,14 +186,14 @@ def _apply_delete(batch: WriteBatch, op: Delete) -> Result:
 
 
 def remove(batch: WriteBatch, key: bytes, kind: int) -> None:
-    """Remove a present key at the next revision."""
+    """Deletes an existing key at the next revision."""
     old = batch.head(b"h" + key)
     assert old is not None, "removal of an absent key"
     _remove(batch, key, old, kind | batch.take_revision())
 
 
 def _remove(batch: WriteBatch, key: bytes, old: bytes, kind: int) -> None:
-    """Remove a present key at `batch.revision`."""
+    """Deletes an existing key at `batch.revision`."""
     assert key not in batch.intents.locks, "a removal of a key that a transaction holds"
     flags, replaced, *_ = unpack_head(old)
     if flags:
@@ -218,7 +217,7 @@ def _apply_incr(batch: WriteBatch, op: Incr) -> Result:
 
 
 def incr_refusal(batch: WriteBatch, op: Incr) -> Result | None:
-    """Why an INCR cannot be carried out on the key as it is, else None."""
+    """The failed result that the incr would get now; None if it would succeed."""
     old = batch.head(b"h" + op.key)
     current = decimal(records.value_and_attributes(old)[0]) if old is not None else 0
     if current is None:
@@ -234,7 +233,7 @@ def incr_refusal(batch: WriteBatch, op: Incr) -> Result | None:
 
 
 def decimal(value: bytes) -> int | None:
-    """A 64-bit decimal integer as `incr` writes it: no spaces, plus signs or leading zeros."""
+    """Parses a 64-bit integer in the form that incr writes: no spaces, plus sign or leading zeros."""
     if not 0 < len(value) <= 20 or not value.removeprefix(b"-").isdigit():
         return None
     parsed = int(value)

@@ -1,6 +1,6 @@
-"""Ops on keys, and the two by which a leader looks after its tablet. What they do is in `mvcc` and `expiry`.
+"""Ops on keys, and the two maintenance ops of a leader. `mvcc` and `expiry` apply them.
 
-Where an op may have options and has none, it is packed without them: `commands.put` and its like see to it.
+An op without options is packed without that field, which `commands.put` and its siblings ensure.
 """
 
 from __future__ import annotations
@@ -42,28 +42,28 @@ class Item(Fields):
 
 class DeleteOptions(TypedDict, total=False):
     if_revision: Count
-    """0: the key must be absent."""
+    """0 means that the key must be absent."""
     if_present: bool
     prev: bool
-    """Give back what was there."""
+    """Return the previous version."""
 
 
 class PutOptions(DeleteOptions, total=False):
     content_type: str
     if_absent: bool
     ttl_ms: Count
-    """The key expires so long after the entry's shard clock."""
+    """The key expires this long after the entry's shard clock."""
     lease: Annotated[bytes, Meta(min_length=1, max_length=LEASE_ID_BYTES_MAX)]
-    """Id of the lease that the key is tied to. The next two if it lives on another shard, see `leases`."""
+    """The lease to attach the key to. The next two options are needed if its home is another shard."""
     lease_generation: Count
-    """0: there is no such lease."""
+    """0 if the home shard reported that the lease does not exist."""
     lease_until_ms: Count
-    """Not-after, in the clock of the key's shard."""
+    """The put's `not_after`: it is refused once the clock of the key's shard has passed this value."""
 
 
 class RangeOptions(TypedDict, total=False):
     limit: Count
-    """Most keys to delete, in key order."""
+    """Delete at most this many keys, in key order."""
 
 
 OPTION_LEVELS: Final = {
@@ -96,12 +96,12 @@ class Put(KeyOp, frozen=True, tag=PUT):
 
 
 def lease_of(op: Op) -> bytes | None:
-    """Id of the lease that an op ties its key to."""
+    """The id of the lease that `op` attaches its key to, if any."""
     return op.options.get("lease") if isinstance(op, Put) and op.options else None
 
 
 def attached(op: Op, to: PutOptions) -> Put:
-    """A put that names a lease, with what `to` says of it."""
+    """Returns a copy of the put with the lease options `to` added."""
     assert isinstance(op, Put), "only a put ties its key to a lease"
     return Put(op.key, op.value, (op.options or {}) | to)
 
@@ -136,7 +136,7 @@ class DeleteRangeResult(RevisionResult):
 
 
 class DeleteRange(BaseOp, frozen=True, tag=DELETE_RANGE):
-    """Delete the keys in [start, end); `end` None: to the last key."""
+    """Deletes the keys in [start, end). An `end` of None means no upper bound."""
 
     SPEC = Spec(level=0, result=DeleteRangeResult, runs=Runs.ON_FULL_DISK)
     start: bytes
@@ -158,7 +158,7 @@ class ExpireResult(RevisionResult):
 
 
 class Expire(BaseOp, frozen=True, tag=EXPIRE):
-    """Carry out at most `limit` deadlines that have come. Void in an entry of another term."""
+    """Handles at most `limit` due deadlines. Does nothing in an entry of another term."""
 
     SPEC = Spec(level=0, result=ExpireResult, runs=Runs.ALWAYS)
     term: Positive

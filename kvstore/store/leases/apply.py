@@ -1,26 +1,25 @@
-"""Leases on their home shard, and the tie of a key to a lease.
+"""Applies the ops of leases on their home shard, which alone decides when a lease ends.
 
-A lease lives on one shard, its home, which alone decides when it ends. Each grant of an id has a generation
-of its own, so that what is said about one grant never touches another of the same id (pitfall 43).
+Each time an id is granted it gets a new generation, so that a late message about one generation never affects
+another (pitfall 43).
 
 | record | content |
 |---|---|
-| `l` 0, id | a living lease (`LeaseRecord`) |
-| `l` 1, generation, shard | empty; keys of the grant may lie on that shard |
-| `l` 2 | the last generation given out here |
-| `l` 3, generation | `[id, kind, count]`: the grant has ended, so many shards may still hold keys of it |
-| `l` 5, id | whose the lease is; none: nobody's |
-| `k` length of id, id, generation, key | on its keys' shard: empty, or `RESERVED` by a transaction |
-| `n` length of id, id, generation | empty, on a key's shard: the grant has ended, attach nothing to it |
+| `l` 0, id | a live lease (`LeaseRecord`) |
+| `l` 1, generation, shard | empty; the shard is registered, so it may have keys of the generation |
+| `l` 2 | the last generation that this shard issued |
+| `l` 3, generation | `[id, kind, count]`: the generation has ended, and `count` shards may still have keys |
+| `l` 5, id | the lease's owner, if it has one |
+| `k` length of id, id, generation, key | on the key's shard: empty, or `RESERVED` by a transaction |
+| `n` length of id, id, generation | on a key's shard: empty; the tombstone of an ended generation |
 
-A key on another shard is attached in two steps: first that shard is registered at home, then the put names
-the grant and, in the clock of its own shard, a not-after. It is refused past that, and when the grant has
-left an end mark, which outlives every not-after that may be on its way. So whatever is attached is found by
-the end (`lease_ends`), however late messages are.
+Before a key on another shard is attached, that shard is registered at the home shard. The put then carries
+the generation and a `not_after`, a deadline in the clock of the key's shard. The put is refused after that
+deadline, or if the generation has a tombstone. A tombstone outlives every `not_after` that may be in flight,
+so `ends.py` finds every attached key, however late messages arrive.
 
-A transaction over shards ties its keys when it is decided, but what it ties them to is settled by its vote:
-the vote reserves the key under the grant. An end that comes between finds the reservation, is not finished
-while the key is held, and deletes what the decision has put.
+A transaction across shards reserves the key when it votes, and attaches it when it commits. If the lease ends
+in between, the deletion of its keys finds the reservation, waits for the decision, and then deletes the key.
 """
 
 from __future__ import annotations
@@ -50,16 +49,15 @@ from kvstore.store.write_batch import WriteBatch
 
 REVOKED: Final = 1
 EXPIRED: Final = 2
-"""Kinds of end."""
+"""The two ways in which a lease ends."""
 
 _pack = msgspec.msgpack.Encoder().encode
 unpack_ended = msgspec.msgpack.Decoder(tuple[bytes, int, int]).decode
-"""Id, kind and count of shards of a grant that has ended."""
+"""Decodes the record of an ended generation into lease id, kind and number of shards."""
 
 
 @applies(Grant)
 def _apply_grant(batch: WriteBatch, op: Grant) -> Result:
-    """-> `[OK, generation]`; PRECONDITION_FAILED while a lease of this id lives."""
     if find_lease(batch, op.lease_id) is not None:
         return [PRECONDITION_FAILED, 0]
     last = batch.get(keys.LEASE_GENERATION)
@@ -73,7 +71,6 @@ def _apply_grant(batch: WriteBatch, op: Grant) -> Result:
 
 @applies(GrantTo)
 def _apply_grant_to(batch: WriteBatch, op: GrantTo) -> Result:
-    """As `_apply_grant`."""
     result = _apply_grant(batch, Grant(op.lease_id, op.ttl_ms))
     if result[0] == OK:
         batch.writes[keys.LEASE_OWNER + op.lease_id] = op.owner
@@ -82,7 +79,6 @@ def _apply_grant_to(batch: WriteBatch, op: GrantTo) -> Result:
 
 @applies(Own)
 def _apply_own(batch: WriteBatch, op: Own) -> Result:
-    """-> `[OK, [owner or None: no such lease, ...]]`."""
     owners: list[bytes | None] = []
     for lease_id in op.lease_ids:
         owner = None
@@ -96,7 +92,6 @@ def _apply_own(batch: WriteBatch, op: Own) -> Result:
 
 @applies(Renew)
 def _apply_renew(batch: WriteBatch, op: Renew) -> Result:
-    """-> `[OK, [[ttl_ms, ms left] or None: no such lease, ...]]`."""
     clock_ms = batch.clock_ms
     answers: list[list[int] | None] = []
     for lease_id in op.lease_ids:
@@ -121,7 +116,7 @@ def is_worth_renewing(ttl_ms: int, deadline_ms: int, clock_ms: int) -> bool:
 
 @applies(Revoke)
 def _apply_revoke(batch: WriteBatch, op: Revoke) -> Result:
-    """-> `[OK, generation]`: that grant has ended, now or before. LEASE_NOT_FOUND if there was none."""
+    """Succeeds also if the generation has already ended."""
     if not op.generation:
         return [LEASE_NOT_FOUND]
     lease = find_lease(batch, op.lease_id)
@@ -131,7 +126,6 @@ def _apply_revoke(batch: WriteBatch, op: Revoke) -> Result:
 
 
 def expire_lease(batch: WriteBatch, due_ms: int, lease_id: bytes) -> bool:
-    """The handler of a lease's deadline."""
     lease = find_lease(batch, lease_id)
     assert lease is not None, "a deadline of no lease"
     assert lease.deadline_ms == due_ms, "a lease has one deadline"
@@ -140,7 +134,7 @@ def expire_lease(batch: WriteBatch, due_ms: int, lease_id: bytes) -> bool:
 
 
 def end(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord, kind: int) -> None:
-    """From here on the lease is not found. Its keys go shard by shard, see `lease_ends`."""
+    """Deletes the lease, and records that its keys must be deleted shard by shard (see `ends.py`)."""
     batch.writes[keys.lease(lease_id)] = None
     if batch.get(keys.LEASE_OWNER + lease_id) is not None:
         batch.writes[keys.LEASE_OWNER + lease_id] = None
@@ -153,7 +147,6 @@ def end(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord, kind: int) -> No
 
 @applies(Attach)
 def _apply_attach(batch: WriteBatch, op: Attach) -> Result:
-    """-> `[OK, generation]`: the shard is registered for that grant."""
     lease = find_lease(batch, op.lease_id)
     if lease is None or lease.generation != op.generation:
         return [LEASE_NOT_FOUND]
@@ -166,7 +159,6 @@ def _apply_attach(batch: WriteBatch, op: Attach) -> Result:
 
 @applies(ShardDone)
 def _apply_shard_done(batch: WriteBatch, op: ShardDone) -> Result:
-    """-> `[OK]`."""
     for generation, shard in op.done:
         ended, registered = keys.ended_generation(generation), keys.lease_shard(generation, shard)
         record = batch.get(ended)

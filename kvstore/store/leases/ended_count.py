@@ -1,6 +1,4 @@
-"""How many leases have ended whose keys other shards may still hold.
-
-A leader asks this all the time, and reads the tablet only if there are any."""
+"""Counts the ended leases that may still have keys, so that a leader scans for them only if there are any."""
 
 from __future__ import annotations
 
@@ -9,12 +7,11 @@ from kvstore.store.format import keys
 
 
 class EndedCount:
-    """Mirror of the records of ended grants. No op's result depends on it."""
+    """A cache of the tablet's records. No result of an op depends on it."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self.reset()
 
     def reset(self) -> None:
-        """Count them in the tablet."""
         self.open_count = sum(1 for _ in self._engine.scan(keys.ENDED_GENERATION, keys.ENDED_GENERATION_END))

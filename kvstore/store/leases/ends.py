@@ -1,8 +1,8 @@
-"""What the end of a lease does on the shards of its keys.
+"""Deletes the keys of an ended lease in one shard.
 
-Home has committed the end; whoever drives it tells each shard that is registered. A shard deletes the keys
-of that very grant, a slice with each entry, and leaves an end mark first, so that what is attached
-late is refused. Being told twice is being told once.
+Each registered shard gets `Ended` ops until it has no keys of that generation left. The shard first writes a
+tombstone, so that a late put is refused, and then deletes a slice of the keys with each op. The op is
+idempotent.
 """
 
 from __future__ import annotations
@@ -22,17 +22,16 @@ from kvstore.store.results import OK, Result
 from kvstore.store.write_batch import WriteBatch
 
 TOMBSTONE_MS: Final = 600_000
-"""For how long an end mark stays. A put that is on its way names a not-after of at most a minute or two
-behind the end (`node/leases/keepalive.py`): this leaves room for clocks that stood still."""
+"""How long a tombstone stays. A put in flight has a `not_after` of at most a minute or two after the lease's
+end (`node/leases/keepalive.py`). The rest is a margin for shard clocks that stood still."""
 KEYS_MAX: Final = 1000
-"""Most keys that one op deletes, whatever it asks for."""
+"""Caps the `limit` of an `Ended` op."""
 
 Written = dict[bytes, bytes | None]
 
 
 @applies(Ended)
 def apply_ended(batch: WriteBatch, op: Ended) -> Result:
-    """-> `[OK, revision, deleted, [is finished, ...]]`."""
     limit = room = min(op.limit, KEYS_MAX)
     written = _written_since(batch)
     finished = []
@@ -47,7 +46,8 @@ def apply_ended(batch: WriteBatch, op: Ended) -> Result:
 def _delete(
     batch: WriteBatch, written: Written, lease_id: bytes, generation: int, kind: int, room: int
 ) -> tuple[int, bool]:
-    """Delete keys of one grant that no transaction holds; how many, and whether there are no more."""
+    """Deletes up to `room` unlocked keys of one generation. Returns their number, and whether no key is
+    left."""
     change = CHANGE_EXPIRE if kind == EXPIRED else CHANGE_DELETE
     deleted = held = 0
     for key in _keys_of(batch, written, lease_id, generation):
@@ -69,14 +69,13 @@ def _write_tombstone(batch: WriteBatch, lease_id: bytes, generation: int) -> Non
 
 
 def expire_tombstone(batch: WriteBatch, due_ms: int, subject: bytes) -> bool:
-    """The handler of an end mark's deadline."""
     batch.writes[keys.LEASE_TOMBSTONE + subject] = None
     batch.remove_deadline(due_ms, deadlines.LEASE_TOMBSTONE, subject)
     return True
 
 
 def _written_since(batch: WriteBatch) -> Written:
-    """Ties of keys to leases that the engine does not know yet."""
+    """The attachment records that this batch has written or deleted."""
     return {
         key: value
         for layer in (batch.pending, batch.writes)
@@ -86,7 +85,7 @@ def _written_since(batch: WriteBatch) -> Written:
 
 
 def _keys_of(batch: WriteBatch, written: Written, lease_id: bytes, generation: int) -> Iterator[bytes]:
-    """Keys of the grant in their order, whatever of them is in the engine by now."""
+    """Yields the generation's keys in order, merging the engine's records with this batch's writes."""
     prefix = keys.leased_keys_of(lease_id, generation)
     added = sorted(key for key, value in written.items() if value is not None and key.startswith(prefix))
     stored = (
@@ -95,6 +94,6 @@ def _keys_of(batch: WriteBatch, written: Written, lease_id: bytes, generation: i
         if key not in written
     )
     for record_key in heapq.merge(stored, added):
-        # An op may name a grant twice.
+        # Skip keys that this op has already deleted: it may name a generation twice.
         if batch.writes.get(record_key, b"") is not None:
             yield record_key[len(prefix) :]

@@ -1,4 +1,4 @@
-"""Ops of leases. What they do is in `leases` and `lease_ends`."""
+"""Ops of leases. All but `Ended` are sent to the lease's home shard."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ LeaseId = Annotated[bytes, Meta(min_length=1, max_length=LEASE_ID_BYTES_MAX)]
 Owner = Annotated[bytes, Meta(min_length=1, max_length=OWNER_BYTES_MAX)]
 Shard = Annotated[int, Meta(ge=0, le=(1 << 32) - 1)]
 EndKind = Annotated[int, Meta(ge=1, le=2)]
-"""`leases.REVOKED` or `leases.EXPIRED`."""
+"""`apply.REVOKED` or `apply.EXPIRED`."""
 EndedGeneration = tuple[LeaseId, Positive, EndKind]
-"""A grant, by the lease's id and its generation, and how it ended."""
+"""A lease id, its generation, and how that generation ended."""
 
 
 class GenerationResult(Ok):
@@ -35,7 +35,7 @@ class GenerationResult(Ok):
 
 
 class Grant(BaseOp, frozen=True, tag=GRANT):
-    """Begin a lease at its home."""
+    """Creates a lease. Fails with PRECONDITION_FAILED if the id is in use."""
 
     SPEC = Spec(level=0, result=GenerationResult)
     lease_id: LeaseId
@@ -43,7 +43,8 @@ class Grant(BaseOp, frozen=True, tag=GRANT):
 
 
 class GrantTo(BaseOp, frozen=True, tag=GRANT_TO):
-    """Begin a lease that is somebody's."""
+    """Like `Grant`, but the lease has an owner. Unlike `Grant` it runs in a closed shard, as in release
+    0.2.0."""
 
     SPEC = Spec(level=1, result=GenerationResult, runs=Runs.WHILE_CLOSED)
     lease_id: LeaseId
@@ -57,7 +58,7 @@ class OwnResult(Ok):
 
 
 class Own(BaseOp, frozen=True, tag=OWN):
-    """Those of these leases that are nobody's become the owner's."""
+    """Assigns `owner` to those of the leases that have no owner yet."""
 
     SPEC = Spec(level=1, result=OwnResult, runs=Runs.ALWAYS)
     lease_ids: list[LeaseId]
@@ -83,11 +84,11 @@ class Revoke(BaseOp, frozen=True, tag=REVOKE):
     SPEC = Spec(level=0, result=GenerationResult, runs=Runs.ON_FULL_DISK)
     lease_id: LeaseId
     generation: Count
-    """0: the caller found no such lease."""
+    """0 if the caller found no such lease. The result is then LEASE_NOT_FOUND."""
 
 
 class Attach(BaseOp, frozen=True, tag=ATTACH):
-    """At home: keys of the grant may lie on that shard."""
+    """Registers `shard` as possibly having keys of this generation."""
 
     SPEC = Spec(level=0, result=GenerationResult, runs=Runs.WHILE_CLOSED)
     lease_id: LeaseId
@@ -102,7 +103,7 @@ class EndedResult(RevisionResult):
 
 
 class Ended(BaseOp, frozen=True, tag=ENDED):
-    """At a key's shard: these grants have ended, delete at most `limit` of their keys."""
+    """Deletes at most `limit` of the shard's keys that are attached to these ended generations."""
 
     SPEC = Spec(level=0, result=EndedResult, runs=Runs.ALWAYS)
     generations: list[EndedGeneration]
@@ -110,8 +111,8 @@ class Ended(BaseOp, frozen=True, tag=ENDED):
 
 
 class ShardDone(BaseOp, frozen=True, tag=SHARD_DONE):
-    """At home: shards that have no keys of a grant any more."""
+    """Reports that shards have no keys of an ended generation left."""
 
     SPEC = Spec(level=0, result=Ok, runs=Runs.ALWAYS)
     done: list[tuple[Positive, Shard]]
-    """Generation and shard."""
+    """Pairs of generation and shard."""

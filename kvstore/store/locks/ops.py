@@ -1,9 +1,8 @@
-"""Ops of locks and elections: enter a queue, leave it, renew. What they do is in `lock_queue`.
+"""Ops of locks and elections. All three may be applied repeatedly, late or out of order.
 
-`name` is the key that shows the holder, `_locks/NAME` or `_elections/NAME`. `claim` is chosen by the node
-that takes the request and is the same for all repetitions of that request; it is also the token by which
-its holder renews and releases. An *attempt* is one arrival of the request at one node; `attempt` is a
-random number. All three ops may be applied any number of times, late or out of order.
+`name` is the key that shows the holder: `_locks/NAME` or `_elections/NAME`. `claim` identifies a request
+across its retries, and is also the token with which the holder renews and releases the lock. `attempt` is a
+random number that identifies one arrival of the request at one node.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ VALUE_BYTES_MAX: Final = 4096
 TTL_MS_MIN: Final = 1_000
 TTL_MS_MAX: Final = 86_400_000
 WAIT_MS_MAX: Final = 590_000
-"""With the 5 s that a request has beyond its wait still below the longest deadline of a request."""
+"""A request's deadline is 5 s after its wait, and must stay below the longest allowed deadline."""
 
 Name = Annotated[bytes, Meta(min_length=1, max_length=(1 << 16) - 1)]
 Claim = Annotated[bytes, Meta(min_length=CLAIM_BYTES_MIN, max_length=CLAIM_BYTES_MAX)]
@@ -52,7 +51,7 @@ class EnterRefused(Fields):
 
 
 class Enter(BaseOp, frozen=True, tag=ENTER):
-    """Take the name, or a place in its queue if `wait_ms` is not 0."""
+    """Acquires the lock, or joins its queue if the lock is held and `wait_ms` is not 0."""
 
     SPEC = Spec(level=0, result=LockResult)
     name: Name
@@ -61,7 +60,7 @@ class Enter(BaseOp, frozen=True, tag=ENTER):
     ttl_ms: Annotated[int, Meta(ge=TTL_MS_MIN, le=TTL_MS_MAX)]
     wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)]
     not_after_ms: Count
-    """It is refused when the shard clock has passed this."""
+    """The op is refused once the shard clock has passed this value."""
     value: Annotated[bytes, Meta(max_length=VALUE_BYTES_MAX)]
 
     def is_blocked(self, intents: Intents) -> bool:
@@ -74,7 +73,7 @@ class LeaveResult(LockResult):
 
 
 class Leave(BaseOp, frozen=True, tag=LEAVE):
-    """See `give_up` and `release`."""
+    """Build this op with `give_up` or `release`."""
 
     SPEC = Spec(level=0, result=LeaveResult, runs=Runs.ALWAYS)
     name: Name
@@ -94,11 +93,10 @@ class Renew(BaseOp, frozen=True, tag=RENEW):
 
 
 def give_up(name: bytes, claim: bytes, attempt: int, *, not_after_ms: int, keeps_grant: bool) -> Leave:
-    """Withdraw an attempt, and the entry if no other attempt has joined it; unless it holds the name by now
-    and that is to be kept."""
+    """Withdraws an attempt, and removes the claim from the queue if that was its last attempt. With
+    `keeps_grant`, a claim that has acquired the lock meanwhile keeps it."""
     return Leave(name, claim, attempt, not_after_ms, keeps_grant)
 
 
 def release(name: bytes, claim: bytes) -> Leave:
-    """Give the name back, by whoever knows the claim."""
     return Leave(name, claim, 0, None, False)

@@ -1,29 +1,26 @@
-"""Fair queues for locks and elections: who holds a name, who waits for it, in which order.
+"""Applies the ops of locks and elections, which are first-come, first-served queues.
 
-A queue lies in the tablet of the shard of its name's key. Its first entry is the holder. While there is
-one, the key is present and has the holder's value; the put that made it the holder has the *fence* as its
-revision, so fences of a name only grow. When the holder goes, the same op writes the key for the next
-one, or deletes it.
+A queue is stored in the shard of the key `name`, and its first entry is the holder. While there is a holder,
+that key has the holder's value. The revision of that write is the holder's *fence*, so fences only increase.
+The op that removes a holder also writes the key for the next one, or deletes it.
 
 | record | content |
 |---|---|
-| `q` length of name, name | MP: order of the holder, last order given, count of entries |
-| `q` length of name, name, order | MP: an entry |
-| `u` length of name, name, claim | MP: the mark of a claim |
+| `q` length of name, name | the holder's order, the last order issued, and the number of entries |
+| `q` length of name, name, order | a `QueueEntry` |
+| `u` length of name, name, claim | a `ClaimRecord` |
 
-**Nobody unknown may hold a name** (pitfall 44). An ENTER that arrives late, after its caller was told that
-it does not wait any more, must not take a place:
+**A late `Enter` must not acquire a lock for a caller that has given up** (pitfall 44):
 
-- It is refused when the shard clock has passed its not-after.
-- Until then a mark stays that makes it void: of the attempts that were given up, up to a not-after. A
-  request that comes again (a later attempt, its not-after is higher) may enter anew.
-- A claim whose name was granted and has been given back or lost is over: it enters no more.
-- Who gives up names its attempt. An entry goes with the last attempt that joined it: another may have been
-  told that it holds. Not-afters do not tell which came later; they are guesses of different nodes.
+- An `Enter` is refused once the shard clock has passed its `not_after`.
+- Until then the claim's record voids the withdrawn attempts. A retry has a higher `not_after` and may enter.
+- A claim that has held the lock, and released or lost it, cannot enter again.
+- An entry is removed only with its last attempt, because another attempt may have reported success to the
+  caller. `not_after` does not order attempts reliably: different nodes estimate it.
 
-**Deadlines.** A waiting entry ends a little after its wait. When its turn comes, the caller's node has
-`PICKUP_MS` to take the grant, by sending its ENTER again; from there the entry lasts its TTL, and each RENEW
-sets that anew. All of it counts in the shard clock and is carried out by EXPIRE ops.
+**Deadlines.** A waiting entry expires shortly after its wait. When it becomes the holder, the caller's node
+has `PICKUP_MS` to confirm by sending its `Enter` again. From then on, and from each `Renew`, it lasts its
+TTL.
 """
 
 from __future__ import annotations
@@ -42,18 +39,18 @@ from kvstore.store.results import IDENTITY_MISMATCH, LOCK_LOST, OK, QUEUE_FULL, 
 from kvstore.store.write_batch import WriteBatch
 
 ENTRIES_MAX: Final = 1000
-"""Of one queue, the holder included."""
+"""The maximum length of a queue, including the holder."""
 AHEAD_MS_MAX: Final = 60_000
-"""How far beyond clock and wait a not-after may lie: as long as that a mark may have to stay."""
+"""How far `not_after` may exceed clock + wait. This also bounds how long a withdrawn claim is remembered."""
 LATE_MS: Final = 5_000
-"""A waiting entry outlives its wait by this, so that its node withdraws it first."""
+"""A waiting entry outlives its wait by this much, so that its node normally withdraws it first."""
 PICKUP_MS: Final = 10_000
 ATTEMPTS_MAX: Final = 16
-"""Of one entry; the oldest are forgotten."""
+"""An entry remembers only this many of its latest attempts."""
 RELEASED: Final = 1
 EXPIRED: Final = 2
 OVER_MS: Final = 60_000
-"""How long it is known that a claim is over."""
+"""How long a claim is remembered after it has released or lost the lock."""
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -61,15 +58,15 @@ _encode = msgspec.msgpack.Encoder().encode
 class QueueEntry(msgspec.Struct, array_like=True):
     claim: bytes
     not_after_ms: int
-    """The highest of all attempts that joined or were given up."""
+    """The highest `not_after` of all attempts, including withdrawn ones."""
     attempts: list[int]
-    """Who joined and has not given up."""
+    """The attempts that have not been withdrawn."""
     ttl_ms: int
     due_ms: int
     fence: int
-    """0 while it waits."""
+    """0 while the entry waits."""
     is_taken: bool
-    """Its caller's node has seen the grant."""
+    """The caller's node has learned that the entry holds the lock."""
     value: bytes
 
     def join(self, attempt: int) -> None:
@@ -82,15 +79,15 @@ class QueueEntry(msgspec.Struct, array_like=True):
 
 class ClaimRecord(msgspec.Struct, array_like=True):
     order: int
-    """Of the claim's entry; 0: it has none."""
+    """The position of the claim's queue entry; 0 if it has none."""
     void_ms: int = 0
-    """Attempts up to this not-after were given up."""
+    """Attempts with a `not_after` up to this value have been withdrawn."""
     over: int = 0
-    """The claim held the name and does no more: `RELEASED` or `EXPIRED`."""
+    """`RELEASED` or `EXPIRED`, if the claim has held the lock and no longer does."""
     due_ms: int = 0
-    """When the mark goes, while there is no entry."""
+    """When this record expires, if the claim has no queue entry."""
     fence: int = 0
-    """Of the entry, once it holds: whoever waits for the grant waits for this record to be written."""
+    """Set when the claim becomes the holder. That write wakes the reads that wait for the lock."""
 
 
 decode_head = msgspec.msgpack.Decoder(tuple[int, int, int]).decode
@@ -99,7 +96,7 @@ decode_claim = msgspec.msgpack.Decoder(ClaimRecord).decode
 
 
 class Queue:
-    """The queue of one name, as the write batch has it."""
+    """Reads and changes the queue of one lock through a write batch."""
 
     def __init__(self, batch: WriteBatch, name: bytes) -> None:
         self.batch = batch
@@ -107,8 +104,6 @@ class Queue:
         self._prefix = keys.queue(name)
         record = batch.get(self._prefix)
         self.holder, self._last, self.count = (0, 0, 0) if record is None else decode_head(record)
-
-    # ---- records ---------------------------------------------------------------------------------
 
     def entry(self, order: int) -> QueueEntry | None:
         record = self.batch.get(self._prefix + keys.number(order))
@@ -119,7 +114,6 @@ class Queue:
         return None if record is None else decode_claim(record)
 
     def claimed(self, claim: bytes) -> tuple[ClaimRecord | None, QueueEntry | None]:
-        """A claim's mark, and the entry that it leads to."""
         known = self.claim_record(claim)
         return known, self.entry(known.order) if known is not None and known.order else None
 
@@ -139,7 +133,7 @@ class Queue:
         self.write(order, entry)
 
     def write_claim(self, claim: bytes, old: ClaimRecord | None, new: ClaimRecord | None) -> None:
-        """Replace a claim's mark; one without an entry goes when it is due."""
+        """Replaces a claim's record. A record without a queue entry gets a deadline."""
         batch, subject = self.batch, keys.queue_subject(self.name, claim)
         if old is not None and old.due_ms:
             batch.remove_deadline(old.due_ms, deadlines.LOCK_CLAIM, subject)
@@ -147,10 +141,8 @@ class Queue:
             batch.set_deadline(new.due_ms, deadlines.LOCK_CLAIM, subject)
         batch.writes[keys.claim_record(self.name, claim)] = None if new is None else _encode(new)
 
-    # ---- changes ---------------------------------------------------------------------------------
-
     def add(self, entry: QueueEntry, wait_ms: int) -> int:
-        """Put an entry at the end; in an empty queue it holds at once, and its node is there to see it."""
+        """Appends an entry and returns its order. In an empty queue it is the confirmed holder at once."""
         self._last = order = self._last + 1
         self.count += 1
         left_ms = wait_ms + LATE_MS
@@ -170,7 +162,8 @@ class Queue:
         self.write_claim(entry.claim, None, ClaimRecord(order, fence=entry.fence))
 
     def end(self, order: int, entry: QueueEntry, kind: int) -> None:
-        """Take an entry out. If it held the name, the next one does, or the key goes with `kind`."""
+        """Removes an entry. If it was the holder, the lock passes on, or its key is deleted with change
+        `kind`."""
         self._remove(order, entry, EXPIRED if kind == CHANGE_EXPIRE else RELEASED)
         if order == self.holder:
             self._hand_over(kind)
@@ -192,7 +185,7 @@ class Queue:
             self.write_claim(entry.claim, None, None)
 
     def _hand_over(self, kind: int) -> None:
-        """Grant to the first that still waits; who should have gone by now is passed over."""
+        """Gives the lock to the first waiting entry, dropping entries whose deadline has passed."""
         order, self.holder = self.holder, 0
         while self.count:
             order, entry = self._next(order)
@@ -204,16 +197,14 @@ class Queue:
         mvcc.remove(self.batch, self.name, kind)
 
     def _next(self, after: int) -> tuple[int, QueueEntry]:
-        # Not from the first order on: there lies what was deleted, which costs a step each.
+        # Start after the last holder: the engine would have to step over every deleted entry before it.
         start = self._prefix + keys.number(after + 1)
         for record_key, record in self.batch.scan(start, self._prefix + b"\xff" * 9):
             return int.from_bytes(record_key[-8:], "big"), decode_entry(record)
         raise AssertionError(f"the queue of {self.name!r} counts {self.count} entries and has none")
 
-    # ---- answers ---------------------------------------------------------------------------------
-
     def result_of(self, order: int, entry: QueueEntry) -> Result:
-        """Where an entry stands. The holder's own node has come: from now on it lasts its TTL."""
+        """Builds the result for an entry. For the holder this confirms the lock and starts its TTL."""
         if order != self.holder:
             return LockResult(OK, False, self.fence(), entry.due_ms - self.batch.clock_ms).as_list()
         if not entry.is_taken:
@@ -225,14 +216,13 @@ class Queue:
         return LeaveResult(OK, False, self.fence(), 0, ended).as_list()
 
     def fence(self) -> int:
-        """Of the present holder; 0: there is none."""
+        """The fence of the current holder; 0 if the lock is free."""
         holder = self.entry(self.holder) if self.holder else None
         return 0 if holder is None else holder.fence
 
 
 @applies(Enter)
 def _enter(batch: WriteBatch, op: Enter) -> Result:
-    """-> `[OK, holds, fence of the holder, ms left of this entry]`; see `results` for refusals."""
     claim, attempt, wait_ms, not_after_ms = op.claim, op.attempt, op.wait_ms, op.not_after_ms
     queue = Queue(batch, op.name)
     known, entry = queue.claimed(claim)
@@ -253,7 +243,7 @@ def _enter(batch: WriteBatch, op: Enter) -> Result:
     if not is_in_time or (known is not None and not_after_ms <= known.void_ms):
         return EnterRefused(REFUSED, 0 if known is None else known.void_ms).as_list()
     if queue.count and not wait_ms:
-        # A second copy of this very op must not find the name free.
+        # Void this attempt, so that a duplicate of the op cannot acquire the lock later.
         queue.write_claim(claim, known, ClaimRecord(0, not_after_ms, 0, not_after_ms + 1))
         return LockResult(OK, False, queue.fence(), 0).as_list()
     if queue.count >= ENTRIES_MAX:
@@ -266,8 +256,6 @@ def _enter(batch: WriteBatch, op: Enter) -> Result:
 
 @applies(Leave)
 def _leave(batch: WriteBatch, op: Leave) -> Result:
-    """-> `[OK, holds, fence of the holder, ms left, ended]`; `holds`: the grant was kept; `ended`: an entry
-    was taken out by this, or by an earlier release."""
     not_after_ms = op.not_after_ms
     queue = Queue(batch, op.name)
     known, entry = queue.claimed(op.claim)
@@ -286,7 +274,7 @@ def _leave(batch: WriteBatch, op: Leave) -> Result:
         return queue.left(ended=True)
     known_void_ms = 0 if known is None else known.void_ms
     if not_after_ms is not None and not_after_ms > known_void_ms and not_after_ms >= batch.clock_ms:
-        # The ENTER is still on its way, or was refused: it must not arrive after this.
+        # The `Enter` is still in flight, or was refused. Void it in case it arrives after this op.
         over = 0 if known is None else known.over
         due_ms = max(not_after_ms + 1, 0 if known is None else known.due_ms)
         queue.write_claim(op.claim, known, ClaimRecord(0, not_after_ms, over, due_ms))
@@ -295,7 +283,6 @@ def _leave(batch: WriteBatch, op: Leave) -> Result:
 
 @applies(Renew)
 def _renew(batch: WriteBatch, op: Renew) -> Result:
-    """-> `[OK, True, fence, ms left]` or `[LOCK_LOST]`."""
     queue = Queue(batch, op.name)
     known, entry = queue.claimed(op.claim)
     if known is None or entry is None or known.order != queue.holder:
@@ -306,13 +293,13 @@ def _renew(batch: WriteBatch, op: Renew) -> Result:
 
 
 def expire_entry(batch: WriteBatch, due_ms: int, subject: bytes) -> bool:
-    """An entry's time is up: its caller has stopped renewing, or waiting without saying so."""
+    """Removes an entry whose caller has stopped renewing, or stopped waiting without withdrawing."""
     name, number = keys.queue_subject_parts(subject)
     if name in batch.intents.locks:
         return False
     queue, order = Queue(batch, name), int.from_bytes(number, "big")
     entry = queue.entry(order)
-    # The same EXPIRE may have passed it over already.
+    # A hand-over earlier in the same EXPIRE may have removed the entry or moved its deadline.
     if entry is not None and entry.due_ms == due_ms:
         queue.end(order, entry, CHANGE_EXPIRE)
     return True

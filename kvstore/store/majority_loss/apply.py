@@ -1,12 +1,11 @@
-"""A shard that goes on from one copy, after the majority of its replicas was lost.
+"""Applies the ops by which a shard continues from one copy after losing the majority of its replicas.
 
-What the others had committed beyond the copy is gone, and with it maybe one side of a transaction. So the
-shard is closed (`restore.SETTLING`) from its first entry on, until somebody who has looked at all shards has
-decided its open transactions. Until then nothing ends by time either: what a shard knows of transactions is
-the proof of what another one has lost.
+Entries that were committed beyond the copy are gone, possibly including one side of a transaction. So the
+shard stays closed (`SETTLING`) until the recovery has examined all shards and decided the open transactions.
+Nothing expires meanwhile, because one shard's transaction records are the evidence of what another has lost.
 
-The revision then goes on above all that the lost replicas can have given out: fences only grow, and positions
-and cursors of before are refused.
+The revision then jumps above any that the lost replicas can have issued. So fences keep increasing, and old
+watch positions and cursors are refused.
 """
 
 from __future__ import annotations
@@ -22,14 +21,13 @@ from kvstore.store.write_batch import WriteBatch
 
 @applies(BeginRecovery)
 def _apply_begin(batch: WriteBatch, op: BeginRecovery) -> Result:
-    """`[OK, state]`."""
     restoring = batch.restoring
     current = restoring.current
     if current.state == SETTLING:
-        # The older clock tells better what is missing.
+        # Keep the clock of the first recovery, which shows how far the data really goes.
         restoring.write(batch, op.recovery_id, SETTLING, current.clock_ms)
     elif restoring.is_closed:
-        # Some of what the restore was told is there may be lost: it must begin anew.
+        # Data that the running restore saw acknowledged may be lost, so abort the restore.
         restoring.write(batch, current.restore_id, EMPTYING)
     else:
         restoring.write(batch, op.recovery_id, SETTLING, batch.clock_ms)
@@ -38,7 +36,6 @@ def _apply_begin(batch: WriteBatch, op: BeginRecovery) -> Result:
 
 @applies(Settle)
 def _apply_settle(batch: WriteBatch, op: Settle) -> Result:
-    """`[OK, [state of each transaction]]`."""
     if not batch.restoring.is_settled_by(op.recovery_id):
         return [CLOSED]
     return SettleResult(OK, [TxnStatus(*apply_op(batch, each)).state for each in op.ops]).as_list()
@@ -46,7 +43,6 @@ def _apply_settle(batch: WriteBatch, op: Settle) -> Result:
 
 @applies(EndRecovery)
 def _apply_end(batch: WriteBatch, op: EndRecovery) -> Result:
-    """`[OK, state]`."""
     if batch.restoring.is_settled_by(op.recovery_id):
         batch.restoring.write(batch, op.recovery_id, OPEN)
         batch.skip_to(op.revision)

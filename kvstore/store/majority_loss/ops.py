@@ -1,5 +1,4 @@
-"""Ops of a shard that has lost the majority of its replicas and goes on from one copy. What they do is in
-`recovery`."""
+"""Ops of a shard that continues from one copy after losing the majority of its replicas."""
 
 from __future__ import annotations
 
@@ -22,7 +21,7 @@ RecoveryId = Annotated[bytes, Meta(min_length=1, max_length=256)]
 
 
 class BeginRecovery(BaseOp, frozen=True, tag=BEGIN_RECOVERY):
-    """Close the shard, also to whoever carries or ends transactions."""
+    """Closes the shard to clients, and also to the coordinators and resolvers of transactions."""
 
     SPEC = Spec(level=1, result=StateResult, runs=Runs.ALWAYS)
     recovery_id: RecoveryId
@@ -34,12 +33,12 @@ class SettleResult(Ok):
 
 
 class Settle(BaseOp, frozen=True, tag=SETTLE):
-    """Decide transactions in a shard that this recovery has closed."""
+    """Decides transactions in a shard that this recovery has closed."""
 
     SPEC = Spec(level=1, result=SettleResult, runs=Runs.ALWAYS)
     recovery_id: RecoveryId
     ops: list[Any]
-    """Each a `Decide`, or an `Ask` that refuses what is not there."""
+    """Each is a `Decide`, or an `Ask` that forces a no."""
 
     def problem(self) -> str | None:
         if any(checked_among(op, _SETTLING) is None for op in self.ops):
@@ -48,9 +47,9 @@ class Settle(BaseOp, frozen=True, tag=SETTLE):
 
 
 class EndRecovery(BaseOp, frozen=True, tag=END_RECOVERY):
-    """Open the shard."""
+    """Opens the shard again."""
 
     SPEC = Spec(level=1, result=StateResult, runs=Runs.ALWAYS)
     recovery_id: RecoveryId
     revision: Count
-    """The shard goes on from there, if it is lower."""
+    """The shard's revision is raised to at least this value."""

@@ -1,1 +1,1 @@
-"""Pausing a shard for a backup, and filling a shard from one."""
+"""Pinning history for a backup, and filling a shard from a backup."""

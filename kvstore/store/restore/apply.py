@@ -1,13 +1,12 @@
-"""A tablet that is filled from a backup.
+"""Applies the ops of backup and restore.
 
-From `BeginRestore` to `EndRestore` the shard is closed: commands of clients apply as CLOSED, and reads of
-keys are refused. That is part of the replicated state, so it holds on every replica, whatever restarts, and
-nobody ever sees a part of the backup. Late copies of a restore's ops find the shard open, and do nothing.
+From `BeginRestore` to `EndRestore` the shard is closed: client commands apply as CLOSED and reads of keys are
+refused. This state is replicated and survives restarts, so no client sees a partial restore. A late duplicate
+of a `Restore` op finds the shard open and does nothing.
 
-The revision goes on above the backup's. Everything before that is compacted, so that positions and cursors of
-the store that was backed up are refused, and fences grow. The shard clock goes on a session's lifetime
-beyond the old store's. So the retry of a write that began there, and may be in the backup, is too old to be
-carried out (`sessions`).
+The revision continues above the backup's, and all earlier revisions count as compacted. So fences keep
+increasing, and old watch positions and cursors are refused. The shard clock jumps one session lifetime beyond
+the old cluster's. So the retry of a write that may be in the backup is too old to be executed again.
 """
 
 from __future__ import annotations
@@ -36,24 +35,21 @@ from kvstore.store.results import CLOSED, OK, Result, require_ok
 from kvstore.store.write_batch import WriteBatch
 
 OPEN: Final = 0
-"""No restore, or one that was given up."""
+"""No restore has run, or the last one was aborted."""
 FILLING: Final = 1
 WHOLE: Final = 2
-"""Restored, and open."""
+"""The restore is complete and the shard is open."""
 EMPTYING: Final = 3
-"""Given up: closed until no key is left."""
+"""The restore was aborted. The shard stays closed until all its keys are deleted."""
 SETTLING: Final = 4
-"""No restore: the shard was recovered from one copy, and is closed until transactions are settled
-(`recovery`)."""
+"""The shard was recovered from one copy, and is closed until transactions are settled (`majority_loss/`)."""
 
 
 class RestoreState(msgspec.Struct, frozen=True, array_like=True):
-    """The record `mr`."""
-
     restore_id: bytes = b""
     state: int = OPEN
     clock_ms: int = 0
-    """Of a shard that is settling: how far the copy came."""
+    """In state SETTLING, the shard clock that the surviving copy had reached."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -66,7 +62,7 @@ def state_of(engine: Engine) -> RestoreState:
 
 
 class Restoring:
-    """Mirror of the tablet's record."""
+    """Caches the tablet's `RestoreState`."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -94,11 +90,11 @@ class Restoring:
         return self.is_closed and any(needed not in declared(op[0]).shape.SPEC.runs for op in ops)
 
     def refusal(self) -> Result:
-        """What a command of a client is answered: nothing of it happened."""
+        """The result of each op in a command that the closed shard refuses."""
         return [CLOSED, True] if self.current.state == SETTLING else [CLOSED]
 
     def check_query(self, name: str) -> None:
-        """Raises: NotReady."""
+        """Raises NotReady if the shard is closed and the query reads keys."""
         if self.is_closed and name in QUERIES and QUERIES[name].READS_KEYS:
             require_ok(self.refusal())
 
@@ -113,7 +109,6 @@ def _apply_pin(batch: WriteBatch, op: PinHistory) -> Result:
 
 @applies(BeginRestore)
 def _apply_begin(batch: WriteBatch, op: BeginRestore) -> Result:
-    """`[OK, state, id of the restore that it is in, keys]`."""
     restoring = batch.restoring
     current = restoring.current
     is_known = current.restore_id == op.restore_id and current.state != OPEN
@@ -128,7 +123,6 @@ def _apply_begin(batch: WriteBatch, op: BeginRestore) -> Result:
 
 @applies(Restore)
 def _apply_restore(batch: WriteBatch, op: Restore) -> Result:
-    """`[OK, [result of each op, None for a put of a key that exists]]`."""
     if not batch.restoring.is_filled_by(op.restore_id):
         return [CLOSED]
     results: list[Result | None] = []
@@ -142,7 +136,6 @@ def _apply_restore(batch: WriteBatch, op: Restore) -> Result:
 
 @applies(EndRestore)
 def _apply_end(batch: WriteBatch, op: EndRestore) -> Result:
-    """`[OK, state]`. A restore that is given up is repeated until the shard is empty, and so open."""
     restoring = batch.restoring
     if op.is_whole:
         if restoring.is_filled_by(op.restore_id):

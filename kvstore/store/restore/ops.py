@@ -1,4 +1,4 @@
-"""Ops for making a backup and for filling a store from one. What they do is in `compaction` and `restore`."""
+"""Ops for taking a backup and for restoring one."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ class PinResult(Ok):
 
 
 class PinHistory(BaseOp, frozen=True, tag=PIN_HISTORY):
-    """Keep a revision readable for a time, whatever the limits of the history say."""
+    """Keeps a revision readable for `length_ms`, regardless of the history limits."""
 
     SPEC = Spec(level=1, result=PinResult, runs=Runs.ALWAYS)
     revision: Count | None
-    """None: the present one."""
+    """None pins the current revision."""
     length_ms: Annotated[int, Meta(ge=1, le=3_600_000)]
 
 
@@ -53,14 +53,14 @@ class BeginRestoreResult(StateResult):
 
 
 class BeginRestore(BaseOp, frozen=True, tag=BEGIN_RESTORE):
-    """Close the shard to everybody else, if it holds no key."""
+    """Closes the shard for this restore, provided that the shard is open and has no keys."""
 
     SPEC = Spec(level=1, result=BeginRestoreResult, runs=Runs.WHILE_CLOSED)
     restore_id: RestoreId
     revision: Count
-    """The shard goes on from there, if it is lower."""
+    """The shard's revision is raised to at least this value."""
     clock_ms: Annotated[int, Meta(ge=0, le=1 << 48)] = 0
-    """No shard clock of the store that was backed up is beyond this; 0: not known."""
+    """An upper bound of the shard clocks in the cluster that was backed up; 0 if unknown."""
 
 
 class RestoreResult(Ok):
@@ -69,7 +69,7 @@ class RestoreResult(Ok):
 
 
 class Restore(BaseOp, frozen=True, tag=RESTORE):
-    """Carry out ops in a shard that this restore has closed. Keys that exist are not put again."""
+    """Applies ops in a shard that this restore has closed. Existing keys are not overwritten."""
 
     SPEC = Spec(level=1, result=RestoreResult, runs=Runs.WHILE_CLOSED)
     restore_id: RestoreId
@@ -82,9 +82,10 @@ class Restore(BaseOp, frozen=True, tag=RESTORE):
 
 
 class EndRestore(BaseOp, frozen=True, tag=END_RESTORE):
-    """Open the shard again."""
+    """Opens the shard again."""
 
     SPEC = Spec(level=1, result=StateResult, runs=Runs.ALWAYS)
     restore_id: RestoreId
     is_whole: bool
-    """False: it is given up. Each such op deletes some keys, and the last one opens the shard."""
+    """False aborts the restore: each such op deletes some keys, and the one that empties the shard opens
+    it."""

@@ -1,27 +1,14 @@
-"""What the ops of transactions do to a tablet.
+"""Applies the ops of transactions.
 
-Over keys of one shard a transaction is one op, TXN. Over several it is one PREPARE per shard, which locks
-the shard's keys and votes, and then one DECIDE per shard. What a shard answers about a transaction is
-`[OK, state, ...]`:
+A transaction within one shard is a single `Txn` op. Across shards, each shard gets a `Prepare`, which locks
+its keys and votes, and then a `Decide`. Once every shard has voted yes, the votes alone determine the
+decision (`decision_of`), so every node that sees them decides alike. A single no aborts the transaction.
 
-| state | answer | meaning |
-|---|---|---|
-| UNKNOWN | `[0, 0]` | nothing was heard of it here |
-| YES | `[0, 1, vote]` | prepared: it waits for the decision, with its keys held |
-| COMMITTED | `[0, 2, result]` | carried out; the result is that of TXN |
-| NO | `[0, 3]` | it never will be carried out here |
-| EARLIER | `[0, 4, result]` | no, for an earlier try of the same request was carried out |
-| UNDER_WAY | `[0, 5]` | no, for an earlier try of the same request is prepared |
+A no must be final. A shard refuses a prepare after its `not_after`, a deadline in the shard clock, and stores
+the no until then (pitfall 33). So a transaction id must never be used with two values of `not_after`. A
+retried request is a new transaction, and learns the outcome of earlier tries from its session.
 
-A vote is `[compares hold, fault of then, fault of else]`. The transaction is decided as soon as every shard
-has voted yes, by the votes alone (`decision_of`), so that whoever has seen them all decides the same. One no
-decides it too. What makes a no final is the log of its shard: a prepare past its not-after is refused, and
-until then the no is remembered (pitfall 33). So a transaction's id must never be used with two not-afters:
-a request that is tried again is a transaction of its own, and finds what became of earlier ones by its
-session.
-
-Nothing here waits. A prepare that meets a lock votes no, or, if it says so, applies as LOCKED without a
-trace, to be proposed again.
+Apply never waits. A prepare that meets a lock votes no, or returns LOCKED if it has `waits` set.
 """
 
 from __future__ import annotations
@@ -76,23 +63,20 @@ EARLIER: Final = 4
 IN_PROGRESS: Final = 5
 
 READ_BYTES_MAX: Final = 4 << 20
-"""Of the values that one branch reads in one shard."""
+"""Bounds the values that one branch reads in one shard."""
 RESULT_BYTES_MAX: Final = 1 << 20
-"""A decided transaction's result above this is kept without the values that it read."""
+"""A committed result with more bytes of values is stored without the values."""
 FINISHED_KEPT_MS: Final = 10_000
-"""A finished transaction's result is kept so long for those who missed the answer; a session keeps it for
-its own lifetime."""
+"""How long a finished transaction's result stays available to a coordinator that missed the answer."""
 EXPIRY_GRID_MS: Final = 5_000
-"""Records go at multiples of this, many with one entry."""
+"""Deadlines of transaction records are rounded up to a multiple of this, so that one entry expires many."""
 GROUP_MAX: Final = 100
-"""Records that go with one deadline."""
+"""The number of finished transactions that share one deadline."""
 PREPARED_MAX: Final = 4096
-"""Prepared transactions of one shard; more vote no."""
+"""A shard with this many prepared transactions votes no."""
 
 
 class Decision(NamedTuple):
-    """What the votes of all shards amount to."""
-
     commits: bool
     branch: bool
     failure: tuple[int, BranchFailure] | None
@@ -110,9 +94,6 @@ def decision_of(packed_votes: Sequence[Packed]) -> Decision:
     return Decision(True, branch, None)
 
 
-# ---- one shard ------------------------------------------------------------------------------------
-
-
 @applies(Txn)
 def _apply_txn(batch: WriteBatch, op: Txn) -> Result:
     branch = compares.hold(batch, op.compares)
@@ -124,7 +105,7 @@ def _apply_txn(batch: WriteBatch, op: Txn) -> Result:
 
 
 def _failure_of(batch: WriteBatch, ops: Iterable[Packed]) -> list[Any] | None:
-    """`[index, result]` of an op that cannot be carried out, so that nothing of its branch may be."""
+    """Returns a packed `BranchFailure` if an op would fail, in which case no op of the branch may run."""
     read_bytes = 0
     for index, op in enumerate(map(branch_op, ops)):
         if isinstance(op, Get):
@@ -132,7 +113,7 @@ def _failure_of(batch: WriteBatch, ops: Iterable[Packed]) -> list[Any] | None:
             if read_bytes > READ_BYTES_MAX:
                 return [index, [READS_TOO_LARGE, READ_BYTES_MAX]]
         elif isinstance(op, Incr):
-            # Its key is written nowhere else in the branch: the state at hand is the one it will meet.
+            # No other op of the branch writes this key, so the incr will see the current value.
             refusal = mvcc.incr_refusal(batch, op)
             if refusal is not None:
                 return [index, refusal]
@@ -144,12 +125,12 @@ def _failure_of(batch: WriteBatch, ops: Iterable[Packed]) -> list[Any] | None:
 
 
 def _is_late(failure: list[Any] | None) -> bool:
-    """A put's tie to its lease must be built anew, and with it the transaction."""
+    """Whether a put's lease options are out of date, so that the coordinator must rebuild the transaction."""
     return failure is not None and BranchFailure(*failure).result[0] == REFUSED
 
 
 def _carry_out(batch: WriteBatch, ops: Iterable[Packed], branch: bool) -> Result:
-    """All changes of the branch, at one revision."""
+    """Runs the ops of a branch. All their changes get one revision."""
     results: list[Result] = []
     batch.share_revision(True)
     for packed in ops:
@@ -162,9 +143,6 @@ def _carry_out(batch: WriteBatch, ops: Iterable[Packed], branch: bool) -> Result
     batch.share_revision(False)
     assert all(result[0] == OK for result in results), "an op of a transaction failed behind its check"
     return TxnResult(OK, batch.revision, results, branch).as_list()
-
-
-# ---- several shards -------------------------------------------------------------------------------
 
 
 def _state(record: Record | None) -> Result:
@@ -194,7 +172,7 @@ def _apply_prepare(batch: WriteBatch, op: Prepare) -> Result:
     if identity is not None:
         earlier = _earlier(batch, identity)
         if earlier is not None:
-            # Final as well: no copy of this op may find another answer.
+            # Store a no, so that a duplicate of this prepare cannot vote yes later.
             _refuse(batch, txid, not_after_ms)
             return [OK, EARLIER, earlier] if earlier[0] == OK else earlier
         if intents.is_in_progress(identity):
@@ -212,7 +190,7 @@ def _apply_prepare(batch: WriteBatch, op: Prepare) -> Result:
         _refuse(batch, txid, not_after_ms)
         return [REFUSED]
     vote = [compares.hold(batch, op.compares), *failures]
-    # A branch with a fault is never carried out.
+    # A branch with a failure never runs, so it reserves nothing.
     then, otherwise = (
         branch if failure is not None else _with_leases_reserved(batch, branch)
         for branch, failure in zip((op.then, op.otherwise), failures, strict=True)
@@ -228,7 +206,7 @@ def _apply_prepare(batch: WriteBatch, op: Prepare) -> Result:
 
 
 def _earlier(batch: WriteBatch, identity: TxnIdentity) -> Result | None:
-    """What an earlier try of the same request has answered, or why no other may follow it; None: go ahead."""
+    """The result of an earlier try of the request, or a failure that forbids a new try; otherwise None."""
     session = batch.sessions.find(identity)
     earlier = batch.sessions.recall(batch, session, identity)
     if isinstance(earlier, EarlierResults):
@@ -259,7 +237,7 @@ def _unreserve_leases(batch: WriteBatch, record: Prepared) -> None:
 
 
 def _refuse(batch: WriteBatch, txid: bytes, not_after_ms: int) -> None:
-    """Make a no final. Past the not-after it needs no record."""
+    """Makes a no final. After `not_after` no record is needed, because every prepare is refused."""
     if batch.clock_ms > not_after_ms:
         batch.intents.write(batch, txid, None)
         return
@@ -279,7 +257,7 @@ def _apply_decide(batch: WriteBatch, op: Decide) -> Result:
     if not isinstance(record, Prepared):
         return _state(record)
     if op.commit and Vote(*record.vote).failure(branch) is not None:
-        # No votes amount to this decision.
+        # The decision contradicts this shard's vote, so it cannot be genuine.
         return _state(record)
     batch.intents.unlock(txid, record)
     _unreserve_leases(batch, record)
@@ -333,8 +311,7 @@ def _finish(batch: WriteBatch, txids: list[bytes]) -> None:
 
 @applies(Pause)
 def _apply_pause(batch: WriteBatch, op: Pause) -> Result:
-    """`[OK, this pause is in force, revision, prepared transactions]`. May be applied any number of times: a
-    pause that is over does not begin again."""
+    """Idempotent: repeating the op does not restart a pause that is over."""
     intents = batch.intents
     is_in_force = intents.is_paused(batch.clock_ms)
     if intents.pause.id == op.pause_id:
@@ -342,7 +319,7 @@ def _apply_pause(batch: WriteBatch, op: Pause) -> Result:
             intents.set_pause(batch, op.pause_id, 0)
             is_in_force = False
     elif is_in_force:
-        is_in_force = False  # It is another's.
+        is_in_force = False  # Another backup holds the pause.
     else:
         is_in_force = op.length_ms > 0
         intents.set_pause(batch, op.pause_id, batch.clock_ms + op.length_ms)
@@ -350,7 +327,7 @@ def _apply_pause(batch: WriteBatch, op: Pause) -> Result:
 
 
 def expire_refusal(batch: WriteBatch, due_ms: int, txid: bytes) -> bool:
-    """A no past its not-after: nobody asks for it any more."""
+    """Deletes a stored no after its `not_after`, when no late prepare can succeed any more."""
     batch.remove_deadline(due_ms, deadlines.TXN_REFUSAL, txid)
     if isinstance(batch.intents.record(batch, txid), Refused):
         batch.intents.write(batch, txid, None)
@@ -358,7 +335,7 @@ def expire_refusal(batch: WriteBatch, due_ms: int, txid: bytes) -> bool:
 
 
 def expire_group(batch: WriteBatch, due_ms: int, first: bytes) -> bool:
-    """What every participant knows, past all not-afters: nobody asks for it any more."""
+    """Deletes finished transactions: all participants have applied them and no late prepare can succeed."""
     batch.remove_deadline(due_ms, deadlines.TXN_GROUP, first)
     batch.intents.forget_group(batch, first)
     return True

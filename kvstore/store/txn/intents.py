@@ -1,20 +1,13 @@
-"""What transactions hold in a tablet: their records, and the locks on keys until they are decided.
+"""The transaction records of a tablet, and the key locks that follow from them.
 
 | record | content |
 |---|---|
-| `p` txid | what became of the transaction here: `Prepared`, `Committed` or `Refused` |
-| `f` txid | ids of committed transactions, the first in the key too, that all participants have carried out |
+| `p` txid | the transaction's state in this shard: `Prepared`, `Committed` or `Refused` |
+| `f` first txid | the ids of a group of transactions that all participants have committed |
+| `mp` | the latest `PauseRecord` |
 
-| `mp` | the newest `PauseRecord` |
-
-The locks are those that the prepared ones name.
-
-A transaction holds the keys that it compares or reads together with others, and those that it writes alone.
-Whatever else would touch a held key applies as LOCKED, or waits: `meets` finds it out before a command
-does anything.
-
-The objects here only mirror the records, so that a tablet without transactions pays one look at an empty
-dict for each command. They are built from the tablet and built anew when a write batch fails.
+A prepared transaction has a shared lock on each key that it only compares or reads, and an exclusive lock on
+each key that it writes. A command that conflicts with a lock applies as LOCKED, before any of its ops runs.
 """
 
 from __future__ import annotations
@@ -37,34 +30,34 @@ if TYPE_CHECKING:
 
 
 class Prepared(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Voted yes and holds its keys until the decision."""
+    """The shard has voted yes and holds the locks until the decision."""
 
     not_after_ms: int
     since_ms: int
-    """Shard clock of the vote."""
+    """The shard clock of the vote."""
     participants: list[tuple[int, int]]
-    """All shards, this one included, each with the not-after in its clock."""
+    """All shards, including this one, each with the `not_after` in its own clock."""
     then: list[Any]
     otherwise: list[Any]
     vote: list[Any]
-    """`[compares hold, fault of then, fault of otherwise]`, a fault being `[index, result]` or None."""
+    """A packed `Vote`."""
     shared: list[bytes]
     exclusive: list[bytes]
     identity: TxnIdentity | None
 
 
 class Committed(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Carried out here. Kept at least until all participants have done so."""
+    """The shard has applied the transaction. The record stays at least until all participants have."""
 
     not_after_ms: int
     since_ms: int
-    """Shard clock of the decision."""
+    """The shard clock of the decision."""
     participants: list[tuple[int, int]]
     result: list[Any]
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """A no. It outlives the not-after, past which a prepare is refused anyway."""
+    """The shard has voted no. The record outlives the `not_after`, after which any prepare is refused."""
 
     until_ms: int
 
@@ -73,14 +66,14 @@ Record = Prepared | Committed | Refused
 
 
 class PauseRecord(msgspec.Struct, frozen=True, array_like=True):
-    """No transaction is prepared before the shard clock `until_ms`."""
+    """No transaction is prepared before the shard clock reaches `until_ms`."""
 
     id: bytes = b""
     until_ms: int = 0
 
 
 KEPT_BYTES_MAX: Final = 4096
-"""Open records up to this size stay in memory too."""
+"""Records of unfinished transactions up to this size are cached in memory."""
 
 decode_record = msgspec.msgpack.Decoder(Record).decode
 _decode_pause = msgspec.msgpack.Decoder(PauseRecord).decode
@@ -94,15 +87,15 @@ class KeyLock(NamedTuple):
 
 
 class Pending(NamedTuple):
-    """A transaction that somebody must still bring to its end."""
+    """A transaction that is prepared, or committed here but not known to be committed everywhere."""
 
     since_ms: int
-    """Shard clock of the vote, or of the decision."""
+    """The shard clock of the vote, or of the decision once there is one."""
     participants: list[tuple[int, int]]
     vote: list[Any] | None
-    """None: it is committed."""
+    """None once the transaction is committed."""
     branch: bool
-    """Of a committed one."""
+    """Whether the then-branch ran. Meaningful only once the transaction is committed."""
 
     @property
     def is_committed(self) -> bool:
@@ -110,27 +103,28 @@ class Pending(NamedTuple):
 
 
 class Intents:
-    """Mirror of one tablet's locks and open transactions; also how a write batch changes them."""
+    """Caches a tablet's locks and unfinished transactions, so that a command in a tablet without any pays
+    only for testing an empty dict. All changes to the records go through this class."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self.releases = 0
-        """Grows whenever locks go: who waits for one looks again."""
+        """Increases whenever locks are released. Waiting calls are checked again when it changes."""
         self.met = 0
-        """Grows with every command that applies as LOCKED."""
+        """Counts the commands that applied as LOCKED."""
         self.reset()
 
     def reset(self) -> None:
-        """Take everything from the tablet."""
+        """Rebuilds the cache from the tablet."""
         self.releases += 1
         self.locks: dict[bytes, KeyLock] = {}
         self.exclusive_count = 0
         self.prepared_count = 0
         self.pending: dict[bytes, Pending] = {}
         self._identities: dict[tuple[bytes, int], bytes] = {}
-        """Prepared transactions by session and sequence."""
+        """The ids of prepared transactions, by session and sequence."""
         self._known: dict[bytes, Record | None] = {}
-        """Every transaction that has a record; the record itself, if somebody will soon ask for it."""
+        """Has a key for every transaction with a record. The value is None if the record is not cached."""
         for key, packed in self._engine.scan(keys.TXN, keys.TXN_END):
             txid, record = key[1:], decode_record(packed)
             self._mirror(txid, record, len(packed))
@@ -140,8 +134,6 @@ class Intents:
             self._settle(_decode_group(packed))
         paused = self._engine.get(keys.PAUSE)
         self.pause = PauseRecord() if paused is None else _decode_pause(paused)
-
-    # ---- records ---------------------------------------------------------------------------------
 
     def record(self, batch: WriteBatch, txid: bytes) -> Record | None:
         record = self._known.get(txid)
@@ -176,7 +168,7 @@ class Intents:
             self._known[txid] = record
 
     def finish(self, batch: WriteBatch, txids: list[bytes]) -> None:
-        """All participants have carried them out: nobody must bring them to an end any more."""
+        """Records that all participants have committed these transactions, so they are no longer pending."""
         batch.writes[keys.FINISHED + txids[0]] = _encode(txids)
         self._settle(txids)
 
@@ -186,7 +178,7 @@ class Intents:
             self._known[txid] = None
 
     def forget_group(self, batch: WriteBatch, first: bytes) -> None:
-        """Remove what is left of a group that `finish` was told of."""
+        """Deletes the records of a group that was passed to `finish`."""
         packed = batch.get(keys.FINISHED + first)
         assert packed is not None, "a group of transactions has no record"
         batch.writes[keys.FINISHED + first] = None
@@ -194,15 +186,13 @@ class Intents:
             self.write(batch, txid, None)
 
     def is_committed(self, txid: bytes) -> bool:
-        """Carried out here, and maybe not yet everywhere."""
+        """Whether the transaction is committed here and still pending."""
         pending = self.pending.get(txid)
         return pending is not None and pending.is_committed
 
     def is_in_progress(self, identity: TxnIdentity) -> bool:
-        """Whether the same request is prepared already, under any id."""
+        """Whether the same request is already prepared, under any transaction id."""
         return (identity.session, identity.sequence) in self._identities
-
-    # ---- pauses ----------------------------------------------------------------------------------
 
     def is_paused(self, clock_ms: int) -> bool:
         return clock_ms < self.pause.until_ms
@@ -211,10 +201,8 @@ class Intents:
         self.pause = PauseRecord(pause_id, until_ms)
         batch.writes[keys.PAUSE] = _encode(self.pause)
 
-    # ---- locks -----------------------------------------------------------------------------------
-
     def hold(self, batch: WriteBatch, txid: bytes, record: Prepared) -> None:
-        """Lock a transaction's keys; nobody may stand in the way."""
+        """Locks the transaction's keys and stores its record. The caller must have checked `is_blocked`."""
         self._lock(txid, record)
         self.write(batch, txid, record)
 
@@ -227,7 +215,7 @@ class Intents:
             self._set(key, KeyLock(True, (txid,)))
 
     def unlock(self, txid: bytes, record: Prepared) -> None:
-        """Unlock its keys. The caller writes what becomes of it."""
+        """Releases the transaction's locks. The caller must replace its record."""
         for key in (*record.shared, *record.exclusive):
             lock = self.locks[key]
             left = tuple(holder for holder in lock.holders if holder != txid)
@@ -244,36 +232,35 @@ class Intents:
             self.locks[key] = lock
 
     def is_blocked(self, shared: Iterable[bytes], exclusive: Iterable[bytes]) -> bool:
-        """Whether somebody holds one of these keys in a way that forbids to hold it like this."""
+        """Whether an existing lock conflicts with taking these shared and exclusive locks."""
         locks = self.locks
         if any(key in locks for key in exclusive):
             return True
         return bool(self.exclusive_count) and any(key in locks and locks[key].is_exclusive for key in shared)
 
     def meets(self, ops: Iterable[Packed]) -> bool:
-        """Whether one of the ops would touch a held key."""
+        """Whether any of the ops conflicts with a lock."""
         return any(op[1] in self.locks if op[0] in KEY_CODES else unpack(op).is_blocked(self) for op in ops)
 
     def holds_up(self, ops: Sequence[Packed]) -> bool:
-        """Whether a leader that keeps the command back must go on doing so; also for a prepare that waits."""
+        """Whether the leader must keep holding the command back. Unlike `meets`, this also covers
+        prepares."""
         return self.meets(ops) or self.is_blocked(*keys_of(ops))
 
     def locked(self, ops: Sized) -> CommandResult:
-        """The answer to a command that meets a held key: nothing of it happened."""
+        """Counts a command that conflicts with a lock, and returns its result."""
         self.met += 1
         return CommandResult(False, [[LOCKED]] * len(ops))
 
-    # ---- reads -----------------------------------------------------------------------------------
-
     def writers_met(self, query: Sequence[Any]) -> frozenset[bytes]:
-        """Transactions whose decision a read of the newest state has to wait for."""
+        """The prepared transactions whose decisions the query must wait for."""
         if not self.exclusive_count or query[0] not in queries.QUERIES:
             return frozenset()
         held = (self.locks.get(key) for key in queries.unpack(query).conflicting_keys(self.locks))
         return frozenset(lock.holders[0] for lock in held if lock is not None and lock.is_exclusive)
 
     def oldest_s(self, clock_ms: int) -> float:
-        """Age in seconds of the oldest transaction that is prepared and not decided, 0 if there is none."""
+        """The age in seconds of the oldest prepared transaction; 0 if there is none."""
         since = [each.since_ms for each in self.pending.values() if not each.is_committed]
         return max(0, clock_ms - min(since)) / 1000 if since else 0.0
 

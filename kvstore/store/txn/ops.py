@@ -1,6 +1,6 @@
-"""Ops of transactions. What they do is in `transactions`.
+"""Ops of transactions.
 
-A branch holds puts, deletes and incrs without conditions of their own, and gets; it writes no key twice.
+A branch holds gets, and puts, deletes and incrs without conditions of their own. It writes no key twice.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ FINISH: Final = 20
 PAUSE: Final = 21
 
 GET: Final = 0
-"""A read; only inside a transaction."""
+"""Valid only inside a transaction."""
 
 REVISION: Final = 0
 VERSION: Final = 1
@@ -53,7 +53,7 @@ FIELDS: Final = {
 OPERATORS: Final = {"eq": 0, "ne": 1, "lt": 2, "le": 3, "gt": 4, "ge": 5}
 
 AHEAD_MS_MAX: Final = 60_000
-"""How far ahead of the shard clock a not-after may lie: as long as that a refusal must be remembered."""
+"""How far a `not_after` may lie ahead of the shard clock. This also bounds how long a no is stored."""
 
 PAUSE_MS_MAX: Final = 10_000
 
@@ -61,7 +61,7 @@ _CONDITIONS: Final = frozenset(("if_revision", "if_absent", "if_present"))
 
 Txid = Annotated[bytes, Meta(min_length=1, max_length=64)]
 Participant = tuple[Count, Count]
-"""A shard, and the transaction's not-after in its clock."""
+"""A shard, and the transaction's `not_after` in that shard's clock."""
 
 
 class Compare(NamedTuple):
@@ -69,11 +69,11 @@ class Compare(NamedTuple):
     field: Annotated[int, Meta(ge=0, le=max(FIELDS.values()))]
     operator: Annotated[int, Meta(ge=0, le=max(OPERATORS.values()))]
     operand: Any
-    """Bytes for a value, bytes or None for a lease, else a number."""
+    """Bytes for a value, bytes or None for a lease, and otherwise a number."""
 
 
 Parts = tuple[list[Compare], list[Op], list[Op]]
-"""Compares, then-ops and else-ops of one shard."""
+"""The compares, then-ops and else-ops of one shard."""
 
 
 class GetResult(Ok):
@@ -94,7 +94,7 @@ class TxnResult(RevisionResult):
 
 
 class Txn(BaseOp, frozen=True, tag=TXN):
-    """A transaction over keys of one shard."""
+    """A transaction whose keys are all in one shard."""
 
     SPEC = Spec(level=0, result=TxnResult)
     compares: list[Compare]
@@ -137,19 +137,19 @@ class TxnStatus(Ok):
 
 
 class Prepare(BaseOp, frozen=True, tag=PREPARE):
-    """Lock one shard's part of a transaction and vote."""
+    """Locks the keys of one shard's part of a transaction, and votes."""
 
     SPEC = Spec(level=0, result=TxnStatus)
     txid: Txid
     not_after_ms: Count
     participants: list[Participant]
-    """All of them, this shard too."""
+    """Includes this shard."""
     compares: list[Compare]
     then: list[Any]
     otherwise: list[Any]
     identity: TxnIdentity | None
     waits: bool
-    """Where another transaction holds a key, answer LOCKED and leave no trace, instead of a no."""
+    """If another transaction holds a key, return LOCKED and store nothing, instead of voting no."""
 
     def lock_sets(self) -> tuple[list[bytes], list[bytes]]:
         return _lock_sets(self)
@@ -166,27 +166,27 @@ class Prepare(BaseOp, frozen=True, tag=PREPARE):
 
 
 class Decide(BaseOp, frozen=True, tag=DECIDE):
-    """Carry out, or drop, what was prepared."""
+    """Commits or aborts a prepared transaction."""
 
     SPEC = Spec(level=0, result=TxnStatus, runs=Runs.ON_FULL_DISK | Runs.IN_RESTORE)
     txid: Txid
     commit: bool
     branch: bool
-    """Whether the compares of all shards held."""
+    """Whether the compares held in all shards."""
 
 
 class Ask(BaseOp, frozen=True, tag=ASK):
-    """What became of the transaction in this shard."""
+    """Asks for the state of a transaction in this shard."""
 
     SPEC = Spec(level=0, result=TxnStatus, runs=Runs.ON_FULL_DISK | Runs.IN_RESTORE)
     txid: Txid
     not_after_ms: Count
     force: bool
-    """Where it is unknown it is refused for good."""
+    """If the shard does not know the transaction, it votes no, and that vote is final."""
 
 
 class Finish(BaseOp, frozen=True, tag=FINISH):
-    """All participants of these committed transactions have carried them out."""
+    """Reports that all participants have committed these transactions."""
 
     SPEC = Spec(level=0, result=RevisionResult, runs=Runs.ON_FULL_DISK | Runs.IN_RESTORE)
     txids: list[Txid]
@@ -200,7 +200,7 @@ class PauseResult(Ok):
 
 
 class Pause(BaseOp, frozen=True, tag=PAUSE):
-    """Let no transaction over several shards begin here for so long, for a backup. 0 ends the pause."""
+    """Makes the shard vote no to new transactions for `length_ms`, for a backup. 0 ends the pause."""
 
     SPEC = Spec(level=1, result=PauseResult, runs=Runs.ALWAYS)
     pause_id: Txid
@@ -216,7 +216,7 @@ def branch_op(op: Packed) -> BranchOp:
 
 
 def transaction_of(op: Packed) -> Txn | Prepare | None:
-    """The op, if it has compares and branches."""
+    """Unpacks the op if it has compares and branches; otherwise returns None."""
     if op[0] == TXN:
         return Txn(*op[1:])
     return Prepare(*op[1:]) if op[0] == PREPARE else None
