@@ -186,5 +186,5 @@ class Features:
     def _too_early(self, what: str) -> Unsupported:
         return Unsupported(
             f"{what} needs a later feature level than the cluster's, {self.level}: once all nodes are "
-            "renewed, run `kvctl cluster upgrade`"
+            "upgraded, run `kvctl cluster upgrade`"
         )

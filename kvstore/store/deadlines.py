@@ -44,14 +44,11 @@ class Deadlines:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self.next_ms: int | None = None
         self.reset()
 
     def reset(self) -> None:
-        self.next_ms = None
-        for key, _ in self._engine.scan(keys.DEADLINE, keys.DEADLINE_END):
-            self.next_ms = parts(key)[0]
-            break
+        first = next(self._engine.scan(keys.DEADLINE, keys.DEADLINE_END), None)
+        self.next_ms: int | None = None if first is None else parts(first[0])[0]
 
     @property
     def start(self) -> bytes:
@@ -61,7 +58,3 @@ class Deadlines:
     def note(self, due_ms: int) -> None:
         if self.next_ms is None or due_ms < self.next_ms:
             self.next_ms = due_ms
-
-    def looked(self, next_ms: int | None) -> None:
-        """Raises the bound to the first deadline that a scan has left in place."""
-        self.next_ms = next_ms

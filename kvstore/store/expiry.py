@@ -48,7 +48,7 @@ def apply_expire(batch: WriteBatch, op: Expire) -> Result:
             break
         due.append(record_key)
     # Update the bound before the handlers run, because they may set new deadlines.
-    batch.deadlines.looked(following)
+    batch.deadlines.next_ms = following
     done = 0
     for record_key in due:
         due_ms, kind, subject = deadlines.parts(record_key)

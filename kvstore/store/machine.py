@@ -33,7 +33,7 @@ from kvstore.store.format.bounds import StoreLimits
 from kvstore.store.format.records import Meta
 from kvstore.store.kv import mvcc
 from kvstore.store.kv.compaction import Compaction
-from kvstore.store.leases.ended_count import EndedCount
+from kvstore.store.leases.apply import EndedCount
 from kvstore.store.ops import Packed
 from kvstore.store.restore.apply import SETTLING, Restoring
 from kvstore.store.results import CommandResult
@@ -146,7 +146,7 @@ class Machine:
 
     def bootstrap(self, configuration: Configuration) -> None:
         """Initializes the tablet of a new shard's first replicas. Not durable until the next flush."""
-        assert self.is_empty, "bootstrap of a tablet that holds something"
+        assert self.is_empty, "bootstrap of a tablet that is not empty"
         self._engine.write(
             {keys.META: self._meta.pack(), keys.CONFIGURATION: membership.encode(configuration)}
         )

@@ -8,6 +8,7 @@ the answer to a query names its fields with the struct declared beside the op or
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
@@ -94,44 +95,38 @@ def require_ok(result: Result) -> Result:
 
 def error_of(result: Result) -> KvError | None:
     """The error that the caller gets for a result; None if the result is OK."""
-    match result[0]:
-        case 0:
-            return None
-        case 1:
-            return Conflict(f"the key's revision is {result[1]}", current_revision=result[1])
-        case 2:
-            return NotANumber("the value is not a decimal integer")
-        case 3:
-            return OutOfRange("the sum leaves its bounds or 64 bits", value=result[1])
-        case 4:
-            return OutcomeUnknown("the record of this session and sequence is gone", reason="session-unknown")
-        case 5:
-            return IdempotencyMismatch("this identity was used with another request")
-        case 6:
-            return Overloaded("no room for a new session on this shard", retry_after=1)
-        case 7:
-            return TxnConflict("a transaction holds a key of this request")
-        case 8:
-            return LeaseNotFound("there is no such lease; it may have expired")
-        case 9:
-            return LockLost("nobody holds or waits by this token: it was given back, or its time ran out")
-        case 11:
-            _, position, cause, succeeded = result
-            error = error_of(cause)
-            assert error is not None, "a transaction failed for no reason"
-            error.fields |= {"op": position, "succeeded": succeeded}
-            return error
-        case 12:
-            limit = {"limit": "txn_read_bytes_max", "max": result[1]}
-            return TooLarge(f"the reads of one shard have more than {result[1]} bytes", **limit)
-        case 13 if len(result) > 1:
-            return NotReady(
-                "shards that had lost their majority are recovered; `kvctl cluster recover` ends it",
-                retry_after=5,
-            )
-        case 13:
-            return NotReady("the store is being restored from a backup", retry_after=5)
-        case 20:
-            return Overloaded(f"the queue has {result[1]} entries and takes no more", retry_after=1)
-        case code:
-            raise AssertionError(f"result code {code} has no meaning")
+    if result[0] == OK:
+        return None
+    assert result[0] in _ERRORS, f"result code {result[0]} has no error"
+    return _ERRORS[result[0]](*result[1:])
+
+
+def _txn_error(position: int, cause: Result, succeeded: bool) -> KvError:
+    error = error_of(cause)
+    assert error is not None, "a transaction failed because of an op that succeeded"
+    error.fields |= {"op": position, "succeeded": succeeded}
+    return error
+
+
+_RESTORING: Final = "the store is being restored from a backup"
+_RECOVERING: Final = "shards are being recovered from a lost majority; `kvctl cluster recover` completes this"
+_ERRORS: Final[dict[int, Callable[..., KvError]]] = {
+    PRECONDITION_FAILED: lambda found: Conflict(f"the key's revision is {found}", current_revision=found),
+    NOT_A_NUMBER: lambda: NotANumber("the value is not a decimal integer"),
+    OUT_OF_RANGE: lambda value: OutOfRange("the sum leaves its bounds or 64 bits", value=value),
+    SESSION_UNKNOWN: lambda: OutcomeUnknown(
+        "the record of this session and sequence is gone", reason="session-unknown"
+    ),
+    IDENTITY_MISMATCH: lambda: IdempotencyMismatch("this identity was used with another request"),
+    SESSION_CAP: lambda: Overloaded("no room for a new session on this shard", retry_after=1),
+    LOCKED: lambda: TxnConflict("a transaction holds a key of this request"),
+    LEASE_NOT_FOUND: lambda: LeaseNotFound("there is no such lease; it may have expired"),
+    LOCK_LOST: lambda: LockLost("this token no longer holds the lock or waits for it"),
+    TXN_FAILED: _txn_error,
+    READS_TOO_LARGE: lambda size: TooLarge(
+        f"the reads of one shard have more than {size} bytes", limit="txn_read_bytes_max", max=size
+    ),
+    CLOSED: lambda is_recovery=False: NotReady(_RECOVERING if is_recovery else _RESTORING, retry_after=5),
+    QUEUE_FULL: lambda count: Overloaded(f"the queue has {count} entries and takes no more", retry_after=1),
+}
+"""Each function takes the fields that follow the code."""

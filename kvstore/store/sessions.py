@@ -142,7 +142,7 @@ class Sessions:
     ) -> tuple[bytes | None, dict[int, Result]]:
         """Reads the request's body hash and its results by op index."""
         record = batch.get(keys.result(session.session_id, sequence))
-        assert record is not None, "a mirrored result has no record"
+        assert record is not None, "a cached result has no record"
         _, body_hash, runs = records.unpack_result(record)
         return body_hash, {first + offset: result for first, run in runs for offset, result in enumerate(run)}
 

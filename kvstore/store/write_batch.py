@@ -7,6 +7,7 @@ replicated state.
 
 from __future__ import annotations
 
+import heapq
 import struct
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final
@@ -23,7 +24,7 @@ from kvstore.store.format.records import CHANGE_FIELDS, INLINE_BYTES_MAX, SAME_R
 # These modules import this one: ops reach their caches through the batch, and the caches write into the
 # batch.
 if TYPE_CHECKING:
-    from kvstore.store.leases.ended_count import EndedCount
+    from kvstore.store.leases.apply import EndedCount
     from kvstore.store.restore.apply import Restoring
     from kvstore.store.sessions import Sessions
     from kvstore.store.txn.intents import Intents
@@ -145,21 +146,9 @@ class WriteBatch:
         if not over:
             yield from self.engine.scan(start, end)
             return
-        waiting = sorted(over, reverse=True)
-        for key, value in self.engine.scan(start, end):
-            while waiting and waiting[-1] < key:
-                yield from self._written(waiting.pop())
-            if waiting and waiting[-1] == key:
-                yield from self._written(waiting.pop())
-            else:
-                yield key, value
-        while waiting:
-            yield from self._written(waiting.pop())
-
-    def _written(self, key: bytes) -> Iterator[tuple[bytes, bytes]]:
-        value = self.writes[key] if key in self.writes else self.pending[key]
-        if value is not None:
-            yield key, value
+        stored = (pair for pair in self.engine.scan(start, end) if pair[0] not in over)
+        written = ((key, value) for key in sorted(over) if (value := self.get(key)) is not None)
+        yield from heapq.merge(stored, written)
 
     def close_changes(self) -> Logged | None:
         """Writes the change record of the current entry, if the entry changed any key."""

@@ -44,9 +44,7 @@ async def cut(router: Router, runtime: Runtime, deadline: float) -> dict[ShardId
         if found is not None:
             return found
         if runtime.now() + AGAIN_S >= deadline:
-            raise Unavailable(
-                "some transactions were open all the time, so that no backup can begin", retry_after=5
-            )
+            raise Unavailable("a backup cannot begin, because some transactions stayed open", retry_after=5)
         await sleep(runtime, AGAIN_S)
 
 

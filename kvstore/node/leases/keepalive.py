@@ -194,7 +194,7 @@ class Leases:
                 if shards:
                     await sleep(self._runtime, POLL_S)
         except NotApplied as error:
-            log.info("the end of a lease is not known to be complete: %s", error)
+            log.info("cannot confirm that the keys of an ended lease are deleted: %s", error)
         return [home if shard == keys.HOME_SHARD else shard for shard in shards]
 
     async def _open_shards(self, home: ShardId, generation: int, deadline: float) -> list[ShardId]:

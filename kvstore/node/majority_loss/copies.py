@@ -92,7 +92,7 @@ class Copies:
             promise.resolve(found)
 
         def arrived(node: NodeId, reply: peer.CopiesReply | peer.CopyTaken) -> None:
-            assert isinstance(reply, peer.CopiesReply), "another answer than was asked for"
+            assert isinstance(reply, peer.CopiesReply), "reply of the wrong type"
             found[node] = reply.copies
             if len(found) == len(able):
                 finish()
@@ -120,7 +120,7 @@ class Copies:
             promise.fail(OutcomeUnknown(f"{node} has not answered in time; asking again is safe"))
 
         def arrived(_node: NodeId, reply: peer.CopiesReply | peer.CopyTaken) -> None:
-            assert isinstance(reply, peer.CopyTaken), "another answer than was asked for"
+            assert isinstance(reply, peer.CopyTaken), "reply of the wrong type"
             self._asked.pop(number, None)
             timer.cancel()
             if reply.error:

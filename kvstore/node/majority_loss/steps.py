@@ -157,11 +157,9 @@ class Recovery:
             await self._take_one(by_shard[META_SHARD], revision, deadline)
         for node in sorted(dead):
             await self._remove(node, deadline)
+        shards = (META_SHARD, *self._shards)
         await gather(
-            [
-                spawn(self._set_placement(shard, dead, by_shard.get(shard), deadline))
-                for shard in (META_SHARD, *self._shards)
-            ]
+            [spawn(self._set_placement(each, dead, by_shard.get(each), deadline)) for each in shards]
         )
         await gather(
             [spawn(self._take_one(each, 0, deadline)) for each in plan.losses if each.shard != META_SHARD]
@@ -169,7 +167,7 @@ class Recovery:
         return plan
 
     async def _take_one(self, loss: Loss, revision: int, deadline: float) -> None:
-        assert loss.copy is not None, "no copy, no heir"
+        assert loss.copy is not None, "a shard without a copy has no heir"
         heir, shard = loss.heir, loss.shard
         others = [node_of(each.replica) for each in loss.others]
         await self._copies.take(others, shard, heir, revision, deadline)
@@ -208,13 +206,8 @@ class Recovery:
         closed = await self._closed(deadline)
         if not closed:
             return []
-        ledgers = dict(
-            zip(
-                self._shards,
-                await gather([spawn(self._ledger(shard, deadline)) for shard in self._shards]),
-                strict=True,
-            )
-        )
+        read = await gather([spawn(self._ledger(shard, deadline)) for shard in self._shards])
+        ledgers = dict(zip(self._shards, read, strict=True))
         asked: dict[ShardId, list[Ask]] = {}
         for shard, question in questions(ledgers):
             asked.setdefault(shard, []).append(question)
@@ -282,12 +275,8 @@ class Recovery:
     async def open(self, revision: int, deadline: float) -> list[ShardId]:
         """Opens all closed shards. Call only after `settle`, and repeat after NoLeader or OutcomeUnknown."""
         closed = await self._closed(deadline)
-        await gather(
-            [
-                spawn(self._write(shard, EndRecovery(recovery_id, revision), deadline))
-                for shard, recovery_id in closed.items()
-            ]
-        )
+        ends = {shard: EndRecovery(recovery_id, revision) for shard, recovery_id in closed.items()}
+        await gather([spawn(self._write(shard, op, deadline)) for shard, op in ends.items()])
         return sorted(closed)
 
 

@@ -23,14 +23,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from kvstore.errors import (
-    KvError,
-    NoLeader,
-    NotApplied,
-    OutcomeUnknown,
-    TxnConflict,
-    Unavailable,
-)
+from kvstore.errors import KvError, NoLeader, NotApplied, OutcomeUnknown, TxnConflict, Unavailable
 from kvstore.node.leases.keepalive import ATTACHMENTS_MAX, Leases
 from kvstore.node.replication.calls import Answer
 from kvstore.node.replication.router import Router
@@ -39,15 +32,7 @@ from kvstore.runtime.protocols import Runtime
 from kvstore.store import commands
 from kvstore.store.identity import TxnIdentity
 from kvstore.store.kv.ops import Item, attached, lease_of
-from kvstore.store.results import (
-    IDENTITY_MISMATCH,
-    LOCKED,
-    OK,
-    REFUSED,
-    error_of,
-    is_txn_result,
-    require_ok,
-)
+from kvstore.store.results import IDENTITY_MISMATCH, LOCKED, OK, REFUSED, error_of, is_txn_result, require_ok
 from kvstore.store.txn.apply import COMMITTED, EARLIER, IN_PROGRESS, NO, YES, Decision, decision_of
 from kvstore.store.txn.ops import (
     Compare,
@@ -109,6 +94,10 @@ class Plan:
         self.parts: dict[ShardId, TxnPart] = defaultdict(TxnPart)
         self.counts = [0, 0]
 
+    @property
+    def shards(self) -> list[ShardId]:
+        return sorted(self.parts)
+
     def add_compare(self, shard: ShardId, compare: Compare) -> None:
         self.parts[shard].compares.append(compare)
 
@@ -156,7 +145,7 @@ class ShardReply(NamedTuple):
 
     @property
     def result(self) -> list[Any]:
-        assert self.answer is not None, "a vote that never came"
+        assert self.answer is not None, "the shard did not answer"
         result: list[Any] = self.answer.result.results[0]
         return result
 
@@ -194,9 +183,8 @@ class Transactions:
         Raises: TxnConflict if other transactions held its keys until the deadline; NotANumber, OutOfRange,
         TooLarge or LeaseNotFound if an op of the branch fails; OutcomeUnknown if it may have been committed
         or may still be; the router's errors if nothing was proposed."""
-        shards = sorted(plan.parts)
-        if len(shards) == 1:
-            return await self._in_one_shard(shards[0], plan, identity, deadline)
+        if len(plan.parts) == 1:
+            return await self._in_one_shard(plan.shards[0], plan, identity, deadline)
         attempt, is_doubtful = 0, False
         while True:
             attempt += 1
@@ -205,7 +193,7 @@ class Transactions:
             except NotApplied as error:
                 done: Done | FailedTry = FailedTry(False, error)
             else:
-                done = await self._try(plan, shards, identity, deadline, is_ordered=attempt >= IN_ORDER_FROM)
+                done = await self._try(plan, identity, deadline, is_ordered=attempt >= IN_ORDER_FROM)
             if isinstance(done, Done):
                 return done
             is_doubtful = is_doubtful or done.is_doubtful
@@ -254,16 +242,10 @@ class Transactions:
                 ops[:] = [attached(op, options) if lease_of(op) == lease_id else op for op in ops]
 
     async def _try(
-        self,
-        plan: Plan,
-        shards: Sequence[ShardId],
-        identity: commands.Identity | None,
-        deadline: float,
-        *,
-        is_ordered: bool,
+        self, plan: Plan, identity: commands.Identity | None, deadline: float, *, is_ordered: bool
     ) -> Done | FailedTry:
-        txid = self._rng.randbytes(16)
-        votes = await self._prepare(txid, plan, shards, identity, deadline, is_ordered=is_ordered)
+        txid, shards = self._rng.randbytes(16), plan.shards
+        votes = await self._prepare(txid, plan, identity, deadline, is_ordered=is_ordered)
         if any(vote.has_state(COMMITTED) for vote in votes.values()):
             # A resolver has already committed the transaction.
             branch = next(
@@ -271,14 +253,14 @@ class Transactions:
                 for vote in votes.values()
                 if vote.has_state(COMMITTED)
             )
-            return await self._commit(txid, plan, shards, branch, deadline)
+            return await self._commit(txid, plan, branch, deadline)
         asked = list(votes)
         if len(asked) == len(shards) and all(vote.has_state(YES) for vote in votes.values()):
             decision = decision_of([votes[shard].status.detail for shard in shards])
             if decision.commits:
-                return await self._commit(txid, plan, shards, decision.branch, deadline)
+                return await self._commit(txid, plan, decision.branch, deadline)
             await self._abort(txid, shards, deadline)
-            raise _failure_error(plan, shards, decision)
+            raise _failure_error(plan, decision)
         if len(asked) == len(shards) and not any(_is_final(vote) for vote in votes.values()):
             raise OutcomeUnknown("not every shard has voted before the deadline; the others may still commit")
         holders = [shard for shard, vote in votes.items() if not _is_final(vote)]
@@ -296,7 +278,6 @@ class Transactions:
         self,
         txid: bytes,
         plan: Plan,
-        shards: Sequence[ShardId],
         identity: commands.Identity | None,
         deadline: float,
         *,
@@ -304,6 +285,7 @@ class Transactions:
     ) -> dict[ShardId, ShardReply]:
         """Returns the votes of the shards that were asked. With `is_ordered`, asking stops at the first
         no."""
+        shards = plan.shards
         limits = [(int(shard), (self._router.clock_of(shard) or 0) + NOT_AFTER_MS) for shard in shards]
         txn_identity = None if identity is None else TxnIdentity.of(identity)
 
@@ -327,13 +309,11 @@ class Transactions:
                 break
         return votes
 
-    async def _commit(
-        self, txid: bytes, plan: Plan, shards: Sequence[ShardId], branch: bool, deadline: float
-    ) -> Done:
+    async def _commit(self, txid: bytes, plan: Plan, branch: bool, deadline: float) -> Done:
         """Sends the commit. The outcome is fixed: the resolver finishes any shard that cannot be reached
         now."""
-        op = Decide(txid, commit=True, branch=branch)
-        votes = await self._send_to(op, shards, deadline)
+        shards = plan.shards
+        votes = await self._send_to(Decide(txid, commit=True, branch=branch), shards, deadline)
         if not all(vote.has_state(COMMITTED) for vote in votes):
             raise OutcomeUnknown("committed, but not every shard has answered before the deadline")
         self._finish(txid, shards)
@@ -358,11 +338,8 @@ class Transactions:
             wait_s *= 2
             vote = await reply_of(self._router.write(shard, command, True, until))
             if vote.answer is not None:
-                return (
-                    ShardReply(msgspec.structs.replace(vote.answer, was_resent=True), None)
-                    if is_doubtful
-                    else vote
-                )
+                was_resent = is_doubtful or vote.answer.was_resent
+                return ShardReply(msgspec.structs.replace(vote.answer, was_resent=was_resent), None)
             is_doubtful = is_doubtful or vote.is_missing
             if until >= deadline or not (vote.is_missing or isinstance(vote.error, NoLeader)):
                 return ShardReply(None, OutcomeUnknown(str(vote.error))) if is_doubtful else vote
@@ -430,12 +407,12 @@ def _lacks_values(result: TxnResult) -> bool:
     return any(item is not None and Item(*item).value is None for item in items)
 
 
-def _failure_error(plan: Plan, shards: Sequence[ShardId], decision: Decision) -> KvError:
+def _failure_error(plan: Plan, decision: Decision) -> KvError:
     assert decision.failure is not None, "aborted for no reason"
     position, failure = decision.failure
     error = error_of(failure.result)
-    assert error is not None, "a fault without an error"
-    which = plan.parts[shards[position]].positions[decision.branch][failure.position]
+    assert error is not None, "a failure without an error"
+    which = plan.parts[plan.shards[position]].positions[decision.branch][failure.position]
     error.fields |= {"op": which, "succeeded": decision.branch}
     return error
 

@@ -144,11 +144,8 @@ class TxnRecovery:
 
     async def _write(self, ops: list[tuple[ShardId, Any]]) -> list[ShardReply]:
         begun = self._host.runtime.now()
-        votes = await gather(
-            [
-                reply_of(self._router.write(shard, commands.encode(None, (op,)), True, begun + DEADLINE_S))
-                for shard, op in ops
-            ]
-        )
+        packed = ((shard, commands.encode(None, (op,))) for shard, op in ops)
+        writes = (self._router.write(shard, command, True, begun + DEADLINE_S) for shard, command in packed)
+        votes = await gather([reply_of(write) for write in writes])
         self._round_s = max(self._round_s, self._host.runtime.now() - begun)
         return votes

@@ -225,7 +225,7 @@ class _Counter:
         self._write()
 
     def _write(self) -> None:
-        assert self.state is not None, "a counter that goes is not written"
+        assert self.state is not None, "write of a deleted counter"
         self._batch.set_head(self.key, self.due_ms.to_bytes(_DUE_BYTES, "big") + self.state)
 
     def _bytes(self, state: bytes | None) -> int:

@@ -71,7 +71,7 @@ def _attach(batch: WriteBatch, options: Mapping[str, Any]) -> bytes:
     generation = options.get("lease_generation")
     if generation is None:
         lease = find_lease(batch, lease_id)
-        assert lease is not None, "a tie to no lease"
+        assert lease is not None, "attachment to a lease that does not exist"
         generation = lease.generation
         if not lease.is_home_used:
             batch.writes[keys.lease_shard(generation, keys.HOME_SHARD)] = b""

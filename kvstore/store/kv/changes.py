@@ -7,6 +7,7 @@ A slice ends at the first boundary between revisions after it has examined `limi
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from itertools import groupby
 from typing import Any, Final, TypedDict
 
 from kvstore.store.engine.interface import Engine
@@ -72,11 +73,9 @@ def _complete_revisions(
 
 
 def _log(engine: Engine, from_revision: int) -> Iterator[Change]:
-    start = keys.CHANGE
-    for key, _ in engine.scan(keys.CHANGE, keys.change(from_revision + 1), reverse=True):
-        # The last record that begins at or before `from_revision` contains that revision.
-        start = key
-        break
+    # The last record that begins at or before `from_revision` contains that revision.
+    earlier = engine.scan(keys.CHANGE, keys.change(from_revision + 1), reverse=True)
+    start, _ = next(earlier, (keys.CHANGE, b""))
     for key, record in engine.scan(start, keys.CHANGE_END):
         for change in records.unpack_changes(int.from_bytes(key[1:], "big"), record):
             if change.revision >= from_revision:
@@ -96,15 +95,8 @@ def _neighbours(changes: list[Change]) -> list[tuple[int, int]]:
     """For each change, the numbers of changes before and after it that have the same revision."""
     if not changes or changes[-1].revision - changes[0].revision == len(changes) - 1:
         return [(0, 0)] * len(changes)
-    before = [0] * len(changes)
-    for at in range(1, len(changes)):
-        if changes[at].revision == changes[at - 1].revision:
-            before[at] = before[at - 1] + 1
-    after = [0] * len(changes)
-    for at in range(len(changes) - 2, -1, -1):
-        if changes[at].revision == changes[at + 1].revision:
-            after[at] = after[at + 1] + 1
-    return list(zip(before, after, strict=True))
+    sizes = (len(list(group)) for _, group in groupby(change.revision for change in changes))
+    return [(at, size - 1 - at) for size in sizes for at in range(size)]
 
 
 class _Values:

@@ -88,10 +88,10 @@ class Put(KeyOp, frozen=True, tag=PUT):
     def problem(self) -> str | None:
         options = self.options or {}
         if "lease" not in options:
-            is_odd = "lease_generation" in options or "lease_until_ms" in options
-            return "what is said about a lease needs its id" if is_odd else None
+            has_details = "lease_generation" in options or "lease_until_ms" in options
+            return "lease_generation and lease_until_ms need the option lease" if has_details else None
         if options.get("lease_generation") and "lease_until_ms" not in options:
-            return "a lease of another shard needs a not-after"
+            return "a lease of another shard needs lease_until_ms"
         return None
 
 
@@ -102,7 +102,7 @@ def lease_of(op: Op) -> bytes | None:
 
 def attached(op: Op, to: PutOptions) -> Put:
     """Returns a copy of the put with the lease options `to` added."""
-    assert isinstance(op, Put), "only a put ties its key to a lease"
+    assert isinstance(op, Put), "only a put can have a lease"
     return Put(op.key, op.value, (op.options or {}) | to)
 
 

@@ -29,6 +29,7 @@ from typing import Final
 import msgspec
 
 from kvstore.store import deadlines
+from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.kv.attachments import LeaseRecord, find_lease, write_lease
 from kvstore.store.leases.ops import (
@@ -54,6 +55,17 @@ EXPIRED: Final = 2
 _pack = msgspec.msgpack.Encoder().encode
 unpack_ended = msgspec.msgpack.Decoder(tuple[bytes, int, int]).decode
 """Decodes the record of an ended generation into lease id, kind and number of shards."""
+
+
+class EndedCount:
+    """Caches the number of ended generations, so that a leader scans for them only if there are any."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self.reset()
+
+    def reset(self) -> None:
+        self.open_count = sum(1 for _ in self._engine.scan(keys.ENDED_GENERATION, keys.ENDED_GENERATION_END))
 
 
 @applies(Grant)
@@ -127,7 +139,7 @@ def _apply_revoke(batch: WriteBatch, op: Revoke) -> Result:
 
 def expire_lease(batch: WriteBatch, due_ms: int, lease_id: bytes) -> bool:
     lease = find_lease(batch, lease_id)
-    assert lease is not None, "a deadline of no lease"
+    assert lease is not None, "deadline of a lease that does not exist"
     assert lease.deadline_ms == due_ms, "a lease has one deadline"
     end(batch, lease_id, lease, EXPIRED)
     return True

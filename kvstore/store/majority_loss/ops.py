@@ -42,7 +42,7 @@ class Settle(BaseOp, frozen=True, tag=SETTLE):
 
     def problem(self) -> str | None:
         if any(checked_among(op, _SETTLING) is None for op in self.ops):
-            return "transactions are settled by decisions and questions"
+            return "a settlement consists of decide and ask ops"
         return None
 
 

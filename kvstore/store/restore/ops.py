@@ -18,11 +18,7 @@ PIN_HISTORY: Final = 31
 
 RestoreId = Annotated[bytes, Meta(min_length=1, max_length=64)]
 
-_RESTORING: Final[dict[int, type[BaseOp]]] = {
-    PUT: Put,
-    GRANT: Grant,
-    RENEW: Renew,
-}
+_RESTORING: Final[dict[int, type[BaseOp]]] = {PUT: Put, GRANT: Grant, RENEW: Renew}
 
 
 class PinResult(Ok):

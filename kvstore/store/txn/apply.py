@@ -55,12 +55,13 @@ from kvstore.store.txn.ops import (
 )
 from kvstore.store.write_batch import WriteBatch
 
+# The values of `TxnStatus.state`.
 UNKNOWN: Final = 0
-YES: Final = 1
+YES: Final = 1  # prepared, and waiting for the decision
 COMMITTED: Final = 2
-NO: Final = 3
-EARLIER: Final = 4
-IN_PROGRESS: Final = 5
+NO: Final = 3  # will never commit in this shard
+EARLIER: Final = 4  # a no, because an earlier try of the same request has committed
+IN_PROGRESS: Final = 5  # a no, because an earlier try of the same request is prepared
 
 READ_BYTES_MAX: Final = 4 << 20
 """Bounds the values that one branch reads in one shard."""
@@ -141,7 +142,7 @@ def _carry_out(batch: WriteBatch, ops: Iterable[Packed], branch: bool) -> Result
         else:
             results.append(OPS[packed[0]].apply(batch, op))
     batch.share_revision(False)
-    assert all(result[0] == OK for result in results), "an op of a transaction failed behind its check"
+    assert all(result[0] == OK for result in results), "an op of a transaction failed after passing its check"
     return TxnResult(OK, batch.revision, results, branch).as_list()
 
 
@@ -195,13 +196,10 @@ def _apply_prepare(batch: WriteBatch, op: Prepare) -> Result:
         branch if failure is not None else _with_leases_reserved(batch, branch)
         for branch, failure in zip((op.then, op.otherwise), failures, strict=True)
     )
-    intents.hold(
-        batch,
-        txid,
-        Prepared(
-            not_after_ms, batch.clock_ms, op.participants, then, otherwise, vote, shared, exclusive, identity
-        ),
+    record = Prepared(
+        not_after_ms, batch.clock_ms, op.participants, then, otherwise, vote, shared, exclusive, identity
     )
+    intents.hold(batch, txid, record)
     return [OK, YES, vote]
 
 
@@ -282,12 +280,11 @@ def _bounded(result: Result) -> Result:
 @applies(Ask)
 def _apply_ask(batch: WriteBatch, op: Ask) -> Result:
     record = batch.intents.record(batch, op.txid)
-    if record is None:
-        if batch.clock_ms > op.not_after_ms:
-            return [OK, NO]
-        if op.force:
-            _refuse(batch, op.txid, op.not_after_ms)
-            return [OK, NO]
+    if record is None and batch.clock_ms > op.not_after_ms:
+        return [OK, NO]
+    if record is None and op.force:
+        _refuse(batch, op.txid, op.not_after_ms)
+        return [OK, NO]
     return _state(record)
 
 

@@ -139,7 +139,7 @@ class Intents:
         record = self._known.get(txid)
         if record is None and txid in self._known:
             packed = batch.get(keys.TXN + txid)
-            assert packed is not None, "a mirrored transaction has no record"
+            assert packed is not None, "a cached transaction has no record"
             record = decode_record(packed)
         return record
 
@@ -208,9 +208,8 @@ class Intents:
 
     def _lock(self, txid: bytes, record: Prepared) -> None:
         for key in record.shared:
-            lock = self.locks.get(key)
-            holders = (txid,) if lock is None else (*lock.holders, txid)
-            self._set(key, KeyLock(False, holders))
+            others = self.locks[key].holders if key in self.locks else ()
+            self._set(key, KeyLock(False, (*others, txid)))
         for key in record.exclusive:
             self._set(key, KeyLock(True, (txid,)))
 

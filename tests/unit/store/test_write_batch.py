@@ -6,7 +6,7 @@ from kvstore.store import Engines, StoreLimits
 from kvstore.store.deadlines import Deadlines
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format.records import Meta
-from kvstore.store.leases.ended_count import EndedCount
+from kvstore.store.leases.apply import EndedCount
 from kvstore.store.restore.apply import Restoring
 from kvstore.store.sessions import Sessions
 from kvstore.store.txn.intents import Intents

@@ -85,7 +85,7 @@ def test_it_gives_up_at_the_deadline() -> None:
     desk.lost.add(Z)
     found = desk.cut(deadline_s=5.0)
     desk.runtime.run(6.0)
-    with pytest.raises(Unavailable, match="open all the time"):
+    with pytest.raises(Unavailable, match="stayed open"):
         found.result()
 
 

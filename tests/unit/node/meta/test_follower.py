@@ -8,7 +8,7 @@ from kvstore.errors import Compacted
 from kvstore.node.meta.cluster_map import ClusterMap, DesiredPlacement, encode, placement_key
 from kvstore.node.meta.follower import FILE
 from kvstore.runtime.promises import spawn
-from kvstore.store import queries
+from kvstore.store.kv import queries
 from kvstore.types import META_SHARD, NodeId, ShardId
 from tests.sim.script import N1, Script
 

@@ -9,7 +9,8 @@ import pytest
 
 from kvstore.config import Limits
 from kvstore.errors import NoLeader
-from kvstore.store import commands, queries
+from kvstore.store import commands
+from kvstore.store.kv import queries
 from tests.support.api_node import ApiNode
 
 KINDS = {

@@ -112,5 +112,5 @@ def test_a_second_loss_keeps_how_far_the_first_copy_came(tablet: Tablet) -> None
 
 
 def test_only_decisions_settle() -> None:
-    with pytest.raises(InvalidArgument, match="settled by"):
+    with pytest.raises(InvalidArgument, match="decide and ask ops"):
         commands.check(commands.encode(None, [Settle(ID, [commands.put(b"a", b"")])]))
