@@ -82,7 +82,7 @@ class Backend:
             detail = f"shard {shard} is led by {leader}, and the routes are at epoch {current}"
             raise WrongRoute(detail, shard=shard, leader=leader, address=address, epoch=current)
 
-    async def record_body_hash(self, identity: commands.Identity, deadline: float) -> None:
+    async def record_body_hash(self, identity: commands.RequestIdentity, deadline: float) -> None:
         """Detect that an idempotency key is reused with another body.
 
         The shards that a request writes to store the hash of its body. But another body may have other keys,
@@ -100,7 +100,7 @@ class Backend:
         self,
         shard: ShardId,
         ops: list[commands.Op],
-        identity: commands.Identity | None,
+        identity: commands.RequestIdentity | None,
         deadline: float,
         done: Done[Answer],
     ) -> None:
@@ -113,7 +113,11 @@ class Backend:
             )
 
     async def _write_attached(
-        self, shard: ShardId, ops: list[commands.Op], identity: commands.Identity | None, deadline: float
+        self,
+        shard: ShardId,
+        ops: list[commands.Op],
+        identity: commands.RequestIdentity | None,
+        deadline: float,
     ) -> Answer:
         """A put carries the generation of its lease and a deadline. If the shard refuses them as out of date,
         the put is built and sent again.

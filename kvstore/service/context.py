@@ -7,7 +7,7 @@ from typing import Protocol, TypeVar
 
 from kvstore.access.caller import Caller
 from kvstore.node.meta.access import Credentials
-from kvstore.store.commands import Identity
+from kvstore.store.commands import RequestIdentity
 from kvstore.types import ShardId
 
 T = TypeVar("T")
@@ -33,7 +33,7 @@ class Context(Protocol):
         """The timeout that the caller asked for. Without one, operations that wait choose their own."""
 
     @property
-    def identity(self) -> Identity | None:
+    def identity(self) -> RequestIdentity | None:
         """The session and sequence number by which a retried write is applied only once."""
 
     @property

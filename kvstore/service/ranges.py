@@ -83,7 +83,11 @@ class Ranges:
         raise OutcomeUnknown(detail, deleted=deleted)
 
     async def _delete_in(
-        self, shard: ShardId, ops: list[commands.Op], identity: commands.Identity | None, deadline: float
+        self,
+        shard: ShardId,
+        ops: list[commands.Op],
+        identity: commands.RequestIdentity | None,
+        deadline: float,
     ) -> RangeDeleted:
         """An op deletes a bounded number of keys, so repeat `ops` until the shard has none left."""
         deleted, replayed = 0, True

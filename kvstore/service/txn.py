@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from kvstore.access.caller import Caller
 from kvstore.errors import InvalidArgument
-from kvstore.node.txn.coordinator import Plan, Transactions
+from kvstore.node.txn.coordinator import Transactions, TxnPlan
 from kvstore.service.answer_budget import AnswerBytes
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
@@ -77,8 +77,8 @@ class Txns:
         compares: Sequence[Compare],
         then: Sequence[Operation],
         otherwise: Sequence[Operation],
-    ) -> Plan:
-        guard, plan = self._guard, Plan()
+    ) -> TxnPlan:
+        guard, plan = self._guard, TxnPlan()
         self.check_count(len(compares) + len(then) + len(otherwise))
         carried = [each.key for each in (*compares, *then, *otherwise)]
         carried += [getattr(op, "value", b"") for op in (*then, *otherwise)]
@@ -97,7 +97,9 @@ class Txns:
         guard.check_count("the transaction", "txn_shards_max", len(plan.parts), "shards")
         return plan
 
-    def _add_branch(self, plan: Plan, caller: Caller, ops: Sequence[Operation], *, succeeded: bool) -> None:
+    def _add_branch(
+        self, plan: TxnPlan, caller: Caller, ops: Sequence[Operation], *, succeeded: bool
+    ) -> None:
         written: dict[bytes, str] = {}
         for number, op in enumerate(ops):
             where = f"$.{'then' if succeeded else 'else'}[{number}]"

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, Final
 
-from kvstore.store.identity import Identity
 from kvstore.store.kv import mvcc
 from kvstore.store.kv.ops import PUT
 from kvstore.store.ops import OPS, Packed, declared
+from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.results import REFUSED, SESSION_CAP, SESSION_UNKNOWN, CommandResult, Result
 from kvstore.store.sessions import EarlierResults, Session, runs_of
 from kvstore.store.write_batch import WriteBatch
@@ -19,7 +19,7 @@ NOWHERE: Final[deque[Result]] = deque(maxlen=0)
 
 def apply_once(batch: WriteBatch, command: list[Any]) -> CommandResult:
     """Executes the ops that the command's session has no result for, and returns the results of all ops."""
-    identity, ops = Identity(*command[0]), command[1:]
+    identity, ops = RequestIdentity(*command[0]), command[1:]
     sessions = batch.sessions
     session = sessions.find(identity)
     if not ops:
@@ -49,7 +49,7 @@ def apply_once(batch: WriteBatch, command: list[Any]) -> CommandResult:
 
 
 def _resume(
-    batch: WriteBatch, session: Session, identity: Identity, ops: list[Packed], earlier: EarlierResults
+    batch: WriteBatch, session: Session, identity: RequestIdentity, ops: list[Packed], earlier: EarlierResults
 ) -> CommandResult:
     """Handles a retry of a request that was applied in part or completely."""
     sessions, intents = batch.sessions, batch.intents

@@ -16,7 +16,6 @@ import msgspec
 
 from kvstore.errors import InvalidArgument
 from kvstore.store.format.bounds import StoreLimits
-from kvstore.store.identity import PRINCIPAL_BYTES_MAX, Identity, check_identity
 from kvstore.store.kv.ops import (
     DELETE,
     DELETE_RANGE,
@@ -35,11 +34,12 @@ from kvstore.store.kv.ops import (
     SetLimits,
 )
 from kvstore.store.ops import OPS, Op, Packed, Runs, checked
+from kvstore.store.request_identity import PRINCIPAL_BYTES_MAX, RequestIdentity, check_identity
 from kvstore.store.txn.ops import GET, Get, transaction_of
 
 # Re-exported, so that code which only builds commands needs no other import.
-__all__ = ["DELETE", "DELETE_RANGE", "EXPIRE", "INCR", "LIMITS", "PUT", "Identity", "Op", "Packed"]
-__all__ += ["PRINCIPAL_BYTES_MAX"]
+__all__ = ["DELETE", "DELETE_RANGE", "EXPIRE", "INCR", "LIMITS", "PRINCIPAL_BYTES_MAX", "PUT"]
+__all__ += ["Op", "Packed", "RequestIdentity"]
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
@@ -101,14 +101,14 @@ def expire(term: int, limit: int) -> Expire:
     return Expire(term, limit)
 
 
-def encode(identity: Identity | Sequence[Any] | None, ops: Iterable[Op]) -> bytes:
+def encode(identity: RequestIdentity | Sequence[Any] | None, ops: Iterable[Op]) -> bytes:
     """Packs one command. `ops` may be empty if the identity only acknowledges earlier results."""
     return _encode([identity, *ops])
 
 
-def decode(command: bytes) -> tuple[Identity | None, list[Packed]]:
+def decode(command: bytes) -> tuple[RequestIdentity | None, list[Packed]]:
     parts = _decode(command)
-    return (None if parts[0] is None else Identity(*parts[0])), parts[1:]
+    return (None if parts[0] is None else RequestIdentity(*parts[0])), parts[1:]
 
 
 def grows(command: bytes) -> bool:

@@ -153,9 +153,9 @@ class Machine:
         self.configuration = configuration
         self.is_empty = False
 
-    def apply(self, entries: Sequence[Entry], *, is_asked: bool = True) -> list[list[CommandResult]]:
+    def apply(self, entries: Sequence[Entry], *, wants_results: bool = True) -> list[list[CommandResult]]:
         """Applies committed entries as one engine write, and returns each entry's command results. With
-        `is_asked` False, as on followers, commands without an identity return no result.
+        `wants_results` False, as on followers, commands without an identity return no result.
 
         Raises: DiskFull (the call may be repeated), Fatal (the replica must stop)."""
         if self._failure is not None:
@@ -179,7 +179,7 @@ class Machine:
                 batch.term = entry.term
                 answers: list[CommandResult] = []
                 if payload is not None:
-                    answers = self._apply_commands(batch, payload, is_asked=is_asked)
+                    answers = self._apply_commands(batch, payload, wants_results=wants_results)
                 elif entry.kind == CONFIGURATION:
                     configuration = _decode_configuration(entry.payload)
                     batch.writes[keys.CONFIGURATION] = entry.payload
@@ -231,7 +231,7 @@ class Machine:
         raise kind(self._failure) from error
 
     def _apply_commands(
-        self, batch: WriteBatch, payload: list[Any], *, is_asked: bool
+        self, batch: WriteBatch, payload: list[Any], *, wants_results: bool
     ) -> list[CommandResult]:
         """The elements of `payload` are either all decoded or all `msgspec.Raw`."""
         parts = iter(payload) if type(payload[0]) is int else map(_decode, payload)
@@ -248,7 +248,7 @@ class Machine:
             del command[0]
             if intents.locks and intents.meets(command):
                 answers.append(intents.locked(command))
-            elif is_asked:
+            elif wants_results:
                 answers.append(CommandResult(False, apply_ops(batch, command)))
             else:
                 run_ops(batch, command, NOWHERE)

@@ -22,7 +22,7 @@ import msgspec
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import SessionHeader
-from kvstore.store.identity import Identity, TxnIdentity
+from kvstore.store.request_identity import RequestIdentity, TxnIdentity
 from kvstore.store.results import IDENTITY_MISMATCH, SESSION_UNKNOWN, Result
 from kvstore.store.write_batch import WriteBatch
 
@@ -80,14 +80,14 @@ class Sessions:
             self._mirrors = {}
             self._mirrored_results = 0
 
-    def find(self, identity: Identity | TxnIdentity) -> Session:
+    def find(self, identity: RequestIdentity | TxnIdentity) -> Session:
         """Returns the request's session, which may not exist yet."""
         session = self._mirrors.get(identity.session) or self._load(identity.session)
         if not session.exists:
             session.principal = identity.principal
         return session
 
-    def may_know(self, identity: Identity) -> bool:
+    def may_know(self, identity: RequestIdentity) -> bool:
         """Whether an earlier try of the request may have been applied. Call only between write batches.
         Bypasses the cache, because most callers are refused rate limit checks that never create a session."""
         header, result = self._engine.get_many(
@@ -122,7 +122,7 @@ class Sessions:
         return {sequence: (clock_ms, byte_count) for clock_ms, sequence, byte_count in sorted(found)}
 
     def recall(
-        self, batch: WriteBatch, session: Session, identity: Identity | TxnIdentity
+        self, batch: WriteBatch, session: Session, identity: RequestIdentity | TxnIdentity
     ) -> EarlierResults | Result | None:
         """Returns the stored results of the request, or None if it is new, or a failed result if it must not
         be executed."""

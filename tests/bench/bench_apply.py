@@ -36,7 +36,9 @@ def cases(log: Log, keys: list[bytes]) -> list[Case]:
 
     def identified(ops: list[commands.Op]) -> bytes:
         log.sequence += 1
-        identity = commands.Identity(b"bench-session-16", log.sequence, 0, max(0, log.sequence - 32), 1)
+        identity = commands.RequestIdentity(
+            b"bench-session-16", log.sequence, 0, max(0, log.sequence - 32), 1
+        )
         return commands.encode(identity, ops)
 
     batches = [keys[at : at + 100] for at in range(0, KEYS, 100)]

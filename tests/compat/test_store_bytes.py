@@ -11,14 +11,14 @@ import pytest
 
 from kvstore.raft.messages import Configuration
 from kvstore.store import Machine, MemoryEngines, StoreLimits, commands
-from kvstore.store.commands import Identity
+from kvstore.store.commands import RequestIdentity
 from kvstore.store.engine.memory import FILE
 from kvstore.types import ReplicaId
 from tests.support.sim_files import SimFiles
 from tests.support.tablets import Tablet
 
 GOLDEN = Path(__file__).with_name("tablet_records.txt")
-IDENTITY = Identity(b"\x01\x02", 7, 2, 5, 999, b"hash", b"ann")
+IDENTITY = RequestIdentity(b"\x01\x02", 7, 2, 5, 999, b"hash", b"ann")
 COMMANDS = {
     "put": commands.encode(None, [commands.put(b"k", b"v")]),
     "put-options": commands.encode(

@@ -7,7 +7,7 @@ With KV_REWRITE_GOLDEN=1 the file is written anew.
 from pathlib import Path
 
 from kvstore.store import MemoryEngines, commands
-from kvstore.store.identity import TxnIdentity
+from kvstore.store.request_identity import TxnIdentity
 from kvstore.store.txn import ops as txn_commands
 from kvstore.store.txn.apply import COMMITTED, YES
 from kvstore.store.txn.intents import Committed, Intents, Prepared, Refused, decode_record

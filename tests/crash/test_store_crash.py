@@ -13,7 +13,7 @@ import pytest
 from kvstore.files import OsFiles
 from kvstore.raft.messages import NORMAL, Entry
 from kvstore.store import Machine, RocksEngines, commands
-from kvstore.store.commands import Identity
+from kvstore.store.commands import RequestIdentity
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta
 from kvstore.types import LogIndex, Term
@@ -47,7 +47,7 @@ def entry_at(index: int) -> Entry:
     """The log's entry, the same in every process."""
     packed = [
         commands.encode(None, [commands.put(b"k%d" % (index % 97), b"%d" % index * 20)]),
-        commands.encode(Identity(b"s%d" % (index % 5), index, 0, index - 9), [commands.incr(b"n")]),
+        commands.encode(RequestIdentity(b"s%d" % (index % 5), index, 0, index - 9), [commands.incr(b"n")]),
         commands.encode(None, [commands.delete(b"k%d" % (index * 7 % 97))]),
     ]
     return Entry(LogIndex(index), Term(1), NORMAL, commands.payload(index * 10, packed))

@@ -16,8 +16,8 @@ from kvstore.node.replication.calls import Shortcut
 from kvstore.store.counters import apply as counters
 from kvstore.store.counters import ops as counter_commands
 from kvstore.store.counters.ops import Charge, GiveBack
-from kvstore.store.identity import Identity
 from kvstore.store.ops import OPS, DeclaredOp
+from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.results import Result
 from tests.sim.plant import planted
 
@@ -38,7 +38,7 @@ def retry_charged_again() -> Iterator[None]:
 def given_back_twice() -> Iterator[None]:
     give_back = Limits.give_back
 
-    def again(self: Limits, shard: Any, op: GiveBack, whose: Identity) -> None:
+    def again(self: Limits, shard: Any, op: GiveBack, whose: RequestIdentity) -> None:
         give_back(self, shard, op, whose)
         give_back(self, shard, op, self.fresh_identity())
 

@@ -121,7 +121,7 @@ def recovery_asks_nobody() -> Iterator[None]:
     async def commit(self: Any, shard: Any, txid: bytes, pending: Any, *, force: bool) -> None:
         await self._commit(txid, pending, True)
 
-    with patch.object(recovery.TxnRecovery, "_decide", commit):
+    with patch.object(recovery.TxnResolver, "_decide", commit):
         yield
 
 
@@ -130,11 +130,11 @@ def recovery_drops_at_once() -> Iterator[None]:
     async def drop(self: Any, shard: Any, txid: bytes, pending: Any, *, force: bool) -> None:
         await self._abort(txid, pending)
 
-    with patch.object(recovery.TxnRecovery, "_decide", drop):
+    with patch.object(recovery.TxnResolver, "_decide", drop):
         yield
 
 
 @planted(45, "nobody ends what a dead coordinator has left")
 def nobody_recovers() -> Iterator[None]:
-    with patch.object(recovery.TxnRecovery, "_look_at", lambda self, replica, now: None):
+    with patch.object(recovery.TxnResolver, "_look_at", lambda self, replica, now: None):
         yield

@@ -349,7 +349,7 @@ def _keep_conflicts_as_results(patch: pytest.MonkeyPatch) -> None:
     def run_and_keep(batch: WriteBatch, command: list[Any]) -> CommandResult:
         answer = apply.apply_once(batch, command)
         if answer.results and answer.results[0][0] == LOCKED:
-            whose = commands.Identity(*command[0][:2])
+            whose = commands.RequestIdentity(*command[0][:2])
             session = batch.sessions.find(whose)
             if not session.exists:
                 batch.sessions.open(batch, session)

@@ -9,7 +9,7 @@ from kvstore.files import OsFiles
 from kvstore.raft import membership
 from kvstore.raft.messages import CONFIGURATION, EMPTY, NORMAL, Configuration, Entry
 from kvstore.store import CommandResult, Engines, Machine, MemoryEngines, RocksEngines, StoreLimits, commands
-from kvstore.store.commands import Identity, Op
+from kvstore.store.commands import Op, RequestIdentity
 from kvstore.types import LogIndex, ReplicaId, Term
 
 KIB = 1 << 10
@@ -66,7 +66,7 @@ class Tablet:
         """One unidentified command of these ops in an entry of its own; its results."""
         return self.apply(commands.encode(None, ops))[0].results
 
-    def run_as(self, identity: Identity, *ops: Op) -> CommandResult:
+    def run_as(self, identity: RequestIdentity, *ops: Op) -> CommandResult:
         return self.apply(commands.encode(identity, ops))[0]
 
     def put(self, key: bytes, value: bytes, **options: Any) -> list[Any]:

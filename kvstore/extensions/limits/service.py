@@ -47,7 +47,7 @@ from kvstore.store import commands
 from kvstore.store.counters import ops as counter_commands
 from kvstore.store.counters.apply import VERDICT_FIELDS, newer_limit
 from kvstore.store.counters.ops import CHARGE, SUBJECT_BYTES_MAX
-from kvstore.store.identity import Identity
+from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.results import OK, error_of
 from kvstore.types import ShardId
 from kvstore.wire import api
@@ -195,13 +195,13 @@ class Limits:
             packed = b"sha256:" + sha256(packed).hexdigest().encode()
         return OWN_GROUP, b"%b\0%b" % (name.encode(), packed), self.router.shard_of(packed)
 
-    def fresh_identity(self) -> Identity:
-        return Identity(self._rng.getrandbits(128).to_bytes(16, "big"), 0)
+    def fresh_identity(self) -> RequestIdentity:
+        return RequestIdentity(self._rng.getrandbits(128).to_bytes(16, "big"), 0)
 
     def run(
         self,
         checks: Sequence[Check],
-        identity: Identity | None,
+        identity: RequestIdentity | None,
         deadline: float,
         done: Done,
         *,
@@ -215,7 +215,7 @@ class Limits:
         """Judge the checks without charging them."""
         Run(self, checks, None, deadline, done, has_copies=False).look()
 
-    def give_back(self, shard: ShardId, op: counter_commands.GiveBack, whose: Identity) -> None:
+    def give_back(self, shard: ShardId, op: counter_commands.GiveBack, whose: RequestIdentity) -> None:
         """Undo a charge, once for all who ask it with this identity. Nobody waits for it: until it has
         happened, or if it never does, too little is admitted."""
         deadline = self.now() + GIVE_BACK_S
@@ -264,7 +264,7 @@ class Run:
         self,
         limits: Limits,
         checks: Sequence[Check],
-        identity: Identity | None,
+        identity: RequestIdentity | None,
         deadline: float,
         done: Done,
         has_copies: bool,
@@ -452,7 +452,7 @@ class Run:
                 whose = self._limits.fresh_identity()
             else:
                 names = (identity.session, b"%d" % identity.sequence, b"%d" % place)
-                whose = Identity(api.digest(16, b"give back", *names), 0, principal=identity.principal)
+                whose = RequestIdentity(api.digest(16, b"give back", *names), 0, principal=identity.principal)
             charged = packed_counters(counted[number] for number in numbers)
             self._limits.give_back(shard, counter_commands.GiveBack(cost, at_ms, charged), whose)
             for number, verdict in zip(numbers, verdicts, strict=True):

@@ -246,7 +246,7 @@ class Copies:
         try:
             missing = [entry for entry in entries if entry.index > applied]
             for first in range(0, len(missing), ENTRIES_AT_ONCE):
-                copy.apply(missing[first : first + ENTRIES_AT_ONCE], is_asked=False)
+                copy.apply(missing[first : first + ENTRIES_AT_ONCE], wants_results=False)
             copy.flush()()
             return copy.snapshot_meta()
         finally:

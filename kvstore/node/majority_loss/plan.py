@@ -60,7 +60,9 @@ def _has_majority(voters: Sequence[ReplicaId], living: Collection[ReplicaId]) ->
     return not voters or sum(voter in living for voter in voters) >= majority(len(voters))
 
 
-def homes_without(homes: Sequence[NodeId], dead: Collection[NodeId], loss: Loss | None) -> tuple[NodeId, ...]:
+def desired_nodes_without(
+    homes: Sequence[NodeId], dead: Collection[NodeId], loss: Loss | None
+) -> tuple[NodeId, ...]:
     """The shard's desired nodes without the dead ones, and with the heir's node."""
     left = tuple(node for node in homes if node not in dead)
     if loss is None or loss.copy is None:

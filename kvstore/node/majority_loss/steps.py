@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from kvstore.errors import InvalidArgument, NodeRefused, NotReady, Unsupported
 from kvstore.node.features import PLACEMENT_PREFIX
 from kvstore.node.majority_loss.copies import Copies
-from kvstore.node.majority_loss.plan import Loss, homes_without, losses
+from kvstore.node.majority_loss.plan import Loss, desired_nodes_without, losses
 from kvstore.node.majority_loss.transactions import Known, Ledger, Torn, questions, settle
 from kvstore.node.meta.cluster_map import (
     JOINING,
@@ -194,7 +194,7 @@ class Recovery:
             homes = (
                 self._router.desired_nodes.get(shard, ()) if held is None else decode_placement(held).nodes
             )
-            left = homes_without(homes, dead, loss)
+            left = desired_nodes_without(homes, dead, loss)
             return None if left == homes or not left else encode(DesiredPlacement(left))
 
         await self._records.replace(placement_key(shard), wanted, deadline)

@@ -30,8 +30,8 @@ from kvstore.node.replication.router import Router
 from kvstore.runtime.promises import Promise, gather, sleep, spawn
 from kvstore.runtime.protocols import Runtime
 from kvstore.store import commands
-from kvstore.store.identity import TxnIdentity
 from kvstore.store.kv.ops import Item, attached, lease_of
+from kvstore.store.request_identity import TxnIdentity
 from kvstore.store.results import IDENTITY_MISMATCH, LOCKED, OK, REFUSED, error_of, is_txn_result, require_ok
 from kvstore.store.txn.apply import COMMITTED, EARLIER, IN_PROGRESS, NO, YES, Decision, decision_of
 from kvstore.store.txn.ops import (
@@ -87,7 +87,7 @@ class TxnPart:
         return all(isinstance(op, Get) for branch in self.branches for op in branch)
 
 
-class Plan:
+class TxnPlan:
     """A transaction, split by shard. `counts` holds the lengths of the else-branch and the then-branch."""
 
     def __init__(self) -> None:
@@ -116,7 +116,7 @@ class Plan:
         return all(part.is_pure for part in self.parts.values())
 
 
-class Done(NamedTuple):
+class CommittedTxn(NamedTuple):
     """A committed transaction. `results` has the result of each op of the branch that ran, in order."""
 
     succeeded: bool
@@ -177,7 +177,9 @@ class Transactions:
         self._finished: dict[ShardId, list[bytes]] = {}
         self._is_finish_due = False
 
-    async def run(self, plan: Plan, identity: commands.Identity | None, deadline: float) -> Done:
+    async def run(
+        self, plan: TxnPlan, identity: commands.RequestIdentity | None, deadline: float
+    ) -> CommittedTxn:
         """Executes the plan atomically.
 
         Raises: TxnConflict if other transactions held its keys until the deadline; NotANumber, OutOfRange,
@@ -191,10 +193,10 @@ class Transactions:
             try:
                 await self._attach(plan, deadline)
             except NotApplied as error:
-                done: Done | FailedTry = FailedTry(False, error)
+                done: CommittedTxn | FailedTry = FailedTry(False, error)
             else:
                 done = await self._try(plan, identity, deadline, is_ordered=attempt >= IN_ORDER_FROM)
-            if isinstance(done, Done):
+            if isinstance(done, CommittedTxn):
                 return done
             is_doubtful = is_doubtful or done.is_doubtful
             if done.error is not None:
@@ -218,8 +220,8 @@ class Transactions:
         return False
 
     async def _in_one_shard(
-        self, shard: ShardId, plan: Plan, identity: commands.Identity | None, deadline: float
-    ) -> Done:
+        self, shard: ShardId, plan: TxnPlan, identity: commands.RequestIdentity | None, deadline: float
+    ) -> CommittedTxn:
         is_repeatable = identity is not None or plan.is_pure
         for _ in range(ATTACHMENTS_MAX):
             await self._attach(plan, deadline)
@@ -233,7 +235,7 @@ class Transactions:
         require_ok(result if is_txn_result(result) else [IDENTITY_MISMATCH])
         return self._done(plan, {shard: TxnResult(*result)}, [answer], replayed=answer.result.replayed)
 
-    async def _attach(self, plan: Plan, deadline: float) -> None:
+    async def _attach(self, plan: TxnPlan, deadline: float) -> None:
         """Adds the generation and `not_after` of its lease to each put that has one."""
         wanted = [(shard, lease_id) for shard, part in plan.parts.items() for lease_id in part.leases]
         attachments = [spawn(self._leases.attach(lease_id, shard, deadline)) for shard, lease_id in wanted]
@@ -242,8 +244,8 @@ class Transactions:
                 ops[:] = [attached(op, options) if lease_of(op) == lease_id else op for op in ops]
 
     async def _try(
-        self, plan: Plan, identity: commands.Identity | None, deadline: float, *, is_ordered: bool
-    ) -> Done | FailedTry:
+        self, plan: TxnPlan, identity: commands.RequestIdentity | None, deadline: float, *, is_ordered: bool
+    ) -> CommittedTxn | FailedTry:
         txid, shards = self._rng.randbytes(16), plan.shards
         votes = await self._prepare(txid, plan, identity, deadline, is_ordered=is_ordered)
         if any(vote.has_state(COMMITTED) for vote in votes.values()):
@@ -277,8 +279,8 @@ class Transactions:
     async def _prepare(
         self,
         txid: bytes,
-        plan: Plan,
-        identity: commands.Identity | None,
+        plan: TxnPlan,
+        identity: commands.RequestIdentity | None,
         deadline: float,
         *,
         is_ordered: bool,
@@ -309,7 +311,7 @@ class Transactions:
                 break
         return votes
 
-    async def _commit(self, txid: bytes, plan: Plan, branch: bool, deadline: float) -> Done:
+    async def _commit(self, txid: bytes, plan: TxnPlan, branch: bool, deadline: float) -> CommittedTxn:
         """Sends the commit. The outcome is fixed: the resolver finishes any shard that cannot be reached
         now."""
         shards = plan.shards
@@ -346,7 +348,7 @@ class Transactions:
             if self._now() < until:
                 await sleep(self._runtime, RESEND_PAUSE_S)
 
-    def _earlier(self, plan: Plan, votes: dict[ShardId, ShardReply]) -> Done | FailedTry:
+    def _earlier(self, plan: TxnPlan, votes: dict[ShardId, ShardReply]) -> CommittedTxn | FailedTry:
         """Evaluates an aborted try. Returns the result of an earlier try if every shard reported one."""
         is_doubtful = any(vote.has_state(EARLIER) or vote.has_state(IN_PROGRESS) for vote in votes.values())
         if all(vote.has_state(EARLIER) for vote in votes.values()) and len(votes) == len(plan.parts):
@@ -361,7 +363,9 @@ class Transactions:
         return FailedTry(is_doubtful)
 
     @staticmethod
-    def _done(plan: Plan, found: dict[ShardId, TxnResult], answers: Sequence[Answer], replayed: bool) -> Done:
+    def _done(
+        plan: TxnPlan, found: dict[ShardId, TxnResult], answers: Sequence[Answer], replayed: bool
+    ) -> CommittedTxn:
         succeeded = next(iter(found.values())).succeeded
         results: list[Any] = [None] * plan.counts[succeeded]
         for shard, result in found.items():
@@ -369,7 +373,7 @@ class Transactions:
                 results[position] = each
         clock_ms = min(answer.clock_ms for answer in answers)
         revisions = {shard: found[shard].revision for shard in sorted(found)}
-        return Done(succeeded, results, revisions, clock_ms, replayed)
+        return CommittedTxn(succeeded, results, revisions, clock_ms, replayed)
 
     def _finish(self, txid: bytes, shards: Iterable[ShardId]) -> None:
         """Queues a `Finish`, which lets the shards delete their records of the transaction."""
@@ -407,7 +411,7 @@ def _lacks_values(result: TxnResult) -> bool:
     return any(item is not None and Item(*item).value is None for item in items)
 
 
-def _failure_error(plan: Plan, decision: Decision) -> KvError:
+def _failure_error(plan: TxnPlan, decision: Decision) -> KvError:
     assert decision.failure is not None, "aborted for no reason"
     position, failure = decision.failure
     error = error_of(failure.result)

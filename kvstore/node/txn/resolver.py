@@ -47,7 +47,7 @@ AT_ONCE_MAX: Final = 64
 """The maximum number of transactions that one node resolves at a time."""
 
 
-class TxnRecovery:
+class TxnResolver:
     def __init__(self, host: Host, router: Router) -> None:
         self._host = host
         self._router = router

@@ -127,12 +127,12 @@ class Context:
             raise NotReady("this node has not read the cluster's users yet: ask again", retry_after=1)
         request.caller = self.access.present(credentials_of(request))
 
-    def identity(self, request: Request) -> commands.Identity | None:
+    def identity(self, request: Request) -> commands.RequestIdentity | None:
         """The write identity that the request carries, charged to its caller's share."""
         found = self.identity_given(request)
         if found is None:
             return None
-        return commands.Identity(
+        return commands.RequestIdentity(
             found.session,
             found.sequence,
             0,
@@ -255,5 +255,5 @@ def check_ops_count(context: Context, count: int) -> None:
     context.backend.guard.check_count("the batch", "batch_ops_max", count, "operations")
 
 
-async def mark_body(context: Context, identity: commands.Identity, deadline: float) -> None:
+async def mark_body(context: Context, identity: commands.RequestIdentity, deadline: float) -> None:
     await context.backend.record_body_hash(identity, deadline)

@@ -18,7 +18,7 @@ from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.runtime.promises import then
 from kvstore.service.backend import Redirect
 from kvstore.service.service import Service
-from kvstore.store.commands import PRINCIPAL_BYTES_MAX, Identity
+from kvstore.store.commands import PRINCIPAL_BYTES_MAX, RequestIdentity
 from kvstore.types import ShardId
 from kvstore.wire import api, bodies
 
@@ -78,7 +78,7 @@ class Exchange:
         return api.timeout_s(self.request.headers, 0) or None
 
     @property
-    def identity(self) -> Identity | None:
+    def identity(self) -> RequestIdentity | None:
         request = self.request
         given = api.identity_of(request.headers, request.method, request.target, request.body)
         if given is None:
@@ -89,7 +89,7 @@ class Exchange:
         if user := self.caller.name or claimed_user(request.headers.get(AUTHORIZATION), request.client_name):
             session = b"u" + api.digest(16, user.encode("utf-8", "surrogateescape"), session)
         principal = request.address.encode()[:PRINCIPAL_BYTES_MAX]
-        return Identity(
+        return RequestIdentity(
             session, given.sequence, 0, given.acked_below, given.since_ms, given.body_hash, principal
         )
 

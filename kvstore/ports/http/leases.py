@@ -291,7 +291,7 @@ def revoke(context: Context, request: Request, encoded_id: str, query: api.Query
 
 
 async def _revoke(
-    context: Context, request: Request, lease_id: bytes, identity: commands.Identity | None
+    context: Context, request: Request, lease_id: bytes, identity: commands.RequestIdentity | None
 ) -> None:
     """Names the grant that it found, so that however late it comes it ends no other (pitfall 43)."""
     router, deadline = context.router, context.deadline(request)

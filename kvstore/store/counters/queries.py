@@ -8,9 +8,9 @@ from kvstore.store.counters.apply import counter_key, state_in
 from kvstore.store.counters.ops import Group, Subject
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format.records import Meta
-from kvstore.store.identity import Identity
 from kvstore.store.ops import Packed
 from kvstore.store.queries import Query, since_level
+from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.results import Fields
 from kvstore.store.sessions import Sessions
 
@@ -24,10 +24,10 @@ class CountersAnswer(Fields):
 @since_level(1)
 class Counters(Query, frozen=True, tag="counters"):
     counters: list[tuple[Group, Subject]]
-    identity: Identity | None
+    identity: RequestIdentity | None
 
     def answer(self, engine: Engine, meta: Meta) -> Packed:
         identity: Any = self.identity
-        is_known = identity is not None and Sessions(engine).may_know(Identity(*identity))
+        is_known = identity is not None and Sessions(engine).may_know(RequestIdentity(*identity))
         found = engine.get_many([counter_key(group, subject) for group, subject in self.counters])
         return CountersAnswer(is_known, [state_in(record) for record in found]).as_list()

@@ -20,10 +20,10 @@ import msgspec
 
 from kvstore.store import deadlines
 from kvstore.store.format import records
-from kvstore.store.identity import TxnIdentity
 from kvstore.store.kv import attachments, mvcc
 from kvstore.store.kv.ops import PUT, Incr, Item, Put
 from kvstore.store.ops import OPS, Packed, applies
+from kvstore.store.request_identity import TxnIdentity
 from kvstore.store.results import (
     IDENTITY_MISMATCH,
     OK,

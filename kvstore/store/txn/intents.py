@@ -20,8 +20,8 @@ import msgspec
 from kvstore.store import queries
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
-from kvstore.store.identity import TxnIdentity
 from kvstore.store.ops import KEY_CODES, Packed, unpack
+from kvstore.store.request_identity import TxnIdentity
 from kvstore.store.results import LOCKED, CommandResult
 from kvstore.store.txn.ops import TxnResult
 

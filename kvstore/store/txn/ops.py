@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 from msgspec import Meta
 from msgspec.structs import astuple
 
-from kvstore.store.identity import TxnIdentity, check_identity
 from kvstore.store.kv.ops import DELETE, INCR, PUT, Delete, Incr, Put
 from kvstore.store.ops import INT64_MAX, BaseOp, Count, Key, Op, Packed, Runs, Spec, checked_among
+from kvstore.store.request_identity import TxnIdentity, check_identity
 from kvstore.store.results import Fields, Ok, Result, RevisionResult
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from kvstore.service.key_ops import Get
 from kvstore.service.scans import Freshness, KeyRange
 from kvstore.service.service import Service
 from kvstore.service.watch import WatchPlan
-from kvstore.store.commands import Identity
+from kvstore.store.commands import RequestIdentity
 from kvstore.store.kv.ops import Delete, Incr, Put
 from kvstore.store.txn.ops import Compare
 from tests.support.api_node import ApiNode, ListStream
@@ -43,7 +43,7 @@ async def in_batch(service: Service, context: Any, *ops: Any) -> Any:
 
 
 def acknowledge(service: Service, context: Any) -> None:
-    context.identity = Identity(b"s", 2, acked_below=1)
+    context.identity = RequestIdentity(b"s", 2, acked_below=1)
     service.batches.acknowledge(context, [0])
 
 

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from kvstore.errors import InvalidArgument
 from kvstore.store import StoreLimits, commands
-from kvstore.store.commands import Identity
+from kvstore.store.commands import RequestIdentity
 from tests.support.tablets import Tablet
 
 
@@ -20,12 +20,12 @@ def test_a_payload_is_one_array_of_clock_and_commands() -> None:
 
 
 def test_a_command_is_read_back() -> None:
-    identity = Identity(b"s", 1, 2, 3, 4, b"h", b"p")
+    identity = RequestIdentity(b"s", 1, 2, 3, 4, b"h", b"p")
     ops = [commands.put(b"a", b"b", content_type="t", if_absent=True), commands.incr(b"n", 2, 0, 9)]
     packed = [[1, b"a", b"b", {"content_type": "t", "if_absent": True}], [3, b"n", 2, 0, 9]]
     assert commands.decode(commands.encode(identity, ops)) == (identity, packed)
     assert commands.encode(identity, packed) == commands.encode(identity, ops)
-    assert commands.decode(commands.encode([b"s", 1, 0, 0, None, None], [])) == (Identity(b"s", 1), [])
+    assert commands.decode(commands.encode([b"s", 1, 0, 0, None, None], [])) == (RequestIdentity(b"s", 1), [])
     assert commands.decode(commands.encode(None, ops)) == (None, packed)
 
 

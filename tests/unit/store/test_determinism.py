@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.raft.messages import Configuration, Entry
 from kvstore.store import Machine, StoreLimits, commands, sessions
-from kvstore.store.commands import Identity, Op
+from kvstore.store.commands import Op, RequestIdentity
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.locks import ops as lock_commands
 from kvstore.store.txn import ops as txn_commands
@@ -153,7 +153,7 @@ def random_log(seed: int, count: int, writer: Tablet) -> list[Entry]:
                 sequence += rng.choice([1, 1, 2])
                 since = rng.choice([None, writer.clock_ms])
                 name = b"s%d" % rng.randrange(30)
-                identity = Identity(name, sequence, 0, max(0, sequence - 20), since, None, b"p")
+                identity = RequestIdentity(name, sequence, 0, max(0, sequence - 20), since, None, b"p")
                 sent.append(commands.encode(identity, ops))
                 packed.append(sent[-1])
         writer.entry(packed)
@@ -190,9 +190,13 @@ def test_pitfall_25_one_log_on_three_stores_with_different_timing_stays_equal(
         at = 0
         while at < len(part):
             size = rng.choice([1, 3, 40])
-            is_asked = rng.random() < 0.7
-            for offset, result in enumerate(moved.machine.apply(part[at : at + size], is_asked=is_asked)):
-                answers[begin + at + offset].append([result] if is_asked else answers[begin + at + offset][0])
+            wants_results = rng.random() < 0.7
+            for offset, result in enumerate(
+                moved.machine.apply(part[at : at + size], wants_results=wants_results)
+            ):
+                answers[begin + at + offset].append(
+                    [result] if wants_results else answers[begin + at + offset][0]
+                )
             at += size
         copy = str(tmp_path / f"copy-{begin}")
         moved.machine.checkpoint(copy)

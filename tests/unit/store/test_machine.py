@@ -14,7 +14,7 @@ from kvstore.errors import Corrupt, DiskFailed, DiskFull, Fatal
 from kvstore.raft import membership
 from kvstore.raft.messages import Configuration, Entry, SnapshotMeta
 from kvstore.store import Engines, Machine, StoreLimits, commands, read_snapshot_meta
-from kvstore.store.commands import Identity
+from kvstore.store.commands import RequestIdentity
 from kvstore.store.format import keys
 from kvstore.types import LogIndex, ReplicaId, Term
 from tests.support.tablets import VOTERS, MakeTablet, Tablet, make_engines
@@ -78,7 +78,7 @@ class TestFailure:
     def test_a_failure_while_applying_rolls_back_and_stops_the_replica(self, tablet: Tablet) -> None:
         tablet.put(b"a", b"1")
         before, meta = tablet.pairs(), tablet.machine.snapshot_meta()
-        good = tablet.entry([commands.encode(Identity(b"s", 1), [commands.put(b"a", b"2")])])
+        good = tablet.entry([commands.encode(RequestIdentity(b"s", 1), [commands.put(b"a", b"2")])])
         bad = tablet.entry([commands.encode(None, [commands.put(b"b", b""), [99]])])
         with pytest.raises(Fatal, match="op 99"):
             tablet.machine.apply([good, bad])
@@ -100,14 +100,14 @@ class TestFailure:
     def test_a_full_disk_leaves_everything_as_it_was_and_may_be_tried_again(
         self, tablet: Tablet, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        tablet.run_as(Identity(b"s", 1), commands.incr(b"n"))
+        tablet.run_as(RequestIdentity(b"s", 1), commands.incr(b"n"))
         engine = tablet.machine._engine
         write = engine.write
 
         def refuse(writes: Mapping[bytes, bytes | None]) -> None:
             raise DiskFull("no space")
 
-        entry = tablet.entry([commands.encode(Identity(b"s", 2), [commands.incr(b"n")])])
+        entry = tablet.entry([commands.encode(RequestIdentity(b"s", 2), [commands.incr(b"n")])])
         monkeypatch.setattr(engine, "write", refuse)
         for _ in range(2):
             with pytest.raises(DiskFull):
@@ -115,7 +115,7 @@ class TestFailure:
         assert tablet.value(b"n") == b"1"
         monkeypatch.setattr(engine, "write", write)
         assert tablet.machine.apply([entry])[0][0].results == [[0, 2, 2]]
-        assert tablet.run_as(Identity(b"s", 2), commands.incr(b"n")).replayed is True
+        assert tablet.run_as(RequestIdentity(b"s", 2), commands.incr(b"n")).replayed is True
 
     def test_a_tablet_of_a_newer_format_is_refused(self, engines: Engines, tmp_path: Path) -> None:
         engine = engines.open(str(tmp_path / "tablet"))
@@ -175,7 +175,9 @@ class TestDurability:
     def test_replay_after_a_crash_leads_to_the_same_state(self, make_tablet: MakeTablet) -> None:
         tablet = make_tablet("memory")
         for number in range(30):
-            tablet.run_as(Identity(b"s", number), commands.incr(b"n"), commands.put(b"%d" % number, b""))
+            tablet.run_as(
+                RequestIdentity(b"s", number), commands.incr(b"n"), commands.put(b"%d" % number, b"")
+            )
             if number == 10:
                 tablet.machine.flush()()
         log, before, state_hash = list(tablet.log), tablet.pairs(), tablet.machine.state_hash
@@ -193,7 +195,7 @@ class TestCheckpoint:
     ) -> None:
         tablet = make_tablet(kind)
         tablet.put(b"a", b"1")
-        tablet.run_as(Identity(b"s", 1), commands.put(b"a", b"2"))
+        tablet.run_as(RequestIdentity(b"s", 1), commands.put(b"a", b"2"))
         meta = tablet.machine.checkpoint(str(tmp_path / "copy"))
         assert meta == SnapshotMeta(LogIndex(2), Term(1), VOTERS)
         copy = Tablet(tablet.engines, str(tmp_path / "copy"))
@@ -322,7 +324,7 @@ class TestStateHash:
             lambda: tablet.run(commands.delete(b"absent")),
             lambda: tablet.machine.apply([tablet.empty_entry()]),
             lambda: tablet.machine.apply([tablet.configuration_entry(OTHERS)]),
-            lambda: tablet.run_as(Identity(b"s", 1)),
+            lambda: tablet.run_as(RequestIdentity(b"s", 1)),
         ):
             step()
             seen.add(tablet.machine.state_hash)
@@ -331,13 +333,16 @@ class TestStateHash:
     @pytest.mark.parametrize("change", ["value", "key", "content type", "order", "identity", "clock"])
     def test_different_entries_give_different_hashes(self, make_tablet: MakeTablet, change: str) -> None:
         left, right = make_tablet(), make_tablet()
-        left.apply(commands.encode(Identity(b"s", 1), [commands.put(b"a", b"1"), commands.put(b"b", b"2")]))
+        left.apply(
+            commands.encode(RequestIdentity(b"s", 1), [commands.put(b"a", b"1"), commands.put(b"b", b"2")])
+        )
         second = commands.put(b"b", b"2", content_type="x" if change == "content type" else None)
         ops = [commands.put(b"c" if change == "key" else b"a", b"9" if change == "value" else b"1"), second]
         right.clock_ms += change == "clock"
         right.apply(
             commands.encode(
-                Identity(b"t" if change == "identity" else b"s", 1), ops[::-1] if change == "order" else ops
+                RequestIdentity(b"t" if change == "identity" else b"s", 1),
+                ops[::-1] if change == "order" else ops,
             )
         )
         assert left.machine.state_hash != right.machine.state_hash

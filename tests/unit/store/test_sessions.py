@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.store import CommandResult, StoreLimits, commands, sessions
-from kvstore.store.commands import Identity
+from kvstore.store.commands import RequestIdentity
 from kvstore.store.results import IDENTITY_MISMATCH, SESSION_CAP, SESSION_UNKNOWN
 from tests.support.tablets import MakeTablet, Tablet, make_engines
 
@@ -16,7 +16,7 @@ SESSION = b"session-1"
 
 
 def incr_as(tablet: Tablet, sequence: int, session: bytes = SESSION, **identity: Any) -> CommandResult:
-    return tablet.run_as(Identity(session, sequence, **identity), commands.incr(b"n"))
+    return tablet.run_as(RequestIdentity(session, sequence, **identity), commands.incr(b"n"))
 
 
 def counter(tablet: Tablet) -> int:
@@ -40,7 +40,7 @@ def test_a_retry_gets_the_first_answer_and_does_nothing(tablet: Tablet) -> None:
 
 
 def test_a_retry_within_the_same_entry_gets_the_first_answer(tablet: Tablet) -> None:
-    command = commands.encode(Identity(SESSION, 1), [commands.incr(b"n")])
+    command = commands.encode(RequestIdentity(SESSION, 1), [commands.incr(b"n")])
     first, second = tablet.apply(command, command)
     assert (first.replayed, second.replayed) == (False, True)
     assert first.results == second.results
@@ -49,7 +49,7 @@ def test_a_retry_within_the_same_entry_gets_the_first_answer(tablet: Tablet) -> 
 
 def test_a_refused_condition_is_a_recorded_result(tablet: Tablet) -> None:
     """A retry must not succeed where the first try was told no."""
-    identity = Identity(SESSION, 1)
+    identity = RequestIdentity(SESSION, 1)
     assert tablet.run_as(identity, commands.put(b"a", b"1", if_revision=9)).results == [[1, 0]]
     tablet.put(b"a", b"x")
     for _ in range(8):
@@ -84,14 +84,14 @@ def test_an_acknowledged_result_is_freed_and_never_executed_again(tablet: Tablet
 def test_an_acknowledgement_alone_frees_everything_but_the_floor(tablet: Tablet) -> None:
     incr_as(tablet, 1)
     incr_as(tablet, 2)
-    assert tablet.run_as(Identity(SESSION, 0, 0, 3)) == CommandResult(False, [])
+    assert tablet.run_as(RequestIdentity(SESSION, 0, 0, 3)) == CommandResult(False, [])
     assert [key[:1] for key in session_records(tablet)] == [b"e", b"s"]
     assert codes(incr_as(tablet, 2)) == [SESSION_UNKNOWN]
     assert incr_as(tablet, 3).results == [[0, 3, 3]]
 
 
 def test_an_acknowledgement_of_an_unknown_session_leaves_no_record(tablet: Tablet) -> None:
-    tablet.run_as(Identity(b"never seen", 0, 0, 3))
+    tablet.run_as(RequestIdentity(b"never seen", 0, 0, 3))
     assert session_records(tablet) == []
 
 
@@ -171,7 +171,7 @@ def test_a_session_expires_and_starts_again_within_one_batch(tablet: Tablet) -> 
     incr_as(tablet, 1)
     tablet.machine._sessions.reset()
     tablet.clock_ms += 11 * MINUTE
-    command = commands.encode(Identity(SESSION, 1), [commands.incr(b"n")])
+    command = commands.encode(RequestIdentity(SESSION, 1), [commands.incr(b"n")])
     first = tablet.entry([commands.encode(None, [commands.put(b"x", b"")])])
     results = tablet.machine.apply([first, tablet.entry([command]), tablet.entry([command])])
     assert [one[0].replayed for one in results] == [False, False, True]
@@ -192,12 +192,12 @@ def test_a_missing_record_proves_nothing_past_half_a_lifetime(tablet: Tablet) ->
 
 def test_a_request_cut_in_two_resumes_where_it_stood(tablet: Tablet) -> None:
     ops = [commands.put(b"k%d" % number, b"", prev=True) for number in range(4)]
-    part = tablet.run_as(Identity(SESSION, 7, 0), *ops[:2])
-    whole = tablet.run_as(Identity(SESSION, 7, 0), *ops)
+    part = tablet.run_as(RequestIdentity(SESSION, 7, 0), *ops[:2])
+    whole = tablet.run_as(RequestIdentity(SESSION, 7, 0), *ops)
     assert whole.replayed is False
     assert whole.results[:2] == part.results
     assert [one[1] for one in whole.results] == [1, 2, 3, 4]
-    again = tablet.run_as(Identity(SESSION, 7, 1), *ops[1:3])
+    again = tablet.run_as(RequestIdentity(SESSION, 7, 1), *ops[1:3])
     assert again == CommandResult(True, whole.results[1:3])
     assert tablet.machine.revision == 4
 
@@ -205,9 +205,9 @@ def test_a_request_cut_in_two_resumes_where_it_stood(tablet: Tablet) -> None:
 def test_parts_of_a_request_may_come_in_any_order(tablet: Tablet) -> None:
     ops = [commands.incr(b"n") for _ in range(9)]
     for first, last in ((6, 9), (0, 3), (2, 7), (0, 9)):
-        tablet.run_as(Identity(SESSION, 1, first), *ops[first:last])
+        tablet.run_as(RequestIdentity(SESSION, 1, first), *ops[first:last])
     assert counter(tablet) == 9
-    assert tablet.run_as(Identity(SESSION, 1, 0), *ops).replayed is True
+    assert tablet.run_as(RequestIdentity(SESSION, 1, 0), *ops).replayed is True
 
 
 def test_another_body_under_the_same_identity_is_refused(tablet: Tablet) -> None:
@@ -246,7 +246,7 @@ def test_one_principal_can_not_take_the_room_of_others(make_tablet: MakeTablet) 
 def test_a_result_too_large_to_keep_loses_its_previous_value_only(make_tablet: MakeTablet) -> None:
     tablet = make_tablet(limits=StoreLimits(result_bytes_max=1024))
     tablet.put(b"a", b"x" * 2000)
-    identity = Identity(SESSION, 1)
+    identity = RequestIdentity(SESSION, 1)
     ops = [commands.put(b"a", b"y", prev=True), commands.incr(b"n"), commands.delete(b"a", prev=True)]
     first = tablet.run_as(identity, *ops)
     assert first.results[0][4][0] == b"x" * 2000
@@ -294,18 +294,20 @@ def test_pitfall_38_each_write_applies_exactly_once(make_tablet: MakeTablet) -> 
     for sequence in (1, 4, 9):
         incr_as(tablet, sequence)
     one_shot = [
-        commands.encode(Identity(b"client %d" % number, 1, 0, 0, tablet.clock_ms), [commands.incr(b"n")])
+        commands.encode(
+            RequestIdentity(b"client %d" % number, 1, 0, 0, tablet.clock_ms), [commands.incr(b"n")]
+        )
         for number in range(10_000)
     ]
     for at in range(0, len(one_shot), 500):
         tablet.apply(*one_shot[at : at + 500])
-    tablet.run_as(Identity(SESSION, 10, 0), *([commands.incr(b"n")] * 3))
+    tablet.run_as(RequestIdentity(SESSION, 10, 0), *([commands.incr(b"n")] * 3))
     tablet.reopen()
     for sequence in (1, 4, 9):
         assert incr_as(tablet, sequence).replayed is True
     replayed = [result.replayed for result in tablet.apply(*one_shot[:300], *one_shot[-300:])]
     assert all(replayed)
-    resumed = tablet.run_as(Identity(SESSION, 10, 0), *([commands.incr(b"n")] * 5))
+    resumed = tablet.run_as(RequestIdentity(SESSION, 10, 0), *([commands.incr(b"n")] * 5))
     assert len(resumed.results) == 5
     assert counter(tablet) == 3 + 10_000 + 5
 
@@ -345,7 +347,7 @@ def test_no_op_of_a_request_happens_twice_while_since_is_honest(
             session, sequence, first, count = one[1]
             since = first_tried.setdefault((session, sequence), tablet.clock_ms)
             names = [b"%b/%d/%d" % (session, sequence, index) for index in range(first, first + count)]
-            identity = Identity(session, sequence, first, max(0, sequence - one[2]), since)
+            identity = RequestIdentity(session, sequence, first, max(0, sequence - one[2]), since)
             result = tablet.run_as(identity, *(commands.incr(name) for name in names))
             for name, answer in zip(names, result.results, strict=True):
                 if answer[0] == 0:

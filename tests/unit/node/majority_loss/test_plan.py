@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.node.majority_loss.plan import UNKNOWN_MAX, homes_without, losses
+from kvstore.node.majority_loss.plan import UNKNOWN_MAX, desired_nodes_without, losses
 from kvstore.types import Incarnation, LogIndex, NodeId, ReplicaId, ShardId, Term, node_of
 from kvstore.wire.peer import Copy
 
@@ -77,6 +77,6 @@ def test_the_heir_is_nobody_that_a_lost_replica_may_have_been() -> None:
 
 def test_the_dead_are_no_homes_and_the_heir_is_one() -> None:
     [loss] = losses([SHARD], held(copy("n1/1", "n1/1 n2/1 n3/1")))
-    assert homes_without((N2, N1, N3), [N2, N3], loss) == (N1,)
-    assert homes_without((N2, N3, N4), [N2, N3], loss) == (N1, N4)
-    assert homes_without((N2, N3, N4), [N2], None) == (N3, N4)
+    assert desired_nodes_without((N2, N1, N3), [N2, N3], loss) == (N1,)
+    assert desired_nodes_without((N2, N3, N4), [N2, N3], loss) == (N1, N4)
+    assert desired_nodes_without((N2, N3, N4), [N2], None) == (N3, N4)

@@ -272,7 +272,9 @@ class TestApplying:
         callers = [desk.write(put(key=b"%d" % number))[1] for number in range(3)]
         desk.replica.propose_queue(0.0)
 
-        def full(machine: Machine, entries: Sequence[Entry], *, is_asked: bool) -> list[list[CommandResult]]:
+        def full(
+            machine: Machine, entries: Sequence[Entry], *, wants_results: bool
+        ) -> list[list[CommandResult]]:
             raise DiskFull("no space")
 
         with monkeypatch.context() as patch:
@@ -287,9 +289,9 @@ class TestApplying:
         desk, asked = Desk(), []
         apply = Machine.apply
 
-        def watch(machine: Machine, entries: Sequence[Entry], *, is_asked: bool) -> Any:
-            asked.append(is_asked)
-            return apply(machine, entries, is_asked=is_asked)
+        def watch(machine: Machine, entries: Sequence[Entry], *, wants_results: bool) -> Any:
+            asked.append(wants_results)
+            return apply(machine, entries, wants_results=wants_results)
 
         monkeypatch.setattr(Machine, "apply", watch)
         desk.write(put())

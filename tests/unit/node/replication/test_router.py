@@ -25,7 +25,7 @@ from kvstore.node.replication.replica import ReplicaLimits
 from kvstore.node.replication.router import Router
 from kvstore.raft import Core
 from kvstore.store import commands
-from kvstore.store.commands import Identity
+from kvstore.store.commands import RequestIdentity
 from kvstore.store.counters import ops as counter_commands
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId
 from kvstore.wire import peer
@@ -147,7 +147,7 @@ class TestWrites:
     ) -> None:
         drop(group, peer.ForwardReply)
         forwards = sent(group, peer.ForwardWrite)
-        outcome = group.write(N2, INCR, identity=Identity(b"session", 1), timeout_s=8.0)
+        outcome = group.write(N2, INCR, identity=RequestIdentity(b"session", 1), timeout_s=8.0)
         group.run(0.5)
         group.network.sift = None
         forwards = sent(group, peer.ForwardWrite)
@@ -158,7 +158,7 @@ class TestWrites:
 
     def test_a_write_with_identity_is_sent_again_when_its_link_goes_down(self, group: HostGroup) -> None:
         drop(group, peer.ForwardReply)
-        outcome = group.write(N2, INCR, identity=Identity(b"session", 1), timeout_s=8.0)
+        outcome = group.write(N2, INCR, identity=RequestIdentity(b"session", 1), timeout_s=8.0)
         group.run(0.3)
         group.network.sift = None
         group[N1].stop()
@@ -184,7 +184,7 @@ class TestWrites:
     def test_a_repeated_frame_with_identity_is_no_second_try(self, group: HostGroup) -> None:
         """Of two copies one may be refused and the other done: the caller would be told that nothing was."""
         replies = sent(group, peer.ForwardReply)
-        command = commands.encode(Identity(b"session", 1), [INCR])
+        command = commands.encode(RequestIdentity(b"session", 1), [INCR])
         group[N1].replica().limits = ReplicaLimits(queue_ops_max=0)
         group.deliver(N2, N1, peer.ForwardWrite(78, SHARD, command, True, 1000))
         group.run(0.1)
@@ -598,7 +598,7 @@ class TestCharges:
             node.router.add_shortcut(counter_commands.CHARGE, REFUSE)
         group.run(0.5)
 
-    def ask(self, group: HostGroup, name: NodeId, identity: Identity | None) -> Outcome:
+    def ask(self, group: HostGroup, name: NodeId, identity: RequestIdentity | None) -> Outcome:
         limit = Limit(Algorithm.FIXED_WINDOW, 1, 60_000)
         op = counter_commands.Charge(1, 1 << 20, ((b"p", b"ann", limit.packed),))
         outcome, node = Outcome(group.world), group[name]
@@ -607,7 +607,7 @@ class TestCharges:
         node.router.dispatch(call)
         return outcome
 
-    def charge(self, group: HostGroup, name: NodeId, identity: Identity | None = None) -> bool:
+    def charge(self, group: HostGroup, name: NodeId, identity: RequestIdentity | None = None) -> bool:
         is_allowed: bool = result_of(self.ask(group, name, identity).wait())[3]
         return is_allowed
 
@@ -633,15 +633,15 @@ class TestCharges:
             return None if isinstance(message, peer.ForwardWrite) and target == N1 else message
 
         group.network.sift = hold_up
-        outcome = self.ask(group, N2, Identity(b"session", 1))
+        outcome = self.ask(group, N2, RequestIdentity(b"session", 1))
         leader = group.lead(N3)
         assert not result_of(outcome.wait())[3]
         assert leader.replica().machine.query(["counters", [], [b"session", 1]])[0]
 
     def test_a_retry_finds_its_first_verdict(self, group: HostGroup) -> None:
-        identity = Identity(b"session", 1)
+        identity = RequestIdentity(b"session", 1)
         assert [self.charge(group, name, identity) for name in (N1, N2, N3)] == [True, True, True]
-        assert not self.charge(group, N2, Identity(b"session", 2))
+        assert not self.charge(group, N2, RequestIdentity(b"session", 2))
 
 
 def test_a_failure_that_is_no_answer_is_not_hidden_from_the_loop(group: HostGroup) -> None:

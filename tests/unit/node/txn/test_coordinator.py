@@ -14,10 +14,17 @@ from kvstore.errors import (
     Overloaded,
     TxnConflict,
 )
-from kvstore.node.txn.coordinator import FINISH_EVERY_S, NOT_AFTER_MS, RESEND_S, Done, Plan, Transactions
+from kvstore.node.txn.coordinator import (
+    FINISH_EVERY_S,
+    NOT_AFTER_MS,
+    RESEND_S,
+    CommittedTxn,
+    Transactions,
+    TxnPlan,
+)
 from kvstore.runtime.promises import Promise, spawn
 from kvstore.store import commands
-from kvstore.store.commands import Identity
+from kvstore.store.commands import RequestIdentity
 from kvstore.store.results import NOT_A_NUMBER, OK, REFUSED
 from kvstore.store.txn.apply import COMMITTED, EARLIER, IN_PROGRESS, NO, YES
 from kvstore.store.txn.ops import DECIDE, FINISH, PREPARE
@@ -50,12 +57,12 @@ class Desk:
     def run(
         self,
         *shards: ShardId,
-        who: Identity | None = None,
+        who: RequestIdentity | None = None,
         seconds: float = 5.0,
         lease: bytes | None = None,
-    ) -> Promise[Done]:
+    ) -> Promise[CommittedTxn]:
         """A put on each shard, in the order given; time goes on until well past the deadline."""
-        plan = Plan()
+        plan = TxnPlan()
         for shard in shards or (X, Y):
             plan.add_op(shard, True, commands.put(b"k%d" % shard, b"", lease=lease))
         done = spawn(self.transactions.run(plan, who, self.runtime.time_s + seconds))
@@ -216,7 +223,7 @@ def test_lease_without_a_home_behind_a_doubtful_try_is_no_plain_failure(desk: De
 
 
 class TestIdentified:
-    WHO = Identity(b"s", 7, 0, 5, None, None, b"ann")
+    WHO = RequestIdentity(b"s", 7, 0, 5, None, None, b"ann")
 
     def test_prepares_carry_the_identity(self, desk: Desk) -> None:
         desk.run(X, Y, who=self.WHO)

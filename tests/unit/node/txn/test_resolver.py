@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvstore.node.txn import resolver as recovery
-from kvstore.node.txn.resolver import AGAIN_S_MAX, ASK_S, FORCE_S, LOOK_EVERY_S, REMIND_S, TxnRecovery
+from kvstore.node.txn.resolver import AGAIN_S_MAX, ASK_S, FORCE_S, LOOK_EVERY_S, REMIND_S, TxnResolver
 from kvstore.store.results import NOT_A_NUMBER, OK
 from kvstore.store.txn.apply import COMMITTED, NO, UNKNOWN, YES
 from kvstore.store.txn.intents import Pending
@@ -40,7 +40,7 @@ class Post:
         )
         host = SimpleNamespace(runtime=self.runtime, replicas={shard: self.replica}, is_stopped=False)
         self.host = host
-        self.recovery = TxnRecovery(host, self.shards)  # type: ignore[arg-type]
+        self.recovery = TxnResolver(host, self.shards)  # type: ignore[arg-type]
         self.recovery.start()
 
     def run(self, seconds: float) -> None:

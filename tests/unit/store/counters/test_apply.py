@@ -12,7 +12,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.limiter import algorithms
 from kvstore.limiter.limit import Algorithm, Limit
 from kvstore.store import commands
-from kvstore.store.commands import Identity, Op
+from kvstore.store.commands import Op, RequestIdentity
 from kvstore.store.counters import apply as counters
 from kvstore.store.counters import ops as counter_commands
 from tests.support.tablets import MakeTablet, Tablet
@@ -70,7 +70,7 @@ def test_all_counters_are_charged_or_none(tablet: Tablet) -> None:
 
 
 def test_a_repeated_command_is_charged_once(tablet: Tablet) -> None:
-    identity = Identity(b"session", 1)
+    identity = RequestIdentity(b"session", 1)
     first = tablet.run_as(identity, charge("ann"))
     again = tablet.run_as(identity, charge("ann"))
     assert again.replayed
@@ -92,11 +92,11 @@ def test_what_would_be_refused_is_answered_without_the_log(tablet: Tablet) -> No
 
 
 def test_a_retry_of_what_was_admitted_is_not_refused(tablet: Tablet) -> None:
-    identity = Identity(b"session", 7)
+    identity = RequestIdentity(b"session", 7)
     tablet.run_as(identity, charge("ann", cost=3))
     command = commands.encode(identity, [charge("ann", cost=3)])
     assert tablet.machine.refusal(command, tablet.clock_ms) is None
-    other = commands.encode(Identity(b"session", 8), [charge("ann", cost=3)])
+    other = commands.encode(RequestIdentity(b"session", 8), [charge("ann", cost=3)])
     assert tablet.machine.refusal(other, tablet.clock_ms) is not None
     assert tablet.machine.query(["counters", [], [b"session", 7]]) == [True, []]
     assert tablet.machine.query(["counters", [], [b"session", 8]]) == [False, []]
@@ -106,7 +106,7 @@ def test_a_verdict_that_other_shards_rest_on_is_logged(tablet: Tablet) -> None:
     tablet.run(charge("ann", cost=3))
     part = msgspec.structs.replace(charge("ann"), is_kept=True)
     assert tablet.machine.refusal(commands.encode(None, [part]), tablet.clock_ms) is not None
-    identity = Identity(b"session", 1)
+    identity = RequestIdentity(b"session", 1)
     assert tablet.machine.refusal(commands.encode(identity, [part]), tablet.clock_ms) is None
 
 

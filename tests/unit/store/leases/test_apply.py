@@ -299,20 +299,20 @@ def test_a_longer_id_is_another_lease(other: Tablet) -> None:
 def test_refused_is_no_result_that_a_session_keeps(other: Tablet) -> None:
     late = put(b"a", 3, T - 1)
     plain = commands.put(b"b", b"1")
-    identity = commands.Identity(b"s", 1)
+    identity = commands.RequestIdentity(b"s", 1)
     assert [result[0] for result in other.run(T, late, plain, identity=identity)] == [REFUSED, 0]
     revision = other.ask("get", b"b")[1]
     again = other.run(T, put(b"a", 3), plain, identity=identity)
     assert [result[0] for result in again] == [0, 0]
     assert again[1][1] == other.ask("get", b"b")[1] == revision, "what was done is not done again"
     assert other.run(T, late, plain, identity=identity) == again
-    only = commands.Identity(b"s", 2)
+    only = commands.RequestIdentity(b"s", 2)
     assert other.run(T, late, identity=only) == [[REFUSED]]
     assert other.run(T, put(b"c", 3), identity=only)[0][0] == 0
 
 
 def test_the_absence_of_a_lease_is_a_result(home: Tablet) -> None:
-    identity = commands.Identity(b"s", 1)
+    identity = commands.RequestIdentity(b"s", 1)
     assert home.run(T, put(b"a"), identity=identity) == [[LEASE_NOT_FOUND]]
     grant(home)
     assert home.run(T, put(b"a"), identity=identity) == [[LEASE_NOT_FOUND]]
@@ -353,10 +353,12 @@ def test_a_transaction_in_one_shard_ties_its_keys_to_a_lease_at_home(home: Table
 
 def test_a_transaction_in_one_shard_is_built_anew_when_its_tie_comes_too_late(other: Tablet) -> None:
     late = put(b"a", generation=7, until_ms=T - 1)
-    assert txn_put(other, T, put(b"x", generation=7), late, identity=commands.Identity(b"s", 1)) == [REFUSED]
+    assert txn_put(other, T, put(b"x", generation=7), late, identity=commands.RequestIdentity(b"s", 1)) == [
+        REFUSED
+    ]
     assert other.keys() == []
     fresh = [put(b"x", generation=7), put(b"a", generation=7)]
-    assert txn_put(other, T, *fresh, identity=commands.Identity(b"s", 1))[0] == 0, (
+    assert txn_put(other, T, *fresh, identity=commands.RequestIdentity(b"s", 1))[0] == 0, (
         "no session keeps a refusal"
     )
     assert other.keys() == [b"a", b"x"]

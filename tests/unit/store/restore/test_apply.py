@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.errors import Compacted, InvalidArgument, NotReady
 from kvstore.store import commands
-from kvstore.store.commands import Identity
+from kvstore.store.commands import RequestIdentity
 from kvstore.store.kv import mvcc
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.ops import Op
@@ -55,7 +55,7 @@ def test_no_command_of_a_client_does_anything_meanwhile(tablet: Tablet) -> None:
     begun(tablet)
     put = commands.put(b"a", b"1")
     assert tablet.run(put, commands.put(b"b", b"1")) == [[CLOSED], [CLOSED]]
-    identity = Identity(b"s", 1)
+    identity = RequestIdentity(b"s", 1)
     assert tablet.run_as(identity, put).results == [[CLOSED]]
     with pytest.raises(NotReady, match="restored"):
         tablet.get(b"a")

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from kvstore.store import StoreLimits, commands
-from kvstore.store.commands import Identity
+from kvstore.store.commands import RequestIdentity
 from kvstore.store.results import (
     IDENTITY_MISMATCH,
     LOCKED,
@@ -123,8 +123,8 @@ class TestOneShard:
 
     def test_retry_with_its_identity_is_answered_from_the_record(self, tablet: Tablet) -> None:
         op = txn_commands.Txn(*([], [commands.incr(b"n"), [0, b"n"]], []))
-        first = tablet.run_as(Identity(b"s", 1), op)
-        again = tablet.run_as(Identity(b"s", 1), op)
+        first = tablet.run_as(RequestIdentity(b"s", 1), op)
+        again = tablet.run_as(RequestIdentity(b"s", 1), op)
         assert not first.replayed
         assert again.replayed
         assert again.results == first.results
@@ -133,8 +133,8 @@ class TestOneShard:
     def test_large_reads_are_left_out_of_a_replay(self, tablet: Tablet) -> None:
         tablet.put(b"big", b"x" * 20_000)
         op = txn_commands.Txn(*([], [[0, b"big"], commands.put(b"a", b"1")], []))
-        assert tablet.run_as(Identity(b"s", 1), op).results[0][2][0][1][0] == b"x" * 20_000
-        replay = tablet.run_as(Identity(b"s", 1), op).results[0]
+        assert tablet.run_as(RequestIdentity(b"s", 1), op).results[0][2][0][1][0] == b"x" * 20_000
+        replay = tablet.run_as(RequestIdentity(b"s", 1), op).results[0]
         assert replay[2][0][1][:2] == [None, 1]
         assert replay[2][1] == [OK, 2, 1, True, None]
 
@@ -426,7 +426,7 @@ class TestExactlyOnce:
         assert prepare(tablet, b"v", read, identity=IDENTITY)[1] == YES
 
     def test_acknowledged_sequence_is_never_prepared_again(self, tablet: Tablet) -> None:
-        tablet.run_as(Identity(b"s", 9, acked_below=8), commands.put(b"z", b""))
+        tablet.run_as(RequestIdentity(b"s", 9, acked_below=8), commands.put(b"z", b""))
         assert prepare(tablet, b"t", EXCHANGE, identity=IDENTITY) == [SESSION_UNKNOWN]
         assert prepare(tablet, b"t", EXCHANGE, identity=IDENTITY) == [OK, NO]
 
@@ -443,7 +443,7 @@ class TestExactlyOnce:
 
     def test_mark_of_the_body_does_not_hide_the_result(self, tablet: Tablet) -> None:
         identity = [b"s", 0, 0, None, b"hash", b""]
-        mark = Identity(b"s", 0, 1 << 40, body_hash=b"hash")
+        mark = RequestIdentity(b"s", 0, 1 << 40, body_hash=b"hash")
         tablet.run_as(mark, commands.delete_range(b"", b"\x00"))
         assert prepare(tablet, b"t", EXCHANGE, identity=identity)[1] == YES
         result = decide(tablet, b"t")[2]
@@ -451,7 +451,7 @@ class TestExactlyOnce:
         assert prepare(tablet, b"u", EXCHANGE, identity=identity) == [OK, EARLIER, result]
 
     def test_result_of_another_kind_of_request_is_not_taken_for_its_own(self, tablet: Tablet) -> None:
-        tablet.run_as(Identity(b"s", 7), commands.put(b"z", b""))
+        tablet.run_as(RequestIdentity(b"s", 7), commands.put(b"z", b""))
         assert prepare(tablet, b"t", EXCHANGE, identity=IDENTITY) == [IDENTITY_MISMATCH]
 
     def test_no_room_for_a_session_is_told_before_the_yes(self, make_tablet: MakeTablet) -> None:

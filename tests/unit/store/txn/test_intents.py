@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.errors import DiskFull
 from kvstore.store import commands
-from kvstore.store.commands import Identity
+from kvstore.store.commands import RequestIdentity
 from kvstore.store.results import LOCKED, OK, PRECONDITION_FAILED
 from kvstore.store.txn import ops as txn_commands
 from kvstore.store.txn.apply import COMMITTED, YES
@@ -120,7 +120,7 @@ def test_pitfall_34_held_key_does_not_expire_before_the_decision(tablet: Tablet)
 class TestPitfall35:
     def test_pitfall_35_locked_is_never_kept_as_a_result(self, tablet: Tablet) -> None:
         prepare(tablet, b"t", EXCHANGE)
-        who = Identity(b"s", 1)
+        who = RequestIdentity(b"s", 1)
         first = tablet.run_as(who, commands.put(b"a", b"x"))
         assert first.results == [[LOCKED]]
         assert not [key for key, _ in tablet.pairs() if key[:1] in (b"s", b"r", b"e")], "no trace of it"
@@ -131,12 +131,12 @@ class TestPitfall35:
 
     def test_pitfall_35_request_in_parts_keeps_what_was_done(self, tablet: Tablet) -> None:
         ops = [commands.incr(b"n"), commands.incr(b"a")]
-        tablet.run_as(Identity(b"s", 1), ops[0])
+        tablet.run_as(RequestIdentity(b"s", 1), ops[0])
         prepare(tablet, b"t", ([], [commands.put(b"a", b"5")], []))
-        assert tablet.run_as(Identity(b"s", 1), *ops).results == [[LOCKED], [LOCKED]]
-        assert tablet.run_as(Identity(b"s", 1), ops[0]).replayed, "what is done needs no lock"
+        assert tablet.run_as(RequestIdentity(b"s", 1), *ops).results == [[LOCKED], [LOCKED]]
+        assert tablet.run_as(RequestIdentity(b"s", 1), ops[0]).replayed, "what is done needs no lock"
         decide(tablet, b"t")
-        result = tablet.run_as(Identity(b"s", 1), *ops)
+        result = tablet.run_as(RequestIdentity(b"s", 1), *ops)
         assert [each[2] for each in result.results] == [1, 6]
 
     def test_pitfall_35_conditions_are_judged_behind_the_decision(self, tablet: Tablet) -> None:

@@ -14,7 +14,7 @@ SESSION_BYTES_MAX: Final = 80
 PRINCIPAL_BYTES_MAX: Final = 64
 
 
-class Identity(msgspec.Struct, frozen=True, array_like=True):
+class RequestIdentity(msgspec.Struct, frozen=True, array_like=True):
     """Identifies a command's request. An op is identified by session, sequence and its index in the
     request."""
 
@@ -43,7 +43,7 @@ class TxnIdentity(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     principal: bytes
 
     @classmethod
-    def of(cls, identity: Identity) -> TxnIdentity:
+    def of(cls, identity: RequestIdentity) -> TxnIdentity:
         return cls(
             identity.session,
             identity.sequence,
@@ -56,6 +56,6 @@ class TxnIdentity(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 
 def check_identity(parts: Any) -> None:
     try:
-        msgspec.convert(parts, Identity, builtin_types=(bytes,))
+        msgspec.convert(parts, RequestIdentity, builtin_types=(bytes,))
     except msgspec.ValidationError as error:
         raise InvalidArgument(f"identity: {error}") from None
