@@ -37,6 +37,10 @@ class NullRouter:
         self._one = CommandResult(False, [[0, 7, 1, True, None]])
         self._many: dict[bytes, Any] = {}
 
+    def add_shortcut(self, *_: Any) -> None: ...
+
+    def on_unlogged(self, *_: Any) -> None: ...
+
     def shards(self) -> tuple[ShardId, ...]:
         return self.shard_map.shards
 
@@ -63,6 +67,9 @@ class NullTransport:
 
     def get_extra_info(self, name: str) -> tuple[str, int]:
         return ("127.0.0.1", 1)
+
+    def can_write_eof(self) -> bool:
+        return False
 
     def abort(self) -> None: ...
 

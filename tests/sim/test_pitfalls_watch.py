@@ -248,17 +248,11 @@ def a_watch_is_cut_amid_the_changes_of_one_revision() -> None:
 
 def _stand_behind_the_revision(patch: pytest.MonkeyPatch) -> None:
     """The position of a change is that behind its whole revision."""
-    init = Event.__init__
 
-    def make(event: Event, *args: Any) -> None:
-        init(event, *args[:-1], positions.behind(event_revision(args)))
+    def make(shard: Any, revision: int, *fields: Any) -> Event:
+        return Event(shard, revision, *fields[:-1], positions.behind(revision))
 
-    def event_revision(args: tuple[Any, ...]) -> int:
-        revision = args[1]
-        assert isinstance(revision, int)
-        return revision
-
-    patch.setattr(Event, "__init__", make)
+    patch.setattr("kvstore.node.watch.feed.Event", make)
 
 
 def _stand_before_the_revision(patch: pytest.MonkeyPatch) -> None:

@@ -289,7 +289,9 @@ class LiveCluster(Interceptor):
     def _start_node(self, name: NodeId) -> None:
         self._sim.start(name)
         # The requests inside a `POST /v1/requests` enter by `api.handle`, and must pass the hooks too.
-        self._sim.processes[name].api.handle = partial(self._receive, name)
+        api: Any = self._sim.processes[name].api
+        handle, hooked = api.handle, partial(self._receive, name)
+        api.handle = lambda request: (handle if request.may_stream else hooked)(request)
 
     def _receive(self, name: NodeId, request: Request) -> None:
         self.intercept(name, request, partial(self._handle, name))
