@@ -1,1 +1,1 @@
-"""One server process: replicas, log, links to peers and the client API (`docs/architecture.md`)."""
+"""A member of the cluster: its replicas, its log and its links to peers (`docs/architecture.md`)."""

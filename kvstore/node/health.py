@@ -1,8 +1,8 @@
-"""What a node says about itself: whether to restart it, whether to send it requests, what to look at.
+"""The health checks of a node: liveness, readiness, and warnings for operators.
 
-*Not ready* means "send me nothing", so it is said only where requests would fare better at other nodes. What
-holds for the whole cluster, such as a full disk or a shard without a majority, is a warning: a balancer that
-took nodes out for it would take all of them out at once, with all that they still serve.
+*Not ready* means "send me no requests", so a check fails only if requests would do better at other nodes. A
+problem of the whole cluster, such as full disks or a shard without a majority, is only a warning. Otherwise a
+load balancer would remove all nodes at once, although they still serve other requests.
 """
 
 from __future__ import annotations
@@ -17,21 +17,19 @@ if TYPE_CHECKING:
     from kvstore.node.node import Node
 
 JOIN_S = 10.0
-"""After a start all replicas should know a leader before the next node is restarted. What takes longer is no
-fault of this node."""
+"""For this long after a start, the node is ready only if all its replicas know a leader. That paces a rolling
+restart. A shard that is leaderless for longer is not this node's problem."""
 OLD_INTENT_S = 3.0
-"""A transaction undecided for longer is worth telling: those whose coordinator died take little above 2 s."""
+"""Warn of transactions undecided for this long. Resolving one whose coordinator died takes just over 2 s."""
 DETAIL_CHARS_MAX = 500
 
 
 class Check(msgspec.Struct, frozen=True):
-    """One named condition of being alive or ready."""
-
     name: str
     is_ok: bool
     detail: str = ""
     is_warning: bool = False
-    """It holds, and an operator should look all the same."""
+    """The check passes, but an operator should read `detail`."""
 
 
 class Health:
@@ -39,11 +37,11 @@ class Health:
         self._node = node
         self._host = node.host
         self.is_leaving = False
-        """A clean stop has begun: what runs is finished, and new requests had better go elsewhere."""
+        """A clean stop has begun. The node still serves, but reports that it is not ready."""
 
     def liveness(self) -> list[Check]:
-        """What only a restart can mend; a dead loop gives no answer at all. A slow disk is not among it: a
-        restart would make it no faster, and take one more node away from those that wait for theirs."""
+        """Checks for problems that only a restart can fix. A slow disk is not among them: a restart would not
+        make it faster, and would take a node out of the cluster."""
         log = self._host.log
         return [
             Check("running", not self._host.is_stopped),
@@ -74,7 +72,7 @@ class Health:
         ]
 
     def troubles(self) -> tuple[tuple[str, str], ...]:
-        """Name and detail of whatever an operator should look at, for the other nodes."""
+        """The name and detail of every failed check and warning, for the status report to other nodes."""
         return tuple(
             (check.name, check.detail[:DETAIL_CHARS_MAX])
             for check in self.readiness()
@@ -90,8 +88,8 @@ class Health:
         return self._host.runtime.now() - self._node.hosting_since < JOIN_S
 
     def _leaders_known(self) -> Check:
-        """A node that knows no leader at all is cut off, or nobody can do better: either way it serves
-        nothing. One shard without a majority is without it at every node."""
+        """Fails if the node is cut off or knows no leader at all. Some leaderless shards are only a warning,
+        because a shard without a majority is unavailable through every node."""
         replicas = self._host.replicas
         leaderless = [replica.shard for replica in replicas.values() if replica.core.leader is None]
         if isolation := self._isolation():
@@ -102,16 +100,16 @@ class Health:
         return Check("leaders_known", is_ok, f"no leader known for shards {leaderless}", is_warning=is_ok)
 
     def _isolation(self) -> str:
-        """Only a voter notices that its leader is gone. A node without replicas, or with only learners,
-        goes by the nodes that answer its heartbeats."""
+        """Explain how this node is cut off, or return "". Only voters notice that their leader is gone, so
+        this check uses the replies to heartbeats, which also works with learners or without replicas."""
         replicas, reached = self._host.replicas, set(self._node.status.reached())
         if replicas:
             led = [each for each in replicas.values() if each.core.leader is not None]
-            # Where no replica names a leader, the caller says so.
+            # If no replica knows a leader, `_leaders_known` reports that itself.
             is_ok = bool(reached) or not led or any(each.led_term is not None for each in led)
         else:
             is_ok = any(
-                2 * len(reached & {*homes}) > len(homes) for homes in self._node.router.desired_nodes.values()
+                2 * len(reached & {*nodes}) > len(nodes) for nodes in self._node.router.desired_nodes.values()
             )
         if is_ok:
             return ""
@@ -127,15 +125,15 @@ class Health:
         return Check("restored", not closed, "a backup is being restored" if closed else "")
 
     def _strangers(self) -> str:
-        """Names are only needed while nobody else passes for a node; a later start may have changed that."""
+        """Warn if authentication is on but the peer port is open to anyone, which would bypass it."""
         node = self._node
         me = node.cluster_map.nodes.get(node.me)
         if node.access.directory.mode != ON or me is None or me.guards_peers:
             return ""
-        return "anybody from another machine can pass for a node here: set `tls: peer` without allow_plain"
+        return "any other machine can impersonate a node here: set `tls: peer` without allow_plain"
 
     def _damage(self) -> str:
-        """The other nodes' replicas serve these shards, also through this node."""
+        """Only a warning, because this node forwards requests for these shards to other replicas."""
         return "; ".join(f"shard {shard}: {why}" for shard, why in self._host.damaged.items())
 
     def _disk_space(self) -> str:
@@ -146,8 +144,8 @@ class Health:
         return f"nearly full: only deletes are accepted ({free >> 20} MiB free, expected {wanted >> 20})"
 
     def _log_disk(self) -> Check:
-        """Replicas here learn nothing new while the log hangs, and reads here would wait for it. A log that
-        waits for free space is the same, unless nobody has anything new: all disks are full."""
+        """Fails while the log hangs, because reads at this node would wait for it. A full disk is only a
+        warning as long as no replica is behind, which suggests that all nodes' disks are full."""
         log, config = self._host.log, self._node.config
         busy_s = log.busy_s(self._host.runtime.now())
         detail = f"oldest unsynced write is {busy_s:.1f} s old" if busy_s else ""
@@ -158,7 +156,7 @@ class Health:
         return Check("log_disk", is_ok, detail, is_warning=is_ok)
 
     def _oldest_intents(self) -> str:
-        """Transactions that hold keys and are not decided. They wait for shards that do not answer."""
+        """Describe old undecided transactions. They lock keys while they wait for unreachable shards."""
         old = [
             f"shard {replica.shard}: {replica.machine.intents.prepared_count} undecided, "
             f"the oldest for {age_s:.1f} s"

@@ -1,4 +1,4 @@
-"""What the configuration means for each part of a node: one function per part."""
+"""Derives the settings of each component of a node from the configuration."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from kvstore.types import NodeId
 from kvstore.wal import WalSettings
 
 COMMAND_OVERHEAD_BYTES = 4096
-"""What an entry holds beside one batch: its clock, an identity, the packing."""
+"""Room in a log entry beside the batch itself: for the clock, the identity and the encoding."""
 
 
 def guards_peers(config: Config, me: NodeId) -> bool:
-    """Whether the port for nodes takes nobody from another machine without a certificate."""
+    """Whether the peer port is closed to strangers: it requires a certificate, or is on loopback."""
     if config.tls.peer is not None and not config.tls.allow_plain:
         return True
     mine = config.node(me)
@@ -35,12 +35,12 @@ def wal_settings(config: Config) -> WalSettings:
 
 
 QUIET_HEARTBEATS = 5
-"""For quiet shards, within the shortest election timeout, where heartbeats are not as rare already."""
+"""Node heartbeats are sent at half the configured rate, but at least this often per election timeout."""
 
 
 def host_settings(config: Config) -> HostSettings:
     timeouts = config.timeouts
-    # A voter counts its promise in whole ticks, the first of which may be nearly over.
+    # A voter counts its election timeout in whole ticks, and the first of them may be nearly over.
     surely_ms = (timeouts.election_ms_min - 2 * timeouts.tick_ms) * 9 // 10
     rare_ms = min(2 * timeouts.heartbeat_ms, timeouts.election_ms_min // QUIET_HEARTBEATS)
     return HostSettings(
@@ -59,7 +59,7 @@ def maintenance_settings(config: Config) -> MaintenanceSettings:
 
 def raft_settings(config: Config) -> RaftSettings:
     timeouts, limits = config.timeouts, config.limits
-    # Leases of leaders with finer ticks last up to 9/10 of the time, and two of the ticks here may be short.
+    # Another leader's lease may last 9/10 of the election timeout, and two of our ticks may be short.
     surely = -(-timeouts.election_ms_min * 9 // (10 * timeouts.tick_ms)) + 2
     election_ticks_min = max(timeouts.election_ms_min // timeouts.tick_ms, surely)
     return RaftSettings(

@@ -1,1 +1,1 @@
-"""The seam to clock, timers and threads."""
+"""Clock, timers, threads, promises and metric cells, shared by the node and the gateway."""

@@ -1,10 +1,8 @@
-"""The runtime of a real node: asyncio's loop, CLOCK_BOOTTIME, one worker thread per lane.
+"""The `Runtime` of a real process: the asyncio loop, CLOCK_BOOTTIME, and one worker thread per lane.
 
-A thread hop costs about 40 us, so callers batch what they hand over, and completions that gather
-while the loop is busy come back in one wake-up. Each lane publishes since when its present piece of
-work has been running: a disk that hangs blocks the thread, not the loop, and the loop can see it
-(pitfall 22). Workers are daemon threads, because a thread inside a hung fdatasync cannot be stopped
-and must not keep the process from ending.
+A switch to a thread costs about 40 us, so callers batch their work, and results that pile up while the loop
+is busy are delivered in one wake-up. Workers are daemon threads, because a thread in a hung fdatasync cannot
+be stopped and must not keep the process from ending (pitfall 22).
 """
 
 from __future__ import annotations
@@ -24,12 +22,11 @@ from kvstore.runtime.protocols import Timer
 Work = Callable[[], Any]
 Done = Callable[[Any, BaseException | None], None]
 
-# CLOCK_BOOTTIME counts suspends; where the platform lacks it, monotonic is the nearest.
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 boottime: Callable[[], float] = partial(time.clock_gettime, _CLOCK)
-"""Seconds since boot, suspends included."""
+"""Seconds since boot, including suspends on platforms that have CLOCK_BOOTTIME."""
 
 
 class Worker:
@@ -45,7 +42,7 @@ class Worker:
         self._queue.put((work, done))
 
     def stop(self) -> None:
-        """Let the thread end after what is queued."""
+        """Let the thread end once it has finished the queued work."""
         self._queue.put(None)
 
     def join(self, timeout_s: float) -> bool:
@@ -57,10 +54,10 @@ class Worker:
             work, done = job
             try:
                 result, error = work(), None
-            except BaseException as raised:  # noqa: BLE001 - the caller on the loop decides about it
+            except BaseException as raised:  # noqa: BLE001 - passed to `done` on the loop
                 result, error = None, raised
             self._deliver(done, result, error)
-            # Held over the wait for the next job, these would keep a whole batch alive.
+            # While we wait for the next job, these variables would keep a whole batch in memory.
             del job, work, done, result, error
 
 
@@ -84,10 +81,7 @@ class AioRuntime:
         return self._loop.call_later(delay_s, callback, *args)
 
     def in_thread(self, work: Work, done: Done, *, lane: str) -> None:
-        """Run `work` on the thread of `lane`, then `done(result, error)` on the loop.
-
-        After `stop` new work is dropped, and neither is called.
-        """
+        """Run `work` in the lane's thread, then `done(result, error)` on the loop. Ignored after `stop`."""
         if self._is_stopped:
             return
         worker = self._workers.get(lane)
@@ -96,8 +90,8 @@ class AioRuntime:
         worker.put(work, done)
 
     def stop(self, timeout_s: float = 5.0) -> list[str]:
-        """Finish what is queued and end the threads. Blocks at most about `timeout_s` in all; returns
-        the lanes whose thread hangs. Completions of work that ended here are still delivered."""
+        """Finish the queued work, deliver its results and end the threads. Blocks for at most about
+        `timeout_s`, and returns the lanes whose threads are still running."""
         self._is_stopped = True
         for worker in self._workers.values():
             worker.stop()
@@ -117,7 +111,7 @@ class AioRuntime:
         try:
             self._loop.call_soon_threadsafe(self._deliver_all)
         except RuntimeError:
-            # The loop is closed: nobody is left to be told.
+            # The loop is closed, so the results cannot be delivered.
             self._completions.clear()
 
     def _deliver_all(self) -> None:
@@ -127,7 +121,7 @@ class AioRuntime:
             done, result, error = self._completions.popleft()
             try:
                 done(result, error)
-            except Exception as failure:  # noqa: BLE001 - one bad callback must not eat the others' answers
+            except Exception as failure:  # noqa: BLE001 - the remaining callbacks must still run
                 self._loop.call_exception_handler(
                     {"message": "completion of threaded work failed", "exception": failure}
                 )

@@ -1,9 +1,8 @@
-"""When glibc gives memory back to the kernel: on request, and not after each use of a large block.
+"""Tunes glibc's malloc to keep large blocks for reuse, and to return memory to the kernel on request.
 
-By default a block of 128 KiB or more is mapped and unmapped, or trimmed, every time it is used, and each
-of its pages is faulted in and zeroed again. A frame of 256 KiB is copied several times on its way through
-a socket, so that cost is most of what a large frame costs. Measured on a busy two-core machine, both ends
-of one link, CPU time per frame: 256 KiB 1,450 us before and 130 us after, 1 MB 6,100 us and 1,000 us.
+By default a block of 128 KiB or more is mapped and unmapped on every use, and each of its pages is faulted in
+and zeroed again. That is most of the cost of a large frame, which is copied several times. CPU time per frame
+for both ends of a link, untuned and tuned: 1,450 and 130 us for 256 KiB, 6,100 and 1,000 us for 1 MB.
 """
 
 from __future__ import annotations
@@ -15,13 +14,13 @@ M_TRIM_THRESHOLD = -1
 M_MMAP_THRESHOLD = -3
 
 MMAP_BYTES = 4 << 20
-"""Blocks below this come from the heap: more than any body or batch of the default limits."""
+"""Smaller blocks come from the heap. This exceeds any body or batch under the default size limits."""
 TRIM_BYTES = 16 << 20
-"""Free memory at the top of the heap that is kept; bounds what this costs."""
+"""How much free memory is kept at the top of the heap. This bounds the cost of the tuning."""
 
 
 def keep_large_blocks() -> bool:
-    """Set it for this process, once and early. False: another C library, nothing changed."""
+    """Apply the tuning. Call this once, early. False if the C library does not support it."""
     try:
         mallopt = ctypes.CDLL(None).mallopt
     except (OSError, AttributeError):
@@ -32,6 +31,6 @@ def keep_large_blocks() -> bool:
 
 
 def release_free_memory() -> None:
-    """By itself glibc gives back only the top of the heap. With another C library nothing happens."""
+    """Return free pages to the kernel. Unasked, glibc returns only the top of the heap."""
     with suppress(OSError, AttributeError):
         ctypes.CDLL(None).malloc_trim(0)

@@ -1,4 +1,4 @@
-"""How long the garbage collector has kept the process from working."""
+"""Measures the total time that the process has spent in garbage collection."""
 
 from __future__ import annotations
 

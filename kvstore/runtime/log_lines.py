@@ -1,7 +1,7 @@
-"""The node's log on standard error, whatever is behind it.
+"""A log handler that survives write errors, such as a full disk behind standard error.
 
-Each line is one write, with no buffer between. A disk that is full for a while costs the lines of that while,
-and one line tells how many as soon as there is room.
+Each line is one unbuffered write. Lines that fail are dropped, and counted in a note once writing works
+again.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ class LogLines(logging.Handler):
         self._descriptor = descriptor
         self._lost_count = 0
         self._is_cut = False
-        """The last line was written in part."""
+        """The last line was only partly written, so the next write must begin with a newline."""
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
             line = self.format(record)
-        except Exception:  # noqa: BLE001 - a wrong format string must not stop what it tells of
+        except Exception:  # noqa: BLE001 - a bad format string must not break the code that logs
             self.handleError(record)
             return
         if self._lost_count:

@@ -1,4 +1,4 @@
-"""What the parts of a node count and time as they run: plain numbers, which the metrics read at a scrape."""
+"""Plain counters and histograms that components update as they run. The metrics read them at a scrape."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ PEAK_S = 60.0
 
 
 class Histogram:
-    """Counts of observations up to each bound, the last one without bound."""
+    """Counts observations in buckets. `bounds` are the upper bounds, and one more bucket has the rest."""
 
     __slots__ = ("bounds", "counts", "total")
 
@@ -31,7 +31,7 @@ class Histogram:
 
 
 class Peak:
-    """The highest value of the last minute or two. Reading it changes nothing, so that several may read."""
+    """The highest value of the last one to two minutes. Reading does not reset it."""
 
     __slots__ = ("_began_at", "_earlier", "_present")
 
@@ -56,7 +56,7 @@ class Peak:
 
 
 class Tally:
-    """How the entries of all replicas of a node get on. It outlives each replica: a counter never falls."""
+    """Totals over all replicas of a node. They outlive the replicas, so that no counter ever decreases."""
 
     __slots__ = (
         "apply_seconds",
@@ -69,9 +69,9 @@ class Tally:
 
     def __init__(self) -> None:
         self.commands_committed = 0
-        """Proposed here and committed."""
+        """Commands that this node proposed and that were committed."""
         self.commands_failed = 0
-        """Proposed here, and another leader's entry took the place of theirs."""
+        """Commands that this node proposed and whose entry was overwritten by another leader."""
         self.entries_applied = 0
         self.reads_served = 0
         self.commit_seconds = Histogram(REQUEST_BOUNDS_S)

@@ -43,7 +43,7 @@ class Family(Generic[Cell]):
         self._make = make
 
     def of(self, *labels: str) -> Cell:
-        """The cell of these label values, made on first use."""
+        """The cell for these label values. It is created on first use."""
         assert len(labels) == len(self.label_names), f"{self.name} has labels {self.label_names}"
         cell = self.cells.get(labels)
         if cell is None:
@@ -51,7 +51,7 @@ class Family(Generic[Cell]):
         return cell
 
     def show(self, cell: Cell, *labels: str) -> None:
-        """Export what a part of the node keeps by itself."""
+        """Export a cell that another component owns and updates."""
         self.cells[labels] = cell
 
     def export(self) -> Metric:

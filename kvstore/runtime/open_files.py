@@ -1,5 +1,5 @@
-"""Who may have how many files open. The store comes first: it cannot go on without one that it needs, while a
-connection too many is only turned away."""
+"""Divides the process's limit on open files between tablets and connections. Tablets come first, because the
+store fails without a file that it needs, while an excess connection is only refused."""
 
 from __future__ import annotations
 
@@ -7,35 +7,35 @@ import contextlib
 from typing import NamedTuple
 
 OWN_FILES = 80
-"""Standard streams, loop, listeners, strangers at the peer port, the log, snapshots on their way, and what
-compactions read beside the tables that are open anyway."""
+"""Files reserved for standard streams, the event loop, listeners, unidentified connections to the peer port,
+the log, snapshot transfers, and the inputs of compactions."""
 PEER_FILES = 8
-"""Three lanes in each direction, and attempts at new ones."""
+"""Sockets per peer: three lanes in each direction, and two for reconnecting."""
 TABLET_FILES = 6
-"""What an open tablet holds beside its tables: lock, logs, manifest, directories."""
+"""The files of an open tablet apart from its tables: lock, logs, manifest, directories."""
 TABLES_MIN, TABLES_MAX = 10, 54
-"""Tables that a tablet keeps open: RocksDB takes no less; with more, few look-ups open one anew."""
+"""Open table files per tablet. RocksDB accepts no fewer; at the maximum, few reads need to reopen one."""
 CONNECTIONS_MIN = 32
 BACKLOG_MIN, BACKLOG_MAX = 32, 1024
 
 
 class Shares(NamedTuple):
     tables: int
-    """For each tablet."""
+    """How many table files each tablet may keep open."""
     connections: int
     backlog: int
-    """Connections that the loop may accept in one go, before any can be counted."""
+    """The listen backlog. The loop may accept this many connections at once, before any are counted."""
     is_tight: bool
-    """The store's share holds only as long as there is little in it."""
+    """The limit suffices only while the tablets are small and have few table files."""
 
 
 def files_advised(tablets: int, peers: int, connections: int) -> int:
-    """As many as leave nobody short."""
+    """The limit at which tablets and connections both get their full share."""
     return _held(tablets, peers) + TABLES_MAX * tablets + connections + BACKLOG_MAX
 
 
 def share(files: int, tablets: int, peers: int, connections: int) -> Shares | None:
-    """How `files` are shared; None if they would not even open all tablets and serve a few connections."""
+    """Divide a limit of `files`. None if it is too low for all tablets and a few connections."""
     left = files - _held(tablets, peers)
     if left < CONNECTIONS_MIN + BACKLOG_MIN:
         return None
@@ -52,8 +52,8 @@ def _held(tablets: int, peers: int) -> int:
 
 
 def raise_limit(wanted: int) -> int | None:
-    """Let the process open as many files as it may, at least `wanted` if nothing bounds it. Returns how many
-    that are; None: no limit is known."""
+    """Raise the soft limit on open files to the hard limit, or to `wanted` if there is no hard limit. Returns
+    the new soft limit, or None if there is none."""
     try:
         import resource
     except ImportError:  # not a Unix

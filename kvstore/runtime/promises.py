@@ -1,8 +1,7 @@
-"""Promises and a driver for coroutines that wait on them, with no event loop underneath.
+"""Promises, and a driver for coroutines that await them. Neither needs an event loop.
 
-Request handlers run unchanged on asyncio and in the deterministic simulator: a handler awaits
-promises, and whoever resolves a promise resumes the handler in the same call. There is no queue,
-no task object and no scheduling order of its own.
+So request handlers run unchanged on asyncio and in the deterministic simulator. Resolving a promise resumes
+the waiting coroutine within the same call: there is no queue, no task and no scheduler.
 """
 
 from __future__ import annotations
@@ -17,8 +16,7 @@ T = TypeVar("T")
 
 
 class Promise(Generic[T]):
-    """A value or an error that arrives once. Later resolutions are ignored: the first one wins, so a
-    deadline and an answer may race without the loser having to know."""
+    """A value or an error. Only the first result counts, so a timeout and an answer may race."""
 
     __slots__ = ("_callbacks", "_error", "_value", "is_done")
 
@@ -54,7 +52,7 @@ class Promise(Generic[T]):
         return self._error
 
     def result(self) -> T:
-        """Return the value or raise the error; must be done."""
+        """Return the value or raise the error. The promise must be done."""
         assert self.is_done, "result of an unresolved promise"
         if self._error is not None:
             raise self._error
@@ -67,7 +65,7 @@ class Promise(Generic[T]):
 
 
 def spawn(coroutine: Coroutine[Any, Any, T]) -> Promise[T]:
-    """Run a coroutine until it waits, and on from there whenever its promise settles."""
+    """Start a coroutine at once, and resume it whenever the promise that it awaits is done."""
     run = _Run(coroutine)
     run.resume(None)
     return run.outcome
@@ -79,7 +77,7 @@ def then(coroutine: Coroutine[Any, Any, T], done: Callable[[T | None, BaseExcept
 
 
 class _Run(Generic[T]):
-    """An object, because a function that names itself would be left to the garbage collector each time."""
+    """Drives one coroutine. A closure that referred to itself would leave a reference cycle on every call."""
 
     __slots__ = ("_coroutine", "outcome")
 
@@ -92,15 +90,15 @@ class _Run(Generic[T]):
             waiting_for = self._coroutine.send(None)
         except StopIteration as stop:
             self.outcome.resolve(stop.value)
-        except Exception as error:  # noqa: BLE001 - handed to whoever awaits the outcome
+        except Exception as error:  # noqa: BLE001 - passed on through the promise
             self.outcome.fail(error)
         else:
             waiting_for.on_done(self.resume)
 
 
 def prefetched(promises: Iterator[Promise[T]]) -> Iterator[Promise[T]]:
-    """For a caller who awaits them in turn and may stop early: they are begun in growing batches. Reaching
-    the end takes few round trips, and stopping wastes at most four times what was used."""
+    """Start lazily created promises in growing batches, for a caller that awaits them in order and may stop
+    early. Reaching the end takes few round trips, and stopping wastes at most four times the work used."""
     count = 1
     while batch := list(islice(promises, count)):
         yield from batch
@@ -108,14 +106,13 @@ def prefetched(promises: Iterator[Promise[T]]) -> Iterator[Promise[T]]:
 
 
 def sleep(runtime: Runtime, delay_s: float) -> Promise[None]:
-    """Settles after a while."""
     promise: Promise[None] = Promise()
     runtime.call_later(delay_s, promise.resolve, None)
     return promise
 
 
 def gather(promises: Iterable[Promise[T]]) -> Promise[list[T]]:
-    """All values in order, or the first error once it is known."""
+    """A promise of all values in order. It fails as soon as one of the promises fails."""
     waiting = list(promises)
     outcome: Promise[list[T]] = Promise()
     open_count = len(waiting)

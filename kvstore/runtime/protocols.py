@@ -1,8 +1,7 @@
-"""The seam between a node and its world: clock, timers, random numbers, threads, peers.
+"""The interfaces between a node and the outside: clock, timers, random numbers, threads and peers.
 
-Production runs on asyncio (`aio.py`); the simulator supplies virtual time, a seeded generator and a
-network made of a heap. Nothing else in `node/`, but for the HTTP server and the peer links, may know
-which of the two it is on.
+Production implements them with asyncio (`aio.py`). The simulator supplies virtual time, a seeded generator
+and a simulated network. Code that uses them must not depend on which implementation it gets.
 """
 
 from collections.abc import Callable
@@ -18,12 +17,12 @@ class Timer(Protocol):
 
 
 class Lane(IntEnum):
-    """Links to one peer, apart so that bulk data never delays a heartbeat."""
+    """Each peer has one link per lane, so that bulk data never delays a heartbeat."""
 
     CONTROL = 0
     """Heartbeats, votes, acknowledgements, read confirmations."""
     APPEND = 1
-    """Log entries and proxied operations."""
+    """Log entries and forwarded calls."""
     SNAPSHOT = 2
 
 
@@ -47,10 +46,10 @@ class Runtime(Protocol):
 
 
 class Transport(Protocol):
-    """Frames to and from other nodes; may lose, delay, repeat and reorder them between reconnects."""
+    """Sends frames to other nodes. Frames may be lost, delayed, duplicated or reordered."""
 
     def send(self, node: NodeId, lane: Lane, frame: bytes) -> bool:
-        """Queue one frame. False: dropped, because the link is down or its outbox is full."""
+        """Queue one frame. False if it was dropped because the link is down or its outbox is full."""
         ...
 
     def is_connected(self, node: NodeId) -> bool: ...

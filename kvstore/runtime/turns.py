@@ -1,4 +1,4 @@
-"""Long work that leaves the loop to others: in slices, or in a thread where it cannot be divided."""
+"""Keeps long work from blocking the event loop: it runs in slices, or in a thread if it cannot be divided."""
 
 from __future__ import annotations
 
@@ -17,15 +17,14 @@ T = TypeVar("T")
 
 
 class Turns:
-    """Of all who wait here, one goes on in each pass of the loop. So many long requests at once delay a
-    heartbeat no more than one does."""
+    """Resumes one waiting coroutine per turn of the event loop, so that many long requests together delay a
+    heartbeat no more than a single one does."""
 
     def __init__(self, runtime: Runtime) -> None:
         self.runtime = runtime
         self._waiting: deque[Promise[None]] = deque()
 
     def next(self) -> Promise[None]:
-        """Settles when it is the caller's turn."""
         turn: Promise[None] = Promise()
         self._waiting.append(turn)
         if len(self._waiting) == 1:
@@ -40,7 +39,7 @@ class Turns:
 
 
 class Slices:
-    """One piece of long work. It awaits `pause` between its steps, each of which must be short."""
+    """Time-slices one long request, which must await `pause` between short steps."""
 
     def __init__(self, turns: Turns, deadline: float = math.inf) -> None:
         self._turns = turns
@@ -49,13 +48,13 @@ class Slices:
         self._until = self._now() + SLICE_S
 
     async def pause(self) -> None:
-        """Let others go first if this slice is used up. Raises: ReadTimeout, after the deadline."""
+        """Yield to other work if the time slice is used up. Raises `ReadTimeout` after the deadline."""
         if self._now() >= self._until:
             await self._turns.next()
             self._begin()
 
     async def in_thread(self, work: Callable[[], T], lane: str) -> T:
-        """For a step that is not short. `work` must not touch what the loop changes. Raises: as `pause`."""
+        """Run a long step in a thread. `work` must not touch state that the loop changes. See `pause`."""
         outcome: Promise[T] = Promise()
 
         def in_time() -> T:
@@ -77,7 +76,7 @@ class Slices:
 
 
 def detach(work: Coroutine[Any, Any, None]) -> None:
-    """Run work that nobody awaits. Its error is raised where it ends, and not lost."""
+    """Start a coroutine that no caller awaits. Its error is raised when it ends, instead of being lost."""
 
     def ended(outcome: Promise[None]) -> None:
         if outcome.error is not None:

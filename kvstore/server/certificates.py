@@ -1,4 +1,4 @@
-"""The certificates of a node: loaded at the start, read again while it runs, watched for their end."""
+"""Loads a node's certificates, reloads them while it runs, and warns before they expire."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ REFRESH_S: Final = 5.0
 
 
 class NodeCertificates:
-    """`client` is shown to clients, `peer` to other nodes; None: that port has no TLS."""
+    """The certificates of the client port and of the peer port. None means that the port has no TLS."""
 
     def __init__(
         self, client: Certificate | None, peer: Certificate | None, wall_clock: Callable[[], float]
@@ -34,23 +34,23 @@ class NodeCertificates:
         self._warned = ""
 
     def warning(self) -> str:
-        """What an operator should know of their dates; empty if nothing."""
+        """A warning about the validity periods of the certificates. Empty if there is no problem."""
         now = self._wall_clock()
         # Both ports often have the same files.
         return "; ".join(dict.fromkeys(filter(None, (each.warning(now) for each in self._by_port.values()))))
 
     def seconds_left(self) -> dict[str, float]:
-        """By port: until its certificate, or an authority that it depends on, ends."""
+        """For each port, the time until its certificate or one of its authorities expires."""
         now = self._wall_clock()
         return {port: each.shown.dates.seconds_left(now) for port, each in self._by_port.items()}
 
     def keep_fresh(self, runtime: Runtime) -> None:
-        """Read changed files from now on."""
+        """Reload changed certificate files now and every `REFRESH_S`."""
         if self._by_port:
             self._refresh(runtime, lambda: runtime.call_later(REFRESH_S, lambda: self.keep_fresh(runtime)))
 
     def reload(self, runtime: Runtime) -> None:
-        """An operator asks for the files to be read now. The log says what came of it."""
+        """Reload the certificate files on SIGHUP, and log the outcome."""
         what = (
             "reading the certificates again"
             if self._by_port
@@ -77,7 +77,7 @@ class NodeCertificates:
 
 
 def load(config: Config, me: NodeId, wall_clock: Callable[[], float]) -> NodeCertificates:
-    """Raises: Fatal, if a file can't be used."""
+    """Load the certificates that the configuration names. Raises `Fatal` if a file is unusable."""
 
     def files_of(written: TlsFiles | PeerTlsFiles) -> Files:
         paths = (written.certificate, written.key, written.ca)

@@ -1,7 +1,7 @@
-"""`kvstored --join`: enter a running cluster with an empty data directory, or go on with one that has.
+"""`kvstored --join`: join a running cluster with an empty data directory, or restart a node that has joined.
 
-What the command line does not say is found out: the address by which the cluster is reached from here, the
-first free ports, the machine's name. The data directory's cluster.yaml keeps it, and may be edited.
+Options that are not given are detected: this machine's address on the route to the cluster, the first free
+ports, and the host name. They are saved in a cluster.yaml in the data directory, which may be edited.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ PORTS_TRIED: Final = 1000
 
 
 class Contact(NamedTuple):
-    """Where the cluster is asked, and how."""
+    """The client address of a member of the cluster, and the credentials for requests to it."""
 
     address: str
     tls: ssl.SSLContext | None = None
@@ -53,8 +53,8 @@ class Contact(NamedTuple):
 
 
 def contact_of(address: str, certificates: str | None, me: NodeId, token: str | None) -> Contact:
-    """`certificates` is the directory with those of this node. With it the cluster is asked by TLS, unless
-    the address begins with `http://`. Raises: ConfigError."""
+    """Parse the options for reaching the cluster. Raises `ConfigError`. If `certificates`, the directory of
+    this node's certificates, is given, TLS is used unless the address begins with `http://`."""
     scheme, _, address = address.rstrip("/").rpartition("://")
     scheme = scheme.lower()
     try:
@@ -85,10 +85,10 @@ def configuration(
     environment: Mapping[str, str],
     certificates: str | None = None,
 ) -> Config:
-    """The configuration of the node, which is a member then. Waits as long as the cluster does not answer.
-    `given` is what the command line says of the node, by the names of `NodeConfig`.
+    """Join the cluster if the node has not done so, retrying until it answers, and return the configuration.
+    `given` holds the fields of `NodeConfig` that the command line sets.
 
-    Raises: ConfigError; Fatal, if the cluster refuses the node or the data directory is not for it; OSError.
+    Raises: ConfigError; Fatal, if the cluster refuses the node or the data directory is another's; OSError.
     """
     files = OsFiles()
     is_restart = has_entered(files, data)
@@ -103,7 +103,7 @@ def configuration(
 
 
 def _tls_with(certificates: str, config: Config) -> Tls:
-    """The section `tls` as `--tls` changes it. What an operator has written into the file by hand stays."""
+    """The `tls` section with the files of `--tls`. Paths that an operator wrote by hand are kept."""
     own, tls = certificate_files(certificates), config.tls
     if tls.client is None and tls.peer is None:
         # Other nodes and clients may not speak TLS yet.
@@ -128,7 +128,7 @@ def _tls_with(certificates: str, config: Config) -> Tls:
 
 
 def _is_same_cluster(config: Config, contact: Contact) -> bool:
-    """False if another cluster answers at `contact`, or nobody."""
+    """Whether `contact` answers and belongs to the configured cluster."""
     try:
         found = _ask(contact, "GET", "/v1/info", None, OPTIONAL_ANSWER_S)[1]["cluster"]
     except (OSError, ValueError, LookupError):
@@ -144,7 +144,7 @@ def _is_same_cluster(config: Config, contact: Contact) -> bool:
 
 
 def _with_present_addresses(config: Config, contact: Contact, me: NodeId) -> Config:
-    """All others may have moved since this node last ran. Nobody has to answer."""
+    """Ask the cluster for the other nodes' addresses, which may all have changed since our last run."""
     try:
         _status, answer, _ = _ask(contact, "GET", "/v1/nodes", None, OPTIONAL_ANSWER_S)
         rows = {row["id"]: {"client": row["client"], "peer": row["peer"]} for row in answer["nodes"]}
@@ -160,9 +160,7 @@ def _with_present_addresses(config: Config, contact: Contact, me: NodeId) -> Con
 def saved_configuration(
     data: str, me: NodeId, given: dict[str, Any], environment: Mapping[str, str]
 ) -> Config:
-    """What the first start has left, with what is said of the node anew.
-
-    Raises: ConfigError, also if there was none; OSError."""
+    """The configuration saved at the join, overridden by `given`. Raises `ConfigError` or `OSError`."""
     path = join(data, CONFIG)
     if not (files := OsFiles()).exists(path):
         raise ConfigError(
@@ -178,10 +176,10 @@ def saved_configuration(
 def _enter(
     files: OsFiles, contact: Contact, me: NodeId, data: str, given: dict[str, Any], certificates: str | None
 ) -> None:
-    # A join token opens only what every user may ask.
+    # A join token permits only the routes that are open to every user.
     cluster_info, reached_from = _wait_for(contact, "GET", "/v1/info")
     if reached_from in LOOPBACK:
-        # That node is on this machine: the others reach this one where they reach it.
+        # The contact runs on this machine, so use the host under which the cluster knows the contact.
         reached_from = _host_of(cluster_info["node"], _wait_for(contact, "GET", "/v1/routes")[0])
     directory = DataDirectory.open(files, data, cluster_info["cluster"], me, config_file=str(contact))
     try:
@@ -206,7 +204,7 @@ def _enter(
 
 
 def _described(fields: Mapping[str, Any]) -> NodeConfig:
-    """Raises: ConfigError."""
+    """Validate the fields of a node. Raises `ConfigError`."""
     for name in ("client", "peer"):
         try:
             split_address(fields[name])
@@ -230,15 +228,14 @@ def _free_address(host: str, first: int) -> str:
         except OSError:
             continue
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-    raise Fatal(f"no port of {host} from {first} to {first + PORTS_TRIED - 1} is free: say which to use")
+    raise Fatal(f"no port of {host} from {first} to {first + PORTS_TRIED - 1} is free: choose a port")
 
 
 def _wait_for(
     contact: Contact, method: str, path: str, body: dict[str, Any] | None = None
 ) -> tuple[dict[str, Any], str]:
-    """The cluster's answer, and the address of this machine that it went to.
-
-    Raises: Fatal, if it refuses."""
+    """Retry a request until it succeeds, and return the answer and the local address of the connection.
+    Raises `Fatal` if the cluster refuses the request."""
     last_problem = ""
     while True:
         try:

@@ -22,7 +22,7 @@ STDERR = 2
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    # SIGHUP asks for files to be read again. It must not end a process that is still starting.
+    # SIGHUP reloads the certificates. It must not kill a process that is still starting.
     signal.signal(signal.SIGHUP, lambda number, frame: None)
     sys.exit(run(sys.argv[1:] if arguments is None else arguments))
 
@@ -70,11 +70,11 @@ def run(arguments: Sequence[str]) -> int:
     }
     given = {name: value for name, value in about_itself.items() if value is not None}
     if options.tls is not None and not options.join:
-        parser.error("--tls goes with --join; with --config the file says it")
+        parser.error("--tls goes with --join; with --config, set it in the file")
     if options.token is not None and not options.join:
         parser.error("--token goes with --join")
     if given and not options.join:
-        parser.error(f"--{min(given)} goes with --join; with --config the file says it")
+        parser.error(f"--{min(given)} goes with --join; with --config, set it in the file")
     me = NodeId(options.node)
     data = options.data or join("data", me)
     if options.data == "":
@@ -123,7 +123,7 @@ def _is_founded(data: str) -> bool:
     try:
         return was_member(OsFiles(), data)
     except (Fatal, OSError):
-        return True  # the start fails, and says what is wrong with the directory
+        return True  # the start will fail anyway, with a better message about the directory
 
 
 def _join(options: argparse.Namespace, me: NodeId, data: str, given: dict[str, Any]) -> Config:

@@ -8,7 +8,7 @@ ANSWER_S = 2.0
 
 
 def unreadiness(node: NodeConfig) -> str:
-    """Why the node is not ready, as far as can be told from this machine; empty if it is."""
+    """Ask the node's `/readyz` and return why it is not ready. Empty if it is ready."""
     host, port = split_address(node.client)
     try:
         answer = request_once((node.bind or host, port), "/readyz", ANSWER_S)

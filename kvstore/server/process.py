@@ -1,7 +1,7 @@
-"""One node as a process: sockets, signals and logging around a `Node`.
+"""Runs a `Node` as a process: adds sockets, signals and the shutdown sequence.
 
-Exit codes: 0 after a clean stop, 1 after a failure, 2 when the command line or configuration is wrong.
-A fatal error ends the process without ceremony: whatever was not acknowledged was not promised.
+Exit codes: 0 after a clean stop, 1 after a failure, 2 if the command line or the configuration is wrong. A
+fatal error ends the process at once. That is safe, because every acknowledged write is on disk.
 """
 
 from __future__ import annotations
@@ -44,16 +44,16 @@ from kvstore.types import NodeId
 log = logging.getLogger(__name__)
 
 SWITCH_INTERVAL_S = 0.0005
-"""The log thread must get the interpreter soon after its sync: 5 ms, the default, is many syncs."""
+"""The log thread must get the GIL soon after its sync. The default of 5 ms is as long as many syncs."""
 GC_THRESHOLDS = (50_000, 20, 50)
 PLAIN_PATHS = frozenset({"/livez", "/readyz"})
-"""Supervisors and balancers ask these, and show no certificate worth judging."""
+"""These paths are served without TLS too, for the probes of supervisors and load balancers."""
 HAND_OVER_S = 0.5
 """A clean stop waits this long for peers to take over the leaderships."""
 
 
 class Server:
-    """Builds the parts on the running loop; `run` returns the exit code."""
+    """Create this on the running event loop."""
 
     def __init__(self, config: Config, me: NodeId, data: str) -> None:
         self._config = config
@@ -129,11 +129,8 @@ class Server:
         return engines
 
     def _share_files(self) -> Shares | None:
-        """Divide the files that the process may open between tablets and connections; None: no limit.
-
-        Raises:
-            Fatal: there are too few for the tablets of this node.
-        """
+        """Divide the limit on open files between tablets and connections. Returns None if there is no limit,
+        and raises `Fatal` if the limit is too low for this node's tablets."""
         tablets = self._node.tablets_max() if isinstance(self._engines, RocksEngines) else 0
         peers, connections = len(self._node.cluster_map.nodes) - 1, self._config.limits.connections_max
         advised = files_advised(tablets, peers, connections)
@@ -190,11 +187,7 @@ class Server:
             raise Fatal(f"KVSTORE_RAFT_TRACE: cannot write {path}: {error.strerror or error}") from error
 
     async def run(self) -> int:
-        """Serve until a signal or a fatal error; returns the exit code.
-
-        Raises:
-            Fatal: an address cannot be listened on.
-        """
+        """Serve until a signal or a fatal error, and return the exit code. Raises `Fatal` if a bind fails."""
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(self._on_loop_error)
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -265,11 +258,11 @@ class Server:
     def _end_if_failed(self) -> None:
         if self._failure is not None:
             log.critical("node %s stops: %s", self._me, self._failure)
-            # Nothing that runs in a thread may go on to acknowledge; the process ends here.
+            # Exit without cleanup, so that no thread can finish work that would be acknowledged.
             os._exit(1)
 
     async def _drain(self) -> None:
-        """Serve on, not ready, until balancers have noticed. A failure or a second signal ends it early."""
+        """Keep serving while load balancers notice that we are not ready. A failure or signal ends this."""
         self._stopping.clear()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._config.timeouts.drain_s):
@@ -283,7 +276,7 @@ class Server:
         self._stopping.set()
 
     def _on_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
-        """A fault of ours outside any request: going on could fake data."""
+        """Stop on any uncaught exception but an I/O error, because the node's state may be inconsistent."""
         error = context.get("exception")
         if is_broken_connection(context):
             log.debug("a TLS link to another node broke: %r", error)
@@ -308,7 +301,7 @@ def _http_limits(config: Config, files: Shares | None = None) -> HttpLimits:
 
 
 def run(config: Config, me: NodeId, data: str) -> int:
-    """Run one node until it is told to stop or must."""
+    """Run one node until a signal or a fatal error, and return the exit code."""
     keep_large_blocks()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     try:

@@ -1,4 +1,4 @@
-"""Fills the node's gauges and counters at each scrape, from numbers that its parts keep anyway."""
+"""Copies the numbers that the components of a node keep into its metrics, at each scrape."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def scraper(
     pauses: GcPauses,
     certificates: NodeCertificates,
 ) -> Callable[[], None]:
-    """The callback for `NodeMetrics.on_scrape`."""
+    """Return the callback for `NodeMetrics.on_scrape`."""
     host = node.host
     metrics.wal_fsync_duration_seconds.show(host.log.write_seconds)
     metrics.commit_duration_seconds.show(host.tally.commit_seconds)

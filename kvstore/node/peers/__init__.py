@@ -1,1 +1,1 @@
-"""Links between nodes, and who is believed on them."""
+"""The links between nodes, and the checks on which peers are accepted."""

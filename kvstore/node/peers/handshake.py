@@ -1,10 +1,9 @@
-"""Who we are, whom we believe, and where everybody is: the Hello of a link and the address book.
+"""The Hello that opens every link, and the address book of all nodes.
 
-A link is refused unless both ends speak the same protocol, mean the same cluster, are who the other end
-takes them for, and run releases that work at the cluster's feature level. Members know each other by the
-cluster's id, not by a list: whoever has an old one must still hear those who came later. Nodes announce their
-own addresses and pass on what they heard, so that a changed address needs neither an edited seed list nor a
-working meta shard.
+A link is refused unless both ends speak the same protocol, belong to the same cluster, are the expected
+nodes, and support the cluster's feature level. Members recognise each other by the cluster id, so that a node
+with an outdated list of members still accepts newer ones. Nodes announce their own addresses and pass on
+those of others, so a change of address needs neither an edited seed list nor a working meta shard.
 """
 
 from __future__ import annotations
@@ -18,10 +17,8 @@ from kvstore.wire.peer import PROTOCOL, AddressBook, Hello, NodeAddress
 
 
 class Addresses:
-    """The newest address of each node. Only a node itself raises the version of its entry.
-
-    Version 0 is what a seed list says, so that a peer can be dialled before it was ever heard.
-    """
+    """The latest address of each node, with a version. Version 0 comes from a seed list, and lets us dial a
+    peer before we have heard from it."""
 
     def __init__(self, known: Iterable[NodeAddress] = ()) -> None:
         self._newest = {address.node: address for address in known}
@@ -35,11 +32,10 @@ class Addresses:
         return held
 
     def merge(self, heard: Iterable[NodeAddress], *, me: NodeId) -> bool:
-        """Take over what is newer; True if anything changed (then persist and tell the links).
+        """Adopt newer addresses. True if the book has changed, and so must be saved and passed to the links.
 
-        Once we have announced ourselves, what others say about us only raises our version above it: a
-        node whose directory lost or never had its last version must win against its own past.
-        """
+        An address for `me` is never adopted once we have announced our own. It only raises our version, so
+        that our address wins even if the data directory has lost the last version number."""
         changed = False
         for address in heard:
             held = self._newest.get(address.node)
@@ -54,8 +50,7 @@ class Addresses:
         return changed
 
     def reconciled(self, announced: NodeAddress) -> NodeAddress:
-        """What a node says of itself while it is there wins against what the book holds, also if the node has
-        forgotten how often it has moved."""
+        """The address from a node's own Hello, with a version high enough to replace a different one."""
         held = self._newest.get(announced.node)
         if (
             held is None
@@ -75,13 +70,12 @@ class Addresses:
         return AddressBook(self.all())
 
     def peers(self, *, but: NodeId) -> dict[NodeId, str]:
-        """`host:port` of every other node's peer address, for `PeerLinks.set_addresses`."""
         return {address.node: address.peer for address in self.all() if address.node != but}
 
 
 class Handshake:
-    """Builds our Hello and judges theirs. `cluster_id` is set once this node is a member. `is_known` tells
-    whether the file or the cluster names a node, `is_removed` whether the cluster has removed it."""
+    """Builds our Hello and validates those of peers. `cluster_id` is set once this node is a member.
+    `is_known` returns whether the configuration file or the cluster map names a node."""
 
     def __init__(
         self,
@@ -125,17 +119,17 @@ class Handshake:
         )
 
     def is_own(self, hello: Hello) -> bool:
-        """This process has dialled itself: it has the address that another node had."""
+        """Whether this process has dialled itself, because it has the former address of another node."""
         return (hello.node, hello.epoch) == (self.node, self._epoch)
 
     def refusal_of_caller(self, theirs: Hello) -> str | None:
-        """As `refusal`, for a node that dials this one. Removed nodes may be dialled, to be told so."""
+        """Like `refusal`, but also refuses removed nodes. We still dial those, to report their removal."""
         if self.cluster_id and self.is_removed(theirs.node):
             return f"node {theirs.node} was removed from cluster {self._cluster!r}: its id never comes back"
         return self.refusal(theirs)
 
     def refusal(self, theirs: Hello) -> str | None:
-        """Why the sender of `theirs` may not be talked to; None: it may."""
+        """The reason for refusing a link with the sender of `theirs`, or None if there is none."""
         if theirs.protocol != PROTOCOL:
             return f"node {theirs.node} speaks peer protocol {theirs.protocol}, this node {PROTOCOL}"
         if theirs.cluster != self._cluster:

@@ -1,11 +1,10 @@
-"""The accepted sockets of each peer: which of them is its link, and which process is the peer.
+"""Tracks the sockets accepted from each peer: which one is its current link, and which process it is from.
 
-A Hello does not say whom its sender is looking for. A peer that dials an old address of another node may
-reach this one, and hangs up when it sees the answer. So a new socket replaces the older ones only with its
-first frame.
+A Hello does not name its intended receiver. A peer that dials an old address of another node may reach this
+node, and hangs up when it sees our Hello. So a new socket replaces older ones only with its first frame.
 
-Each process has a random epoch. A new epoch is a restart if the earlier process has gone silent, and a copy
-of the node if it has not.
+Each process has a random epoch. A new epoch means a restart if the earlier process has gone silent, and a
+second copy of the node if it has not.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from kvstore.types import NodeId
 from kvstore.wire.peer import Hello
 
 SOCKETS_PER_LANE_MAX: Final = 4
-"""Of one peer: its link, and calls that were meant for other nodes."""
+"""The bound for one peer. Beside its link it may have sockets that were meant for other nodes."""
 
 
 @dataclass(slots=True, eq=False)
@@ -30,22 +29,22 @@ class InLink:
     connection: object
     abort: Callable[[], None]
     is_link: bool = False
-    """It has carried a frame, and has not been replaced."""
+    """The socket has carried a frame and has not been replaced."""
 
 
 class InLinks:
-    """A process that was heard within `silence_s` on an open socket counts as running."""
+    """A peer's process counts as running if it was heard on an open socket within `silence_s`."""
 
     def __init__(self, silence_s: float) -> None:
         self._silence_s = silence_s
         self._by_node: dict[NodeId, list[InLink]] = {}
-        """The oldest first. All of one node have the same epoch."""
+        """The sockets of each node, oldest first. They all have the same epoch."""
 
     def __iter__(self) -> Iterator[InLink]:
         return (in_link for in_links in self._by_node.values() for in_link in in_links)
 
     def refusal(self, theirs: Hello, now: float) -> str | None:
-        """Why the sender of `theirs` is not taken for its node; None if it is."""
+        """The reason for refusing `theirs` if another process of the same node is running, or else None."""
         for in_link in self._by_node.get(theirs.node, ()):
             if in_link.hello.epoch != theirs.epoch and now - in_link.heard_at < self._silence_s:
                 first, second = in_link.hello.address.peer, theirs.address.peer
@@ -53,7 +52,7 @@ class InLinks:
         return None
 
     def add(self, in_link: InLink) -> None:
-        """Take a socket whose Hello was not refused. The sockets of an earlier process are closed."""
+        """Add a socket whose Hello was accepted, and close the sockets of the node's earlier process."""
         hello = in_link.hello
         in_links = self._by_node.setdefault(hello.node, [])
         self._drop([each for each in in_links if each.hello.epoch != hello.epoch])
@@ -61,8 +60,8 @@ class InLinks:
         self._drop(self._on_lane_of(in_link)[:-SOCKETS_PER_LANE_MAX])
 
     def make_link(self, in_link: InLink) -> bool:
-        """The socket has brought a frame, so the older ones of its lane are dead, whatever TCP thinks.
-        False if it was closed itself: what its buffer still holds is from before."""
+        """Make a socket the link of its lane on its first frame, and close the older sockets. False if this
+        socket has been closed itself: frames still in its buffer are outdated."""
         in_links = self._on_lane_of(in_link)
         if in_link in in_links:
             self._drop(in_links[: in_links.index(in_link)])
@@ -70,7 +69,6 @@ class InLinks:
         return in_link.is_link
 
     def remove(self, in_link: InLink) -> None:
-        """The socket has ended."""
         in_link.is_link = False
         in_links = self._by_node[in_link.hello.node]
         if in_link in in_links:
@@ -89,5 +87,5 @@ class InLinks:
 
 
 def runs_twice(node: NodeId) -> str:
-    """How the refusal of a second process begins. That process recognises it by these words."""
+    """The start of the refusal that a second process gets. That process matches on these exact words."""
     return f"node {node} runs twice"

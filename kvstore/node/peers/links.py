@@ -1,18 +1,15 @@
-"""Links between nodes: WebSockets on the peer address, one per peer and lane in each direction.
+"""Links between nodes: WebSockets on the peer address, one per peer, lane and direction.
 
-Every node dials every other; a dialled socket only sends, an accepted one only receives, so that
-neither side has to agree on who dials. The first message in both directions is a Hello
-(`handshake.py`). Frames are opaque here (`wire/peer.py`), and may be lost whenever a link breaks:
-what is queued is dropped, never replayed to the peer's next life.
+Every node dials every other. A dialled socket only sends and an accepted one only receives, so the two sides
+need not agree on which of them dials. The first message in both directions is a Hello (`handshake.py`).
+Frames are opaque here (`wire/peer.py`). When a link breaks, its queued frames are dropped, never replayed.
 
-Sending costs no task: `send` runs aiohttp's send coroutine by hand, which ends at once unless the
-socket's buffer is full. Then the coroutine is kept until the buffer drains, and frames wait in an
-outbox bounded in number and bytes. Measured on 200-byte frames with uvloop: 12 us for both ends of a
-frame together, system calls included; no less with the writer's private parts.
+Sending needs no task: `send` steps aiohttp's send coroutine by hand, which ends at once unless the socket's
+buffer is full. Then the coroutine is kept until the buffer drains, and further frames wait in a bounded
+outbox. Measured with uvloop, a frame of 200 bytes costs 12 us for both ends together, with system calls.
 
-A peer that vanishes without a word is noticed by TCP_USER_TIMEOUT (unacknowledged bytes) on sending
-sockets and by keepalive on receiving ones. Without it, retransmission back-off would keep a link dead
-for many seconds after a partition has healed.
+A peer that vanishes silently is detected by TCP_USER_TIMEOUT on sending sockets and by keepalive on receiving
+ones. Otherwise retransmission back-off would keep a link dead for many seconds after a partition has healed.
 """
 
 from __future__ import annotations
@@ -46,46 +43,42 @@ from kvstore.wire.peer import Hello, PeerProtocolError, Refusal
 
 log = logging.getLogger(__name__)
 http_log = log.getChild("http")
-"""For aiohttp's server, which would log a traceback whenever a stranger sends something that is not HTTP."""
+"""The logger of aiohttp's server. The filter drops the tracebacks for input that is not HTTP."""
 http_log.addFilter(
     lambda record: not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError))
 )
 
 PATH = "/peer"
 STRANGERS_MAX = 16
-"""Accepted connections without a Hello, beside one for each link of a peer."""
+"""How many accepted connections may be without a Hello, in addition to one per peer and lane."""
 
 
 class LinkSettings(msgspec.Struct, frozen=True):
     outbox_frames_max: int = 4096
     outbox_bytes_max: int = 32 << 20
-    """Per link. A frame that does not fit is dropped; Raft sends again what matters."""
+    """The bounds of each link's outbox. Further frames are dropped, and Raft resends what it needs."""
     hello_s: float = 2.0
-    """For connecting and for the other side's Hello."""
+    """The timeout for connecting and receiving the other side's Hello."""
     retry_min_s: float = 0.05
     retry_max_s: float = 2.0
     retry_removed_s: float = 60.0
-    """For removed nodes. One that starts again calls, and is dialled at once."""
+    """The longest back-off for removed nodes. If such a node connects to us, we dial it at once."""
     silence_s: float = 3.0
-    """A socket with bytes unacknowledged for so long is given up, and a process unheard for so long may be
-    replaced by another of the same node."""
+    """A socket is closed if sent bytes stay unacknowledged for this long. A peer's process that has been
+    silent for this long may be replaced by a new process of the same node."""
     log_again_s: float = 60.0
-    """The same complaint about the same node is logged once in this time."""
+    """The same warning about the same node is logged at most once in this time."""
 
 
 class LinkTls(NamedTuple):
-    """What this node shows, and whom it believes, on links."""
-
     shown: Callable[[], Shown]
-    """Asked for each link: certificates change."""
+    """Returns this node's current certificate. It is called for each link, because certificates change."""
     cluster: str
     takes_plain: bool
-    """While a running cluster is switched over: links are dialled by TLS first, then plain."""
+    """Allow links without TLS, while a running cluster is switched over. TLS is tried first."""
 
 
 class LinkCounters:
-    """Plain totals since start, read by the metrics."""
-
     __slots__ = ("connects", "frames_dropped", "frames_received", "frames_sent", "refusals")
 
     def __init__(self) -> None:
@@ -150,13 +143,13 @@ class OutLink:
         return self._step(self.socket.send_bytes(frame))
 
     def _step(self, sending: Coroutine[Any, Any, None]) -> bool:
-        """Run the send until it is done or waits for the socket; False: the link is broken."""
+        """Run the send coroutine until it ends or waits for the socket. False if the link is broken."""
         try:
             drained: asyncio.Future[None] = sending.send(None)
         except StopIteration:
             return True
         except (aiohttp.ClientError, OSError):
-            # The socket is closing: whoever watches its reading side takes the link down.
+            # The socket is closing. `PeerLinks._dial` will notice that and take the link down.
             return False
         self._stalled = sending
         drained.add_done_callback(lambda _future: self._resume(sending))
@@ -175,14 +168,14 @@ class OutLink:
 
 
 class PeerLinks:
-    """`Transport` over aiohttp. `listen`, then `run` for ever; `close` at the end.
+    """Implements `Transport` with aiohttp. Call `listen`, then `run` until it is cancelled, then `close`.
 
-    `on_frame(node, lane, frame)` is called on the loop for every frame; a `PeerProtocolError` out of it
-    closes that link, anything else goes to the loop's exception handler. `on_hello` is told of every
-    accepted peer, for its address; `on_link(node, is_up)` when the control link to a peer comes or goes.
-    `seeds` are the addresses of the seed list, tried in turn with those of `set_addresses`: all nodes may
-    have moved at once, and then nobody is left to tell where to. Removed nodes among them are dialled as
-    often as others: emptied ones could found a second cluster with that list.
+    `on_frame` gets every frame. If it raises `PeerProtocolError` the link is closed; other errors go to the
+    loop's exception handler. `on_hello` gets the Hello of every accepted peer. `on_link(node, is_up)` follows
+    the control link to a peer. `on_fatal` is called if another process is running as this node.
+
+    The addresses in `seeds` are tried alternately with those from `set_addresses`, in case all nodes have
+    moved at once. Removed seeds are dialled at the normal rate: emptied, they could found a second cluster.
     """
 
     def __init__(
@@ -211,18 +204,15 @@ class PeerLinks:
         self._out: dict[NodeId, dict[Lane, OutLink]] = {}
         self._in_links = InLinks(self._settings.silence_s)
         self._second_since: dict[NodeId, float] = {}
-        """Since when a peer has refused this process as the second one of its node."""
+        """Since when each peer has been refusing this process as a second copy of its node."""
         self._tasks: dict[OutLink, asyncio.Task[None]] = {}
         self._group: asyncio.TaskGroup | None = None
         self._runner: web.AppRunner | None = None
         self._listener: asyncio.Server | None = None
         self._warned_at: dict[tuple[NodeId, str], float] = {}
         self.problems: dict[NodeId, str] = {}
-        """Why there is no link to a node."""
+        """For each node without a link, the reason."""
         self._on_fatal = on_fatal
-        """Called when a peer keeps hearing another process of this node: this one must stop."""
-
-    # ---- Transport -------------------------------------------------------------------------------
 
     def send(self, node: NodeId, lane: Lane, frame: bytes) -> bool:
         links = self._out.get(node)
@@ -235,14 +225,10 @@ class PeerLinks:
         links = self._out.get(node)
         return links is not None and links[Lane.CONTROL].is_up and links[Lane.APPEND].is_up
 
-    # ---- life ------------------------------------------------------------------------------------
+    # ---- start and stop --------------------------------------------------------------------------
 
     async def listen(self, host: str, port: int) -> int:
-        """Accept peers; returns the port, chosen by the system if `port` is 0.
-
-        Raises:
-            OSError: the address is in use or not ours.
-        """
+        """Accept peers, and return the bound port. Raises `OSError` if the address cannot be used."""
         application = web.Application()
         application.router.add_get(PATH, self._accept)
         self._runner = web.AppRunner(
@@ -254,8 +240,7 @@ class PeerLinks:
         return bound
 
     def _on_connection(self) -> asyncio.Protocol:
-        """Take a connection. Too many that have not said who they are would use up the process's open files:
-        the oldest makes room."""
+        """Accept a connection. If too many have sent no Hello, close the oldest, to save file descriptors."""
         assert self._runner is not None
         server = self._runner.server
         assert server is not None
@@ -296,7 +281,7 @@ class PeerLinks:
             await self._runner.cleanup()
 
     def set_addresses(self, addresses: Mapping[NodeId, str]) -> None:
-        """Say who the peers are and where (`host:port`); links to nodes not named are dropped."""
+        """Set the peers and their addresses (`host:port`). Links to all other nodes are dropped."""
         for node in [node for node in self._out if node not in addresses]:
             for link in self._out.pop(node).values():
                 self._stop_dialling(link)
@@ -309,11 +294,10 @@ class PeerLinks:
             self._redial(node)
 
     def reset(self) -> None:
-        """Break every link, so that each is judged anew: call it once this node became a member.
+        """Break all links, so that their handshakes are repeated. Call this when the node becomes a member.
 
-        A link that was accepted while one side had no cluster id must not carry Raft messages: the
-        other side may since have joined another cluster of the same name.
-        """
+        A link that was accepted while one side had no cluster id must not carry Raft messages: the other side
+        may since have joined another cluster of the same name."""
         for node in self._out:
             self._redial(node)
         self._in_links.drop_all()
@@ -339,7 +323,7 @@ class PeerLinks:
             link.wake.clear()
             is_removed = self._handshake.is_removed(link.node)
             if is_removed and link.lane != Lane.CONTROL:
-                return  # there is only one thing to say
+                return  # a removed node only gets `NodeRemoved`, on the control lane
             if await self._dial(link, addresses[failures % 2]):
                 failures = 0
             is_rare = is_removed and link.node not in self._seeds
@@ -353,7 +337,7 @@ class PeerLinks:
                 continue
 
     async def _dial(self, link: OutLink, address: str) -> bool:
-        """Connect, serve the link until it breaks; True if it was up for a while."""
+        """Connect, and keep the link until it breaks. True if the handshake succeeded."""
         settings = self._settings
         ws: aiohttp.ClientWebSocketResponse | None = None
         try:
@@ -370,10 +354,10 @@ class PeerLinks:
                 self._stop_if_second(link.node, answer)
                 return False
             self._up(link, ws)
-            # Nothing but the end of the link is ever received here.
+            # The peer sends nothing on this socket, so this returns only when the link ends.
             await ws.receive()
         except (aiohttp.ClientError, OSError, ValueError, PeerProtocolError) as error:
-            # One complaint speaks for all lanes. ValueError: an address that is none.
+            # Warn for one lane only. A ValueError comes from a malformed address.
             if link.lane == Lane.CONTROL:
                 self._note_problem(link, f"no link to {address}: {_describe(error)}")
             return False
@@ -385,15 +369,15 @@ class PeerLinks:
                 await _close(ws)
 
     def _note_problem(self, link: OutLink, reason: str) -> None:
-        """Nobody misses a removed node: it is dialled only in case that it starts again."""
+        """Record and log why a link failed. A removed node is expected to be unreachable."""
         if not self._handshake.is_removed(link.node):
             self.problems[link.node] = reason
             self._warn(link.node, reason)
 
     def _stop_if_second(self, node: NodeId, answer: peer.PeerMessage) -> None:
-        """A restarted node is refused until its earlier process has been silent for `silence_s`. If it is
-        refused for much longer, that process still runs. This one must not wait to take its place, because it
-        lacks the votes and entries that the other has acknowledged meanwhile."""
+        """Stop if another process keeps running as this node. After a restart, peers refuse us until the old
+        process has been silent for `silence_s`; a much longer refusal means that it still runs. We must not
+        wait to take its place, because we lack the votes and entries that it has acknowledged meanwhile."""
         if not (isinstance(answer, Refusal) and answer.reason.startswith(runs_twice(self._handshake.node))):
             return
         now = boottime()
@@ -402,7 +386,7 @@ class PeerLinks:
             self._on_fatal(Fatal(f"refused by node {node}: {answer.reason}. {advice}"))
 
     async def _connect(self, address: str) -> aiohttp.ClientWebSocketResponse:
-        """By TLS where this node has it; plain only if the other side has none and that is allowed."""
+        """Connect with TLS if configured. If the peer has no TLS, fall back to plain if allowed."""
         connect = partial(
             self._session.ws_connect,
             max_msg_size=peer.FRAME_BYTES_MAX,
@@ -419,7 +403,7 @@ class PeerLinks:
         return await connect(f"http://{address}{PATH}")
 
     def _problem_with_certificate(self, shown: ssl.SSLObject | None, node: NodeId) -> str | None:
-        """Why the certificate on a link is not that of `node`; None: it is, or none is needed."""
+        """Why the link's certificate does not identify `node`. None if it does, or is not required."""
         if self._tls is None or (shown is None and self._tls.takes_plain):
             return None
         if shown is None:
@@ -448,7 +432,7 @@ class PeerLinks:
             self._on_link(link.node, True)
 
     def _down(self, link: OutLink, ws: aiohttp.ClientWebSocketResponse | None = None) -> None:
-        """Take the link down, unless it has meanwhile come up on another socket than `ws`."""
+        """Take the link down, unless it has meanwhile reconnected on a socket other than `ws`."""
         if not link.is_up or (ws is not None and link.socket is not ws):
             return
         link.detach()
@@ -465,7 +449,7 @@ class PeerLinks:
         in_link = None
         try:
             async with asyncio.timeout(self._settings.hello_s):
-                await ws.prepare(request)  # fails where the peer has gone meanwhile
+                await ws.prepare(request)  # fails if the peer has disconnected meanwhile
                 in_link = await self._greet(request, ws)
         except (PeerProtocolError, TimeoutError, OSError) as error:
             self._warn(NodeId(request.remote or "?"), f"no Hello: {_describe(error)}")
@@ -520,17 +504,15 @@ class PeerLinks:
                 on_frame(node, lane, message.data)
         except PeerProtocolError as error:
             self._warn(node, f"link closed: {error}")
-        except Exception as error:  # noqa: BLE001 - a fault of ours; the owner of the loop decides
+        except Exception as error:  # noqa: BLE001 - a bug, which the loop's exception handler deals with
             asyncio.get_running_loop().call_exception_handler(
                 {"message": f"handling a frame of node {node} failed", "exception": error}
             )
         finally:
             self._in_links.remove(in_link)
 
-    # ---- complaints ------------------------------------------------------------------------------
-
     def _warn(self, node: NodeId, reason: str) -> None:
-        """Log a reason once, and again only after `log_again_s`: peers retry many times a minute."""
+        """Log a warning at most once per `log_again_s`, because peers retry many times a minute."""
         now = boottime()
         key = (node, reason)
         if now - self._warned_at.get(key, -1e9) >= self._settings.log_again_s:
@@ -556,7 +538,7 @@ def _abort(request: web.Request) -> None:
 
 
 async def _close(ws: aiohttp.ClientWebSocketResponse) -> None:
-    """Close politely but not for long: the peer may be gone and the socket's buffer full."""
+    """Try the closing handshake briefly: the peer may be gone and the socket's buffer full."""
     try:
         async with asyncio.timeout(0.5):
             await ws.close()

@@ -1,8 +1,8 @@
-"""Where the settings of running members differ although they must not: named, and no lease rests on them.
+"""Reports peers whose settings differ from ours, and decides which peers count towards a leader lease.
 
-A leader answers lease reads alone as long as a quorum has promised to elect nobody else. How long such a
-promise lasts is the `timeouts.election_ms_min` of the node that gives it, so a node counts towards a lease
-only once it is known to wait for longer than the lease. Thus the setting can be changed node by node.
+A leader lease relies on a quorum not voting for another leader. Each voter refrains for its own
+`timeouts.election_ms_min`, so a peer counts only once its timeout is known to outlast our lease. This lets an
+operator change the setting node by node.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ log = logging.getLogger(__name__)
 
 ELECTION = "timeouts.election_ms_min"
 SECTIONS = ("timeouts.", "history.", "sessions.")
-"""Of the facts that all seeds agree on, those that may change later: on all nodes, one after the other."""
+"""The settings that should be equal on all nodes, but may be changed by a rolling restart."""
 
 
 class PeerSettings:
-    """`vouched` are the nodes that a lease may rest on: at first none but this one."""
+    """`vouched` holds the nodes that count towards a leader lease: at first only this node."""
 
     def __init__(self, config: Config, me: NodeId) -> None:
         self.vouched = {me}
@@ -33,7 +33,7 @@ class PeerSettings:
         self._differences: dict[NodeId, list[str]] = {}
 
     def hear_hash(self, node: NodeId, theirs: bytes) -> None:
-        """What a link begins with. Another hash than before is that of a process that was started anew."""
+        """Record the hash of a peer's settings, from its Hello. A new hash means that the peer restarted."""
         if self._hashes.get(node) == theirs:
             return
         self.forget(node)
@@ -42,13 +42,12 @@ class PeerSettings:
             self.vouched.add(node)
 
     def forget(self, node: NodeId) -> None:
-        """What was heard of it holds no longer."""
         self._hashes.pop(node, None)
         self._differences.pop(node, None)
         self.vouched -= {node} - {self._me}
 
     def hear_facts(self, node: NodeId, theirs: Mapping[str, str]) -> None:
-        """The settings themselves that the hash is of."""
+        """Compare a peer's settings with ours."""
         differences = [
             f"{name} is {theirs.get(name, 'not set')} there and {mine} here"
             for name, mine in self._facts.items()
@@ -58,14 +57,14 @@ class PeerSettings:
             self._differences[node] = differences
             log.warning("settings of node %s: %s", node, "; ".join(differences) or "as here again")
         election_ms = theirs.get(ELECTION, "")
-        # As a node's own two settings must relate (`config/checks.py`).
+        # The same margin that `config/checks.py` requires between a node's own two settings.
         if election_ms.isdecimal() and self._lease_ms * 10 <= int(election_ms) * 9:
             self.vouched.add(node)
         else:
             self.vouched.discard(node)
 
     def describe(self) -> str:
-        """The differences, for people; empty where there are none."""
+        """A message that lists the differences. Empty if there are none."""
         return "; ".join(
             f"{node}: {', '.join(differences)}"
             for node, differences in sorted(self._differences.items())

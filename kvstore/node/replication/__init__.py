@@ -1,1 +1,1 @@
-"""The host's loop over this node's replicas, their clocks and heartbeats, and who waits at them."""
+"""The replicas on this node, the loop that drives them, and the routing of calls to them."""

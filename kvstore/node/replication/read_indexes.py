@@ -1,14 +1,14 @@
-"""Gets the indexes at which linearizable reads may be served, for all shards of this node together.
+"""Obtains read indexes: the log index that a replica must have applied to serve a linearizable read.
 
-A read is safe once a quorum has been seen in the leader's term after the read arrived (thesis 6.4). In a
+A read is safe once a quorum has been seen in the leader's term after the read arrived (Raft thesis 6.4). In a
 group of three, the leader and any one follower are a quorum, so one exchange between them is enough:
 
-- a follower names its term in its request, and the leader answers with its commit index at once;
+- a follower sends its term in the request, and the leader answers at once with its commit index;
 - a leader asks its followers for their terms, and the first answer confirms its own commit index.
 
-The requests of all shards leave at the start of a pass, in one frame for each peer. They need no Raft round,
-so a quiet shard stays quiet. A round confirms the read wherever the exchange cannot: in larger groups, before
-the leader has committed in its term, with a node of an older release, and when an answer stays away.
+The requests of all shards share one frame per peer. They need no Raft round, so a quiet shard stays quiet. A
+Raft round is the fallback: in larger groups, before the leader has committed in its term, with a node of an
+older release, and when no answer arrives.
 """
 
 from __future__ import annotations
@@ -24,14 +24,15 @@ from kvstore.types import LogIndex, NodeId, node_of
 from kvstore.wire.peer import IndexReply, IndexRequest
 
 RETRY_S = 0.25
-"""A follower repeats a request that is unanswered for this long, under the same id. Every copy leaves after
-its reads came, so the answer to any will do. If only the newest counted, slow links would confirm no read."""
+"""A follower repeats an unanswered request after this time, with the same id. Every copy is sent after the
+reads arrived, so the answer to any copy is valid. If only the latest counted, slow links would starve reads.
+"""
 
 NO_INDEX = LogIndex(0)
 
 
 class PendingRequest:
-    """A request under way for the reads of one replica. `leader` is None where this replica leads."""
+    """An unanswered `IndexRequest` for the reads of one replica. `leader` is None if that replica leads."""
 
     __slots__ = ("asked_at", "context", "leader", "replica")
 
@@ -52,7 +53,7 @@ class ReadIndexes:
         host.register({IndexRequest: self._on_request, IndexReply: self._on_reply})
 
     def ask(self, replica: Replica) -> None:
-        """Ask once for all new reads at this replica, unless an earlier request is still under way."""
+        """Request one index for all new reads of the replica, unless an earlier request is unanswered."""
         if not replica.reads.is_due:
             return
         core = replica.core
@@ -110,7 +111,7 @@ class ReadIndexes:
         elif reply.error is None:
             index = reply.index
         else:
-            # The router's next sweep finds out who leads now.
+            # The router's next sweep looks for the new leader.
             self._leaders.on_not_leader(replica.shard, node)
             replica.reads.refused(ask.context)
             return
@@ -118,12 +119,12 @@ class ReadIndexes:
         self._host.serve_reads(replica)
 
     def _fall_back(self, ask: PendingRequest) -> None:
-        """Confirm a leader's reads by a round. If it leads no more, the core reports them as lost."""
+        """Confirm a leader's reads by a Raft round. If it no longer leads, the core reports them as lost."""
         ask.replica.core.read(ask.context)
         self._host.mark_dirty(ask.replica)
 
     def sweep(self, now: float) -> None:
-        """Each tick: repeat what is unanswered, and give up on nodes that lead no more."""
+        """Repeat unanswered requests, and reroute reads whose leader has changed. Runs every tick."""
         for number, ask in list(self._asks.items()):
             replica, is_late = ask.replica, now - ask.asked_at > RETRY_S
             if ask.leader is None:
@@ -144,7 +145,7 @@ class ReadIndexes:
 
 
 def _index_with(replica: Replica, node: NodeId, message: IndexRequest | IndexReply) -> LogIndex | None:
-    """The read index that a leader and the sender of the message confirm together, if they do."""
+    """The read index, if the leading `replica` and the sender of `message` form a quorum in one term."""
     if message.replica is None or node_of(message.replica) != node:
         return None
     return replica.core.read_index_with(message.replica, message.term)

@@ -1,10 +1,10 @@
-"""Reads on their way to an index: served once all is applied that was committed when they came (thesis 6.4).
+"""The linearizable reads of one replica, by stage (ReadIndex, Raft thesis 6.4).
 
-    new         came, and nobody was asked yet
-    confirming  one question for all of them is out (`read_indexes.py`)
-    indexed     the answer is there, and is the index that must be applied first
+- new: no read index has been requested yet.
+- confirming: one request for a read index, called a round, is under way for them (`read_indexes.py`).
+- indexed: the read index is known, and they wait until the replica has applied it.
 
-One question is out at a time, so the more reads come, the more of them share one.
+Only one round is under way at a time, so under load more reads share each round.
 """
 
 from __future__ import annotations
@@ -16,23 +16,22 @@ from kvstore.node.replication.calls import Call, live
 from kvstore.types import LogIndex
 
 Barrier = Callable[[LogIndex | None], None]
-"""Is told the index of a round, or None if leadership was lost before."""
+"""A callback for the read index of a round. It gets None if leadership was lost first."""
 
 
 class ReadRounds:
-    """Of one replica: append to `new` what comes. A round is known by its context, a number that no other
-    round here has had."""
+    """The router appends to `new`. Each round is identified by a unique number, its context."""
 
     __slots__ = ("_barriers", "_contexts", "confirming", "indexed", "new", "wants_lease")
 
     def __init__(self) -> None:
         self.new: list[Call] = []
         self.wants_lease = False
-        """Some of the new reads have found the leader's lease over: only a Raft round renews it."""
+        """A new read found the leader lease expired. Only a Raft round can renew the lease."""
         self.confirming: dict[int, list[Call]] = {}
         self.indexed: list[tuple[LogIndex, list[Call]]] = []
         self._barriers: dict[int, Barrier] = {}
-        """Rounds for the reads of other nodes."""
+        """Rounds that were started for the reads of other nodes, by context."""
         self._contexts = count(1)
 
     def __iter__(self) -> Iterator[Call]:
@@ -44,28 +43,27 @@ class ReadRounds:
 
     @property
     def is_due(self) -> bool:
-        """Whether a round may begin."""
+        """Whether there are new reads and no round is under way."""
         return bool(self.new) and not self.confirming
 
     def begin(self) -> int:
-        """Let all new reads wait for one round; its context."""
+        """Move all new reads into a new round, and return its context."""
         context = next(self._contexts)
         self.confirming[context], self.new = self.new, []
         self.wants_lease = False
         return context
 
     def begin_barrier(self, barrier: Barrier) -> int:
-        """Open a round of its own for another node's reads; its context."""
+        """Start a separate round for another node's reads, and return its context."""
         context = next(self._contexts)
         self._barriers[context] = barrier
         return context
 
     def is_awaited(self, context: int) -> bool:
-        """Whether a caller still waits for this round."""
         return any(call.done is not None for call in self.confirming.get(context, ()))
 
     def confirmed(self, rounds: Iterable[tuple[int, LogIndex]]) -> None:
-        """These rounds (context, index) have their answer."""
+        """Record the read indexes of rounds, given as (context, index)."""
         for context, index in rounds:
             barrier = self._barriers.pop(context, None)
             if barrier is not None:
@@ -75,7 +73,7 @@ class ReadRounds:
                 self.indexed.append((index, calls))
 
     def lost(self, contexts: Iterable[int]) -> list[Call]:
-        """These rounds get no answer: take out whoever waits for them."""
+        """Abandon these rounds and return their reads."""
         calls: list[Call] = []
         for context in contexts:
             barrier = self._barriers.pop(context, None)
@@ -85,7 +83,7 @@ class ReadRounds:
         return calls
 
     def refused(self, context: int) -> None:
-        """Whoever was asked does not lead: the reads of this round are new again."""
+        """Make a round's reads new again, because the node that was asked is not the leader."""
         self.new = self.confirming.pop(context, []) + self.new
 
     def take_new(self) -> list[Call]:
@@ -93,7 +91,7 @@ class ReadRounds:
         return calls
 
     def take_all(self) -> list[Call]:
-        """Take out every read; other nodes have to ask elsewhere."""
+        """Remove and return all reads, and fail the rounds of other nodes."""
         for barrier in self._barriers.values():
             barrier(None)
         calls = list(self)
@@ -101,7 +99,7 @@ class ReadRounds:
         return calls
 
     def take_applied(self, applied: LogIndex) -> list[Call]:
-        """Take out the reads that may be served now."""
+        """Remove and return the reads whose read index has been applied."""
         ready: list[Call] = []
         waiting = []
         for index, calls in self.indexed:
@@ -113,7 +111,6 @@ class ReadRounds:
         return ready
 
     def expire(self, now: float) -> None:
-        """Answer every caller whose deadline has passed."""
         if self.new:
             self.new = live(self.new, now)
         for context in list(self.confirming):

@@ -1,7 +1,8 @@
-"""Reads that wait at one replica for something to be applied.
+"""The waiting reads (long polls) of one replica.
 
-They were confirmed like any other read, but their answer is not yet what the caller waits for. The replica
-asks them again when one of their topics was written, and answers with what is there once their wait is over.
+Such a read has been confirmed like any other, but its result is not yet the awaited one. Its topics are the
+record keys that the result depends on. The replica runs the query again when one of them is written, and
+answers with the current result when the wait ends.
 """
 
 from __future__ import annotations
@@ -17,8 +18,7 @@ _STALE_ENDS = 64
 
 
 class ReadWaiters:
-    """Calls by topic, and by when their wait is over. A call that was answered meanwhile stays until then
-    or until one of its topics is written; whoever takes calls out must expect that."""
+    """Indexes calls by topic and by the end of their wait. It may return calls that have since failed."""
 
     __slots__ = ("_by_topic", "_count", "_ends", "_topics")
 
@@ -35,7 +35,7 @@ class ReadWaiters:
         return iter(list(self._topics))
 
     def park(self, call: Call, answer: Any) -> bool:
-        """Keep the call, if `answer` is not what it waits for."""
+        """Keep the call and return True, unless `answer` is the result that it waits for."""
         wait = queries.waiting(call.payload)
         if wait.is_met(answer):
             return False
@@ -51,13 +51,13 @@ class ReadWaiters:
         return True
 
     def written(self, records: Mapping[bytes, bytes | None]) -> list[Call]:
-        """Take out whoever waits for one of these records."""
+        """Remove and return the calls that wait for a write to one of these records."""
         touched = self._by_topic.keys() & records.keys()
         calls = [call for topic in sorted(touched) for call in self._by_topic[topic]]
         return [call for call in calls if self._take(call)]
 
     def over(self, now: float) -> list[Call]:
-        """Take out whoever has waited long enough."""
+        """Remove and return the calls whose wait has ended."""
         calls = []
         while self._ends and self._ends[0][0] <= now:
             call = heapq.heappop(self._ends)[2]
@@ -71,7 +71,6 @@ class ReadWaiters:
         return calls
 
     def drop(self, call: Call) -> None:
-        """Nobody waits for this one any more."""
         self._take(call)
 
     def _take(self, call: Call) -> bool:

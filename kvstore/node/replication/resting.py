@@ -1,8 +1,8 @@
-"""Lets idle replicas rest, so that a tick costs nothing for them.
+"""Lets idle replicas rest, so that ticks cost nothing for them.
 
-A replica rests while nobody waits at it and its core agrees (`Core.rest`). It gets no ticks then. Any work
-wakes it, and twice in the shortest election timeout all replicas are looked at again. A follower that wakes
-gets the ticks that it has missed since it last heard its leader, so it campaigns neither sooner nor later.
+A replica rests while it has no waiting calls and its Raft core agrees (`Core.rest`). Any work wakes it, and
+all replicas are checked again twice per minimum election timeout. A follower that wakes gets the ticks that
+it has missed since it last heard from its leader, so that its election timeout is unchanged.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from kvstore.types import ShardId
 
 
 class Resting:
-    """Of `replicas`, those in `awake` get the ticks."""
+    """Only the replicas in `awake` get ticks."""
 
     def __init__(self, replicas: Mapping[ShardId, Replica], ticks: Ticks, now: Callable[[], float]) -> None:
         self._replicas = replicas
@@ -31,7 +31,7 @@ class Resting:
         self.awake.pop(replica.shard, None)
 
     def wake(self, replica: Replica) -> None:
-        """Call it before the replica is given a message or a call."""
+        """Call this before passing a message or a call to the replica."""
         since, replica.rests_since = replica.rests_since, None
         if since is None or self._replicas.get(replica.shard) is not replica:
             return
@@ -42,12 +42,11 @@ class Resting:
                 replica.core.tick()
 
     def hear_leader(self, replica: Replica) -> None:
-        """The core has just heard of its leader, so the ticks that it has missed until now do not count."""
+        """Discard the ticks that the replica has missed, because it has just heard from its leader."""
         if replica.rests_since is not None:
             replica.rests_since = self._ticks.count
 
     def after_tick(self) -> None:
-        """The replicas that are awake have had their tick."""
         if self._ticks.count < self._next_check:
             return
         for replica in self._replicas.values():

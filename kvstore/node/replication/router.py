@@ -1,11 +1,8 @@
-"""Brings every operation to a replica that may answer it.
+"""Routes every read and write to a replica that may answer it.
 
-Writes go to the shard's leader, over the peer link if that is another node (hop limit 1). Linearizable
-reads are served by any replica once the leader has named a confirmed index (ReadIndex); a node without
-a replica of the shard forwards them. A call whose shard has no leader waits here until one is known or
-its deadline passes. Only what surely was not proposed, or carries an identity, is ever sent twice.
-
-What other nodes pass on may come from another release: it is checked before anything rests on it.
+Writes go to the shard's leader. If that is another node, they are forwarded, at most one hop. A linearizable
+read is served by the local replica once it has a read index, and is forwarded if there is no local replica. A
+call whose shard has no known leader is parked until there is one or its deadline passes.
 """
 
 from __future__ import annotations
@@ -53,7 +50,7 @@ class Router:
         self.shard_map = shard_map
         self.shard_of: Callable[[bytes], ShardId] = shard_map.shard_of
         self.desired_nodes: Mapping[ShardId, tuple[NodeId, ...]] = {}
-        """The nodes of each shard, for shards without a replica here."""
+        """The nodes that should hold each shard. They are asked when the leader is unknown."""
         self._leaders = KnownLeaders(host)
         self.leader_node = self._leaders.leader_node
         self.hear_leader = self._leaders.set_hint
@@ -65,28 +62,28 @@ class Router:
         self._receiver = ForwardReceiver(host, self._accept_forwarded)
         self.on_unlogged = self._receiver.on_unlogged
         self._waits: dict[Call, None] = {}
-        """Waiting reads that came in here, from callers and other nodes."""
+        """The waiting reads of clients and of other nodes, as an ordered set."""
         self.waits_max = waits_max
         self.is_read_only = False
-        """The disk is nearly full: writes that grow are refused here."""
+        """The disk is nearly full, so writes that add data are refused."""
         self._shortcuts: dict[int, Shortcut] = {}
-        """For forwarded commands, by the code of their first op."""
+        """The shortcuts for forwarded commands, by the code of the command's first op."""
 
     def add_shortcut(self, op_code: int, shortcut: Shortcut) -> None:
         """Try `shortcut` on commands that other nodes forward and that begin with this op."""
         assert op_code not in self._shortcuts, f"op {op_code} has a shortcut already"
         self._shortcuts[op_code] = shortcut
 
-    # ---- the API's side --------------------------------------------------------------------------
+    # ---- reads and writes ------------------------------------------------------------------------
 
     def shards(self) -> Sequence[ShardId]:
-        """Data shards in token order."""
+        """The data shards, in the order of their hash tokens."""
         return self.shard_map.shards
 
     def write_then(
         self, shard: ShardId, command: bytes, identified: bool, deadline: float, done: Done
     ) -> None:
-        """Commit a command; `done(Answer, None)` or `done(None, KvError)`, exactly once."""
+        """Commit a command, then call `done(Answer, None)` or `done(None, KvError)` exactly once."""
         self._waves.admit(Call(shard, command, deadline, done, identified=identified))
 
     def read_then(
@@ -98,7 +95,7 @@ class Router:
         done: Done,
         max_staleness_s: float | None = None,
     ) -> None:
-        """Run a query at `consistency` (linearizable, lease, stale); `done(ReadAnswer, None)` or an error."""
+        """Run a query and call `done` with a `ReadAnswer`. `consistency` is linearizable, lease or stale."""
         call = Call(shard, query, deadline, done, consistency=consistency)
         if consistency == "stale" and self._serve_stale(call, max_staleness_s):
             return
@@ -124,9 +121,8 @@ class Router:
     def wait_then(
         self, shard: ShardId, query: Sequence[object], wait_until: float, deadline: float, done: Done
     ) -> Call | None:
-        """A linearizable read that is answered as soon as its answer is what the query waits for
-        (`store.waits`), else at `wait_until` with what is there then. `cancel` takes the call back; None: too
-        many wait already, which was answered at once."""
+        """Start a waiting read: a linearizable read that is answered once its result is the awaited one, or
+        else at `wait_until`. Returns the call, for `cancel`, or None if it was refused as overload."""
         call = Call(shard, query, deadline, done, consistency="linearizable", wait_until=wait_until)
         return call if self._admit_wait(call) else None
 
@@ -156,7 +152,7 @@ class Router:
         return promise
 
     def cancel(self, call: Call) -> None:
-        """Nobody waits for this read any more."""
+        """Drop a waiting read without answering it."""
         call.done = None
         self._waits.pop(call, None)
         replica = self._host.replicas.get(call.shard)
@@ -168,23 +164,23 @@ class Router:
         return len(self._waits)
 
     def end_waits(self) -> None:
-        """This node stops: whoever waits must ask another."""
+        """Fail all waiting reads and refuse new ones, because this node is stopping."""
         self.waits_max = 0
         for call in list(self._waits):
             call.fail(Unavailable("this node stops: ask another", retry_after=0))
 
     def local(self, shard: ShardId) -> Replica | None:
-        """The replica on this node, if its state is worth a read: who is still being copied to has none."""
+        """The local replica if it is a voter. A learner may not have the shard's data yet."""
         replica = self._host.replicas.get(shard)
         return replica if replica is not None and replica.core.is_voter else None
 
     def led_term(self, shard: ShardId) -> Term | None:
-        """The term in which this node leads the shard."""
+        """The term in which this node leads the shard, or None."""
         replica = self._host.replicas.get(shard)
         return None if replica is None else replica.led_term
 
     def leads_paused_shard(self) -> bool:
-        """Whether a backup holds up new transactions, as far as the shards that are led here can tell."""
+        """Whether a backup has paused new transactions on a shard that this node leads."""
         now = self._now()
         return any(
             replica.led_term is not None and replica.machine.intents.is_paused(replica.stamp_ms(now))
@@ -192,16 +188,16 @@ class Router:
         )
 
     def clock_of(self, shard: ShardId) -> int | None:
-        """The shard's clock (ms) as far as this node can tell, for building deadlines in it."""
+        """An estimate of the shard clock in ms, for computing deadlines. None if it is unknown."""
         return self._clocks.of(shard)
 
     def set_read_only(self, is_read_only: bool) -> None:
         self.is_read_only = is_read_only
 
-    # ---- choosing where --------------------------------------------------------------------------
+    # ---- routing ---------------------------------------------------------------------------------
 
     def dispatch(self, call: Call) -> None:
-        """Send a call wherever it can make progress now."""
+        """Pass the call to the local replica, forward it, or park it."""
         if call.is_doubtful and call.shortcut is not None:
             call.payload = call.shortcut.for_resend(call.payload)
         replica = self._host.replicas.get(call.shard)
@@ -232,7 +228,7 @@ class Router:
                 replica.reads.new.append(call)
                 self._host.mark_dirty(replica)
         elif call.is_write:
-            # What another node passes on was checked when it came.
+            # A forwarded command was validated when it arrived.
             if not call.is_forwarded and self._checked_ops(call) is None:
                 return
             if self.is_read_only and commands.grows(call.payload):
@@ -246,8 +242,8 @@ class Router:
             self._host.mark_dirty(replica)
 
     def _checked_ops(self, call: Call) -> list[Packed] | None:
-        """None: the write was refused. A malformed one would halt every replica, and one that reads too many
-        values would stall them."""
+        """Validate a command and return its ops, or fail the call and return None. A malformed command would
+        halt every replica, and a command that reads too many values would stall them."""
         try:
             ops = commands.check(call.payload)
         except InvalidArgument as error:
@@ -261,12 +257,12 @@ class Router:
             call.fail(error)
             return None
         except Fatal:
-            # The apply meets the same damage, and halts the replica.
+            # The tablet is damaged. Applying the command hits the same damage and halts the replica.
             pass
         return ops
 
     def _serve_lease(self, replica: Replica, call: Call) -> bool:
-        """Read under the leader lease; checked again after the read, for the process may have slept."""
+        """Try to read under the leader lease. Check it again afterwards: the process may have paused."""
         if not replica.has_applied_all or not replica.holds_lease(self._now()):
             return False
         if replica.machine.intents.writers_met(call.payload):
@@ -328,11 +324,11 @@ class Router:
         self._parked.setdefault(call.shard, []).append(call)
 
     def _any_node_for(self, call: Call) -> NodeId | None:
-        """A node that may lead the shard or know who does. All that is known of its homes may be old: then
-        anybody is asked, but only to read, for a write that gets lost may have happened."""
-        homes = self.desired_nodes.get(call.shard, ())
-        connected = [node for node in homes if self._transport.is_connected(node)]
-        if homes and not connected and not call.is_write:
+        """Pick a connected node that may lead the shard or know its leader. If none of the shard's nodes is
+        connected, a read goes to any peer. A write does not: if it got lost, its outcome would be unknown."""
+        nodes = self.desired_nodes.get(call.shard, ())
+        connected = [node for node in nodes if self._transport.is_connected(node)]
+        if nodes and not connected and not call.is_write:
             connected = [node for node in self._host.peers if self._transport.is_connected(node)]
         return self._host.runtime.rng.choice(connected) if connected else None
 
@@ -348,10 +344,8 @@ class Router:
         elif call.consistency != "stale" or not self._serve_stale(call, None):
             self.dispatch(call)
 
-    # ---- sweeping --------------------------------------------------------------------------------
-
     def sweep(self) -> None:
-        """Each tick: expire what is late, and move on what can move again."""
+        """Expire late calls, and retry those that are parked or unanswered. Runs every tick."""
         now = self._now()
         parked, self._parked = self._parked, {}
         for calls in parked.values():
@@ -376,7 +370,7 @@ class Router:
             otherwise(call)
 
     def wake(self, shard: ShardId) -> None:
-        """A leader became known: whatever waits for it may go."""
+        """Retry the calls that wait for the shard's leader, which has just changed."""
         replica = self._host.replicas.get(shard)
         if replica is not None and replica.reads.new:
             self._host.mark_dirty(replica)

@@ -1,16 +1,15 @@
-"""Shard clocks on this node: heard from leaders, kept over a restart, told to whoever builds a deadline.
+"""Spreads the shard clocks between nodes, saves them over a restart, and estimates them for deadlines.
 
-Leaders tell their followers the clock. A follower runs it on by CLOCK_BOOTTIME, so that a new leader goes on
-from nearly the right time, and a failover moves deadlines by little. A follower must never be ahead of its
-leader: it counts time so slowly that even a quick crystal does not put it there (`FOLLOWED_PACE`).
+A leader sends its clock to its followers. They advance it by CLOCK_BOOTTIME, so that a new leader continues
+from nearly the right time and a failover barely moves deadlines. A follower must never be ahead of its
+leader, so it runs its clock slightly slow (`FOLLOWED_PACE`).
 
-What a newer leader tells counts even if it is lower. It may have begun with a clock that was a little late,
-and has set its deadlines by that one; a replica that missed this and went on from the higher clock would end
-them early.
+The clock of a newer leader is adopted even if it is lower. That leader may have started slightly behind and
+set deadlines by its own clock. A replica that kept the higher clock would later expire them early.
 
-A leader tells the clocks of shards with deadlines in every heartbeat, and all clocks now and then. Every
-`LOG_EVERY_S` a node also logs the clocks of its shards with deadlines. If all nodes are lost at once, the
-clock goes on from that record: deadlines then move by up to that period and the outage.
+Every heartbeat carries the clocks of shards with deadlines, and every `LOG_EVERY_S` the node logs them. If
+all nodes stop at once, the clock resumes from that record: deadlines move by up to that period plus the
+outage.
 """
 
 from __future__ import annotations
@@ -24,16 +23,16 @@ from kvstore.wal import ClockRecord
 
 LOG_EVERY_S: Final = 10.0
 SEND_ALL_EVERY: Final = 10
-"""One in so many heartbeats carries the clocks of all shards led here, with and without deadlines."""
+"""One in this many heartbeats also carries the clocks of shards without deadlines."""
 HEARD_FOR_S: Final = 60.0
-"""How long this node runs on a clock that it was told, for a shard that is led elsewhere. The shard's clock
-stands still while it has no leader, so an older estimate could be ahead."""
+"""How long a received clock value is extrapolated. A shard's clock stands still while the shard has no
+leader, so an older estimate could be ahead of it."""
 
 Clocks = tuple[tuple[ShardId, int, Term], ...]
 
 
 class ShardClocks:
-    """Of the `replicas` on this node. `write_down` puts records into the node's log."""
+    """`write_down` appends records to the node's log."""
 
     def __init__(
         self,
@@ -46,10 +45,10 @@ class ShardClocks:
         self._write_down = write_down
         self._logged_at = now()
         self._heard: dict[ShardId, tuple[int, float]] = {}
-        """The newest clock that a leader told, and when."""
+        """For each shard, the latest clock value received, and when it arrived."""
 
     def restore(self, clocks: Mapping[ShardId, int]) -> None:
-        """Take over what an earlier life of this node has logged."""
+        """Restore the clocks that this node logged before its restart."""
         now = self._now()
         for shard, clock_ms in clocks.items():
             replica = self._replicas.get(shard)
@@ -57,7 +56,7 @@ class ShardClocks:
                 replica.restore_clock(clock_ms, now)
 
     def hear(self, shard: ShardId, clock_ms: int, term: Term | None = None) -> None:
-        """The leader of `term`, or who has an answer of some leader, says that the shard's clock is this."""
+        """Record a clock value. It comes from the leader of `term`, or from a reply if `term` is None."""
         now = self._now()
         self._heard[shard] = (clock_ms, now)
         replica = self._replicas.get(shard)
@@ -65,8 +64,7 @@ class ShardClocks:
             replica.hear_clock(clock_ms, term, now)
 
     def of(self, shard: ShardId) -> int | None:
-        """The shard's clock (ms) by what is known here, or None. Never ahead of it, unless the shard had no
-        leader for a while."""
+        """Estimate the shard clock in ms. The estimate is too high only if the shard was leaderless."""
         now = self._now()
         replica = self._replicas.get(shard)
         if replica is not None and replica.led_term is not None:
@@ -76,7 +74,7 @@ class ShardClocks:
         return None if age_s >= HEARD_FOR_S else heard_ms + int(age_s * 1000)
 
     def to_send(self, number: int) -> dict[NodeId, list[tuple[ShardId, int, Term]]]:
-        """The clocks that heartbeat `number` tells each node."""
+        """The clocks to include in heartbeat `number`, for each peer."""
         now = self._now()
         sends_all = number % SEND_ALL_EVERY == 0
         by_node: dict[NodeId, list[tuple[ShardId, int, Term]]] = {}
@@ -90,7 +88,7 @@ class ShardClocks:
         return by_node
 
     def sweep(self) -> None:
-        """Each tick: log the clocks of shards with deadlines, if it is time again."""
+        """Log the clocks of shards with deadlines every `LOG_EVERY_S`. Runs every tick."""
         now = self._now()
         if now - self._logged_at < LOG_EVERY_S:
             return

@@ -1,20 +1,20 @@
-"""Tells a disk that hangs from a process that did not run."""
+"""Distinguishes a hung disk from a process that was paused."""
 
 from __future__ import annotations
 
 
 class StallDetector:
-    """A log write is stuck once it takes longer than `limit_s` and was seen under way again and again, by
-    looks about `period_s` apart. After a pause of the process or machine the time has passed, but the looks
-    are missing: the write had no chance to finish."""
+    """A log write counts as stuck once it has taken longer than `limit_s` and enough checks, about `period_s`
+    apart, have seen it running. After a pause of the process or the machine the time has passed, but the
+    checks are missing: the write had no chance to finish."""
 
     def __init__(self, limit_s: float, period_s: float) -> None:
         self._limit_s = limit_s
         self._checks_needed = limit_s / period_s / 2
         self._checks = 0
-        """In a row at which a write was under way."""
+        """The number of consecutive checks that found a write running."""
 
     def is_over(self, busy_s: float) -> bool:
-        """`busy_s`: for how long the oldest write has been under way; 0: there is none."""
+        """Check once. `busy_s` is how long the current write has been running, or 0 if there is none."""
         self._checks = self._checks + 1 if busy_s > 0 else 0
         return busy_s > self._limit_s and self._checks >= self._checks_needed

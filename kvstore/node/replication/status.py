@@ -1,5 +1,4 @@
-"""What nodes tell each other about their shards and releases, for people and tools. Only `upgrade.py` decides
-by it, about what every node has pledged."""
+"""The exchange of status reports between nodes: their shards, releases and problems."""
 
 from __future__ import annotations
 
@@ -13,7 +12,7 @@ from kvstore.types import NodeId, ShardId, node_of
 from kvstore.wire.peer import LedShard, SnapshotFetch, StatusReply, StatusRequest
 
 ASK_S = 0.5
-"""How long a slow peer may delay the answer; then it is given without that peer's part."""
+"""How long `ask_all` waits for a slow peer before it returns without that peer's status."""
 
 
 def led_shard(replica: Replica) -> LedShard:
@@ -22,7 +21,7 @@ def led_shard(replica: Replica) -> LedShard:
         replica.shard,
         core.term,
         replica.me,
-        # While the voters change, who goes still has a vote.
+        # During a joint configuration, the outgoing voters still vote.
         tuple(sorted({*core.configuration.voters, *core.configuration.outgoing})),
         core.configuration.learners,
         tuple((peer, progress.match) for peer, progress in core.progress.items()),
@@ -32,7 +31,7 @@ def led_shard(replica: Replica) -> LedShard:
 
 
 def newest_leaders(statuses: Mapping[NodeId, StatusReply]) -> dict[ShardId, LedShard]:
-    """The leader of the highest term for each shard: a deposed one may not know it yet."""
+    """For each shard, the leader with the highest term. A deposed leader may still report itself."""
     led: dict[ShardId, LedShard] = {}
     for status in statuses.values():
         for each in status.led:
@@ -92,8 +91,8 @@ class Status:
         )
 
     def ask_all(self, min_level: int = 0) -> Promise[dict[NodeId, StatusReply]]:
-        """The answers of all nodes that can be reached, this one's included. The others are to `min_level` a
-        feature level first."""
+        """Collect the status of this node and of all reachable peers. With `min_level`, each peer first
+        raises the minimum feature level of its data directory to that level."""
         promise: Promise[dict[NodeId, StatusReply]] = Promise()
         self._next_id += 1
         number = self._next_id

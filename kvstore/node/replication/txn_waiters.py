@@ -1,12 +1,12 @@
-"""Calls of one replica that a transaction holds up, outside the log, until it is decided.
+"""The calls of one replica that are blocked by prepared transactions. They wait outside the log.
 
-A write that applied as LOCKED left nothing behind; it waits here, at the leader, and is proposed again when
-locks went, in the order of arrival. Its keys are *claimed* meanwhile: a prepare that came later and wants
-them is turned away, or the first would wait for ever where transactions follow each other closely.
+A write whose result was LOCKED had no effect. It waits at the leader, and is proposed again in order of
+arrival when locks are released. Meanwhile its keys are *claimed*: a later prepare that needs them must wait
+or fail. Otherwise a steady stream of transactions could starve the write.
 
-A read that met keys about to be written waits for the transactions that it met, not for later ones: those
-were not decided when the read was asked, so it may come before them. At their deadline both end in
-`conflict`, which is no result: trying again is always right (pitfall 35).
+A read waits only for the transactions that had locked its keys when it arrived. Later transactions were
+undecided at that time, so the read may be ordered before them. At the deadline, reads and writes fail with
+`conflict`, which is always safe to retry (pitfall 35).
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from kvstore.store.txn.intents import Intents, keys_of
 
 CALLS_MAX: Final = 4096
 BYTES_MAX: Final = 16 << 20
-"""Of one replica; more are answered `overloaded`."""
+"""Bounds on the blocked calls of one replica. Further calls fail with `overloaded`."""
 EARLY_S: Final = 0.1
-"""A forwarded call gives up so long before its deadline, so that its answer still gets there in time."""
+"""A forwarded call fails this long before its deadline, so that the reply still arrives in time."""
 
 
 class _HeldWrite(NamedTuple):
@@ -35,7 +35,7 @@ class _HeldWrite(NamedTuple):
 
 
 class _Claims:
-    """Keys that calls wait for."""
+    """The keys that blocked writes are waiting for."""
 
     def __init__(self) -> None:
         self._shared: set[bytes] = set()
@@ -46,7 +46,7 @@ class _Claims:
         self._exclusive |= held.exclusive
 
     def forbid(self, shared: set[bytes], exclusive: set[bytes]) -> bool:
-        """Whether a transaction that takes these keys would hold up a call that came before it."""
+        """Whether locking these keys would conflict with a claim."""
         if not self._exclusive.isdisjoint(shared) or not self._exclusive.isdisjoint(exclusive):
             return True
         return not self._shared.isdisjoint(exclusive)
@@ -62,13 +62,12 @@ class TxnWaiters:
         self._writes: list[_HeldWrite] = []
         self._reads: list[_HeldRead] = []
         self._claims = _Claims()
-        """Of all held writes."""
         self._byte_count = 0
         self._releases_seen = -1
         self.met_seen = 0
-        """`Intents.met`, the count of commands that applied as LOCKED, when it was last looked at."""
+        """The last value seen of `Intents.met`, which counts the commands whose result was LOCKED."""
         self.has_freed = False
-        """Writes went from here into the replica's queue: the host must have them proposed."""
+        """Writes have moved back to the replica's queue, so the replica host must schedule a pass."""
 
     def __len__(self) -> int:
         return len(self._writes) + len(self._reads)
@@ -78,7 +77,7 @@ class TxnWaiters:
         yield from (held.call for held in self._reads)
 
     def hold_write(self, call: Call) -> None:
-        """Keep a write that has applied as LOCKED."""
+        """Keep a write that is blocked by a lock or a claim."""
         call.stage = Stage.WAITING
         if call.done is not None and self._has_room(call, len(call.payload)):
             self._byte_count += len(call.payload)
@@ -98,8 +97,8 @@ class TxnWaiters:
         return False
 
     def must_yield(self, call: Call) -> bool:
-        """Whether `call` is a prepare that wants keys for which others wait. If so it was answered, or
-        queued behind them if it may wait."""
+        """Whether `call` is a prepare that needs claimed keys. If so, this method has failed the call, or has
+        queued it if the prepare is allowed to wait."""
         if not self._writes:
             return False
         ops = commands.decode(call.payload)[1]
@@ -115,11 +114,11 @@ class TxnWaiters:
         return True
 
     def is_due(self, intents: Intents) -> bool:
-        """Whether locks went since the last look."""
+        """Whether calls are blocked and locks have been released since the last `take_free`."""
         return bool(self._writes or self._reads) and intents.releases != self._releases_seen
 
     def take_free(self, intents: Intents) -> tuple[list[Call], list[Call]]:
-        """Writes and reads that nothing known holds up any more."""
+        """Remove and return the writes and the reads that are no longer blocked."""
         self._releases_seen = intents.releases
         writes, kept, claims = [], [], _Claims()
         for held in self._writes:
@@ -135,7 +134,6 @@ class TxnWaiters:
         return writes, reads
 
     def take_writes(self) -> list[Call]:
-        """All of them: another replica leads."""
         calls = [held.call for held in self._writes]
         self._keep_writes([])
         return calls
@@ -146,7 +144,7 @@ class TxnWaiters:
         return calls
 
     def expire(self, now: float) -> None:
-        """Answer who waits no longer, and forget who was answered."""
+        """Fail the calls that have reached their deadline, and drop all answered calls."""
         for call in self:
             if call.done is not None and now >= call.deadline - (EARLY_S if call.is_forwarded else 0.0):
                 call.fail(TxnConflict("a transaction held a key of this request until its deadline"))

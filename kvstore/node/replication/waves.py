@@ -1,9 +1,8 @@
-"""Lets the writes that come in at this node leave in waves while many are under way.
+"""Under load, holds back this node's incoming writes and releases them together, in waves.
 
-A log entry with its frames and syncs costs several times as much as a write in it. Callers that are answered
-at different times would keep many small entries going. So while many writes are under way, new ones wait
-until they are twice as many as those, and leave together. A few callers never wait, and nobody waits long:
-a wave that is slow, for example because one of its shards is, holds up others for `HOLD_S` at most.
+A log entry, with its frames and syncs, costs several times as much as one write in it. Clients that are
+answered at different times would keep causing many small entries. So while many writes are unanswered, new
+writes wait until they are twice as many. A few clients never wait, and no write waits longer than `HOLD_S`.
 """
 
 from __future__ import annotations
@@ -16,9 +15,9 @@ from kvstore.node.replication.calls import Call, Done
 from kvstore.node.replication.host import Host
 
 WRITES_MIN = 8
-"""A wave with fewer unanswered writes holds up nobody."""
+"""A wave with fewer unanswered writes than this does not hold back new writes."""
 HOLD_S = 0.02
-"""Nor does one that began so long ago."""
+"""A wave holds back new writes for at most this long, in case one of its shards is slow."""
 
 
 class _Wave:
@@ -27,13 +26,11 @@ class _Wave:
     def __init__(self, ends_at: float, pass_count: int) -> None:
         self.ends_at = ends_at
         self.pass_count = pass_count
-        """Until the host has run another pass, the wave has not left, and more writes may join it."""
+        """More writes may join the wave as long as the replica host's pass count has this value."""
         self.open_count = 0
 
 
 class Waves:
-    """`dispatch` sends a write on its way."""
-
     def __init__(self, host: Host, dispatch: Callable[[Call], None]) -> None:
         self._host = host
         self._dispatch = dispatch
@@ -56,7 +53,7 @@ class Waves:
         return wave.open_count >= WRITES_MIN and 2 * wave.open_count > len(self._waiting)
 
     def _release(self, wave: _Wave) -> None:
-        """Begin the wave after this one, unless that has happened."""
+        """Start the next wave with the waiting writes, unless `wave` has already been succeeded."""
         if wave is self._wave:
             self._wave = _Wave(self._host.runtime.now() + HOLD_S, self._host.pass_count)
             waiting, self._waiting = self._waiting, []
@@ -64,7 +61,7 @@ class Waves:
                 self._send(call)
 
     def _send(self, call: Call) -> None:
-        assert call.done is not None, "nobody else knows the call yet"
+        assert call.done is not None, "a call cannot be answered before it is dispatched"
         self._wave.open_count += 1
         call.done = partial(self._on_answer, self._wave, call.done)
         self._dispatch(call)

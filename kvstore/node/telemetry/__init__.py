@@ -1,1 +1,1 @@
-"""What a node tells about itself: metrics and traces."""
+"""The metrics and the Raft trace of a node."""

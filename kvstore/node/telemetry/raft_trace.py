@@ -1,7 +1,6 @@
-"""A line of JSON for every Raft event, when `KVSTORE_RAFT_TRACE` names a file (docs/trace.md).
+"""Writes a line of JSON for every Raft event, if `KVSTORE_RAFT_TRACE` names a file (docs/trace.md).
 
-Off by default, and then free: no core has an observer. When on, an event costs one line and one write, and
-nothing is kept in memory.
+Tracing is off by default and then costs nothing. When it is on, each event costs one unbuffered write.
 """
 
 from __future__ import annotations
@@ -24,10 +23,8 @@ _encode = msgspec.json.Encoder().encode
 
 
 class Trace:
-    """Appends the events of one node to `sink`, which writes at once and tells how many bytes it took.
-
-    When a line cannot be written whole (the disk is full, say) the trace ends there, and the node goes on.
-    """
+    """Appends the events of one node to `sink`, which must be unbuffered. If a line cannot be written
+    completely, for example on a full disk, tracing stops and the node goes on."""
 
     def __init__(self, node: NodeId, sink: IO[bytes]) -> None:
         self._node = node
@@ -35,7 +32,7 @@ class Trace:
         self._is_broken = False
 
     def of(self, shard: ShardId) -> Observer:
-        """Observe one life of one replica. `seq` counts from 1, so that a reader sees what is missing."""
+        """Return an observer for one run of a replica. `seq` counts from 1, so that gaps can be detected."""
         seq = 0
 
         def observe(event: str, fields: dict[str, Any]) -> None:
@@ -63,24 +60,20 @@ class Trace:
 
 
 def open_trace(path: str | None, node: NodeId) -> Observe:
-    """Observers that append to `path`, or none at all.
-
-    Raises:
-        OSError: the file cannot be opened for appending.
-    """
+    """Open the trace file, or disable tracing if `path` is empty. Raises `OSError`."""
     if not path:
         return lambda shard: None
     sink = open(path, "ab+", buffering=0)  # noqa: SIM115 - written until the process ends
     if sink.tell() > 0:
         sink.seek(-1, 2)
         if sink.read(1) != b"\n":
-            # A crash cut the last line off: what follows must not be joined to it.
+            # A crash cut off the last line. Start a new line, so that the next event stays readable.
             sink.write(b"\n")
     return Trace(node, sink).of
 
 
 def _plain(value: Any) -> Any:
-    """Structs as maps, messages with their type; entries without payloads, which are the users' data."""
+    """Convert structs to dicts, adding the type of messages. Payloads are user data and are left out."""
     if isinstance(value, msgspec.Struct):
         fields = {name: _plain(getattr(value, name)) for name in value.__struct_fields__ if name != "payload"}
         return {"type": type(value).__name__, **fields} if isinstance(value, Message) else fields

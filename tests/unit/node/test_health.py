@@ -65,7 +65,7 @@ def test_a_port_that_takes_strangers_for_nodes_is_told_where_names_are_needed(sc
     done = access.change(lambda held: how, script.world.now + 5.0)
     spawn(done)
     script.run(1.0)
-    assert "pass for a node" in warned(script, N1)["strangers"]
+    assert "impersonate a node" in warned(script, N1)["strangers"]
 
 
 def test_before_the_first_boot_it_says_what_it_waits_for() -> None:

@@ -10,7 +10,7 @@ from kvstore.node.replication.calls import Call, Stage
 from kvstore.node.replication.txn_waiters import TxnWaiters
 from kvstore.store import MemoryEngines, commands
 from kvstore.store.txn import ops as txn_commands
-from kvstore.store.txn.intents import Intents, Lock, Pending
+from kvstore.store.txn.intents import Intents, KeyLock, Pending
 from kvstore.types import ShardId
 from tests.support.sim_files import SimFiles
 
@@ -37,13 +37,13 @@ class Told:
 def intents() -> Intents:
     """`t` is prepared and holds the key `a` alone."""
     made = Intents(MemoryEngines(SimFiles()).open("t"))
-    made._set(b"a", Lock(True, (b"t",)))
+    made._set(b"a", KeyLock(True, (b"t",)))
     made.pending[b"t"] = Pending(0, [[0, 9]], [True, None, None], False)
     return made
 
 
 def let_go(intents: Intents) -> None:
-    intents._set(b"a", Lock(True, ()))
+    intents._set(b"a", KeyLock(True, ()))
     del intents.pending[b"t"]
     intents.releases += 1
 
@@ -85,7 +85,7 @@ def test_reads_wait_for_the_writers_that_they_met_and_for_no_later_one(intents: 
     waiting.hold_read(read, frozenset((b"t",)))
     assert waiting.take_free(intents) == ([], [])
     let_go(intents)
-    intents._set(b"a", Lock(True, (b"u",)))
+    intents._set(b"a", KeyLock(True, (b"u",)))
     intents.pending[b"u"] = Pending(0, [[0, 9]], [True, None, None], False)
     assert waiting.take_free(intents) == ([], [read])
 
