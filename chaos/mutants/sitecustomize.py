@@ -83,15 +83,15 @@ def retries_run_again() -> None:
 
 def entries_survive_the_term() -> None:
     """What a leader had cached is there again when it leads again."""
-    from kvstore.extensions.caches import service as caches
+    from kvstore.extensions.caches import pools
 
-    start_of = caches.start_of
+    term_prefix = pools.term_prefix
 
     async def keep(self: Any, *_: Any) -> None:
         return None
 
-    replace(caches, "start_of", lambda shard, _: start_of(shard, 0))
-    replace(caches.Caches, "_remove", keep)
+    replace(pools, "term_prefix", lambda shard, _: term_prefix(shard, 0))
+    replace(pools.Pools, "_remove", keep)
 
 
 def syncs_do_nothing() -> None:

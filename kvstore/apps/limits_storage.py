@@ -26,7 +26,7 @@ from kvstore.apps.limit_requests import Check, OnOutcome, packed
 from kvstore.client import AsyncClient, Client
 from kvstore.errors import InvalidArgument, KvError
 from kvstore.limiter.limit import RATE_MAX
-from kvstore.wire.limit_bodies import STORAGE_NAME
+from kvstore.limiter.policy import STORAGE_NAME
 
 if TYPE_CHECKING:
     from kvstore.client.trust import Trust

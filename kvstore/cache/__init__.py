@@ -4,4 +4,5 @@
 - expiry: finds expired entries
 - eviction: the interface of the eviction policies, which are lru, lfu, fifo and sieve
 - dedup: detects retried puts at a shard's leader
+- definition: parses the document of a cache that the nodes serve
 """

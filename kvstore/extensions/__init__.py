@@ -1,1 +1,1 @@
-"""Applications that run inside a node: rate limits, caches and experiments."""
+"""Applications that run inside a node. Each folder declares an `Extension`, and `registry.py` lists them."""

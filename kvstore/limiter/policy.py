@@ -32,6 +32,9 @@ BURST_MS_MIN: Final = 50
 arrive together at the same clock value."""
 ENDPOINTS_MAX: Final = 1000
 RATES_MAX: Final = 10_000
+STORAGE_NAME: Final = "limits"
+"""The name of the limits that `apps.limits_storage` gives in its checks. A check with only such limits and no
+caller describes no request, so no policy applies to it, not even one with `by: all`."""
 
 ALGORITHMS: Final = {each.name.lower().replace("_", "-"): each for each in Algorithm}
 _WHOLE: Final = re.compile(r"[0-9]{1,19}|[0-9]{1,3}(?:_[0-9]{3}){1,5}", re.ASCII)

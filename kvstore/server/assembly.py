@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from kvstore import __version__
 from kvstore.config import Config
+from kvstore.extensions import registry
 from kvstore.node.meta.access import Access
 from kvstore.node.replication.router import Router
 from kvstore.node.telemetry.metrics import NodeMetrics
@@ -20,4 +21,6 @@ def build_api(
 ) -> Api:
     id_prefix = f"{view.me}-{runtime.rng.getrandbits(40):x}"
     service = Service(Backend(config, runtime, router, view, access, watches))
-    return Api(service, NodeMetrics(__version__, view.me), id_prefix)
+    metrics = NodeMetrics(__version__, view.me)
+    routes = [route for extension in registry.EXTENSIONS for route in extension.install(service, metrics)]
+    return Api(service, metrics, id_prefix, routes)

@@ -1,291 +1,166 @@
-"""Copies of documents: keys with a common prefix that every node judges by, like the policies of rate limits.
-
-A node lists them once in each shard and is told each change from there on, by the feeds that watches share
-(`watch/`). It begins when somebody first asks, for following all shards has its price. A copy never goes back
-to an older document: revisions of one key only grow.
-
-Parsing a large document takes long, so documents are parsed one after the other, large ones in a thread. The
-version before stays in force until then.
-"""
+"""Reads, lists, writes and deletes the documents of one kind. A document is validated before it is stored."""
 
 from __future__ import annotations
 
-import logging
-import math
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
-from kvstore.errors import KvError, NotReady
-from kvstore.node.replication.router import Router
-from kvstore.node.scans import scan_all
-from kvstore.node.watch import Interest, Watches
-from kvstore.node.watch.events import Event
-from kvstore.node.watch.watcher import Subscription
-from kvstore.runtime.promises import Promise, sleep
-from kvstore.runtime.protocols import Runtime
-from kvstore.runtime.turns import Slices, Turns, detach
-from kvstore.types import ShardId
+import msgspec
 
-log = logging.getLogger(__name__)
-
-READ_S: Final = 5.0
-RETRY_S: Final = 0.2
-LOOK_S: Final = 0.02
-"""How often somebody who waits for the copy looks whether it is whole."""
-FRESH_FOR_S: Final = 1.0
-"""So long the feeds are not asked again whether they still hear their shards."""
-SMALL_BYTES: Final = 1024
-"""A document up to this size is parsed on the loop."""
+from kvstore.access.grants import ADMIN
+from kvstore.documents import check_name, depth_of
+from kvstore.errors import InvalidArgument, KvError, NotFound, TooLarge
+from kvstore.runtime.promises import gather, spawn
+from kvstore.runtime.turns import Slices
+from kvstore.service.backend import Backend
+from kvstore.service.context import Context
+from kvstore.service.document_copy import Document, DocumentCopy, run_parser
+from kvstore.service.document_kind import DocumentKind
+from kvstore.service.key_ops import outcome_of
+from kvstore.store import commands
+from kvstore.store.kv.ops import Delete, DeleteResult, Item, Put
+from kvstore.wire import bodies
+from kvstore.wire.object_count import check_objects
 
 T = TypeVar("T")
 
 
-class Document(NamedTuple):
-    value: bytes
+class Changed(NamedTuple):
+    """The result of a put or a delete of a document."""
+
     revision: int
-    parsed: Any = None
-    """For `on_change`: what `parse` has made of it."""
+    deleted: int
+    clock_ms: int
+    replayed: bool
+    """An earlier attempt with the same identity was applied, and this is its result."""
 
 
-def end_of(prefix: bytes) -> bytes:
-    """The first key behind all that begin with `prefix`, which ends with a slash."""
-    return prefix[:-1] + bytes((prefix[-1] + 1,))
-
-
-class Documents:
-    """`on_change` is told the name, which follows the prefix, and the document or None once it is deleted.
-    `parse` is called before that, and may run in a thread."""
-
-    wants_prev = False
-
-    def __init__(
-        self,
-        prefix: bytes,
-        router: Router,
-        watches: Watches,
-        runtime: Runtime,
-        on_change: Callable[[bytes, Document | None], None],
-        parse: Callable[[bytes, Document], Any] | None = None,
-    ) -> None:
-        self.interest = Interest(None, prefix)
-        self.not_live_count = 0
-        self.held: dict[bytes, Document] = {}
-        self.turns = Turns(runtime)
-        """For all long work with these documents."""
-        self._prefix = prefix
-        self._router = router
-        self._watches = watches
-        self._runtime = runtime
-        self._on_change = on_change
-        self._parse = parse
-        self._unparsed: dict[bytes, None] = {}
-        """Names of the held documents that `on_change` has not been told yet, in order."""
-        self._is_parsing = False
+class Documents(Generic[T]):
+    def __init__(self, backend: Backend, kind: DocumentKind[T]) -> None:
+        self.kind = kind
+        self.copy = DocumentCopy(kind, backend.router, backend.watches, backend.runtime)
+        self.before_put: list[Callable[[str, Any, float], Awaitable[None]]] = []
+        """Further checks of a valid new document. Each gets its name, its content and the deadline."""
+        self._backend = backend
+        self._guard = backend.guard
+        self._router = backend.router
         self._writing: list[tuple[bytes, int]] = []
-        """Name and size of the documents that this node is writing."""
-        self._was_listed = False
-        self._waiting: dict[Promise[None], None] = {}
-        self._missing: set[ShardId] | None = None
-        """Shards whose documents are not all in force yet; None: nobody has asked."""
-        self._listing: set[ShardId] = set()
-        """Those of them that are not listed yet."""
-        self._deleted: dict[bytes, int] = {}
-        """Revisions at which this node deleted documents itself, until their shard has told so."""
-        self._fresh_until = 0.0
+        """The name and size of each put in progress, so that concurrent puts cannot all take the last
+        room."""
 
-    # ---- for those who judge ---------------------------------------------------------------------
+    def check_level(self) -> None:
+        self._guard.check_reserved(self.kind.prefix, self.kind.plural)
 
-    @property
-    def is_whole(self) -> bool:
-        """Whether all documents are here, and hardly older than their shards."""
-        if self._missing is None or self._missing:
-            return False
-        now = self._runtime.now()
-        if now < self._fresh_until:
-            return True
-        feeds = self._watches.feeds
-        if all(feeds[shard].is_fresh for shard in self._router.shards()):
-            self._fresh_until = now + FRESH_FOR_S
-            return True
-        return False
+    async def until_ready(self, deadline: float) -> None:
+        """Wait until `copy.active` has all documents. An extension must not act on only some of them."""
+        self.check_level()
+        if not self.copy.is_complete:
+            await self.copy.until_complete(deadline)
+            # Many requests may have waited. Let one continue in each pass of the event loop.
+            await self.copy.turns.next()
 
-    async def whole(self, deadline: float) -> None:
-        """Wait until the copy is whole. Raises: NotReady."""
-        await self._wait_for_copy(lambda: self.is_whole, deadline)
+    async def get(self, context: Context, name: bytes) -> Document:
+        context.caller.use(self.kind.grant)
+        key = self._key_of(context, name)
+        document = await self.read(key, context.deadline)
+        if document is None:
+            raise NotFound(f"there is no {self.kind.singular} {name.decode()}")
+        return document
 
-    async def _wait_for_copy(self, is_enough: Callable[[], bool], deadline: float) -> None:
-        self._begin()
-        if not await self._wait(is_enough, deadline):
-            raise NotReady("this node does not have all documents yet: ask again", retry_after=1)
+    async def read(self, key: bytes, deadline: float) -> Document | None:
+        """Read a document from its shard, not from the copy."""
+        answer = await self._router.read(self._router.shard_of(key), ("get", key), "linearizable", deadline)
+        item = None if answer.value is None else Item(*answer.value)
+        return None if item is None else Document(item.value or b"", item.revision)
 
-    async def _wait(self, is_done: Callable[[], bool], deadline: float) -> bool:
-        while not is_done():
-            left_s = deadline - self._runtime.now()
-            if left_s <= 0:
-                return False
-            woken = sleep(self._runtime, min(LOOK_S, left_s))
-            self._waiting[woken] = None
-            await woken
-            self._waiting.pop(woken, None)
-        return True
+    async def all(self, context: Context) -> dict[bytes, Document]:
+        """Read all documents from the shards, sorted by name."""
+        context.caller.use(self.kind.grant)
+        self.check_level()
+        deadline = context.deadline
+        # `read_shard` saves memory only if the copy has the documents.
+        await self.copy.until_listed(deadline)
+        reads = [spawn(self.copy.read_shard(shard, lambda: deadline)) for shard in self._router.shards()]
+        return dict(sorted(each for found, _ in await gather(reads) for each in found.items()))
 
-    def _wake(self) -> None:
-        """Let those who wait look now, instead of at their next time."""
-        for woken in list(self._waiting):
-            woken.resolve(None)
-
-    # ---- for those who write ---------------------------------------------------------------------
-
-    async def listed(self, deadline: float, or_has: bytes | None = None) -> None:
-        """Wait until all shards were listed once, or the copy has a certain document. Unlike `whole`, this
-        does not wait for a shard that has failed since then. Raises: NotReady."""
-        await self._wait_for_copy(lambda: self._was_listed or or_has in self.held, deadline)
-
-    def sizes(self) -> dict[bytes, int]:
-        """The bytes of each document, including those that are being written."""
-        return {name: len(each.value) for name, each in self.held.items()} | dict(self._writing)
-
-    @contextmanager
-    def writing(self, name: bytes, size: int) -> Iterator[None]:
-        """Reserve room for a document, so that writes at the same time cannot all take the last of it."""
-        self._writing.append((name, size))
+    async def put(
+        self, context: Context, name: bytes, body: bytes, media_type: str = ""
+    ) -> tuple[Document, Changed]:
+        """Store a document that is given in JSON or MessagePack, and wait until it is active on this node."""
+        context.caller.use(ADMIN)
+        key, limits, copy = self._key_of(context, name), self._backend.limits, self.copy
+        # Refuse what would take long to decode. Whitespace may make a body larger than the stored document.
+        if len(body) > 2 * limits.value_bytes_max:
+            self._guard.check_bytes(f"the {self.kind.singular}", "value_bytes_max", len(body))
+        headers = {"Content-Type": media_type}
+        check_objects(headers, body, limits.body_objects_max)
+        deadline, parse = context.deadline, partial(self._parse, headers, body)
+        content, value = await run_parser(parse, len(body), Slices(copy.turns, deadline))
+        for check in self.before_put:
+            await check(name.decode(), content, deadline)
+        await copy.until_listed(deadline, or_has=name)
+        self._check_room(name, len(value))
+        self._writing.append((name, len(value)))
         try:
-            yield
+            changed = await self._write(
+                context, Put, commands.put(key, value, content_type="application/json")
+            )
+            copy.put(name, document := Document(value, changed.revision))
         finally:
-            self._writing.remove((name, size))
+            self._writing.remove((name, len(value)))
+        await copy.until_loaded(name, deadline)
+        return document, changed
 
-    async def in_force(self, name: bytes, deadline: float) -> None:
-        """Wait until a document that was `put` has been parsed, or until the deadline."""
-        await self._wait(lambda: name not in self._unparsed, deadline)
+    async def delete(self, context: Context, name: bytes) -> Changed:
+        context.caller.use(ADMIN)
+        changed = await self._write(context, Delete, commands.delete(self._key_of(context, name)))
+        self.copy.delete(name, changed.revision)
+        return changed
 
-    def put(self, name: bytes, document: Document) -> None:
-        """This node has written a document: it need not wait for the shard to tell it."""
-        self._set(name, document)
+    def _key_of(self, context: Context, name: bytes) -> bytes:
+        self.check_level()
+        self._guard.check_key(name)
+        check_name(name.decode("utf-8", "replace"))
+        context.shard = self._router.shard_of(self.kind.prefix + name)
+        return self.kind.prefix + name
 
-    def delete(self, name: bytes, revision: int) -> None:
-        """This node has deleted a document, at `revision`."""
-        held = self.held.get(name)
-        if held is not None and held.revision <= revision:
-            self._deleted[name] = revision
-            self._remove(name)
+    def _parse(self, headers: dict[str, str], body: bytes) -> tuple[Any, bytes]:
+        """Return the normalized document, and its JSON."""
+        what, depth_max = f"the {self.kind.singular}", self._backend.limits.document_depth_max
+        given = bodies.decode(object, headers, body, "an object")
+        if (depth := depth_of(given)) > depth_max:
+            raise InvalidArgument(
+                f"{what} has {depth} levels of lists and objects, document_depth_max is {depth_max}"
+            )
+        content = self.kind.normalize(given)
+        try:
+            value = msgspec.json.encode(content)
+        except (TypeError, ValueError, msgspec.EncodeError) as error:
+            raise InvalidArgument(f"{what} has a value that JSON cannot hold: {error}") from None
+        self._guard.check_bytes(what, "value_bytes_max", len(value))
+        return content, value
 
-    # ---- following -------------------------------------------------------------------------------
+    def _check_room(self, name: bytes, size: int) -> None:
+        """Even if the documents already exceed a bound, each can be replaced by a version that is no
+        larger."""
+        sizes = {each: len(found.value) for each, found in self.copy.stored.items()} | dict(self._writing)
+        plural, count_max = self.kind.plural, self.kind.count_max(self._backend.limits)
+        if name not in sizes and len(sizes) >= count_max:
+            detail = f"there are {len(sizes)} {plural} already, {plural}_max is {count_max}"
+            raise TooLarge(detail, limit=f"{plural}_max", max=count_max, size=len(sizes) + 1)
+        if (growth := size - sizes.get(name, 0)) > 0:
+            self._guard.check_bytes(
+                f"the list of all {plural}", "documents_bytes_max", sum(sizes.values()) + growth
+            )
 
-    def _begin(self) -> None:
-        if self._missing is None:
-            self._missing = set(self._router.shards())
-            self._listing |= self._missing
-            for shard in self._router.shards():
-                detach(self._list_and_follow(shard))
-
-    async def _list_and_follow(self, shard: ShardId) -> None:
-        while True:
-            try:
-                found, revision = await self.read_all(shard, lambda: self._runtime.now() + READ_S)
-                break
-            except KvError as error:
-                log.info("documents below %s in shard %d: %s", self._prefix.decode(), shard, error)
-                await sleep(self._runtime, RETRY_S)
-        for name in [name for name in self.held if name not in found and self._shard_of(name) == shard]:
-            if self.held[name].revision <= revision:
-                self._remove(name)
-        for name, document in found.items():
-            self._set(name, document)
-        self._watches.follow(self, shard, revision)
-        self._listing.discard(shard)
-        self._was_listed = self._was_listed or not self._listing
-        await self._wait(lambda: self._unparsed.keys().isdisjoint(found), math.inf)
-        assert self._missing is not None, "somebody has asked"
-        if shard not in self._listing:
-            self._missing.discard(shard)
-        if not self._missing:
-            self._wake()
-
-    async def read_all(
-        self, shard: ShardId, deadline: Callable[[], float]
-    ) -> tuple[dict[bytes, Document], int]:
-        """All documents that a shard has now, and its revision. Raises: KvError."""
-        start = len(self._prefix)
-
-        async def on_page(rows: list[Any]) -> None:
-            for row in rows:
-                # Many lists at once then take no more memory than one.
-                held = self.held.get(row[0][start:])
-                if held is not None and held.revision == row[2]:
-                    row[1] = held.value
-            if rows:
-                await self.turns.next()
-
-        await self.turns.next()
-        end = end_of(self._prefix)
-        rows, revision = await scan_all(self._router, shard, self._prefix, end, deadline, on_page)
-        return {row[0][start:]: Document(row[1], row[2]) for row in rows}, revision
-
-    def take(self, event: Event) -> None:
-        name = event.key[len(self._prefix) :]
-        if event.item is not None:
-            self._set(name, Document(event.item.value or b"", event.revision))
-            return
-        held = self.held.get(name)
-        if held is not None and held.revision <= event.revision:
-            self._remove(name)
-        if self._deleted.get(name, event.revision + 1) <= event.revision:
-            del self._deleted[name]
-
-    def compacted(self, part: Subscription, oldest: int) -> None:
-        """This node was cut off for longer than the log goes back."""
-        assert self._missing is not None, "somebody has asked"
-        self._watches.unfollow(part)
-        shard = part.feed.shard
-        self._missing.add(shard)
-        self._listing.add(shard)
-        detach(self._list_and_follow(shard))
-
-    # ---- the copy --------------------------------------------------------------------------------
-
-    def _set(self, name: bytes, document: Document) -> None:
-        held = self.held.get(name)
-        known = self._deleted.get(name, 0) if held is None else held.revision
-        if document.revision <= known:
-            return
-        self.held[name] = document
-        if self._parse is None:
-            self._on_change(name, document)
-            return
-        self._unparsed[name] = None
-        if not self._is_parsing:
-            self._is_parsing = True
-            detach(self._parse_all(self._parse))
-
-    async def _parse_all(self, parse: Callable[[bytes, Document], Any]) -> None:
-        await self.turns.next()
-        slices = Slices(self.turns)
-        while self._unparsed:
-            name = next(iter(self._unparsed))
-            document = self.held[name]
-            parsed = await self.parsing(partial(parse, name, document), len(document.value), slices)
-            # It may have been replaced or deleted meanwhile.
-            if self.held.get(name) is document:
-                del self._unparsed[name]
-                self._on_change(name, document._replace(parsed=parsed))
-            elif name in self._unparsed:
-                self._unparsed[name] = self._unparsed.pop(name)
-        self._is_parsing = False
-        self._wake()
-
-    async def parsing(self, parse: Callable[[], T], size: int, slices: Slices) -> T:
-        """Run `parse` for a document of `size` bytes without holding up the loop."""
-        if size > SMALL_BYTES:
-            return await slices.in_thread(parse, "documents")
-        await slices.pause()
-        return parse()
-
-    def _remove(self, name: bytes) -> None:
-        del self.held[name]
-        self._unparsed.pop(name, None)
-        self._on_change(name, None)
-
-    def _shard_of(self, name: bytes) -> ShardId:
-        return self._router.shard_of(self._prefix + name)
+    async def _write(self, context: Context, kind: type[Put | Delete], op: commands.Op) -> Changed:
+        assert context.shard is not None, "`_key_of` has set it"
+        identity = context.identity
+        command = commands.encode(identity, (op,))
+        answer = await self._router.write(context.shard, command, identity is not None, context.deadline)
+        result = outcome_of(kind, answer.result.results[0])
+        if isinstance(result, KvError):
+            raise result
+        deleted = result.deleted if isinstance(result, DeleteResult) else 0
+        return Changed(result.revision, deleted, answer.clock_ms, answer.result.replayed)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from kvstore.service.backend import Backend
 from kvstore.service.batch import Batches
 from kvstore.service.kv import Keys
@@ -20,3 +22,5 @@ class Service:
         self.ranges = Ranges(backend)
         self.txns = Txns(backend)
         self.watches = Watching(backend)
+        self.extensions: dict[bytes, Any] = {}
+        """The service of each extension, by the prefix of its documents."""

@@ -1,4 +1,4 @@
-"""What a node asks of the leader of a shard that holds entries of a cache in its memory."""
+"""The requests that a node forwards to a shard's leader, which keeps the entries of caches in its memory."""
 
 from typing import Annotated
 
@@ -17,7 +17,7 @@ class CachedPut(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     value: bytes
     content_type: str | None = None
     ttl_ms: Annotated[int, Meta(ge=1)] | None = None
-    """None: as long as the cache says."""
+    """None means the time to live of the cache's definition."""
     if_absent: bool = False
 
 
@@ -26,27 +26,28 @@ class CachedDelete(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False
 
 
 class CacheCounts(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
-    """How full the cache is on the receiving node, and how well it does."""
+    """Asks for the cache's size and statistics on the receiving node."""
 
 
-CacheOp = CachedGet | CachedPut | CachedDelete | CacheCounts
+EntryOp = CachedGet | CachedPut | CachedDelete
+CacheOp = EntryOp | CacheCounts
 
 
 class CacheIdentity(msgspec.Struct, frozen=True, array_like=True):
-    """What makes a repeated request the same one (`kvstore.cache.dedup`)."""
+    """Identifies a put across retries (`kvstore.cache.dedup`)."""
 
     session: bytes
     sequence: Count
     since: Count | None
-    """None: whoever repeats it answers for that."""
+    """The epoch in which the put was first sent. If None, nodes never resend the put; the client may."""
 
 
 class CacheRequest(msgspec.Struct, frozen=True, array_like=True):
     cache: Annotated[str, Meta(max_length=1024)]
     revision: Count
-    """Of the cache's document, as the sender has it: the receiver must not go by an older one."""
+    """The revision of the cache's document at the sender. The receiver waits a while if its own is older."""
     ops: tuple[CacheOp, ...]
-    """Carried out in this order, with nothing in between."""
+    """Applied in this order, with no other request in between."""
     identity: CacheIdentity | None = None
 
     @property
@@ -55,6 +56,6 @@ class CacheRequest(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_repeatable(self) -> bool:
-        """Whether a second copy does no harm. A delete that comes again only makes a miss."""
-        is_dated = self.identity is not None and self.identity.since is not None
-        return is_dated or not any(type(op) is CachedPut for op in self.ops)
+        """Whether applying a duplicate is harmless. A repeated delete can only cause a miss."""
+        has_epoch = self.identity is not None and self.identity.since is not None
+        return has_epoch or not any(type(op) is CachedPut for op in self.ops)

@@ -7,8 +7,8 @@ from typing import Any
 from unittest.mock import patch
 
 from kvstore.cache.dedup import PutStatus, RecentPuts
-from kvstore.extensions.caches import service as caches
-from kvstore.extensions.caches.service import Caches
+from kvstore.extensions.caches import pools
+from kvstore.extensions.caches.pools import Pools
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.router import Router
 from tests.sim.plant import planted
@@ -16,14 +16,14 @@ from tests.sim.plant import planted
 
 @planted(6, "entries of a cache survive a change of term")
 def entries_survive_the_term() -> Iterator[None]:
-    start_of = caches.start_of
+    term_prefix = pools.term_prefix
 
-    async def keep(self: Caches, *_: Any) -> None:
+    async def keep(self: Pools, *_: Any) -> None:
         return None
 
     with (
-        patch.object(caches, "start_of", lambda shard, _: start_of(shard, 0)),
-        patch.object(Caches, "_remove", keep),
+        patch.object(pools, "term_prefix", lambda shard, _: term_prefix(shard, 0)),
+        patch.object(Pools, "_remove", keep),
     ):
         yield
 

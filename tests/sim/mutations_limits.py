@@ -8,8 +8,8 @@ from unittest.mock import patch
 
 import msgspec
 
-from kvstore.extensions.limits import service
-from kvstore.extensions.limits.service import Limits, Run
+from kvstore.extensions.limits import EXTENSION, run
+from kvstore.extensions.limits.run import Run
 from kvstore.limiter import algorithms
 from kvstore.limiter.limit import Limit
 from kvstore.node.replication.calls import Shortcut
@@ -24,39 +24,42 @@ from tests.sim.plant import planted
 
 @planted(23, "a check that is sent again is charged again")
 def retry_charged_again() -> Iterator[None]:
-    start = Run.start
+    charge = Run.charge
 
-    def without_identity(self: Run) -> None:
+    def without_identity(self: Run, room_bytes: int) -> Any:
         self._identity = None
-        start(self)
+        return charge(self, room_bytes)
 
-    with patch.object(Run, "start", without_identity):
+    with patch.object(Run, "charge", without_identity):
         yield
 
 
 @planted(23, "what another shard refused is given back by every try that hears of it")
 def given_back_twice() -> Iterator[None]:
-    give_back = Limits.give_back
+    refund = run.refund
 
-    def again(self: Limits, shard: Any, op: GiveBack, whose: RequestIdentity) -> None:
-        give_back(self, shard, op, whose)
-        give_back(self, shard, op, self.fresh_identity())
+    def again(backend: Any, shard: Any, op: GiveBack, identity: RequestIdentity | None) -> None:
+        refund(backend, shard, op, identity)
+        refund(backend, shard, op, None)
 
-    with patch.object(Limits, "give_back", again):
+    with patch.object(run, "refund", again):
         yield
 
 
 @planted(23, "a check that was held up is charged after its repetition was refused")
 def late_copy_admitted() -> Iterator[None]:
-    start = Run.start
+    charge = Run.charge
 
-    def without_copies(self: Run) -> None:
+    def without_copies(self: Run, room_bytes: int) -> Any:
         self._has_copies = False
-        start(self)
+        return charge(self, room_bytes)
+
+    unchanged = Shortcut(run.REFUSE.answer)
 
     with (
-        patch.object(Run, "start", without_copies),
-        patch.object(service, "REFUSE", Shortcut(service.REFUSE.answer)),
+        patch.object(Run, "charge", without_copies),
+        patch.object(run, "REFUSE", unchanged),
+        patch.dict(EXTENSION.shortcuts, {counter_commands.CHARGE: unchanged}),
     ):
         yield
 

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from kvstore.extensions.caches import service as caches
+from kvstore.extensions.caches import pools
 from kvstore.node.replication.host import READS_S
 from kvstore.ports.http import ranges
 from kvstore.service import answer_budget
@@ -28,7 +28,7 @@ def _small_frames(monkeypatch: pytest.MonkeyPatch) -> None:
     """A sixteenth of the real sizes."""
     monkeypatch.setattr(peer, "FRAME_BYTES_MAX", 1 << 20)
     monkeypatch.setattr(answer_size, "SHARD_ANSWER_BYTES_MAX", 1 << 19)
-    monkeypatch.setattr(caches, "SHARD_ANSWER_BYTES_MAX", 1 << 19)
+    monkeypatch.setattr(pools, "SHARD_ANSWER_BYTES_MAX", 1 << 19)
 
 
 def filled(**limits: int) -> Script:

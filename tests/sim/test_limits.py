@@ -6,7 +6,7 @@ import json
 from unittest.mock import patch
 
 from chaos.checkers.limits import ADMITTED_SHARE
-from kvstore.extensions.limits.service import Run
+from kvstore.extensions.limits.run import Run
 from kvstore.types import NodeId
 from kvstore.wire import peer
 from tests.sim.mutations import MUTATIONS
@@ -58,7 +58,9 @@ def test_a_request_that_is_judged_in_parts_is_charged_once_although_its_leader_d
 
 def test_the_parts_of_a_request_are_taken_for_each_other_without_their_index() -> None:
     charge_in = Run._charge_in
-    with patch.object(Run, "_charge_in", lambda run, shard, ops, first: charge_in(run, shard, ops, 0)):
+    with patch.object(
+        Run, "_charge_in", lambda run, shard, ops, _, done: charge_in(run, shard, ops, 0, done)
+    ):
         assert left_after_parts() != {100 - 40}
 
 

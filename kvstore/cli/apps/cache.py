@@ -27,9 +27,9 @@ cache = LazyGroup("cache", help=_HELP, no_args_is_help=True)
 
 
 def _parse(tree: Any) -> Mapping[str, Document]:
+    from kvstore.cache.definition import document_of, parse_definition
     from kvstore.documents import check_name
     from kvstore.errors import InvalidArgument
-    from kvstore.wire.cache_bodies import document_of, parse_definition
 
     if not isinstance(tree, Mapping):
         raise InvalidArgument("expected caches by name")

@@ -1,1 +1,23 @@
 """Experiments and feature flags."""
+
+from kvstore import reserved
+from kvstore.extensions.experiments import http, service
+from kvstore.extensions.extension import Extension
+from kvstore.service.document_kind import DocumentKind
+
+EXTENSION = Extension(
+    DocumentKind(
+        prefix=reserved.EXPERIMENTS,
+        grant=service.GRANT,
+        singular="experiment",
+        plural="experiments",
+        normalize=service.normalize,
+        load=service.load,
+        # Dropping an experiment would take their variants away from its users.
+        keeps_last_readable=True,
+        count_max=lambda limits: limits.experiments_max,
+    ),
+    schema=http.Experiment,
+    service=service.Experiments,
+    routes=http.routes,
+)

@@ -1,135 +1,150 @@
-"""Experiments over HTTP: their documents, and the OpenFeature Remote Evaluation Protocol."""
-
-from __future__ import annotations
+"""The routes of experiments, which follow the OpenFeature Remote Evaluation Protocol (OFREP)."""
 
 import hashlib
 from collections.abc import Iterator
-from functools import partial
-from typing import Any, Final
+from typing import Annotated, Any, Literal, NotRequired, Required, TypedDict
 
 import msgspec
+from msgspec import Meta
 
-from kvstore.errors import InvalidArgument
-from kvstore.experiments.document import document_of, parse_definition
-from kvstore.experiments.experiment import Variant
-from kvstore.experiments.validation import validate_definition
-from kvstore.extensions.experiments.service import PREFIX, Running
-from kvstore.http.messages import JSON, Request, Response
-from kvstore.ports.http.context import Context
-from kvstore.ports.http.documents import DocumentRoutes
-from kvstore.ports.http.legacy_answers import respond_in_pieces
+from kvstore.errors import InvalidArgument, NotFound, TooLarge
+from kvstore.experiments.buckets import HASHES
+from kvstore.extensions.experiments.service import GRANT, Evaluation, Experiments
+from kvstore.http.messages import JSON, Response
+from kvstore.ports.http.answers import respond_in_pieces
+from kvstore.ports.http.exchange import Exchange
+from kvstore.ports.http.routes import Parameter, Routes
 from kvstore.runtime.turns import Slices
-from kvstore.wire import api
-from kvstore.wire.limit_bodies import document_body
+from kvstore.wire.api import percent_decoded
+
+routes = Routes()
 
 
-def _stored(document: Any) -> dict[str, Any]:
-    definition = parse_definition(document)
-    validate_definition(definition)
-    return document_of(definition)
+class WeightedValue(TypedDict):
+    weight: int
+    value: NotRequired[Any]
 
 
-DOCUMENTS: Final = DocumentRoutes(
-    PREFIX, "experiment", "experiments", _stored, lambda context: context.experiments.documents
+class Experiment(TypedDict, total=False):
+    variants: Required[dict[str, int | WeightedValue]]
+    traffic: Annotated[str | float, Meta(description='A share, like "20%" or 0.2.')]
+    target: dict[str, dict[str, Any]]
+    hash: Annotated[str, Meta(extra_json_schema={"enum": list(HASHES)})]
+
+
+class Evaluate(TypedDict):
+    context: dict[str, Any]
+
+
+class Evaluated(TypedDict):
+    key: str
+    value: Any
+    variant: str
+    reason: Literal["SPLIT", "DEFAULT"]
+    metadata: NotRequired[dict[str, Any]]
+
+
+class AllEvaluated(TypedDict):
+    flags: list[Evaluated]
+
+
+class NotEvaluated(TypedDict, total=False):
+    key: str
+    errorCode: Required[str]
+    errorDetails: str
+
+
+class _BadRequest(Exception):
+    """Its arguments are an error code of OFREP and an explanation."""
+
+
+@routes.add(
+    "POST",
+    "/ofrep/v1/evaluate/flags/{name}",
+    grant=GRANT,
+    body=Evaluate,
+    answers={200: ("The variant.", Evaluated), 400: ("", NotEvaluated), 404: ("", NotEvaluated)},
+    errors=(501, 503, 504),
 )
-
-
-class _Refused(Exception):
-    """An error as the protocol words it: a code of OpenFeature, and details for people."""
-
-    def __init__(self, status: int, code: str, details: str) -> None:
-        super().__init__(details)
-        self.status = status
-        self.content = {"errorCode": code, "errorDetails": details}
-
-
-def evaluate(context: Context, request: Request, name: str, query: api.Query) -> None:
-    key = api.path_key(name, context.key_bytes_max).decode("utf-8", "replace")
-    DOCUMENTS.when_whole(context, request, partial(_evaluate, context, request, key))
-
-
-def _evaluate(context: Context, request: Request, key: str) -> None:
+async def evaluate(experiments: Experiments, exchange: Exchange, encoded_name: str) -> None:
+    """Find the variant of an experiment that a user gets, by the OpenFeature Remote Evaluation Protocol."""
+    name = percent_decoded(encoded_name, "the key")
+    key = name.decode("utf-8", "replace")
     try:
-        running = context.experiments.running.get(key)
-        if running is None:
-            raise _Refused(404, "FLAG_NOT_FOUND", f"there is no experiment {key!r:.80}")
-        content = _evaluation(key, running, *_user_of(request))
-    except _Refused as error:
-        context.respond_content(request, error.status, {"key": key} | error.content, context.head(request))
+        running = await experiments.find(exchange, name)
+        content = _evaluated(running.evaluate(*_user_of(exchange)))
+    except NotFound as error:
+        _refuse(exchange, 404, "FLAG_NOT_FOUND", error.detail, key=key)
+    except _BadRequest as error:
+        _refuse(exchange, 400, *error.args, key=key)
     else:
-        if api.wants_msgpack(request.headers):
+        if exchange.wants_msgpack:
             content["value"] = msgspec.json.decode(content["value"])
-        context.respond_content(request, 200, content, context.head(request))
+        exchange.reply(content)
 
 
-def evaluate_all(context: Context, request: Request, query: api.Query) -> None:
-    DOCUMENTS.when_whole(
-        context, request, lambda: context.answer_by(request, _evaluate_all(context, request))
-    )
-
-
-async def _evaluate_all(context: Context, request: Request) -> None:
-    running = sorted(context.experiments.running.items())
+@routes.add(
+    "POST",
+    "/ofrep/v1/evaluate/flags",
+    grant=GRANT,
+    parameters=(
+        Parameter("flagConfigEtag", "string", "A hint for caches. Ignored: a node follows all changes."),
+        Parameter("flagConfigLastModified", "string", "Ignored, like flagConfigEtag."),
+    ),
+    headers=("If-None-Match",),
+    body=Evaluate,
+    answers={
+        200: ("The variants.", AllEvaluated),
+        304: ("The caller already has these variants.", None),
+        400: ("", NotEvaluated),
+    },
+    errors=(501, 503, 504),
+)
+async def evaluate_all(experiments: Experiments, exchange: Exchange) -> None:
+    """Find the variants of all experiments that a user gets."""
+    # A node that is not ready reports that, whatever the body is.
+    await experiments.documents.until_ready(exchange.deadline)
     try:
-        user, attributes = _user_of(request)
-        _check_work(user, len(running), context.limits.evaluation_bytes_max)
-    except _Refused as error:
-        context.respond_content(request, error.status, error.content, context.head(request))
+        found = await experiments.evaluate_all(exchange, *_user_of(exchange))
+    except (_BadRequest, TooLarge) as error:
+        _refuse(
+            exchange, 400, *(("INVALID_CONTEXT", error.detail) if isinstance(error, TooLarge) else error.args)
+        )
         return
-    turns = context.experiments.documents.turns
-    slices, flags = Slices(turns, context.deadline(request)), []
-    for name, each in running:
-        await slices.pause()
-        flags.append(_evaluation(name, each, user, attributes))
-    # Of what is answered: the same experiments give other users other variants.
-    digest = hashlib.blake2b(digest_size=16)
-    for part in _parts(flags):
+    # The ETag is a hash of the answer, because the same experiments give other variants to other users.
+    slices, digest = (
+        Slices(experiments.documents.copy.turns, exchange.deadline),
+        hashlib.blake2b(digest_size=16),
+    )
+    for part in _parts(found):
         await slices.pause()
         digest.update(part)
     tag = digest.hexdigest()
-    head = b'ETag: "%b"\r\n' % tag.encode() + context.head(request)
-    if _is_known(tag, request.headers.get("If-None-Match", "")):
-        context.respond(request, Response(304, head))
+    head = b'ETag: "%b"\r\n' % tag.encode() + exchange.head()
+    # Quotes are optional, because the protocol's own example has a tag without them.
+    known = exchange.request.headers.get("If-None-Match", "").split(",")
+    if any(each.strip().removeprefix("W/").strip('"') in (tag, "*") for each in known):
+        exchange.respond(Response(304, head))
     else:
-        await respond_in_pieces(context, request, JSON + head, _parts(flags))
+        await respond_in_pieces(exchange, JSON + head, _parts(found))
 
 
-def _check_work(user: str, count: int, bytes_max: int) -> None:
-    """Each experiment hashes the user's name anew."""
-    size = len(user.encode())
-    if size * count > bytes_max:
-        raise _Refused(
-            400,
-            "INVALID_CONTEXT",
-            f"context.targetingKey has {size} bytes; with {count} experiments it may have "
-            f"{bytes_max // count}, because evaluation_bytes_max is {bytes_max}",
-        )
+def _refuse(exchange: Exchange, status: int, code: str, details: str, **fields: str) -> None:
+    exchange.reply({**fields, "errorCode": code, "errorDetails": details}, status)
 
 
-def _parts(flags: list[dict[str, Any]]) -> Iterator[bytes]:
-    yield b'{"flags":['
-    for number, flag in enumerate(flags):
-        yield (b"," if number else b"") + msgspec.json.encode(flag)
-    yield b"]}"
-
-
-def _is_known(tag: str, if_none_match: str) -> bool:
-    """The protocol's own example has a tag without quotes."""
-    return any(each.strip().removeprefix("W/").strip('"') in (tag, "*") for each in if_none_match.split(","))
-
-
-def _user_of(request: Request) -> tuple[str, dict[str, Any]]:
+def _user_of(exchange: Exchange) -> tuple[str, dict[str, Any]]:
     try:
-        body = document_body(request.headers, request.body)
+        body = exchange.body(object, "an object")
     except InvalidArgument as error:
-        raise _Refused(400, "PARSE_ERROR", error.detail) from None
+        raise _BadRequest("PARSE_ERROR", error.detail) from None
     given = body.get("context") if isinstance(body, dict) else None
     if given is not None and not isinstance(given, dict):
-        raise _Refused(400, "INVALID_CONTEXT", "context must be an object with attributes of the user")
+        raise _BadRequest("INVALID_CONTEXT", "context must be an object with attributes of the user")
     user = (given or {}).get("targetingKey")
     if not isinstance(user, str) or not user:
-        raise _Refused(400, "TARGETING_KEY_MISSING", "context.targetingKey must be text that names the user")
-    # Every `contains` of every experiment would otherwise search a long list from its start.
+        raise _BadRequest("TARGETING_KEY_MISSING", "context.targetingKey must be text that names the user")
+    # Lists become sets, so that each `contains` condition is a lookup and not a search of a long list.
     return user, {
         name: frozenset(each for each in value if not isinstance(each, list | dict | msgspec.msgpack.Ext))
         if isinstance(value, list)
@@ -138,12 +153,18 @@ def _user_of(request: Request) -> tuple[str, dict[str, Any]]:
     }
 
 
-def _evaluation(name: str, running: Running, user: str, attributes: dict[str, Any]) -> dict[str, Any]:
-    variant: Variant = running.experiment.assign(user, attributes)
+def _parts(found: list[Evaluation]) -> Iterator[bytes]:
+    yield b'{"flags":['
+    for number, each in enumerate(found):
+        yield (b"," if number else b"") + msgspec.json.encode(_evaluated(each))
+    yield b"]}"
+
+
+def _evaluated(found: Evaluation) -> Evaluated:
     return {
-        "key": name,
-        "value": variant.value,
-        "variant": variant.name,
-        "reason": "SPLIT" if variant.is_exposed else "DEFAULT",
-        "metadata": {"revision": running.revision},
+        "key": found.experiment,
+        "value": found.variant.value,
+        "variant": found.variant.name,
+        "reason": "SPLIT" if found.variant.is_exposed else "DEFAULT",
+        "metadata": {"revision": found.revision},
     }

@@ -1,59 +1,94 @@
-"""Experiments in force on this node."""
+"""Assigns users to variants, by this node's copy of the experiments."""
 
 from __future__ import annotations
 
 import logging
-from typing import Final, NamedTuple
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from kvstore.errors import InvalidArgument
-from kvstore.experiments.document import parse_definition
-from kvstore.experiments.experiment import Experiment
+from kvstore.errors import InvalidArgument, NotFound, TooLarge
+from kvstore.experiments.document import document_of, parse_definition
+from kvstore.experiments.experiment import Experiment, Variant
 from kvstore.experiments.validation import validate_definition
-from kvstore.node.replication.router import Router
-from kvstore.node.watch import Watches
-from kvstore.runtime.protocols import Runtime
-from kvstore.service.documents import Document, Documents
+from kvstore.reserved import EXPERIMENTS, RESERVED
+from kvstore.runtime.turns import Slices
+from kvstore.service.backend import Backend
+from kvstore.service.context import Context
+from kvstore.service.documents import Documents
 
 log = logging.getLogger(__name__)
 
-PREFIX: Final = b"_experiments/"
+GRANT: Final = RESERVED[EXPERIMENTS].grant
+
+
+class Evaluation(NamedTuple):
+    experiment: str
+    revision: int
+    variant: Variant
+    """Its value is `msgspec.Raw` JSON."""
 
 
 class Running(NamedTuple):
-    experiment: Experiment
-    """The values of its variants are `msgspec.Raw` JSON."""
+    name: str
     revision: int
+    experiment: Experiment
+
+    def evaluate(self, user: str, attributes: Mapping[str, Any]) -> Evaluation:
+        return Evaluation(self.name, self.revision, self.experiment.assign(user, attributes))
 
 
 class Experiments:
-    def __init__(self, router: Router, watches: Watches, runtime: Runtime) -> None:
-        self.documents = Documents(PREFIX, router, watches, runtime, self._changed, _parse)
-        self.running: dict[str, Running] = {}
+    def __init__(self, backend: Backend, documents: Documents[Running]) -> None:
+        self.documents = documents
+        self._backend = backend
 
-    def _changed(self, name: bytes, document: Document | None) -> None:
+    async def find(self, context: Context, name: bytes) -> Running:
+        context.caller.use(GRANT)
+        self._backend.guard.check_key(name)
+        await self.documents.until_ready(context.deadline)
         text = name.decode("utf-8", "replace")
-        if document is None:
-            self.running.pop(text, None)
-        elif document.parsed is not None:
-            self.running[text] = Running(document.parsed, document.revision)
+        if text not in self.documents.copy.active:
+            raise NotFound(f"there is no experiment {text!r:.80}")
+        return self.documents.copy.active[text]
+
+    async def evaluate_all(
+        self, context: Context, user: str, attributes: Mapping[str, Any]
+    ) -> list[Evaluation]:
+        """Evaluate every experiment, in the order of their names."""
+        context.caller.use(GRANT)
+        await self.documents.until_ready(context.deadline)
+        copy, bytes_max = self.documents.copy, self._backend.limits.evaluation_bytes_max
+        size, count = len(user.encode()), len(copy.active)
+        # Each experiment hashes the user's name again.
+        if size * count > bytes_max:
+            detail = (
+                f"the user's name has {size} bytes; with {count} experiments it may have "
+                f"{bytes_max // count}, because evaluation_bytes_max is {bytes_max}"
+            )
+            raise TooLarge(detail, limit="evaluation_bytes_max", max=bytes_max, size=size * count)
+        slices, found = Slices(copy.turns, context.deadline), []
+        for _, running in sorted(copy.active.items()):
+            await slices.pause()
+            found.append(running.evaluate(user, attributes))
+        return found
 
 
-def _parse(name: bytes, document: Document) -> Experiment | None:
-    text = name.decode("utf-8", "replace")
-    try:
-        definition = parse_definition(msgspec.json.decode(document.value))
-        # Values stay JSON: all answers share them, and the garbage collector has nothing to walk through.
-        variants = [
-            each._replace(value=msgspec.Raw(msgspec.json.encode(each.value))) for each in definition.variants
-        ]
-    except (InvalidArgument, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        # Of a later release, or written before the prefix was reserved.
-        log.error("the experiment %s stays as it was here: %s", text, error)
-        return None
+def normalize(document: Any) -> dict[str, Any]:
+    definition = parse_definition(document)
+    validate_definition(definition)
+    return document_of(definition)
+
+
+def load(name: str, document: Any, revision: int) -> Running:
+    definition = parse_definition(document)
+    # Keep the values as JSON: all answers share those bytes, and the garbage collector need not scan them.
+    variants = tuple(
+        each._replace(value=msgspec.Raw(msgspec.json.encode(each.value))) for each in definition.variants
+    )
     try:
         validate_definition(definition)
     except InvalidArgument as error:
-        log.warning("the experiment %s does not work as it is written: %s", text, error)
-    return Experiment(text, definition._replace(variants=tuple(variants)))
+        log.warning("the experiment %s does not work as it is written: %s", name, error)
+    return Running(name, revision, Experiment(name, definition._replace(variants=variants)))

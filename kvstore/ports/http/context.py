@@ -13,9 +13,6 @@ from multidict import istr
 from kvstore import __version__, config, units
 from kvstore.access.tokens import claimed_user
 from kvstore.errors import KvError, NotReady, OutcomeUnknown, Unauthenticated, WrongRoute
-from kvstore.extensions.caches.service import Caches
-from kvstore.extensions.experiments.service import Experiments
-from kvstore.extensions.limits.service import Limits
 from kvstore.http.messages import JSON, MSGPACK, Request, Response
 from kvstore.node.backup.cut import CutPoint, cut
 from kvstore.node.leases.keepalive import Leases
@@ -84,10 +81,6 @@ class Context:
         self.key_bytes_max = self.limits.key_bytes_max
         self.deadline_s = self.settings.request_s
         self.metrics = metrics
-        self.rate_limits = Limits(self.router, backend.watches, runtime, self.limits.policy_bytes_max)
-        self.caches = Caches(self.router, backend.watches, runtime, self.limits.cache_bytes_max)
-        metrics.on_scrape(partial(self.caches.show, metrics))
-        self.experiments = Experiments(self.router, backend.watches, runtime)
         self.cut: Callable[[float], Awaitable[dict[ShardId, CutPoint]]] = partial(cut, self.router, runtime)
         self.access: Access = backend.access
         self.fresh_bytes: Callable[[int], bytes] = backend.fresh_bytes

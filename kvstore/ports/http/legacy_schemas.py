@@ -8,9 +8,6 @@ import msgspec
 
 from kvstore import units
 from kvstore.access.directory import MODES
-from kvstore.cache.entries import POLICIES
-from kvstore.experiments.buckets import HASHES
-from kvstore.limiter.policy import ALGORITHMS
 from kvstore.service import cluster_state as view
 
 Schema = dict[str, Any]
@@ -67,95 +64,6 @@ def _claim_schemas() -> dict[str, Schema]:
         "Holder": _object("fence ttl_ms waiting", **holder),
         "Kept": _object("fence ttl_ms", fence=_COUNT, ttl_ms=_COUNT),
         "Released": _object("released", released=_FLAG),
-    }
-
-
-def _limit_schemas() -> dict[str, Schema]:
-    """Of rate limits."""
-    text_or_null: Schema = {"type": ["string", "null"]}
-    caller = dict.fromkeys(("key", "ip", "endpoint", "tier"), text_or_null)
-    caller |= {"user": {"type": ["string", "integer", "null"]}}
-    period: Schema = {"type": ["string", "number"], "description": 'second, minute, hour, day or like "10s".'}
-    rate: Schema = {"type": ["integer", "string", "null"]}
-    algorithm: Schema = {"type": "string", "enum": list(ALGORITHMS)}
-    numbers = {"rate": rate, "period": period, "algorithm": algorithm, "burst": _COUNT}
-    own = _object("name subject rate", name=_TEXT, subject=_TEXT, revision=_COUNT, **numbers)
-    check = caller | {"cost": {"type": "integer", "minimum": 1}, "limits": _list(own)}
-    names: Schema = {"anyOf": [_TEXT, _list(_TEXT)]}
-    counter = {"policy": _TEXT, "limit": _BOUND, "remaining": _BOUND, "count": _COUNT}
-    counter |= dict.fromkeys(("reset_ms", "period_ms", "revision", "at_ms"), _COUNT)
-    verdict = {"allowed": _FLAG, "policy": text_or_null, "retry_after_ms": _COUNT, "delay_ms": _COUNT}
-    verdict |= {"at_ms": _BOUND, "limits": _list(_object("policy limit remaining reset_ms", **counter))}
-    failed = {"status": _COUNT, "code": _TEXT, "detail": _TEXT, "retryable": _FLAG}
-    return {
-        "Check": _object("", **check, checks=_list(_object("", **check))),
-        "Checked": _object("", **verdict, results=_list(_object("", **verdict, **failed))),
-        "Peek": _object("", **check, policy=_TEXT, subject=names),
-        "Reset": _object("subject", policy=_TEXT, name=_TEXT, subject=names),
-        "ResetDone": _object("reset at_ms", reset=_FLAG, at_ms=_COUNT),
-        "Allowance": _object("policy", **caller, policy=_TEXT, wanted=_COUNT, unused=_COUNT, at_ms=_COUNT),
-        "Allowed": _object("granted ttl_ms", granted=_COUNT, ttl_ms=_COUNT, at_ms=_BOUND),
-        "Policy": _object(
-            "by rate",
-            by=names,
-            endpoints=names,
-            **numbers,
-            rates={"type": "object", "additionalProperties": rate},
-            on_outage={"type": "string", "enum": ["open", "closed", "local"]},
-            prefetch={"type": ["number", "string"]},
-        ),
-        "Policies": _object("policies", policies={"type": "object", "additionalProperties": _ref("Policy")}),
-    }
-
-
-def _experiment_schemas() -> dict[str, Schema]:
-    weight: Schema = {"anyOf": [_COUNT, _object("weight", weight=_COUNT, value={})]}
-    evaluated = _object(
-        "key value variant reason",
-        key=_TEXT,
-        value={},
-        variant=_TEXT,
-        reason={"type": "string", "enum": ["SPLIT", "DEFAULT"]},
-        metadata=_ANY_OBJECT,
-    )
-    return {
-        "Experiment": _object(
-            "variants",
-            variants={"type": "object", "additionalProperties": weight},
-            traffic={"type": ["string", "number"], "description": 'A share, like "20%" or 0.2.'},
-            target={"type": "object", "additionalProperties": _ANY_OBJECT},
-            hash={"type": "string", "enum": list(HASHES)},
-        ),
-        "Experiments": _object(
-            "experiments", experiments={"type": "object", "additionalProperties": _ref("Experiment")}
-        ),
-        "Evaluate": _object("context", context=_ANY_OBJECT),
-        "Evaluated": evaluated,
-        "AllEvaluated": _object("flags", flags=_list(evaluated)),
-        "NotEvaluated": _object("errorCode", key=_TEXT, errorCode=_TEXT, errorDetails=_TEXT),
-    }
-
-
-def _cache_schemas() -> dict[str, Schema]:
-    definition: dict[str, Schema] = {
-        "capacity": {"type": ["string", "integer"], "description": 'Bytes on each node, or like "64MiB".'},
-        "policy": {"type": "string", "enum": list(POLICIES)},
-        "ttl": _DURATION,
-    }
-    counts = dict.fromkeys(("entries", "bytes", "hits", "misses", "evictions"), _COUNT)
-    op: dict[str, Schema] = {"op": {"type": "string", "enum": ["put", "get", "delete"]}}
-    op |= dict.fromkeys(("key", "key_b64", "value", "value_b64", "content_type"), _TEXT)
-    op |= {"ttl": _DURATION, "if_absent": _FLAG}
-    result = dict.fromkeys(("value", "value_b64", "content_type", "code", "detail"), _TEXT)
-    result |= {"status": _COUNT, "kept": _FLAG, "deleted": _COUNT, "retryable": _FLAG}
-    return {
-        "Cache": _object("capacity", **definition),
-        "CountedCache": _object(" ".join(("capacity", *counts)), **definition, **counts),
-        "Caches": _object("caches", caches={"type": "object", "additionalProperties": _ref("Cache")}),
-        "Cached": _object("kept", kept=_FLAG),
-        "CachedDeleted": _object("deleted", deleted=_COUNT),
-        "CachedBatch": _object("ops", ops=_list(_object("op", **op))),
-        "CachedResults": _object("results", results=_list(_object("status", **result))),
     }
 
 
@@ -218,7 +126,7 @@ def legacy_schemas() -> dict[str, Schema]:
     for schema in described.values():
         # Some of them go by two names, and a title would make the two models of a generated client one.
         schema.pop("title", None)
-    own = _claim_schemas() | _limit_schemas() | _cache_schemas() | _experiment_schemas()
+    own = _claim_schemas()
     own |= _access_schemas()
     return schemas | own | described
 

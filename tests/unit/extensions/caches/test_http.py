@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from kvstore.errors import NoLeader
-from kvstore.extensions.caches.service import ENTRY_BYTES
+from kvstore.extensions.caches.pools import ENTRY_BYTES
 from kvstore.store import commands
 from kvstore.types import Term
 from tests.support.api_node import ApiNode, Reply
@@ -74,8 +74,9 @@ def test_a_cache_that_another_node_made_a_moment_ago_is_looked_up(node: ApiNode)
     key = b"_caches/new"
     op = commands.put(key, b'{"capacity":"1KiB"}')
     node.router._apply(node.router.shard_of(key), commands.encode(None, [op]))
-    node.api.context.caches.documents.held.pop(b"new", None)
-    node.api.context.caches.pools.pop("new", None)
+    pools = node.api.service.extensions[b"_caches/"].pools
+    pools.copy.stored.pop(b"new", None)
+    pools.by_name.pop("new", None)
     assert put(node, target="/v1/caches/new/k", value="").status == 200
 
 

@@ -295,9 +295,9 @@ def test_verdicts_are_counted_by_policy(node: ApiNode) -> None:
     policy(node, rate=1)
     for _ in range(3):
         check(node, user="ann")
-    counts = node.api.metrics.limit_checks
-    assert counts.of("api", "allowed").value == 1
-    assert counts.of("api", "refused").value == 2
+    exported = node.api.metrics.exposition().decode()
+    assert 'kv_limit_checks_total{policy="api",verdict="allowed"} 1.0' in exported
+    assert 'kv_limit_checks_total{policy="api",verdict="refused"} 2.0' in exported
 
 
 def test_a_counter_that_has_newer_numbers_says_which(node: ApiNode) -> None:

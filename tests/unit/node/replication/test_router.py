@@ -16,7 +16,7 @@ from kvstore.errors import (
     Unsupported,
     WrongRoute,
 )
-from kvstore.extensions.limits.service import REFUSE
+from kvstore.extensions.limits.run import REFUSE
 from kvstore.limiter.limit import Algorithm, Limit
 from kvstore.node.replication import forwarding
 from kvstore.node.replication.calls import Answer, Call, Stage

@@ -11,11 +11,13 @@ import msgspec
 import pytest
 
 from kvstore.errors import NotFound, OutcomeUnknown
-from kvstore.extensions.caches import service as caches_module
-from kvstore.extensions.caches.service import Caches, weight_of
+from kvstore.extensions.caches import EXTENSION
+from kvstore.extensions.caches import pools as caches_module
+from kvstore.extensions.caches.pools import Pools, weight_of
 from kvstore.node.features import SUPPORTED
 from kvstore.node.watch import Watches
 from kvstore.runtime.promises import spawn
+from kvstore.service.document_copy import DocumentCopy
 from kvstore.store import commands
 from kvstore.store.results import OK, SESSION_UNKNOWN
 from kvstore.types import NodeId
@@ -46,7 +48,9 @@ class CachingGroup(HostGroup):
         for name, node in self.nodes.items():
             node.host.features.rise(SUPPORTED)
             watches = Watches(node.router, node.host.on_applied, node.runtime, 1000)  # type: ignore[arg-type]
-            self.caches[name] = Caches(node.router, watches, node.runtime, BYTES_MAX)
+            copy = DocumentCopy(EXTENSION.documents, node.router, watches, node.runtime)
+            self.caches[name] = Pools(copy, node.router, node.runtime, BYTES_MAX)
+            node.router.on_unlogged(peer.ForwardCached, self.caches[name].on_forwarded)
         self.make(**document)
 
     def make(self, **document: Any) -> None:
@@ -61,9 +65,9 @@ class CachingGroup(HostGroup):
     ) -> Outcome:
         outcome, node, caches = Outcome(self.world), self.nodes[name], self.caches[name]
         # As the API does.
-        known = spawn(caches.documents.whole(node.now + timeout_s))
-        self.run_until(lambda: known.is_done and caches.pools["pages"].revision >= self.revision)
-        caches.ask(SHARD, CacheRequest("pages", self.revision, ops, identity), node.now + timeout_s, outcome)
+        known = spawn(caches.copy.until_complete(node.now + timeout_s))
+        self.run_until(lambda: known.is_done and caches.by_name["pages"].revision >= self.revision)
+        caches.send(SHARD, CacheRequest("pages", self.revision, ops, identity), node.now + timeout_s, outcome)
         return outcome
 
     def get(self, name: NodeId, key: bytes = b"k") -> bytes | None:
@@ -73,9 +77,9 @@ class CachingGroup(HostGroup):
     def put(
         self, name: NodeId, value: bytes, key: bytes = b"k", identity: CacheIdentity | None = None
     ) -> list[Any]:
-        """Date, whether it is a repetition, and the result."""
-        date, is_repeated, [result] = self.ask(name, CachedPut(key, value), identity=identity).wait().value
-        return [date, is_repeated, list(result)]
+        """The epoch, whether it is a repetition, and the result."""
+        epoch, is_repeated, [result] = self.ask(name, CachedPut(key, value), identity=identity).wait().value
+        return [epoch, is_repeated, list(result)]
 
 
 @pytest.fixture
@@ -132,20 +136,20 @@ def test_without_a_lease_a_quorum_is_asked(group: CachingGroup) -> None:
 
 class TestRepeatedPuts:
     def test_a_late_copy_brings_no_old_value_back(self, group: CachingGroup) -> None:
-        date = group.put(N1, b"0")[0]
-        first = CacheIdentity(b"ann", 1, date)
-        assert group.put(N2, b"old", identity=first) == [date, False, [OK, True]]
-        assert group.put(N3, b"old", identity=first) == [date, True, [OK, True]]
-        group.put(N2, b"new", identity=CacheIdentity(b"ann", 2, date))
-        assert group.put(N3, b"old", identity=first) == [date, True, [OK, False]]
+        epoch = group.put(N1, b"0")[0]
+        first = CacheIdentity(b"ann", 1, epoch)
+        assert group.put(N2, b"old", identity=first) == [epoch, False, [OK, True]]
+        assert group.put(N3, b"old", identity=first) == [epoch, True, [OK, True]]
+        group.put(N2, b"new", identity=CacheIdentity(b"ann", 2, epoch))
+        assert group.put(N3, b"old", identity=first) == [epoch, True, [OK, False]]
         assert group.get(N1) == b"new"
 
     def test_what_began_in_an_earlier_term_is_refused(self, group: CachingGroup) -> None:
-        date = group.put(N1, b"0")[0]
+        epoch = group.put(N1, b"0")[0]
         group.lead(N2)
         told = group.put(N2, b"new")[0]
-        assert told > date
-        assert group.put(N3, b"old", identity=CacheIdentity(b"ann", 1, date)) == [
+        assert told > epoch
+        assert group.put(N3, b"old", identity=CacheIdentity(b"ann", 1, epoch)) == [
             told,
             False,
             [SESSION_UNKNOWN],
@@ -153,9 +157,9 @@ class TestRepeatedPuts:
         assert group.get(N1) == b"new"
         assert group.put(N3, b"anew", identity=CacheIdentity(b"ann", 2, told))[2] == [OK, True]
 
-    def test_a_node_repeats_only_what_has_an_identity_and_a_date(self, group: CachingGroup) -> None:
-        date = group.put(N1, b"0")[0]
-        dated = group.ask(N4, CachedPut(b"a", b"1"), identity=CacheIdentity(b"ann", 1, date))
+    def test_a_node_repeats_only_what_has_an_identity_and_an_epoch(self, group: CachingGroup) -> None:
+        epoch = group.put(N1, b"0")[0]
+        dated = group.ask(N4, CachedPut(b"a", b"1"), identity=CacheIdentity(b"ann", 1, epoch))
         undated = group.ask(N4, CachedPut(b"b", b"1"), identity=CacheIdentity(b"ann", 2, None), timeout_s=6)
         alone = group.ask(N4, CachedPut(b"c", b"1"), timeout_s=6.0)
         group[N1].stop()
@@ -189,9 +193,9 @@ def test_a_change_of_the_document_and_its_end_reach_the_leader(group: CachingGro
     assert group.get(N2) is None
     group.write(N1, commands.delete(b"_caches/pages")).wait()
     group.run(0.5)
-    assert not group.caches[N1].pools
+    assert not group.caches[N1].by_name
     gone = Outcome(group.world)
-    group.caches[N1].ask(SHARD, CacheRequest("pages", 0, ()), group[N1].now + 1, gone)
+    group.caches[N1].send(SHARD, CacheRequest("pages", 0, ()), group[N1].now + 1, gone)
     with pytest.raises(NotFound):
         gone.wait()
 
@@ -200,13 +204,13 @@ def test_a_leader_that_has_not_heard_of_the_cache_waits_for_the_news(group: Cach
     """The node that was asked has it, for there it was made."""
     request = CacheRequest("fresh", 0, (CachedPut(b"k", b"v"),))
     outcome = Outcome(group.world)
-    group.caches[N1]._forwarded(peer.ForwardCached(1, SHARD, request, 0), group[N1].now + 5, outcome)
+    group.caches[N1].on_forwarded(peer.ForwardCached(1, SHARD, request, 0), group[N1].now + 5, outcome)
     assert not outcome.is_done
     group.write(N1, commands.put(b"_caches/fresh", b'{"capacity":"1KiB"}')).wait()
     assert outcome.wait().value[2] == [[OK, True]]
     unknown = Outcome(group.world)
     request = msgspec.structs.replace(request, cache="none")
-    group.caches[N1]._forwarded(peer.ForwardCached(1, SHARD, request, 0), group[N1].now + 5, unknown)
+    group.caches[N1].on_forwarded(peer.ForwardCached(1, SHARD, request, 0), group[N1].now + 5, unknown)
     with pytest.raises(NotFound, match="there is no cache 'none'"):
         unknown.wait()
 
@@ -217,16 +221,16 @@ def test_all_caches_together_get_no_more_than_the_setting(group: CachingGroup) -
         value = msgspec.json.encode({"capacity": capacity})
         group.write(N1, commands.put(b"_caches/" + name.encode(), value)).wait()
     group.run(0.5)
-    taken = {name: pool.entries.capacity for name, pool in caches.pools.items()}
+    taken = {name: pool.entries.capacity for name, pool in caches.by_name.items()}
     half = BYTES_MAX // 2
     assert taken == {"pages": 65_536, "a": half, "b": half - 65_536, "c": 1}
-    assert caches.room(beside="a") == half - 1
+    assert caches.free_bytes(beside="a") == half - 1
 
 
 def test_what_no_term_can_reach_makes_room(group: CachingGroup) -> None:
     for number in range(50):
         group.put(N1, b"v", key=b"k%d" % number)
-    entries = group.caches[N1].pools["pages"].entries
+    entries = group.caches[N1].by_name["pages"].entries
     assert len(entries) == 50
     group.lead(N2)
     group.run(3.0)
@@ -250,7 +254,7 @@ def test_memory_stays_below_the_capacity(policy: str, size: int) -> None:
     def put(number: int) -> None:
         key = b"key-%020d" % number
         request = CacheRequest("pages", 0, (CachedPut(key, rng.randbytes(size)), CachedGet(key)))
-        caches._carry_out(replica, request, 0)
+        caches._serve(replica, request, 0)
 
     put(0)
     gc.collect()
@@ -262,7 +266,7 @@ def test_memory_stays_below_the_capacity(policy: str, size: int) -> None:
         taken, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    counts = caches.pools["pages"].counts()
+    counts = caches.by_name["pages"].counts()
     assert (counts.entries, counts.evictions) == (entries_max, 2 * entries_max)
     assert counts.bytes <= capacity
     assert 0.5 * capacity < taken < capacity, f"{taken / entries_max - size:.0f} bytes an entry"

@@ -2,8 +2,8 @@
 
 import pytest
 
+from kvstore.cache.definition import document_of, parse_definition
 from kvstore.errors import InvalidArgument
-from kvstore.wire.cache_bodies import document_of, parse_definition
 
 
 def test_a_whole_capacity_may_be_written_with_a_point():

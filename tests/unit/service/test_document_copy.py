@@ -10,12 +10,14 @@ import pytest
 from kvstore.errors import NotReady
 from kvstore.node.watch import Watches
 from kvstore.runtime.promises import Promise, spawn
-from kvstore.service.documents import Document, Documents
+from kvstore.service.document_copy import Document, DocumentCopy
+from kvstore.service.document_kind import DocumentKind
 from kvstore.store import StoreLimits, commands
 from kvstore.types import NodeId
 from tests.support.host_group import N1, N2, HostGroup
 
 PREFIX = b"_limits/"
+KIND = DocumentKind(PREFIX, "limit", "number", "numbers", int, lambda _, n, __: b"%d" % n, loads_at_once=True)
 
 
 @pytest.fixture
@@ -34,18 +36,18 @@ def put(group: HostGroup, name: str, value: str) -> int:
     return write(group, commands.put(PREFIX + name.encode(), value.encode()))
 
 
-def copy_at(group: HostGroup, name: NodeId) -> tuple[Documents, list[tuple[bytes, bytes | None]]]:
-    node, told = group[name], []
+def copy_at(
+    group: HostGroup, name: NodeId, **options: Any
+) -> tuple[DocumentCopy, list[tuple[bytes, bytes | None]]]:
+    node, changes = group[name], []
     watches = Watches(node.router, node.host.on_applied, node.runtime, 1000)  # type: ignore[arg-type]
-
-    def changed(name: bytes, document: Document | None) -> None:
-        told.append((name, None if document is None else document.value))
-
-    return Documents(PREFIX, node.router, watches, node.runtime, changed), told
+    copy = DocumentCopy(KIND._replace(**options), node.router, watches, node.runtime)
+    copy.on_change.append(lambda name: changes.append((name.encode(), copy.active.get(name))))
+    return copy, changes
 
 
-def ask(group: HostGroup, documents: Documents, timeout_s: float = 2.0) -> Promise[None]:
-    return spawn(documents.whole(group.world.now + timeout_s))
+def ask(group: HostGroup, documents: DocumentCopy, timeout_s: float = 2.0) -> Promise[None]:
+    return spawn(documents.until_complete(group.world.now + timeout_s))
 
 
 @pytest.mark.parametrize("name", [N1, N2, NodeId("n4")])
@@ -54,21 +56,21 @@ def test_a_copy_has_what_was_there_and_hears_of_changes_within_a_second(name: No
     group.lead(N1)
     put(group, "a", "1")
     write(group, commands.put(b"other", b"x"))
-    documents, told = copy_at(group, name)
-    assert not documents.is_whole
+    documents, changes = copy_at(group, name)
+    assert not documents.is_complete
     asked = ask(group, documents)
     group.run(0.5)
     assert asked.is_done
-    assert documents.is_whole
-    assert told == [(b"a", b"1")]
+    assert documents.is_complete
+    assert changes == [(b"a", b"1")]
     put(group, "a", "2")
     put(group, "b", "1")
     write(group, commands.delete(PREFIX + b"b"))
     group.run(1.0)
-    assert told[1:] == [(b"a", b"2"), (b"b", b"1"), (b"b", None)]
+    assert changes[1:] == [(b"a", b"2"), (b"b", b"1"), (b"b", None)]
 
 
-def test_without_a_leader_a_copy_is_not_whole(group: HostGroup) -> None:
+def test_without_a_leader_a_copy_is_not_complete(group: HostGroup) -> None:
     documents, _ = copy_at(group, N2)
     group[N1].stop()
     group.part(N2)
@@ -77,13 +79,13 @@ def test_without_a_leader_a_copy_is_not_whole(group: HostGroup) -> None:
     assert isinstance(asked.error, NotReady)
 
 
-def test_a_copy_that_hears_nothing_more_is_not_whole_until_it_does(group: HostGroup) -> None:
+def test_a_copy_that_hears_nothing_more_is_not_complete_until_it_does(group: HostGroup) -> None:
     documents, _ = copy_at(group, N2)
     ask(group, documents)
     group.run(0.5)
     group.part(N2)
     group.run(20.0)
-    assert not documents.is_whole
+    assert not documents.is_complete
     asked = ask(group, documents, timeout_s=5.0)
     group.network.cut.clear()
     group.run(3.0)
@@ -91,19 +93,19 @@ def test_a_copy_that_hears_nothing_more_is_not_whole_until_it_does(group: HostGr
     assert asked.error is None
 
 
-def test_what_this_node_wrote_counts_at_once_and_is_told_once(group: HostGroup) -> None:
-    documents, told = copy_at(group, N2)
+def test_what_this_node_wrote_counts_at_once_and_is_reported_once(group: HostGroup) -> None:
+    documents, changes = copy_at(group, N2)
     ask(group, documents)
     group.run(0.5)
     revision = put(group, "a", "2")
     documents.put(b"a", Document(b"2", revision))
     documents.put(b"a", Document(b"1", revision - 1))
     group.run(1.0)
-    assert told == [(b"a", b"2")]
+    assert changes == [(b"a", b"2")]
     documents.delete(b"a", write(group, commands.delete(PREFIX + b"a")))
     documents.put(b"a", Document(b"2", revision))
     group.run(1.0)
-    assert told[1:] == [(b"a", None)]
+    assert changes[1:] == [(b"a", None)]
 
 
 def test_a_copy_that_was_cut_off_for_too_long_is_made_anew(group: HostGroup) -> None:
@@ -120,17 +122,17 @@ def test_a_copy_that_was_cut_off_for_too_long_is_made_anew(group: HostGroup) -> 
     group.run(0.3)
     part.feed.join(part)
     group.run(1.0)
-    assert {name: each.value for name, each in documents.held.items()} == {b"new": b"8"}
-    assert documents.is_whole
+    assert {name: each.value for name, each in documents.stored.items()} == {b"new": b"8"}
+    assert documents.is_complete
 
 
 def test_large_documents_are_parsed_in_a_thread_and_only_the_newest_comes_into_force(
     group: HostGroup,
 ) -> None:
-    large = "x" * 2000
+    large = "0" * 1998
     for name in "abc":
-        put(group, name, large)
-    node, jobs, told = group[N1], [], []
+        put(group, name, f'"{large}"')
+    node, jobs, changes = group[N1], [], []
     watches = Watches(node.router, node.host.on_applied, node.runtime, 1000)  # type: ignore[arg-type]
     runtime: Any = SimpleNamespace(
         now=node.runtime.now,
@@ -138,22 +140,34 @@ def test_large_documents_are_parsed_in_a_thread_and_only_the_newest_comes_into_f
         call_later=node.runtime.call_later,
         in_thread=lambda work, done, lane: jobs.append(lambda: done(work(), None)),
     )
-    documents = Documents(
-        PREFIX,
-        node.router,
-        watches,
-        runtime,
-        lambda name, document: told.append((name, document and document.parsed)),
-        lambda name, document: len(document.value),
-    )
+    kind = KIND._replace(load=lambda name, text, revision: len(text) + 2, loads_at_once=False)
+    documents = DocumentCopy(kind, node.router, watches, runtime)
+    documents.on_change.append(lambda name: changes.append((name.encode(), documents.active.get(name))))
     asked = ask(group, documents, 10.0)
     group.run(0.5)
-    put(group, "a", large + "x")
+    put(group, "a", f'"{large}0"')
     write(group, commands.delete(PREFIX + b"b"))
     group.run(0.5)
     while jobs:
         assert not asked.is_done
         jobs.pop()()
     group.run(0.1)
-    assert told == [(b"b", None), (b"c", 2000), (b"a", 2001)]
-    assert documents.is_whole
+    assert changes == [(b"b", None), (b"c", 2000), (b"a", 2001)]
+    assert documents.is_complete
+
+
+@pytest.mark.parametrize("loads_at_once", [False, True])
+@pytest.mark.parametrize(("keeps", "active"), [(False, {}), (True, {"a": b"1"})])
+def test_an_unreadable_version_drops_a_document_unless_its_kind_keeps_the_last_one(
+    group: HostGroup, keeps: bool, active: dict[str, bytes], loads_at_once: bool
+) -> None:
+    documents, _ = copy_at(group, N1, keeps_last_readable=keeps, loads_at_once=loads_at_once)
+    put(group, "a", "1")
+    ask(group, documents)
+    group.run(0.5)
+    put(group, "a", "not JSON")
+    group.run(0.5)
+    assert documents.active == active
+    write(group, commands.delete(PREFIX + b"a"))
+    group.run(0.5)
+    assert documents.active == {}

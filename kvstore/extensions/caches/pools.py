@@ -1,0 +1,276 @@
+"""The entries of the caches, which each shard's leader keeps in memory and serves without the log.
+
+Entries belong to one term of their shard's leader, and are lost when that term ends. The leader answers only
+under its lease, or after a quorum has confirmed its leadership (`Shortcut`). So a get returns the last
+acknowledged put or nothing. A late duplicate of an earlier put has no effect (`kvstore.cache.dedup`).
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Any, Final, NamedTuple
+
+from kvstore.cache.dedup import PutStatus, RecentPuts
+from kvstore.cache.definition import CacheDefinition
+from kvstore.cache.entries import Entries
+from kvstore.errors import Conflict, KvError, NotFound, OutcomeUnknown
+from kvstore.node.replication.calls import Call, Done, Shortcut
+from kvstore.node.replication.replica import Replica
+from kvstore.node.replication.router import Router
+from kvstore.runtime.promises import sleep
+from kvstore.runtime.protocols import Runtime
+from kvstore.runtime.turns import detach
+from kvstore.service.document_copy import DocumentCopy
+from kvstore.store.answer_size import SHARD_ANSWER_BYTES_MAX, too_large
+from kvstore.store.results import (
+    OK,
+    PRECONDITION_FAILED,
+    READS_TOO_LARGE,
+    SESSION_UNKNOWN,
+    Fields,
+    Ok,
+    Result,
+)
+from kvstore.types import ShardId, node_of
+from kvstore.wire import peer
+from kvstore.wire.cache_messages import CacheCounts, CachedGet, CachedPut, CacheRequest, EntryOp
+
+log = logging.getLogger(__name__)
+
+ENTRY_BYTES: Final = 900
+"""An upper bound of the memory that an entry needs besides its key and value. A test measures it."""
+REMEMBERED_PUTS: Final = 65_536
+"""The number of puts per epoch that a node remembers to detect duplicates, for all shards together."""
+SWEEP_S: Final = 1.0
+SWEPT_AT_ONCE: Final = 1000
+"""The sweep pauses after visiting this many entries, so that it does not block the event loop."""
+CATCH_UP_S: Final = 1.0
+"""How long a forwarded request waits for this node to receive the definition that its sender already has."""
+POLL_S: Final = 0.01
+TERM_PREFIX_BYTES: Final = 12
+
+
+class LeaderAnswer(Fields):
+    epoch: int
+    is_repeated: bool
+    results: list[Any]
+    """One for each op:
+
+    - get: `[OK, value, content type]`, None for a miss, or `[READS_TOO_LARGE]` if the answer is full
+    - put: `[OK, whether the value is in the cache]`, or `[PRECONDITION_FAILED]` with `if_absent`
+    - delete: `[OK, whether the entry existed]`
+    - put or delete: `[SESSION_UNKNOWN]` if the request is too old to detect duplicates; nothing was changed
+    - counts: `[node, *Counts]`
+    """
+
+
+class Hit(Ok):
+    value: bytes
+    content_type: str | None
+
+
+Outcome = Hit | bool | BaseException | None
+"""A get gives a `Hit`, or None for a miss. A put gives whether the value is now in the cache, and a delete
+whether the entry existed."""
+
+
+class Counts(NamedTuple):
+    entries: int
+    bytes: int
+    hits: int
+    misses: int
+    evictions: int
+
+
+class Pool(NamedTuple):
+    """The entries of one cache on this node, for all shards that the node leads."""
+
+    definition: CacheDefinition
+    revision: int
+    entries: Entries
+
+    def counts(self) -> Counts:
+        entries = self.entries
+        return Counts(len(entries), entries.weight, entries.hits, entries.misses, entries.evictions)
+
+
+class Pools:
+    def __init__(
+        self,
+        copy: DocumentCopy[tuple[CacheDefinition, int]],
+        router: Router,
+        runtime: Runtime,
+        bytes_max: int,
+    ) -> None:
+        self.by_name: dict[str, Pool] = {}
+        self.copy = copy
+        self._router = router
+        self._runtime = runtime
+        self._bytes_max = bytes_max
+        self._puts_max = REMEMBERED_PUTS // len(router.shards()) + 1
+        self._recent_puts: dict[ShardId, RecentPuts] = {}
+        """For each shard that this node has served as leader, until the sweep finds that the term is over."""
+        self._ended_terms: set[bytes] = set()
+        """The key prefixes of the entries that the next sweep removes."""
+        self._is_sweeping = False
+        self._shortcut = Shortcut(self._serve, peer.ForwardCached, lambda value: LeaderAnswer(*value).results)
+        copy.on_change.append(self._on_change)
+
+    def free_bytes(self, beside: str = "") -> int:
+        """The memory that is not reserved by any cache other than `beside`."""
+        taken = sum(pool.entries.capacity for name, pool in self.by_name.items() if name != beside)
+        return self._bytes_max - taken
+
+    def _on_change(self, name: str) -> None:
+        """Every write of a cache's document empties the cache."""
+        self.by_name.pop(name, None)
+        if name not in self.copy.active:
+            return
+        (definition, revision), free = self.copy.active[name], self.free_bytes()
+        if definition.capacity > free:
+            # The setting was lowered, or two caches were created at the same moment.
+            log.error("the cache %s gets only %d bytes here: limits.cache_bytes_max is reached", name, free)
+        entries = Entries(max(1, min(definition.capacity, free)), definition.policy, self._runtime.now)
+        self.by_name[name] = Pool(definition, revision, entries)
+
+    # ---- the way to the leader -------------------------------------------------------------------
+
+    def send(
+        self, shard: ShardId, request: CacheRequest, deadline: float, done: Done, is_forwarded: bool = False
+    ) -> None:
+        """Run a request at the shard's leader. `done` gets a `ReadAnswer` with a `LeaderAnswer` as a list."""
+        call = Call(
+            shard,
+            request,
+            deadline,
+            done,
+            consistency=None if request.changes else "linearizable",
+            identified=request.is_repeatable,
+            is_forwarded=is_forwarded,
+            shortcut=self._shortcut,
+        )
+        self._router.dispatch(call)
+
+    def on_forwarded(self, message: peer.ForwardCached, deadline: float, done: Done) -> None:
+        if self._knows(message.request) or self._router.led_term(message.shard) is None:
+            self.send(message.shard, message.request, deadline, done, is_forwarded=True)
+        else:
+            detach(self._catch_up(message, deadline, done))
+
+    async def _catch_up(self, message: peer.ForwardCached, deadline: float, done: Done) -> None:
+        until = min(deadline, self._runtime.now() + CATCH_UP_S)
+        try:
+            await self.copy.until_complete(until)
+        except KvError as error:
+            done(None, error)
+            return
+        while not self._knows(message.request) and self._runtime.now() < until:
+            await sleep(self._runtime, POLL_S)
+        self.send(message.shard, message.request, deadline, done, is_forwarded=True)
+
+    def _knows(self, request: CacheRequest) -> bool:
+        pool = self.by_name.get(request.cache)
+        return pool is not None and pool.revision >= request.revision
+
+    # ---- at the leader ---------------------------------------------------------------------------
+
+    def _serve(self, replica: Replica, request: CacheRequest, clock_ms: int) -> list[Any]:
+        pool = self.by_name.get(request.cache)
+        if pool is None:
+            raise NotFound(f"there is no cache {request.cache!r:.80}")
+        recent, identity, status = self._recent_puts_of(replica), request.identity, PutStatus.NEW
+        if identity is not None:
+            status = recent.record(identity.session, identity.sequence, identity.since)
+        prefix = term_prefix(replica.shard, recent.term)
+        results: list[Result | None] = []
+        byte_count = 0
+        for op in request.ops:
+            if isinstance(op, CacheCounts):
+                results.append([node_of(replica.me), *pool.counts()])
+            elif type(op) is CachedGet:
+                found = pool.entries.peek(prefix + op.key)
+                is_first, byte_count = not byte_count, byte_count + (len(found[0]) if found else 0)
+                fits = is_first or byte_count <= SHARD_ANSWER_BYTES_MAX
+                results.append(_apply(pool, prefix, op, status) if fits else [READS_TOO_LARGE])
+            else:
+                results.append(_apply(pool, prefix, op, status))
+        return [recent.epoch, status is PutStatus.REPEATED, results]
+
+    def _recent_puts_of(self, replica: Replica) -> RecentPuts:
+        assert replica.led_term is not None, "only a leader has entries"
+        recent = self._recent_puts.get(replica.shard)
+        if recent is None or recent.term != replica.led_term:
+            if recent is not None:
+                self._ended_terms.add(term_prefix(replica.shard, recent.term))
+            recent = self._recent_puts[replica.shard] = RecentPuts(replica.led_term, self._puts_max)
+            if not self._is_sweeping:
+                self._is_sweeping = True
+                detach(self._sweep())
+        return recent
+
+    async def _sweep(self) -> None:
+        """Free the memory of entries whose term has ended. No request can reach them any more."""
+        while self._recent_puts or self._ended_terms:
+            await sleep(self._runtime, SWEEP_S)
+            for shard, recent in list(self._recent_puts.items()):
+                if self._router.led_term(shard) != recent.term:
+                    del self._recent_puts[shard]
+                    self._ended_terms.add(term_prefix(shard, recent.term))
+            ended, self._ended_terms = self._ended_terms, set()
+            if ended:
+                for pool in list(self.by_name.values()):
+                    await self._remove(pool.entries, ended)
+        self._is_sweeping = False
+
+    async def _remove(self, entries: Entries, prefixes: set[bytes]) -> None:
+        for number, key in enumerate(entries.keys(), 1):
+            if key[:TERM_PREFIX_BYTES] in prefixes:
+                entries.delete(key)
+            if number % SWEPT_AT_ONCE == 0:
+                await sleep(self._runtime, POLL_S)
+
+
+def outcome_of(result: Result | None) -> Outcome:
+    """Convert one of `LeaderAnswer.results`."""
+    if result is None:
+        return None
+    code = result[0]
+    if code == OK:
+        return Hit(*result) if len(result) > 2 else bool(result[1])
+    if code == PRECONDITION_FAILED:
+        return Conflict("the cache has this key already")
+    if code == READS_TOO_LARGE:
+        return too_large(fits=0)
+    return OutcomeUnknown(
+        "an earlier attempt may have been applied by another leader; if there was no earlier attempt, send "
+        "the request again with the KV-Clock of this answer as KV-Since",
+        reason="session-unknown",
+    )
+
+
+def term_prefix(shard: ShardId, term: int) -> bytes:
+    """Put before the key of each entry, so that a later term cannot find the entry."""
+    return shard.to_bytes(4, "big") + term.to_bytes(8, "big")
+
+
+def weight_of(key: bytes, value: bytes) -> int:
+    return len(key) + len(value) + ENTRY_BYTES
+
+
+def _apply(pool: Pool, prefix: bytes, op: EntryOp, status: PutStatus) -> Result | None:
+    entries, key = pool.entries, prefix + op.key
+    if type(op) is CachedGet:
+        found = entries.get(key)
+        return None if found is None else [OK, *found]
+    if status is PutStatus.TOO_OLD:
+        return [SESSION_UNKNOWN]
+    if type(op) is not CachedPut:
+        return [OK, entries.delete(key)]
+    if status is PutStatus.REPEATED:
+        return [OK, entries.peek(key) == (op.value, op.content_type)]
+    if op.if_absent and entries.peek(key) is not None:
+        return [PRECONDITION_FAILED]
+    ttl_ms = op.ttl_ms or pool.definition.ttl_ms
+    weight = weight_of(op.key, op.value)
+    entries.put(key, (op.value, op.content_type), weight, None if ttl_ms is None else ttl_ms / 1000)
+    return [OK, weight <= entries.capacity]

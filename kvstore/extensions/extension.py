@@ -1,0 +1,73 @@
+"""How an application declares what it adds to a node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from kvstore.node.replication.calls import Shortcut
+from kvstore.ports.http.documents import document_routes
+from kvstore.ports.http.routes import Route
+from kvstore.runtime.metrics import Family, Metrics, Number
+from kvstore.service.backend import Backend
+from kvstore.service.document_kind import DocumentKind
+from kvstore.service.documents import Documents
+from kvstore.service.service import Service
+
+S = TypeVar("S")
+
+
+class Metric(NamedTuple):
+    """A Prometheus counter if its name ends with `_total`, and otherwise a gauge."""
+
+    name: str
+    help: str
+    labels: tuple[str, ...]
+    samples: Callable[[Any], Mapping[tuple[str, ...], float]]
+    """Called with the extension's service at each scrape. Returns a value for each tuple of label values."""
+
+
+class Extension(NamedTuple, Generic[S]):
+    documents: DocumentKind[Any]
+    """The routes that list, get, put and delete these documents are added automatically."""
+    schema: Any
+    """The type that describes one document in OpenAPI."""
+    service: Callable[[Backend, Documents[Any]], S]
+    """Builds the extension's operations. Like those in `kvstore.service`, they know no protocol, take a
+    `Context`, and check grants and sizes."""
+    routes: Sequence[Route] = ()
+    """Each handler takes the service before the exchange. A route replaces the automatic route of the same
+    name."""
+    route_name_prefix: str = ""
+    """The start of the automatic routes' names."""
+    metrics: Sequence[Metric] = ()
+    shortcuts: Mapping[int, Shortcut] = {}
+    """By op code: how a leader may answer a forwarded command without the log (`Router.add_shortcut`)."""
+    messages: Mapping[type, Callable[[S], Callable[..., None]]] = {}
+    """By type of peer message: returns the service's handler for such messages (`Router.on_unlogged`)."""
+
+    def install(self, core: Service, metrics: Metrics) -> list[Route]:
+        """Build the extension on one node, before the node starts. Returns its routes."""
+        backend = core.backend
+        documents = Documents(backend, self.documents)
+        service = core.extensions[self.documents.prefix] = self.service(backend, documents)
+        for op_code, shortcut in self.shortcuts.items():
+            backend.router.add_shortcut(op_code, shortcut)
+        for kind, handler_of in self.messages.items():
+            backend.router.on_unlogged(kind, handler_of(service))
+        for name, text, labels, samples in self.metrics:
+            add = metrics.counter if name.endswith("_total") else metrics.gauge
+            metrics.on_scrape(partial(_fill, add(name, text, labels), partial(samples, service)))
+        automatic = document_routes(self.documents, self.schema, self.route_name_prefix)
+        return list((_bound(automatic, documents) | _bound(self.routes, service)).values())
+
+
+def _bound(routes: Sequence[Route], first: Any) -> dict[str, Route]:
+    return {route.name: route._replace(handler=partial(route.handler, first)) for route in routes}
+
+
+def _fill(family: Family[Number], samples: Callable[[], Mapping[tuple[str, ...], float]]) -> None:
+    family.cells.clear()
+    for labels, value in samples().items():
+        family.of(*labels).value = value

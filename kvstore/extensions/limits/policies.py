@@ -1,0 +1,131 @@
+"""The active policies, and the counters that a check has to charge under them."""
+
+from __future__ import annotations
+
+import logging
+from hashlib import sha256
+from typing import Any, Final, NamedTuple
+
+from kvstore.errors import CostTooHigh, InvalidArgument, NotFound
+from kvstore.extensions.limits.requests import CallerFields, OneCheck
+from kvstore.limiter.limit import RATE_MAX, Algorithm, Limit
+from kvstore.limiter.matching import Match, Rule, matches
+from kvstore.limiter.policy import LOG_COST_MAX, STORAGE_NAME, parse_own_limit, parse_policy
+from kvstore.limiter.subject import Caller, caller
+from kvstore.node.replication.router import Router
+from kvstore.patterns import problems_of
+from kvstore.service.document_copy import DocumentCopy
+from kvstore.store.counters.ops import COUNTERS_MAX, SUBJECT_BYTES_MAX, Counted
+from kvstore.types import ShardId
+
+log = logging.getLogger(__name__)
+
+OWN_LIMITS_MAX: Final = 16
+OWN_GROUP: Final = b""
+"""The group of the counters of all limits that are given in checks. They share one bound on their size."""
+
+
+class Counter(NamedTuple):
+    name: str
+    """The name of the policy, or of the limit that is given in the check."""
+    group: bytes
+    subject: bytes
+    shard: ShardId
+    limit: Limit
+
+    @property
+    def packed(self) -> Counted:
+        return self.group, self.subject, self.limit.packed
+
+
+class MatchedCheck(NamedTuple):
+    counters: list[Counter]
+    cost: int
+
+
+class Policies:
+    """`match` may run in a thread."""
+
+    def __init__(self, copy: DocumentCopy[Rule], router: Router) -> None:
+        self.pattern_count = 0
+        """The number of endpoint patterns in all policies. A policy without patterns counts as one."""
+        self._rules: dict[str, Rule] = {}
+        """Replaced by each change and never modified, because a thread may be reading it."""
+        self._copy = copy
+        self._shard_of = router.shard_of
+        copy.on_change.append(self._on_change)
+
+    def _on_change(self, name: str) -> None:
+        # Sorted, because a stored result lists its verdicts by position and a retry may use another node.
+        self._rules = dict(sorted(self._copy.active.items()))
+        self.pattern_count = sum(len(rule.policy.endpoints) or 1 for rule in self._rules.values())
+
+    def rule(self, policy: str) -> Rule:
+        if policy not in self._rules:
+            raise NotFound(f"there is no policy {policy!r:.80}", policy=policy[:80])
+        return self._rules[policy]
+
+    def match(self, check: OneCheck) -> MatchedCheck:
+        """Validate a check and find all its counters. Raises: InvalidArgument, CostTooHigh."""
+        if len(check.limits) > OWN_LIMITS_MAX:
+            raise InvalidArgument(f"limits: at most {OWN_LIMITS_MAX} of them, got {len(check.limits)}")
+        own = [parse_own_limit(each, f"limits[{number}].") for number, each in enumerate(check.limits)]
+        sender, cost = caller_of(check), check.cost
+        is_storage = bool(own) and all(each.name == STORAGE_NAME for each in own) and sender == Caller()
+        counters = [
+            self.counter_of(each) for each in matches(() if is_storage else self._rules.values(), sender)
+        ]
+        for each in own:
+            counters.append(Counter(each.name, *self.locate_own(each.name, each.subject), each.limit))
+        if len(counters) > COUNTERS_MAX:
+            raise InvalidArgument(
+                f"{len(counters)} policies and limits count this check, at most {COUNTERS_MAX} may"
+            )
+        if own and len({(each.group, each.subject) for each in counters}) < len(counters):
+            raise InvalidArgument("limits: two of them have the same name and subject", field="limits")
+        if not 1 <= cost <= RATE_MAX:
+            raise InvalidArgument(f"cost must be a whole number from 1 on, got {cost}", field="cost")
+        if cost > 1:
+            for counter in counters:
+                _check_cost(counter, cost)
+        return MatchedCheck(counters, cost)
+
+    def counter_of(self, match: Match) -> Counter:
+        return Counter(match.policy, *self.locate(match.policy, match.subject), match.limit)
+
+    def locate(self, policy: str, subject: str) -> tuple[bytes, bytes, ShardId]:
+        """Return the group, subject and shard of a policy's counter. The first identity selects the shard."""
+        return policy.encode(), _bytes(subject), self._shard_of(_bytes(subject.partition("\0")[0]))
+
+    def locate_own(self, name: str, subject: str) -> tuple[bytes, bytes, ShardId]:
+        """Like `locate`, for a limit that is given in the check."""
+        packed = _bytes(subject)
+        if len(name) + len(packed) >= SUBJECT_BYTES_MAX:
+            # The shard would refuse the whole command, which may also hold the checks of other callers.
+            packed = b"sha256:" + sha256(packed).hexdigest().encode()
+        return OWN_GROUP, b"%b\0%b" % (name.encode(), packed), self._shard_of(packed)
+
+
+def load_rule(name: str, document: Any, revision: int) -> Rule:
+    policy = parse_policy(document)
+    for problem in problems_of(policy.endpoints):
+        log.warning("the policy %s: %s", name, problem)
+    return Rule(name, policy, revision)
+
+
+def caller_of(given: CallerFields) -> Caller:
+    user = None if given.user is None else str(given.user)
+    return caller(user, given.key, given.ip, given.endpoint, given.tier)
+
+
+def _check_cost(counter: Counter, cost: int) -> None:
+    most = counter.limit.capacity
+    if counter.limit.algorithm is Algorithm.SLIDING_LOG:
+        most = min(most, LOG_COST_MAX)
+    if cost > most:
+        detail = f"a cost of {cost} could never pass {counter.name}, which admits at most {most} at once"
+        raise CostTooHigh(detail, field="cost", policy=counter.name, max=most)
+
+
+def _bytes(text: str) -> bytes:
+    return text.encode("utf-8", "surrogatepass")
