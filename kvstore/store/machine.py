@@ -172,8 +172,8 @@ class Machine:
             payloads = [decode(entry.payload) if entry.kind == NORMAL else None for entry in entries]
             if heads.is_cold:
                 heads.fetch(mvcc.heads_of(payloads))
-            mirrors = (self._deadlines, self.intents, self._sessions, self._restoring, self._ends)
-            batch = WriteBatch(self._engine, self._meta, self.limits, heads.young, *mirrors, heads.find)
+            caches = (self._deadlines, self.intents, self._sessions, self._restoring, self._ends)
+            batch = WriteBatch(self._engine, self._meta, self.limits, heads.young, *caches, heads.find)
             results, hashes = [], []
             for entry, payload in zip(entries, payloads, strict=True):
                 batch.term = entry.term

@@ -29,7 +29,7 @@ from kvstore.store.write_batch import WriteBatch
 SESSION_BYTES: Final = 128
 """The bytes that a session counts against the caps, in addition to its stored results."""
 EXPIRED_PER_ENTRY: Final = 8
-MIRRORED_MAX: Final = 16_384
+CACHED_MAX: Final = 16_384
 """Bounds the number of cached sessions plus cached results."""
 
 _NEVER: Final = 1 << 64
@@ -68,21 +68,21 @@ class Sessions:
         self.reset()
 
     def reset(self) -> None:
-        self._mirrors: dict[bytes, Session] = {}
-        self._mirrored_results = 0
+        self._cache: dict[bytes, Session] = {}
+        self._cached_results = 0
         self._bytes_of: dict[bytes, int] | None = None
         self._next_due_ms = 0
 
     def trim(self) -> None:
         """Bounds the cache. Call only between write batches, when the engine has everything that is
         cached."""
-        if len(self._mirrors) + self._mirrored_results > MIRRORED_MAX:
-            self._mirrors = {}
-            self._mirrored_results = 0
+        if len(self._cache) + self._cached_results > CACHED_MAX:
+            self._cache = {}
+            self._cached_results = 0
 
     def find(self, identity: RequestIdentity | TxnIdentity) -> Session:
         """Returns the request's session, which may not exist yet."""
-        session = self._mirrors.get(identity.session) or self._load(identity.session)
+        session = self._cache.get(identity.session) or self._load(identity.session)
         if not session.exists:
             session.principal = identity.principal
         return session
@@ -109,8 +109,8 @@ class Sessions:
             session.counted_bytes = session.kept_bytes
             if header.kept_bytes > SESSION_BYTES:
                 session.kept = self._load_kept(session_id)
-                self._mirrored_results += len(session.kept)
-        self._mirrors[session_id] = session
+                self._cached_results += len(session.kept)
+        self._cache[session_id] = session
         return session
 
     def _load_kept(self, session_id: bytes) -> dict[int, tuple[int, int]]:
@@ -188,7 +188,7 @@ class Sessions:
         batch.writes[keys.result(session.session_id, sequence)] = record
         _, replaced_bytes = session.kept.pop(sequence, (0, 0))
         session.kept[sequence] = (batch.clock_ms, len(record))
-        self._mirrored_results += not replaced_bytes
+        self._cached_results += not replaced_bytes
         session.kept_bytes += len(record) - replaced_bytes
 
     def settle(self, batch: WriteBatch, session: Session, acked_below: int, sequence: int) -> None:
@@ -222,7 +222,7 @@ class Sessions:
         for number in sequences:
             byte_count += session.kept.pop(number)[1]
             batch.writes[keys.result(session.session_id, number)] = None
-        self._mirrored_results -= len(sequences)
+        self._cached_results -= len(sequences)
         session.kept_bytes -= byte_count
 
     def _count(self, batch: WriteBatch, session: Session) -> None:
@@ -262,7 +262,7 @@ class Sessions:
         for key in due:
             _, session_id = keys.expiry_parts(key)
             batch.writes[key] = None
-            session = self._mirrors.get(session_id) or self._load(session_id)
+            session = self._cache.get(session_id) or self._load(session_id)
             again_ms = session.used_ms + batch.limits.session_lifetime_ms
             if again_ms >= batch.clock_ms:
                 batch.writes[keys.expiry(again_ms, session_id)] = b""
@@ -277,7 +277,7 @@ class Sessions:
         batch.writes[keys.session(session.session_id)] = None
         # Keep an empty cache entry: the engine has the session until this batch is written, and must not be
         # asked.
-        self._mirrors[session.session_id] = Session(session.session_id)
+        self._cache[session.session_id] = Session(session.session_id)
 
 
 def runs_of(by_index: dict[int, Result]) -> list[list[Any]]:

@@ -16,7 +16,7 @@ from kvstore.node.leases.keepalive import delete_keys
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.router import Router
-from kvstore.runtime.promises import gather, spawn
+from kvstore.runtime.promises import Promise, gather, spawn
 from kvstore.store.leases.apply import REVOKED
 from kvstore.store.leases.ops import EndedGeneration
 from kvstore.store.leases.queries import EndedRow
@@ -70,13 +70,7 @@ class LeaseEnds:
                 open_homes.append((replica, home))
         for replica, home in open_homes:
             home.is_busy = True
-            outcome = spawn(self._round(replica, home, NODE_KEYS // len(open_homes), now))
-            outcome.on_done(lambda settled: self._report(settled.error))
-
-    @staticmethod
-    def _report(error: BaseException | None) -> None:
-        if error is not None:
-            log.error("deleting the keys of ended leases failed", exc_info=error)
+            spawn(self._round(replica, home, NODE_KEYS // len(open_homes), now)).on_done(_report)
 
     async def _round(self, replica: Replica, home: _Home, room: int, now: float) -> None:
         try:
@@ -124,3 +118,8 @@ class LeaseEnds:
         except KvError:
             self._skipped[shard] = self._host.runtime.now() + SKIP_S
             return 0
+
+
+def _report(done: Promise[None]) -> None:
+    if done.error is not None:
+        log.error("deleting the keys of ended leases failed", exc_info=done.error)

@@ -21,7 +21,7 @@ async def of_others(
     """Returns the leases that belong to other users, and assigns unowned ones to `user`. Raises: KvError."""
     homes = _by_home(home_of, lease_ids)
     found = await gather(
-        [spawn(_of_others(router, home, ids, user, deadline)) for home, ids in homes.items()]
+        [spawn(_foreign_at(router, home, ids, user, deadline)) for home, ids in homes.items()]
     )
     return frozenset(lease_id for ids in found for lease_id in ids)
 
@@ -49,7 +49,7 @@ def _by_home(home_of: Callable[[bytes], ShardId], lease_ids: Sequence[bytes]) ->
     return homes
 
 
-async def _of_others(
+async def _foreign_at(
     router: Router, home: ShardId, lease_ids: list[bytes], user: bytes, deadline: float
 ) -> list[bytes]:
     owners = (await router.read(home, ["lease_owners", lease_ids], "linearizable", deadline)).value

@@ -201,11 +201,11 @@ class Transactions:
             is_doubtful = is_doubtful or done.is_doubtful
             if done.error is not None:
                 if is_doubtful:
-                    raise OutcomeUnknown(f"an earlier try may have been carried out; now: {done.error}")
+                    raise OutcomeUnknown(f"an earlier try may have been committed; now: {done.error}")
                 raise done.error
             if not await self._back_off(attempt, deadline):
                 if is_doubtful:
-                    raise OutcomeUnknown("an earlier try of this request has not come to its end everywhere")
+                    raise OutcomeUnknown("an earlier try of this request is not resolved on all shards yet")
                 raise TxnConflict(f"other transactions held its keys until the deadline, {attempt} tries")
 
     async def _back_off(self, attempt: int, deadline: float) -> bool:

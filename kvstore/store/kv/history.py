@@ -42,9 +42,8 @@ def _replaced_after(engine: Engine, key: bytes, revision: int, head: bytes | Non
     Starts at the nearest later version marker, or at the head, and follows the changes backwards. Every
     deletion has a marker, so the chain never crosses a time at which the key was absent."""
     at = 0 if head is None else unpack_head(head)[1]
-    for marker, _ in engine.scan(keys.markers_of(key), keys.marker(key, revision), reverse=True):
-        at = keys.marker_parts(marker)[1]
-        break
+    markers = engine.scan(keys.markers_of(key), keys.marker(key, revision), reverse=True)
+    at = next((keys.marker_parts(marker)[1] for marker, _ in markers), at)
     while at:
         change = _change_of(engine, key, at)
         if change.replaced <= revision:

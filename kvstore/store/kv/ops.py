@@ -107,8 +107,7 @@ def attached(op: Op, to: PutOptions) -> Put:
 
 
 class DeleteResult(RevisionResult):
-    deleted: int
-    """0 or 1."""
+    deleted: int  # 0 or 1
     prev: Packed | None
     """The deleted `Item`, if the option `prev` is set."""
 

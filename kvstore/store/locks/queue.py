@@ -19,8 +19,7 @@ The op that removes a holder also writes the key for the next one, or deletes it
   caller. `not_after` does not order attempts reliably: different nodes estimate it.
 
 **Deadlines.** A waiting entry expires shortly after its wait. When it becomes the holder, the caller's node
-has `PICKUP_MS` to confirm by sending its `Enter` again. From then on, and from each `Renew`, it lasts its
-TTL.
+has `PICKUP_MS` to confirm by sending its `Enter` again. That op and each `Renew` start the entry's TTL.
 """
 
 from __future__ import annotations

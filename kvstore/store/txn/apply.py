@@ -102,26 +102,24 @@ def _apply_txn(batch: WriteBatch, op: Txn) -> Result:
     failure = _failure_of(batch, ops)
     if failure is not None:
         return [REFUSED] if _is_late(failure) else [TXN_FAILED, *failure, branch]
-    return _carry_out(batch, ops, branch)
+    return _run_branch(batch, ops, branch)
 
 
 def _failure_of(batch: WriteBatch, ops: Iterable[Packed]) -> list[Any] | None:
     """Returns a packed `BranchFailure` if an op would fail, in which case no op of the branch may run."""
-    read_bytes = 0
+    read_bytes, refusal = 0, None
     for index, op in enumerate(map(branch_op, ops)):
         if isinstance(op, Get):
             read_bytes += len(batch.head(b"h" + op.key) or b"")
             if read_bytes > READ_BYTES_MAX:
-                return [index, [READS_TOO_LARGE, READ_BYTES_MAX]]
+                refusal = [READS_TOO_LARGE, READ_BYTES_MAX]
         elif isinstance(op, Incr):
             # No other op of the branch writes this key, so the incr will see the current value.
             refusal = mvcc.incr_refusal(batch, op)
-            if refusal is not None:
-                return [index, refusal]
         elif isinstance(op, Put) and op.options and "lease" in op.options:
             refusal = attachments.refusal_of(batch, op.options)
-            if refusal is not None:
-                return [index, refusal]
+        if refusal is not None:
+            return [index, refusal]
     return None
 
 
@@ -130,7 +128,7 @@ def _is_late(failure: list[Any] | None) -> bool:
     return failure is not None and BranchFailure(*failure).result[0] == REFUSED
 
 
-def _carry_out(batch: WriteBatch, ops: Iterable[Packed], branch: bool) -> Result:
+def _run_branch(batch: WriteBatch, ops: Iterable[Packed], branch: bool) -> Result:
     """Runs the ops of a branch. All their changes get one revision."""
     results: list[Result] = []
     batch.share_revision(True)
@@ -262,7 +260,7 @@ def _apply_decide(batch: WriteBatch, op: Decide) -> Result:
     if not op.commit:
         _refuse(batch, txid, record.not_after_ms)
         return [OK, NO]
-    result = _carry_out(batch, record.then if branch else record.otherwise, branch)
+    result = _run_branch(batch, record.then if branch else record.otherwise, branch)
     if record.identity is not None:
         batch.sessions.keep_decided(batch, record.identity, result)
     kept = Committed(record.not_after_ms, batch.clock_ms, record.participants, _bounded(result))

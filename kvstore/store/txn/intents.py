@@ -127,7 +127,7 @@ class Intents:
         """Has a key for every transaction with a record. The value is None if the record is not cached."""
         for key, packed in self._engine.scan(keys.TXN, keys.TXN_END):
             txid, record = key[1:], decode_record(packed)
-            self._mirror(txid, record, len(packed))
+            self._cache(txid, record, len(packed))
             if isinstance(record, Prepared):
                 self._lock(txid, record)
         for _, packed in self._engine.scan(keys.FINISHED, keys.FINISHED_END):
@@ -145,9 +145,9 @@ class Intents:
 
     def write(self, batch: WriteBatch, txid: bytes, record: Record | None) -> None:
         packed = batch.writes[keys.TXN + txid] = None if record is None else _encode(record)
-        self._mirror(txid, record, 0 if packed is None else len(packed))
+        self._cache(txid, record, 0 if packed is None else len(packed))
 
-    def _mirror(self, txid: bytes, record: Record | None, byte_count: int) -> None:
+    def _cache(self, txid: bytes, record: Record | None, byte_count: int) -> None:
         old = self.pending.pop(txid, None)
         self.prepared_count -= old is not None and not old.is_committed
         if record is None:

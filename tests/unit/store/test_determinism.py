@@ -172,7 +172,7 @@ def assert_alike(tablets: list[Tablet]) -> None:
 def test_pitfall_25_one_log_on_three_stores_with_different_timing_stays_equal(
     make_tablet: MakeTablet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    monkeypatch.setattr(sessions, "MIRRORED_MAX", 60)
+    monkeypatch.setattr(sessions, "CACHED_MAX", 60)
     writer = make_tablet(limits=LIMITS)
     steady, restless, moved = (make_tablet(kind, LIMITS) for kind in ("memory", "rocks", "rocks"))
     log = random_log(seed, 1500, writer)

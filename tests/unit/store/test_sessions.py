@@ -280,12 +280,12 @@ def test_sessions_survive_a_restart_and_travel_with_a_checkpoint(
 def test_mirrors_are_dropped_when_there_are_many_and_nothing_changes(
     tablet: Tablet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sessions, "MIRRORED_MAX", 5)
+    monkeypatch.setattr(sessions, "CACHED_MAX", 5)
     for _ in range(2):
         for number in range(10):
             incr_as(tablet, number % 3, b"s%d" % number)
     assert counter(tablet) == 10
-    assert len(tablet.machine._sessions._mirrors) <= 5
+    assert len(tablet.machine._sessions._cache) <= 5
 
 
 def test_pitfall_38_each_write_applies_exactly_once(make_tablet: MakeTablet) -> None:

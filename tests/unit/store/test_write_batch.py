@@ -14,8 +14,8 @@ from kvstore.store.write_batch import WriteBatch
 
 
 def _draft_on(engine: Engine) -> WriteBatch:
-    mirrors = (Deadlines(engine), Intents(engine), Sessions(engine), Restoring(engine), EndedCount(engine))
-    return WriteBatch(engine, Meta(), StoreLimits(), {}, *mirrors, lambda key: engine.get(key))
+    caches = (Deadlines(engine), Intents(engine), Sessions(engine), Restoring(engine), EndedCount(engine))
+    return WriteBatch(engine, Meta(), StoreLimits(), {}, *caches, lambda key: engine.get(key))
 
 
 @pytest.fixture
