@@ -144,7 +144,8 @@ def test_a_shard_count_that_is_no_power_of_two_is_wrong_usage(scratch: Path) -> 
 def start(scratch: Path, *arguments: str) -> subprocess.Popen[str]:
     """Run a demo as a process of its own."""
     code = (
-        "import sys, tempfile; from kvstore.cli import demo; from kvstore.cli.main import main;"
+        "import sys, tempfile; from kvstore.cli.demo import command as demo;"
+        "from kvstore.cli.main import main;"
         f"tempfile.tempdir = {str(scratch)!r}; demo.NODE_COMMAND = {FAKE_NODE!r};"
         f"sys.argv = ['kvctl', 'demo', *{arguments!r}]; main()"
     )
