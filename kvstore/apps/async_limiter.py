@@ -9,18 +9,19 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from kvstore.apps.async_checks import AsyncChecks
 from kvstore.apps.contact import ELECTION_S, SILENCE_S, ask
 from kvstore.apps.following import AsyncBackgroundWatch, WatchCallbacks
-from kvstore.apps.limit_requests import Check, OnOutcome, packed
-from kvstore.apps.policy_copy import PREFIX
 from kvstore.apps.shared_limits import Own, Prefetch, RequestKind, SharedLimits, check_cost
 from kvstore.apps.verdict import Verdict
+from kvstore.client import codec
 from kvstore.client.aio.client import AsyncClient
-from kvstore.client.aio.driver import event
+from kvstore.client.aio.coalesce import Coalescer
+from kvstore.client.batch import OnOutcome
 from kvstore.client.clock import claim_s
-from kvstore.client.plan import ApiCall
+from kvstore.client.exchange import Event
+from kvstore.client.plan import ApiCall, Plan
 from kvstore.errors import KvError, NotApplied
+from kvstore.reserved import LIMITS
 
 if TYPE_CHECKING:
     from kvstore.client import Change
@@ -40,10 +41,10 @@ class AsyncLimiter:
         if not isinstance(kv, AsyncClient):
             raise TypeError(f"expected an AsyncClient, not {type(kv).__name__}")
         self._driver = kv._driver
-        self._checks = AsyncChecks(self._send)
+        self._coalescer = Coalescer(self._driver)
         self._forked()
         copy = WatchCallbacks(self._take_change, self._forked, self._cut)
-        self._following = AsyncBackgroundWatch(kv, copy, prefix=PREFIX, snapshot=True)
+        self._following = AsyncBackgroundWatch(kv, copy, prefix=LIMITS, snapshot=True)
 
     def _forked(self) -> None:
         """A child holds nothing in advance: what its parent took is the parent's."""
@@ -145,19 +146,19 @@ class AsyncLimiter:
             await self._prefetch(held, call)
         if prefetch_calls and (verdict := self._limits.decide_locally(kind, cost)):
             return verdict
+        check = codec.pack({**kind.fields, "cost": cost})
         try:
+            # Callers with different timeouts share a request, so each enforces its own.
             async with asyncio.timeout(limit_s):
-                answer = await self._checks.ask(packed({**kind.fields, "cost": cost}))
+                answer = await self._coalescer.combine(self._send, check, ELECTION_S)
         except (KvError, TimeoutError) as error:
             if isinstance(error, NotApplied) and not error.retryable:
                 raise
             return self._limits.decide_in_outage(kind, cost)
         return self._limits.settle(kind, cost, answer)
 
-    async def _send(self, checks: list[Check], on_outcome: OnOutcome) -> None:
-        # Each caller minds its own deadline.
-        plan = ask(self._driver.core, self._limits.contact, checks, on_outcome, ELECTION_S, event())
-        await self._driver.drive(plan)
+    def _send(self, checks: list[bytes], on_outcome: OnOutcome, limit_s: float, start: Event) -> Plan[None]:
+        return ask(self._driver.core, self._limits.contact, checks, on_outcome, limit_s, start)
 
     async def _wait_for_policies(self) -> None:
         """For as long as for a check, counted from the first one."""

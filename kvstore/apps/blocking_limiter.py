@@ -8,18 +8,18 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from kvstore.apps.blocking_checks import BlockingChecks
 from kvstore.apps.contact import SILENCE_S, ask
 from kvstore.apps.following import BackgroundWatch, WatchCallbacks
-from kvstore.apps.limit_requests import Check, OnOutcome, packed
-from kvstore.apps.policy_copy import PREFIX
 from kvstore.apps.shared_limits import Prefetch, RequestKind, SharedLimits, check_cost
 from kvstore.apps.verdict import Verdict
-from kvstore.client import Client
-from kvstore.client.blocking.driver import event
+from kvstore.client import Client, codec
+from kvstore.client.batch import OnOutcome
+from kvstore.client.blocking.coalesce import Coalescer
 from kvstore.client.clock import claim_s
-from kvstore.client.plan import ApiCall
+from kvstore.client.exchange import Event
+from kvstore.client.plan import ApiCall, Plan
 from kvstore.errors import KvError, NotApplied
+from kvstore.reserved import LIMITS
 
 if TYPE_CHECKING:
     from kvstore.client import Change
@@ -39,10 +39,10 @@ class BlockingLimiter:
         if not isinstance(kv, Client):
             raise TypeError(f'expected a limit like "100/minute" or a Client, not {type(kv).__name__}')
         self._driver = kv._driver
-        self._checks = BlockingChecks(self._send)
+        self._coalescer = Coalescer(self._driver)
         self._forked()
         copy = WatchCallbacks(self._take_change, self._forked, self._cut)
-        self._following = BackgroundWatch(kv, copy, prefix=PREFIX, snapshot=True)
+        self._following = BackgroundWatch(kv, copy, prefix=LIMITS, snapshot=True)
 
     def _forked(self) -> None:
         """A child holds nothing in advance: what its parent took is the parent's."""
@@ -92,7 +92,7 @@ class BlockingLimiter:
             if verdict is not None:
                 return verdict
         try:
-            answer = self._checks.ask(packed({**kind.fields, "cost": cost}), limit_s)
+            answer = self._coalescer.combine(self._send, codec.pack({**kind.fields, "cost": cost}), limit_s)
         except KvError as error:
             if isinstance(error, NotApplied) and not error.retryable:
                 raise
@@ -101,9 +101,8 @@ class BlockingLimiter:
         with self._lock:
             return self._limits.settle(kind, cost, answer)
 
-    def _send(self, checks: list[Check], on_outcome: OnOutcome, limit_s: float) -> None:
-        plan = ask(self._driver.core, self._limits.contact, checks, on_outcome, limit_s, event())
-        self._driver.drive(plan, is_shared=True)
+    def _send(self, checks: list[bytes], on_outcome: OnOutcome, limit_s: float, start: Event) -> Plan[None]:
+        return ask(self._driver.core, self._limits.contact, checks, on_outcome, limit_s, start)
 
     def _wait_for_policies(self) -> None:
         """For as long as for a check, counted from the first one."""

@@ -9,7 +9,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvstore.apps import limit_requests
-from kvstore.apps.limit_requests import Check, OnOutcome, Outcome
+from kvstore.apps.limit_requests import Outcome
+from kvstore.client.batch import OnOutcome
 from kvstore.client.exchange import Event, Send
 from kvstore.client.plan import ClientCore, Plan, execute
 from kvstore.errors import KvError, NotApplied, Unavailable
@@ -61,7 +62,7 @@ class Contact:
 def ask(
     core: ClientCore,
     contact: Contact,
-    checks: Sequence[Check],
+    checks: Sequence[bytes],
     on_outcome: OnOutcome,
     limit_s: float,
     start: Event,

@@ -14,11 +14,13 @@ from copy import copy
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
+from kvstore.apps.document_copy import DocumentCopy
 from kvstore.apps.following import AsyncBackgroundWatch, BackgroundWatch, WatchCallbacks, is_refusal
-from kvstore.client import Delete, Expire, Put, Resynced, arguments
+from kvstore.client import Resynced, arguments
 from kvstore.errors import InvalidArgument, KvError, Unavailable
 from kvstore.experiments.document import parse_definition
 from kvstore.experiments.experiment import UNKNOWN, Experiment, Variant
+from kvstore.reserved import EXPERIMENTS
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient, Change, Client
@@ -26,7 +28,6 @@ if TYPE_CHECKING:
 
 E = TypeVar("E", threading.Event, asyncio.Event)
 
-PREFIX: Final = b"_experiments/"
 FIRST_S: Final = 5.0
 """How long the first call waits for the experiments."""
 EXPOSURES_MAX: Final = 10_000
@@ -54,14 +55,12 @@ class _Copy(Generic[E]):
     def __init__(self, on_exposure: OnExposure | None, new_event: Callable[[], E]) -> None:
         self.is_current = False
         """All have been read in this process, or it has given up waiting and uses its parent's."""
-        self.was_read = False
-        """All have been read, perhaps by the parent process."""
         self._new_event: Callable[[], E] = new_event
         self.answered: E = new_event()
         """Set when the store has sent the experiments, or has refused to."""
         self._error: KvError | None = None
         self._on_exposure = on_exposure
-        self._experiments: dict[str, Experiment | None] = {}
+        self.experiments = DocumentCopy(EXPERIMENTS, _parse, keeps_last_readable=True)
         self.callbacks = WatchCallbacks(self.take, self.forked, self.cut)
 
     def cut(self, error: KvError) -> None:
@@ -85,32 +84,17 @@ class _Copy(Generic[E]):
         raise Unavailable(f"the experiments could not be read in time{cause}")
 
     def take(self, change: Change) -> None:
-        match change:
-            case Resynced(items):
-                read = {_name(item.key): self._read(item.key, item.value) for item in items}
-                self._experiments = read
-                self.is_current = self.was_read = True
-                self.answered.set()
-            case Put(key, value):
-                self._experiments[_name(key)] = self._read(key, value)
-            case Delete(key) | Expire(key):
-                self._experiments.pop(_name(key), None)
-
-    def _read(self, key: bytes, value: bytes) -> Experiment | None:
-        """One that cannot be read, as a later release may write it, stays as it was."""
-        name = _name(key)
-        try:
-            return Experiment(name, parse_definition(json.loads(value)))
-        except (ValueError, RecursionError, InvalidArgument) as error:
-            log.warning("experiment %s cannot be read: %s", name, error)
-            return self._experiments.get(name)
+        self.experiments.apply(change)
+        if isinstance(change, Resynced):
+            self.is_current = True
+            self.answered.set()
 
     def assign(self, name: str, user: str, attributes: Mapping[str, Any]) -> Variant:
         if not isinstance(user, str):
             raise TypeError(f"user must be text, not {type(user).__name__}")
         if not user:
             raise InvalidArgument("user must not be empty: all without a name would get the same variant")
-        experiment = self._experiments.get(name)
+        experiment = self.experiments.documents.get(name)
         if experiment is None:
             return UNKNOWN
         variant = experiment.assign(user, attributes)
@@ -132,8 +116,12 @@ def _deep_copy(value: Any) -> Any:
     return [_deep_copy(each) for each in value] if type(value) is list else value
 
 
-def _name(key: bytes) -> str:
-    return key[len(PREFIX) :].decode(errors="replace")
+def _parse(name: str, value: bytes, revision: int) -> Experiment | None:
+    try:
+        return Experiment(name, parse_definition(json.loads(value)))
+    except (ValueError, RecursionError, InvalidArgument) as error:
+        log.warning("experiment %s cannot be read: %s", name, error)
+        return None
 
 
 class Experiments:
@@ -156,7 +144,7 @@ class Experiments:
             arguments.synchronous(on_exposure(exposure), "on_exposure", advice)
 
         self._copy = _Copy(None if on_exposure is None else expose, lambda: threading.Event())
-        self._following = BackgroundWatch(kv, self._copy.callbacks, prefix=PREFIX, snapshot=True)
+        self._following = BackgroundWatch(kv, self._copy.callbacks, prefix=EXPERIMENTS, snapshot=True)
 
     def __enter__(self) -> Experiments:
         return self
@@ -192,7 +180,7 @@ class Experiments:
         try:
             self.ready(FIRST_S)
         except Unavailable as error:
-            if not self._copy.was_read:
+            if not self._copy.experiments.was_read:
                 raise
             # An outage, in which the parent goes on with these experiments too.
             log.warning("%s, so those from before the fork stay in force until the store answers", error)
@@ -211,7 +199,7 @@ class AsyncExperiments:
     def __init__(self, kv: AsyncClient, *, on_exposure: OnExposure | None = None) -> None:
         self._on_exposure = on_exposure
         self._copy = _Copy(None if on_exposure is None else self._expose, asyncio.Event)
-        self._following = AsyncBackgroundWatch(kv, self._copy.callbacks, prefix=PREFIX, snapshot=True)
+        self._following = AsyncBackgroundWatch(kv, self._copy.callbacks, prefix=EXPERIMENTS, snapshot=True)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._exposing = set[Future[Any]]()
 

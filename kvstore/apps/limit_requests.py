@@ -2,50 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, NewType
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
 
 from kvstore.client import codec
 from kvstore.client.api_calls import ACCEPT_MSGPACK
+from kvstore.client.batch import OnOutcome
 from kvstore.client.codec import Garbled
 from kvstore.client.exchange import Reply
 from kvstore.client.plan import ApiCall, Kind, is_session_unknown
 from kvstore.errors import KvError, OutcomeUnknown
 
-CHECKS_MAX: Final = 1000
-CHECKS_BYTES_MAX: Final = 256 << 10
-"""Of one request."""
-
-Check = NewType("Check", bytes)
-"""Packed by who asks, so that what cannot be sent is no fault of those whose checks go with it."""
-
 Outcome = Mapping[str, Any] | KvError
 """The verdict of one check, or why there is none."""
-OnOutcome = Callable[[int, Outcome], None]
-"""Takes the number of a check and its outcome, once or several times; the first counts."""
 
 _CHECKS: Final = codec.pack("checks").join((b"\x81", b"\xdd"))
 """A map of one field, up to the length of its list."""
 _MSGPACK: Final = (("Content-Type", codec.MSGPACK), ACCEPT_MSGPACK)
 
 
-def packed(check: Mapping[str, Any]) -> Check:
-    return Check(codec.pack(check))
-
-
-def fitting(checks: Iterable[Check]) -> int:
-    """How many of them, from the first on, go into one request. One does always."""
-    count = bytes_count = 0
-    for check in checks:
-        bytes_count += len(check)
-        if count and (bytes_count > CHECKS_BYTES_MAX or count == CHECKS_MAX):
-            break
-        count += 1
-    return count
-
-
 def check(
-    checks: Sequence[Check], on_outcome: OnOutcome, attempt_s_max: float | None = None
+    checks: Sequence[bytes], on_outcome: OnOutcome, attempt_s_max: float | None = None
 ) -> ApiCall[list[Outcome]]:
     """Charge each check apart. All attempts have one identity, so what was judged keeps its verdict."""
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 from urllib.parse import unquote
@@ -20,10 +20,13 @@ from limits.aio import storage as aio
 from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Storage
 
 from kvstore.apps import limit_requests
-from kvstore.apps.async_checks import AsyncChecks
-from kvstore.apps.blocking_checks import BlockingChecks
-from kvstore.apps.limit_requests import Check, OnOutcome, packed
-from kvstore.client import AsyncClient, Client
+from kvstore.client import AsyncClient, Client, codec
+from kvstore.client.aio.coalesce import Coalescer as AsyncCoalescer
+from kvstore.client.base.driver import BaseDriver
+from kvstore.client.batch import OnOutcome
+from kvstore.client.blocking.coalesce import Coalescer
+from kvstore.client.exchange import Event
+from kvstore.client.plan import Plan, execute
 from kvstore.errors import InvalidArgument, KvError
 from kvstore.limiter.limit import RATE_MAX
 from kvstore.limiter.policy import STORAGE_NAME
@@ -141,6 +144,12 @@ def _endpoints(uri: str | None, tls: Trust | None) -> list[str]:
     return [each if tls is None else f"https://{each.strip()}" for each in endpoints.split(",")]
 
 
+def _send(
+    driver: BaseDriver, checks: list[bytes], on_outcome: OnOutcome, limit_s: float, start: Event
+) -> Plan[None]:
+    yield from execute(driver.core, limit_requests.check(checks, on_outcome), limit_s, start)
+
+
 class KvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
     STORAGE_SCHEME = ["kvstore"]
 
@@ -156,13 +165,11 @@ class KvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
         self._kv = Client(*_endpoints(uri, tls), timeout=timeout, token=token, tls=tls)
         self._driver = self._kv._driver
-        self._checks = BlockingChecks(self._send)
-
-    def _send(self, checks: list[Check], on_outcome: OnOutcome, limit_s: float) -> None:
-        self._driver.call_within(limit_requests.check(checks, on_outcome), limit_s)
+        self._coalescer, self._send = Coalescer(self._driver), partial(_send, self._driver)
 
     def _charge(self, limit: Fields, cost: int) -> Fields:
-        return self._checks.ask(packed(_check(limit, cost)), self._driver.timeout_s)
+        check = codec.pack(_check(limit, cost))
+        return cast("Fields", self._coalescer.combine(self._send, check, self._driver.timeout_s))
 
     def _peek(self, check: Fields) -> Fields:
         return self._driver.call(limit_requests.peek(check), None)
@@ -226,11 +233,11 @@ class _OfLoop:
 
     def __init__(self, kv: AsyncClient) -> None:
         self.driver = kv._driver
-        self.checks = AsyncChecks(self._send)
         self.lifetime = _open_with_loop(kv)
+        self._coalescer, self._send = AsyncCoalescer(self.driver), partial(_send, self.driver)
 
-    async def _send(self, checks: list[Check], on_outcome: OnOutcome) -> None:
-        await self.driver.call(limit_requests.check(checks, on_outcome), None)
+    def charge(self, check: Fields) -> Awaitable[Fields]:
+        return self._coalescer.combine(self._send, codec.pack(check), self.driver.timeout_s)
 
 
 async def _open_with_loop(kv: AsyncClient) -> AsyncGenerator[None, None]:
@@ -269,7 +276,7 @@ class AsyncKvStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindowCoun
         return client
 
     async def _charge(self, limit: Fields, cost: int) -> Fields:
-        return await (await self._client()).checks.ask(packed(_check(limit, cost)))
+        return await (await self._client()).charge(_check(limit, cost))
 
     async def _peek(self, check: Fields) -> Fields:
         return await (await self._client()).driver.call(limit_requests.peek(check), None)

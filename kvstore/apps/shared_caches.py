@@ -17,6 +17,7 @@ from kvstore.client.op import Operation
 from kvstore.client.plan import is_session_unknown
 from kvstore.documents import check_name
 from kvstore.errors import KvError, OutcomeUnknown
+from kvstore.reserved import CACHED
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient, Client
@@ -75,7 +76,7 @@ class _Replicated:
     """Those that are keys of the store."""
 
     def __init__(self, name: str, ttl: Duration | None) -> None:
-        self._prefix = f"_cached/{name}/".encode()
+        self._prefix = CACHED + f"{name}/".encode()
         self._ttl_s = REPLICATED_TTL if ttl is None else ttl
 
     def get(self, key: str | bytes) -> Operation[Any]:

@@ -9,12 +9,14 @@ from functools import lru_cache
 from threading import Lock
 from typing import Any, Final, Generic, TypeVar
 
+import msgspec
+
 from kvstore.apps.contact import ASK_GAP_S, Contact
+from kvstore.apps.document_copy import DocumentCopy
 from kvstore.apps.limit_requests import take
-from kvstore.apps.policy_copy import PolicyCopy
 from kvstore.apps.verdict import Verdict
 from kvstore.client import arguments
-from kvstore.client.changes import Change
+from kvstore.client.changes import Change, Resynced
 from kvstore.client.plan import ApiCall
 from kvstore.errors import InvalidArgument, Unavailable
 from kvstore.limiter import algorithms
@@ -22,9 +24,10 @@ from kvstore.limiter.allowance import Allowance, life_ms, outstanding_limit
 from kvstore.limiter.counters import Counters
 from kvstore.limiter.headers import PolicyVerdict
 from kvstore.limiter.limit import RATE_MAX, Algorithm, Limit
-from kvstore.limiter.matching import Match, matches
-from kvstore.limiter.policy import ALGORITHMS, OwnLimit
+from kvstore.limiter.matching import Match, Rule, matches
+from kvstore.limiter.policy import ALGORITHMS, OwnLimit, parse_policy
 from kvstore.limiter.subject import caller
+from kvstore.reserved import LIMITS
 
 KINDS_MAX: Final = 20_000
 """Kinds of requests remembered, and subjects whose allowances are held."""
@@ -130,7 +133,9 @@ class SharedLimits:
     def __init__(self, clock_s: Callable[[], float]) -> None:
         """The clock never goes back, and goes on while the machine sleeps."""
         self.contact = Contact()
-        self._policies = PolicyCopy()
+        self._policies = DocumentCopy(LIMITS, _parse_rule, keeps_last_readable=False)
+        self._is_followed = False
+        """Whether changes of the policies are arriving."""
         self._clock_s = clock_s
         self._kinds: Recent[tuple[Identities, Own], RequestKind] = Recent(KINDS_MAX)
         self._prefetches: Recent[tuple[str, str], Prefetch] = Recent(KINDS_MAX)
@@ -140,20 +145,26 @@ class SharedLimits:
         self._outage_ms: int | None = None
         """When a request was last judged here because the cluster did not answer."""
 
+    @property
+    def _knows_policies(self) -> bool:
+        """False if the copy may be outdated, or has a policy that only a later release can read."""
+        return self._is_followed and not self._policies.unreadable
+
     def clock_ms(self) -> int:
         return int(self._clock_s() * 1000)
 
     def learn(self, change: Change) -> None:
         """Take over a change of the policies."""
-        self._policies.learn(change)
+        self._policies.apply(change)
+        self._is_followed |= isinstance(change, Resynced)
         self._kinds.clear()
         self._prefetches.clear()
-        for name in self._outage_counters.keys() - self._policies.rules.keys() - {_OWN}:
+        for name in self._outage_counters.keys() - self._policies.documents.keys() - {_OWN}:
             del self._outage_counters[name]
 
     def stop_following(self) -> None:
         """Changes of the policies arrive no more, so the cluster has to judge each request."""
-        self._policies.is_followed = False
+        self._is_followed = False
         self._kinds.clear()
 
     # Before the cluster is asked.
@@ -176,17 +187,17 @@ class SharedLimits:
         }
         if sender.key is not None:
             fields["key"] = sender.key
-        found = matches(self._policies.rules.values(), sender)
+        found = matches(self._policies.documents.values(), sender)
         if own:
             fields["limits"] = [_document_of(each) for each in own]
             found += [Match(each.name, each.subject, each.limit, is_own=True) for each in own]
             return RequestKind(fields, found, [])
-        prefetches = [self._prefetch_for(each) for each in found] if self._policies.is_understood else []
+        prefetches = [self._prefetch_for(each) for each in found] if self._knows_policies else []
         return RequestKind(fields, found, [each for each in prefetches if each] if all(prefetches) else [])
 
     def _prefetch_for(self, match: Match) -> Prefetch | None:
         """None: this policy is exact."""
-        prefetch = self._policies.rules[match.policy].policy.prefetch
+        prefetch = self._policies.documents[match.policy].policy.prefetch
         if outstanding_limit(match.limit, prefetch) is None:
             return None
         held = self._prefetches.get((match.policy, match.subject))
@@ -205,7 +216,7 @@ class SharedLimits:
             if not verdict.allowed:
                 return verdict
         if not kind.prefetches:
-            is_free = not kind.matches and self._policies.is_understood
+            is_free = not kind.matches and self._knows_policies
             return kind.last if is_free else None
         short = []
         for each in kind.prefetches:
@@ -271,7 +282,7 @@ class SharedLimits:
         found = []
         for each in answer.get("limits", ()):
             name, rate, remaining = each["policy"], each["limit"], each["remaining"]
-            rule = self._policies.rules.get(name)
+            rule = self._policies.documents.get(name)
             period_ms = each.get("period_ms") or (rule and rule.limit.period_ms)
             if not period_ms or not rate:
                 continue
@@ -298,7 +309,7 @@ class SharedLimits:
     def decide_in_outage(self, kind: RequestKind, cost: int) -> Verdict:
         """The verdict while the cluster does not answer, as each policy wants it. Raises Unavailable if the
         policies were never read."""
-        if not self._policies.is_whole:
+        if not self._policies.was_read:
             raise Unavailable("no node has answered yet, and the policies are not known")
         if any(self._on_outage(each) == "closed" for each in kind.matches):
             return Verdict(False, ASK_GAP_S, is_outage=True)
@@ -340,11 +351,18 @@ class SharedLimits:
     def _on_outage(self, match: Match) -> str:
         if match.is_own:
             return "local"
-        rule = self._policies.rules.get(match.policy)
+        rule = self._policies.documents.get(match.policy)
         return "open" if rule is None else rule.policy.on_outage  # none: it was deleted meanwhile
 
     def _clock_ns(self) -> int:
         return int(self._clock_s() * 1e9)
+
+
+def _parse_rule(name: str, value: bytes, revision: int) -> Rule | None:
+    try:
+        return Rule(name, parse_policy(msgspec.json.decode(value)), revision)
+    except (InvalidArgument, msgspec.DecodeError):
+        return None
 
 
 def _document_of(own: OwnLimit) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from kvstore.client import arguments, codec
 from kvstore.client.exchange import Reply
 from kvstore.client.op import Operation
 from kvstore.client.plan import ApiCall, Kind
+from kvstore.reserved import CACHED
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
@@ -30,7 +31,7 @@ class CachedOperation(Operation[T]):
     def __init__(self, cache: str, name: str, key: str | bytes, fields: dict[str, Any]) -> None:
         super().__init__(name, key, fields)
         self.path = f"/v1/caches/{cache}"
-        self.key = f"_cached/{cache}/".encode() + self.key
+        self.key = CACHED + f"{cache}/".encode() + self.key
 
     def as_call(self) -> ApiCall[T]:
         key: bytes = self.fields["key"]

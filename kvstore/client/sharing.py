@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from kvstore.client import codec
 from kvstore.client.codec import Garbled
-from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Reply, Request, Send, Spawn
+from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Reply, Request, Send, Sleep, Spawn
 from kvstore.client.plan import ClientCore, Plan
 
 SINGLE_S = 60.0
@@ -28,7 +28,7 @@ BUFFER_BYTES = 16_384
 TARGETS = ("/v1/kv/", "/v1/batch", "/v1/txn", "/v1/caches/")
 """How targets begin that a shared request may name."""
 
-SharedPlan = Generator[Send | Open | Receive | Spawn, Event, None]
+SharedPlan = Generator[Send | Sleep | Open | Receive | Spawn, Event, None]
 
 
 class _Waiting(NamedTuple):

@@ -18,8 +18,9 @@ from typing import Any
 
 from growthbook import GrowthBook
 
-from kvstore.apps.experiments import PREFIX, Experiments
+from kvstore.apps.experiments import Experiments
 from kvstore.client import Client, Put
+from kvstore.reserved import EXPERIMENTS
 
 DOCUMENT = {"variants": {"old": 50, "new": 50}, "traffic": "50%", "target": {"country": {"in": ["de", "at"]}}}
 FEATURE = {
@@ -41,7 +42,7 @@ FEATURE = {
 def ours() -> Callable[[str], Any]:
     with Client("127.0.0.1:1") as unused:  # a closed client: nothing is asked, nothing is followed
         experiments = Experiments(unused)
-    experiments._copy.take(Put(PREFIX + b"button", json.dumps(DOCUMENT).encode(), 1, ""))
+    experiments._copy.take(Put(EXPERIMENTS + b"button", json.dumps(DOCUMENT).encode(), 1, ""))
     experiments._whole.set()
     return lambda user: experiments.variant("button", user=user, country="de").value
 

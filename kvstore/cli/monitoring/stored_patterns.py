@@ -6,7 +6,6 @@ import json
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
-from kvstore.apps.policy_copy import PREFIX as POLICIES
 from kvstore.cli.monitoring.doctor_checks import OK, WARNING, Finding
 from kvstore.documents import check_name
 from kvstore.errors import InvalidArgument, KvError
@@ -15,6 +14,7 @@ from kvstore.gateway.tokens import PREFIX as TOKENS
 from kvstore.gateway.tokens import read_token
 from kvstore.limiter.policy import parse_policy
 from kvstore.patterns import Pattern
+from kvstore.reserved import LIMITS
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -36,7 +36,7 @@ def check(client: Client) -> Finding:
             problems[found] = "run doctor again when all shards answer, as a user who may read them"
             return []
 
-    policies, tokens = read("policies", POLICIES, _of_policy), read("tokens", TOKENS, _of_token)
+    policies, tokens = read("policies", LIMITS.decode(), _of_policy), read("tokens", TOKENS, _of_token)
     unmatchable = [each for each in policies if each[1].problem] + [
         each for each in tokens if why_unmatchable(each[1])
     ]

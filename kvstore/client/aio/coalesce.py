@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from kvstore import forks
 from kvstore.client import coalesce
 from kvstore.client.aio.driver import Driver, event
-from kvstore.client.coalesce import Group, InFlight, Lane, LaneKey, Lanes, ShardCalls
+from kvstore.client.coalesce import NO_SHARD, Combiner, Group, InFlight, Lane, LaneKey, Lanes, ShardCalls
 from kvstore.client.op import Operation
 from kvstore.client.plan import ApiCall
 from kvstore.errors import KvError
@@ -55,6 +55,23 @@ class Coalescer(forks.PerProcess):
         waiter: asyncio.Future[T] = loop.create_future()
         group.add(call, shard, limit_s, waiter)
         if group.is_full:
+            self._leave(lane.key, group)
+        return waiter
+
+    def combine(self, combiner: Combiner, call: bytes, limit_s: float) -> Awaitable[Any]:
+        """Send a call without a key together with concurrent ones. The request goes on if the caller is
+        cancelled."""
+        loop = self._driver.check_loop()
+        self._notice_fork()
+        lane, is_alone = self._lanes.route_keyless(combiner, call, limit_s)
+        group = _TimedGroup(loop.time()) if is_alone else lane.group
+        if group is None:
+            group = lane.group = _TimedGroup(loop.time())
+            hold_s = self._lanes.hold_s if lane.awaited_count else 0
+            group.timer = loop.call_later(hold_s, self._leave, lane.key, group)
+        waiter = loop.create_future()
+        group.add(call, NO_SHARD, limit_s, waiter)
+        if is_alone or group.is_full:
             self._leave(lane.key, group)
         return waiter
 

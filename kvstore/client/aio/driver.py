@@ -129,7 +129,7 @@ class Driver(BaseDriver):
             while True:
                 effect = next(plan) if happened is None else plan.send(happened)
                 match effect:
-                    case Send():
+                    case Send() | Sleep():
                         happened = await self.carry_out(effect)
                     case Open():
                         reply, stream = await self.connections.open(effect)

@@ -103,16 +103,14 @@ class Driver(BaseDriver):
             self._threads.append((thread, bell))
         return thread
 
-    def in_background(
-        self, plan: Plan[Any], happened: Event | None = None, effect: Send | Sleep | None = None
-    ) -> threading.Thread:
-        """Carry a plan out, or on, that no caller waits for. Its failure is nobody's either."""
+    def in_background(self, plan: Plan[Any], effect: Send | Sleep | None = None) -> threading.Thread:
+        """Run a plan in a thread, from `effect` on if it has started. Its errors are ignored."""
 
-        def carry_out() -> None:
+        def run() -> None:
             with suppress(KvError):
-                self.drive(plan, happened=happened, effect=effect)
+                self.drive(plan, effect=effect)
 
-        return self.in_thread(carry_out, Latch())
+        return self.in_thread(run, Latch())
 
     def share(self, plan: SharedPlan, is_served: Callable[[], bool]) -> list[threading.Thread]:
         """Carry out requests that travel together. Goes on in a thread of its own once the caller is served,
@@ -147,7 +145,7 @@ class Driver(BaseDriver):
                     effect = plan.send(happened) if happened is not None else next(plan)
                 try:
                     match effect:
-                        case Send():
+                        case Send() | Sleep():
                             happened = self.carry_out(effect)
                         case Open():
                             reply, stream = self.pool.open(effect)
@@ -173,27 +171,18 @@ class Driver(BaseDriver):
             return begun
 
     def drive(
-        self,
-        plan: Plan[T],
-        interrupt: Latch | None = None,
-        *,
-        happened: Event | None = None,
-        effect: Send | Sleep | None = None,
-        is_shared: bool = False,
+        self, plan: Plan[T], interrupt: Latch | None = None, *, effect: Send | Sleep | None = None
     ) -> T:
-        """Carry the plan out.
+        """Run a plan and return its result.
 
         Args:
-            interrupt: ends it, with Unavailable, where it would pause or send something.
-            happened: what came of its last effect, if it was begun by somebody else.
-            effect: its last effect, if that has not been carried out.
-            is_shared: others wait for it too: what strikes this thread (KeyboardInterrupt, an exception of a
-                signal's handler or of another thread) ends its wait, but not the plan.
+            interrupt: once this latch is released, the plan ends with Unavailable at its next effect.
+            effect: the pending effect of a plan that has already started.
         """
         if self.pool.is_closed:
             plan.close()
             raise Unavailable("the client is closed")
-        is_left, began_in = False, self._process
+        began_in, happened = self._process, None
         try:
             while True:
                 try:
@@ -203,19 +192,11 @@ class Driver(BaseDriver):
                 except StopIteration as end:
                     result: T = end.value
                     return result
-                try:
-                    happened, effect = self.carry_out(effect, interrupt), None
-                except BaseException:
-                    if is_shared:
-                        is_left = True
-                        lost = Failure(Fault.LOST, "the thread that sent it was interrupted")
-                        self.in_background(plan, event(lost if isinstance(effect, Send) else None))
-                    raise
+                happened, effect = self.carry_out(effect, interrupt), None
                 forks.check_call(began_in)
         finally:
-            if not is_left:
-                with self._lock:
-                    plan.close()
+            with self._lock:
+                plan.close()
 
     def carry_out(self, effect: Send | Sleep, interrupt: Latch | None = None) -> Event:
         pause_s = effect.seconds if isinstance(effect, Sleep) else 0.0

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from kvstore.apps.contact import ELECTION_S, OUTAGE_FAILURES, SILENCE_S, Contact, ask
-from kvstore.apps.limit_requests import CHECKS_BYTES_MAX, CHECKS_MAX, Check, fitting, packed
+from kvstore.client.codec import pack
 from kvstore.client.exchange import Event, Failure, Fault, Reply, Send, Sleep
 from kvstore.client.plan import ClientCore
 from kvstore.client.routes import Routes
@@ -58,7 +58,7 @@ class Cluster:
         plan = ask(
             core,
             self.contact,
-            [packed(each) for each in checks],
+            [pack(each) for each in checks],
             outcomes.setdefault,
             limit_s,
             Event(self.now, 0.5),
@@ -132,11 +132,3 @@ def test_a_refusal_of_the_request_is_an_answer():
         with pytest.raises(InvalidArgument):
             cluster.ask({"user": "ann"})
     assert cluster.contact.may_ask(cluster.now)
-
-
-def test_a_request_has_room_for_so_many_checks():
-    assert fitting([Check(b"x")] * 5) == 5
-    assert fitting([Check(b"x")] * 2 * CHECKS_MAX) == CHECKS_MAX
-    large = Check(bytes(CHECKS_BYTES_MAX // 2))
-    assert fitting([large] * 5) == 2
-    assert fitting([Check(bytes(2 * CHECKS_BYTES_MAX)), large]) == 1

@@ -13,6 +13,9 @@ import pytest
 from kvstore.apps import AsyncLimiter, Limiter, contact
 from kvstore.apps.shared_limits import Recent
 from kvstore.client import AsyncClient, Client
+from kvstore.client.aio.coalesce import Coalescer
+from kvstore.client.batch import BATCH_BYTES_MAX
+from kvstore.client.coalesce import OPS_MAX
 from kvstore.errors import InvalidArgument, Unavailable
 from tests.support.live_cluster import Drop, LiveCluster, problem
 from tests.support.processes import until
@@ -193,6 +196,23 @@ def test_checks_of_threads_share_requests(cluster):
             thread.join()
     assert sum(passed) == 20
     assert len(cluster.limit_requests) < 32
+
+
+async def test_a_request_has_room_for_so_many_checks(cluster):
+    def combiner(calls, on_outcome, limit_s, start):
+        for number in range(len(calls)):
+            on_outcome(number, len(calls))
+        yield from ()
+
+    async def sizes(*calls):
+        return await asyncio.gather(*(coalescer.combine(combiner, call, 5.0) for call in calls))
+
+    async with AsyncClient(*cluster.endpoints) as kv:
+        coalescer = Coalescer(kv._driver)
+        assert await sizes(*[b"x"] * 5) == [5] * 5
+        assert set(await sizes(*[b"x"] * 2 * OPS_MAX)) == {OPS_MAX}
+        assert await sizes(*[bytes(BATCH_BYTES_MAX // 2)] * 5) == [2, 2, 2, 2, 1]
+        assert await sizes(b"x", bytes(BATCH_BYTES_MAX), b"x") == [2, 1, 2]
 
 
 async def test_a_wrong_check_is_no_fault_of_the_others(cluster):

@@ -1,0 +1,56 @@
+"""A local copy of the documents under one prefix, like policies or experiments, fed by a watch. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Generic, TypeVar
+
+from kvstore.client.changes import Change, Delete, Expire, Put, Resynced
+
+D = TypeVar("D")
+
+
+class DocumentCopy(Generic[D]):
+    """One thread applies changes, while other threads may look documents up."""
+
+    def __init__(
+        self, prefix: bytes, parse: Callable[[str, bytes, int], D | None], *, keeps_last_readable: bool
+    ) -> None:
+        """`parse` takes a document's name, value and revision. It returns None if it cannot read the value,
+        which a later release may have written. The copy then drops the document, or with
+        `keeps_last_readable` keeps its previous version."""
+        self._prefix, self._parse, self._keeps_last_readable = prefix, parse, keeps_last_readable
+        self.documents: dict[str, D] = {}
+        self.unreadable: set[str] = set()
+        self.was_read = False
+        """Whether a snapshot of all documents has arrived."""
+
+    def apply(self, change: Change) -> None:
+        match change:
+            case Resynced(items):
+                documents: dict[str, D] = {}
+                self.unreadable.clear()
+                for item in items:
+                    self._put(documents, item.key, item.value, item.revision)
+                self.documents, self.was_read = documents, True
+            case Put(key, value, revision):
+                self._put(self.documents, key, value, revision)
+            case Delete(key) | Expire(key):
+                self.documents.pop(self._name(key), None)
+                self.unreadable.discard(self._name(key))
+
+    def _put(self, documents: dict[str, D], key: bytes, value: bytes, revision: int) -> None:
+        name = self._name(key)
+        document = self._parse(name, value, revision)
+        if document is not None:
+            documents[name] = document
+            self.unreadable.discard(name)
+            return
+        self.unreadable.add(name)
+        if self._keeps_last_readable and name in self.documents:
+            documents[name] = self.documents[name]
+        else:
+            documents.pop(name, None)
+
+    def _name(self, key: bytes) -> str:
+        return key.removeprefix(self._prefix).decode(errors="replace")
