@@ -22,12 +22,12 @@ from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.runtime.promises import then
 from kvstore.service.answer_budget import AnswerBytes
 from kvstore.service.backend import Backend
+from kvstore.service.bulk_puts import BulkPuts, KeyValue
 from kvstore.service.context import Context, Done
-from kvstore.service.guard import UNDERSCORE
 from kvstore.service.key_ops import Get, Operation, Outcome, check_get, checked_write, outcome_of, value_bytes
 from kvstore.store import commands
 from kvstore.store.answer_size import fitting_count
-from kvstore.store.kv.ops import Item, Put
+from kvstore.store.kv.ops import Item
 from kvstore.types import ShardId
 
 HISTORY_READS_MAX: Final = 32
@@ -70,6 +70,13 @@ class Batches:
             context.shard = None
         run.start()
 
+    def try_puts_then(
+        self, context: Context, puts: Sequence[KeyValue], done: Callable[[BulkPuts], None]
+    ) -> bool:
+        """Run puts without options faster than `run_then`. Returns False, and does nothing, if any of them
+        might be refused; the caller then uses `run_then`, which reports why."""
+        return BulkPuts().start(self._backend, context, puts, done)
+
     def check_count(self, count: int) -> None:
         """A port may call this before it converts the operations, so that a refusal is quick."""
         self._backend.guard.check_count("the batch", "batch_ops_max", count, "operations")
@@ -106,9 +113,8 @@ def _plan(
     backend: Backend, caller: Caller, ops: Sequence[Operation], outcomes: list[Outcome]
 ) -> list[_Level]:
     """Check the ops and cut them into levels. The errors of refused ops go into `outcomes`."""
-    guard, shard_of, limits = backend.guard, backend.router.shard_of, backend.limits
-    key_bytes_max, value_bytes_max = limits.key_bytes_max, limits.value_bytes_max
-    may_write = None if caller is UNRESTRICTED else caller.rights.may_write
+    guard, shard_of = backend.guard, backend.router.shard_of
+    key_bytes_max, is_restricted = backend.limits.key_bytes_max, caller is not UNRESTRICTED
     kinds = set(map(type, ops))
     is_mixed = Get in kinds and len(kinds) > 1
     latest: dict[bytes, tuple[int, bool]] = {}
@@ -118,26 +124,15 @@ def _plan(
         key = op.key
         member: Any = key
         try:
-            # Bulk loads consist of plain puts, and at 80,000 a second each microsecond takes 8 % of a core.
-            if (
-                type(op) is Put
-                and not op.options
-                and 0 < len(key) <= key_bytes_max
-                and key[0] != UNDERSCORE
-                and len(op.value) <= value_bytes_max
-                and (may_write is None or may_write(key))
-            ):
-                member = [commands.PUT, key, op.value]
-                byte_count += len(key) + len(op.value)
-            elif isinstance(op, Get):
-                check_get(guard, caller, op, f"$.ops[{position}].")
-                byte_count += len(key)
-            else:
+            if not isinstance(op, Get):
                 member = checked_write(guard, caller, op, f"$.ops[{position}].")
-                byte_count += len(key) + len(getattr(op, "value", b""))
+                byte_count += len(getattr(op, "value", b""))
+            elif is_restricted or op.revision is not None or not 0 < len(key) <= key_bytes_max:
+                check_get(guard, caller, op, f"$.ops[{position}].")
         except (TooLarge, Denied) as error:
             outcomes[position] = error
             continue
+        byte_count += len(key)
         is_write = member is not key
         if is_mixed:
             number, was_write = latest.get(key, (0, is_write))
@@ -157,8 +152,7 @@ def _plan(
         else:
             part[0].append(position)
             part[1].append(member)
-    if byte_count > limits.batch_bytes_max:
-        guard.check_bytes("the batch", "batch_bytes_max", byte_count)
+    guard.check_bytes("the batch", "batch_bytes_max", byte_count)
     return levels
 
 

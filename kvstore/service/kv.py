@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from kvstore.access.caller import UNRESTRICTED
 from kvstore.errors import KvError
 from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.service.backend import Backend
@@ -62,7 +63,8 @@ class Keys:
         if not 0 < len(key) <= self._key_bytes_max:
             self._guard.check_key(key)
         shard = context.shard = self._router.shard_of(key)
-        context.caller.read(key)
+        if context.caller is not UNRESTRICTED:
+            context.caller.read(key)
         if revision is not None:
             check_revision(revision, "the revision")
         self._backend.route(context, shard)
@@ -114,7 +116,8 @@ class Keys:
             and key[0] != UNDERSCORE
             and len(op.value) <= self._value_bytes_max
         ):
-            context.caller.write(key)
+            if context.caller is not UNRESTRICTED:
+                context.caller.write(key)
             plain = [commands.PUT, key, op.value]
         checked = plain or checked_write(self._guard, context.caller, op, "the ")
         identity = context.identity

@@ -261,11 +261,16 @@ def _named_in(error: msgspec.ValidationError) -> dict[str, str]:
 
 
 def plain_puts(headers: HeaderLookup, body: bytes) -> list[PlainPut]:
-    """Return the operations of a batch that has only puts without options, and else an empty list."""
+    """Return the operations of a batch that has only puts without options, and else an empty list. If the
+    first put has text, all text is encoded. The service checks that keys and values are bytes."""
     decoder = _decoder(_PlainBatch, is_msgpack(headers))
     try:
         puts: list[PlainPut] = decoder.decode(body).ops
-    except (msgspec.DecodeError, UnicodeDecodeError, ValueError, RecursionError):
+        if puts and str in (type(puts[0].key), type(puts[0].value)):
+            for put in puts:
+                put.key = put.key.encode() if type(put.key) is str else put.key
+                put.value = put.value.encode() if type(put.value) is str else put.value
+    except (msgspec.DecodeError, ValueError, RecursionError):
         return []
     return puts
 

@@ -11,10 +11,11 @@ import msgspec
 from kvstore.errors import InvalidArgument
 from kvstore.ports.http.answers import send_results
 from kvstore.ports.http.exchange import REPLAYED, Exchange
-from kvstore.ports.http.items import OpResult, outcome_fields
+from kvstore.ports.http.items import OpResult, item_fields, outcome_fields
 from kvstore.ports.http.kv import ttl_ms_of
 from kvstore.ports.http.routes import IDENTITY, PER_OPERATION, Routes
 from kvstore.service.batch import BatchResult
+from kvstore.service.bulk_puts import BulkPuts
 from kvstore.service.key_ops import Get, Operation, ttl_ms
 from kvstore.store.kv.ops import Delete, Incr, Item, Put, PutOptions, PutResult
 from kvstore.wire import bodies
@@ -50,40 +51,28 @@ class _PlainPutResult(msgspec.Struct, gc=False):
 def batch(exchange: Exchange) -> None:
     """Run independent operations, each with its own result."""
     request, service = exchange.request, exchange.service
-    service.backend.guard.check_bytes("the body", "batch_bytes_max", len(request.body))
-    ops = _plain_puts(exchange)
-    if ops is None:
-        body = exchange.body(Batch, 'an object with a list "ops"')
-        if body.shards is not None:
-            if body.ops:
-                raise InvalidArgument("$.shards is for a batch without operations")
-            service.batches.acknowledge(exchange, body.shards)
-            exchange.reply({"results": []})
-            return
+    if len(request.body) > service.backend.limits.batch_bytes_max:
+        service.backend.guard.check_bytes("the body", "batch_bytes_max", len(request.body))
+    puts = bodies.plain_puts(request.headers, request.body)
+    if puts and service.batches.try_puts_then(exchange, puts, partial(_on_puts_done, exchange)):
+        return
+    body = exchange.body(Batch, 'an object with a list "ops"')
+    if body.shards is None:
         service.batches.check_count(len(body.ops))
         ops = [key_op_of(exchange, op, f"$.ops[{position}]") for position, op in enumerate(body.ops)]
-    service.batches.run_then(exchange, ops, partial(_on_done, exchange, ops))
-
-
-def _plain_puts(exchange: Exchange) -> list[Operation] | None:
-    """Decode a batch of only puts without options, as bulk loads send it. Returns None for any other body."""
-    ops: list[Operation] = []
-    for put in bodies.plain_puts(exchange.request.headers, exchange.request.body):
-        key, value = put.key, put.value
-        try:
-            key = key.encode() if type(key) is str else key
-            value = value.encode() if type(value) is str else value
-        except UnicodeEncodeError:
-            return None
-        if type(key) is not bytes or type(value) is not bytes:
-            return None
-        ops.append(Put(key, value))
-    return ops or None
+        service.batches.run_then(exchange, ops, partial(_on_done, exchange, ops))
+    elif body.ops:
+        raise InvalidArgument("$.shards is for a batch without operations")
+    else:
+        service.batches.acknowledge(exchange, body.shards)
+        exchange.reply({"results": []})
 
 
 def key_op_of(exchange: Exchange, op: BatchOp, where: str) -> Operation:
     """Convert an operation in the body of a batch or a transaction. `where` names it in errors."""
-    key = bytes_of(op.key, op.key_b64, "key", where)
+    key = op.key
+    if type(key) is not bytes or op.key_b64 is not None:
+        key = bytes_of(key, op.key_b64, "key", where)
     if isinstance(op, GetOp):
         return Get(key, op.revision)
     if not isinstance(op, PutOp | DeleteOp):
@@ -107,6 +96,24 @@ def key_op_of(exchange: Exchange, op: BatchOp, where: str) -> Operation:
     return Put(key, bytes_of(op.value, op.value_b64, "value", where), options)
 
 
+def _on_puts_done(exchange: Exchange, done: BulkPuts) -> None:
+    results: list[Any] = []
+    created_count = replaced_count = 0
+    for outcome in done.outcomes:
+        if type(outcome) is not PutResult:
+            results.append(fields := outcome_fields(b"", outcome, False))
+            _count(exchange, "put", fields["status"], 1)
+        elif outcome.created:
+            created_count += 1
+            results.append(_PlainPutResult(201, outcome.revision, outcome.version, True))
+        else:
+            replaced_count += 1
+            results.append(_PlainPutResult(200, outcome.revision, outcome.version, False))
+    _count(exchange, "put", 201, created_count)
+    _count(exchange, "put", 200, replaced_count)
+    exchange.reply({"results": results}, 200, REPLAYED if done.replayed else b"", done.clock_ms)
+
+
 def _on_done(
     exchange: Exchange, ops: list[Operation], done: BatchResult | None, error: BaseException | None
 ) -> None:
@@ -118,26 +125,23 @@ def _on_done(
 
 
 def _results(exchange: Exchange, ops: list[Operation], done: BatchResult) -> Iterator[Any]:
-    """Format the outcomes, and count each in the metrics like a single request."""
     is_msgpack, shard_of = exchange.wants_msgpack, exchange.service.backend.router.shard_of
-    created_count = replaced_count = 0
     counts: dict[tuple[type, int], int] = {}
     for op, outcome in zip(ops, done.outcomes, strict=True):
-        if type(outcome) is PutResult and outcome.prev is None:
-            if outcome.created:
-                created_count += 1
-                yield _PlainPutResult(201, outcome.revision, outcome.version, True)
-            else:
-                replaced_count += 1
-                yield _PlainPutResult(200, outcome.revision, outcome.version, False)
-            continue
-        fields = outcome_fields(op.key, outcome, is_msgpack)
         if type(outcome) is Item:
             deadline_ms = outcome.deadline_ms
+            fields: Any = item_fields(outcome, is_msgpack, op.key, {"status": 200})
             fields["ttl_ms"] = deadline_ms and ttl_ms(deadline_ms, done.clocks[shard_of(op.key)])
+        else:
+            fields = outcome_fields(op.key, outcome, is_msgpack)
         counted = (type(op), fields["status"])
         counts[counted] = counts.get(counted, 0) + 1
         yield fields
-    for (kind, status), count in (((Put, 201), created_count), ((Put, 200), replaced_count), *counts.items()):
-        if count:
-            exchange.port.metrics.requests.of(kind.__name__.lower(), str(status)).value += count
+    for (kind, status), count in counts.items():
+        _count(exchange, kind.__name__.lower(), status, count)
+
+
+def _count(exchange: Exchange, name: str, status: int, count: int) -> None:
+    """In the metrics, each operation of a batch counts like a single request."""
+    if count:
+        exchange.port.metrics.requests.of(name, str(status)).value += count

@@ -66,6 +66,13 @@ class Api:
         self.inner_targets = tuple(
             {route.path.partition("{")[0]: 0 for route in self.routes if route.is_nestable}
         )
+        self._parameters = {
+            route.name: (
+                {each.name for each in route.parameters},
+                {each.name for each in route.parameters if each.is_repeatable},
+            )
+            for route in self.routes
+        }
         paths: dict[str, _Path] = {}
         for route in self.routes:
             methods = paths.setdefault(route.path, _Path(route.path, {})).routes
@@ -163,9 +170,8 @@ class Api:
         if route.grant != PUBLIC and exchange.caller is not UNRESTRICTED:
             self.service.backend.guard.admit(exchange.caller, route.grant)
         if query_text:
-            known = [each.name for each in route.parameters]
-            repeatable = [each.name for each in route.parameters if each.is_repeatable]
-            exchange.query = api.parse_query(query_text, known, repeatable)
+            exchange.query = api.parse_query(query_text, *self._parameters[route.name])
+            exchange.wants_redirect = api.flag_of(exchange.query, "redirect")
         work = route.handler(exchange, *arguments)
         if work is not None:
             exchange.answer_by(work)

@@ -27,6 +27,8 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 AUTHORIZATION: Final = istr("Authorization")
+_EPOCH: Final = istr("KV-Epoch")
+_TIMEOUT: Final = istr("KV-Timeout")
 REPLAYED: Final = b"Idempotency-Replayed: true\r\n"
 _SCHEMES: Final = b'WWW-Authenticate: Bearer realm="kvstore"\r\nWWW-Authenticate: Basic realm="kvstore"\r\n'
 _NO_QUERY: Final = api.Query({})
@@ -53,7 +55,18 @@ class Port(Protocol):
 class Exchange:
     """Implements `service.context.Context`. Headers are parsed when a property is read, not before."""
 
-    __slots__ = ("caller", "id", "port", "query", "request", "route", "service", "shard", "started_s")
+    __slots__ = (
+        "caller",
+        "id",
+        "port",
+        "query",
+        "request",
+        "route",
+        "service",
+        "shard",
+        "started_s",
+        "wants_redirect",
+    )
 
     caller: Caller
 
@@ -65,13 +78,16 @@ class Exchange:
         self.started_s = started_s
         self.route = "unmatched"
         self.query = _NO_QUERY
+        self.wants_redirect = False
         self.shard: ShardId | None = None
 
     # ---- the request -----------------------------------------------------------------------------
 
     @property
     def deadline(self) -> float:
-        return self.started_s + api.timeout_s(self.request.headers, self.port.request_s)
+        if _TIMEOUT not in self.request.headers:
+            return self.started_s + self.port.request_s
+        return self.started_s + api.timeout_s(self.request.headers, 0)
 
     @property
     def timeout_s(self) -> float | None:
@@ -100,11 +116,7 @@ class Exchange:
 
     @property
     def epoch(self) -> int | None:
-        return api.epoch_of(self.request.headers)
-
-    @property
-    def wants_redirect(self) -> bool:
-        return "redirect" in self.query and api.flag_of(self.query, "redirect")
+        return api.epoch_of(self.request.headers) if _EPOCH in self.request.headers else None
 
     @property
     def wants_msgpack(self) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from operator import setitem
 from typing import Any, Required, TypedDict
 
 from kvstore.errors import KvError, OutcomeUnknown
@@ -69,13 +70,13 @@ class OpResult(ItemFields, total=False):
     current_revision: int
 
 
-def item_fields(item: ops.Item | Row, is_msgpack: bool, key: bytes | None = None) -> Item:
-    fields: Any = {}
-    for name, content in (("key", key), ("value", item.value)):
-        if content is not None and is_msgpack:
-            fields[name] = content
-        elif content is not None:
-            named_bytes(name, content, fields)
+def item_fields(item: ops.Item | Row, is_msgpack: bool, key: bytes | None = None, into: Any = None) -> Item:
+    fields = into or {}
+    add: Any = setitem if is_msgpack else _set_text
+    if key is not None:
+        add(fields, "key", key)
+    if item.value is not None:
+        add(fields, "value", item.value)
     found: Item = fields
     found["revision"] = item.revision
     found["create_revision"] = item.create_revision
@@ -84,6 +85,10 @@ def item_fields(item: ops.Item | Row, is_msgpack: bool, key: bytes | None = None
     if item.content_type is not None:
         found["content_type"] = item.content_type
     return found
+
+
+def _set_text(fields: dict[str, Any], name: str, content: bytes) -> None:
+    named_bytes(name, content, fields)
 
 
 def write_fields(result: RevisionResult, is_msgpack: bool) -> Mapping[str, object]:

@@ -42,6 +42,12 @@ async def in_batch(service: Service, context: Any, *ops: Any) -> Any:
     return first
 
 
+def bulk(service: Service, context: Any, *puts: Put) -> Any:
+    """As a port does it: what the short way declines goes the general way."""
+    if not service.batches.try_puts_then(context, puts, lambda done: None):
+        return in_batch(service, context, *puts)
+
+
 def acknowledge(service: Service, context: Any) -> None:
     context.identity = RequestIdentity(b"s", 2, acked_below=1)
     service.batches.acknowledge(context, [0])
@@ -57,6 +63,7 @@ CASES: dict[str, Case] = {
     "keys.wait_then": Case("read app/", lambda s, c: promised(s.keys.wait_then, c, KEY, 7, 0)),
     "keys.write_then": Case("write app/", lambda s, c: promised(s.keys.write_then, c, Put(KEY, b"v"))),
     "batches.run_then": Case("write app/", lambda s, c: in_batch(s, c, Put(KEY, b"v"))),
+    "batches.try_puts_then": Case("write app/", lambda s, c: bulk(s, c, Put(KEY, b"v"))),
     "batches.acknowledge": Case(ANY_USER, acknowledge),
     "ranges.scan": Case("read app/", lambda s, c: s.ranges.scan(c, APP, Freshness(), False).page()),
     "ranges.count": Case("read app/", lambda s, c: s.ranges.count(c, APP, Freshness())),
@@ -98,6 +105,7 @@ def test_an_operation_needs_its_grant(name: str) -> None:
 WAYS: dict[str, Callable[[Any], Call]] = {
     "alone": lambda op: lambda s, c: promised(s.keys.write_then, c, op),
     "batch": lambda op: lambda s, c: in_batch(s, c, op),
+    "bulk": lambda op: lambda s, c: (bulk if type(op) is Put and not op.options else in_batch)(s, c, op),
     "then": lambda op: lambda s, c: s.txns.run(c, [], [op], []),
     "else": lambda op: lambda s, c: s.txns.run(c, [], [], [op]),
 }

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from kvstore.config import Limits
 from kvstore.errors import NoLeader
 from kvstore.ports.http import batch as general
+from kvstore.service.batch import Batches
 from kvstore.store import StoreLimits
 from kvstore.store.commands import PUT
 from kvstore.types import NodeId
@@ -65,7 +66,7 @@ def test_the_short_way_answers_as_the_general_one(
     for ops, is_packed, identity in batches:
         with pytest.MonkeyPatch.context() as patch:
             answers = [told(ask(short, ops, is_packed=is_packed, **identity))]
-            patch.setattr(general, "_plain_puts", lambda exchange: None)
+            patch.setattr(Batches, "try_puts_then", lambda *arguments: False)
             answers.append(told(ask(long, ops, is_packed=is_packed, **identity)))
         assert answers[0] == answers[1]
     assert sorted(map(repr, short.router.calls)) == sorted(map(repr, long.router.calls))
@@ -93,16 +94,18 @@ def test_plain_puts_take_the_short_way(monkeypatch: pytest.MonkeyPatch) -> None:
         {"op": "get", "key": "a"},
         put("a", 1),
         put(None),
+        put(""),
+        put("_locks/a"),
+        put("a" * 70_000),
         7,
     ],
 )
 def test_anything_else_takes_the_general_way(op: Any) -> None:
-    node, seen, plain_puts = ApiNode(), [], general._plain_puts
+    node = ApiNode()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(general, "_plain_puts", lambda exchange: seen.append(plain_puts(exchange)))
+        patch.setattr(general, "_on_puts_done", lambda *arguments: pytest.fail("the short way was taken"))
         for is_packed in (True, False):
-            ask(node, [put("b"), op], is_packed=is_packed)
-    assert seen == [None, None]
+            assert ask(node, [put("b"), op], is_packed=is_packed).is_there
 
 
 def test_bytes_travel_as_they_are() -> None:
