@@ -244,7 +244,10 @@ class _GroupUsage:
         self._looked_at = record[8:]
 
     def take(self, growth: int) -> None:
-        self._taken += growth
+        # The sum can be too low: `_Counter.keep` records no growth if a new state has the same length,
+        # although it may reserve more under another limit. Recording that would make replicas of two releases
+        # differ.
+        self._taken = max(0, self._taken + growth)
         record = self._taken.to_bytes(8, "big") + self._looked_at if self._taken else None
         self._batch.set_head(self._key, record)
 

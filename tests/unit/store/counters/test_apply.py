@@ -232,3 +232,12 @@ def test_refuses_ops_that_could_not_be_carried_out(op: list[Any]) -> None:
 def test_a_state_is_what_the_algorithms_make(tablet: Tablet) -> None:
     tablet.run(charge("ann"))
     assert states(tablet, "ann") == [algorithms.evaluate(None, tablet.clock_ms, LOG3)[1]]
+
+
+def test_a_counter_that_changed_its_algorithm_can_be_deleted(tablet: Tablet) -> None:
+    """Both states have the same length, but the sliding log reserves more than the window was charged."""
+    assert admitted(tablet, charge("ann", limit=Limit(Algorithm.FIXED_WINDOW, 100, MINUTE, 0, 1)))
+    assert admitted(tablet, charge("ann", limit=Limit(Algorithm.SLIDING_LOG, 100, MINUTE, 0, 2), cost=2))
+    tablet.run(counter_commands.Reset(b"p", b"ann"))
+    assert states(tablet, "ann") == [None]
+    assert record_count(tablet) == 0
