@@ -1,6 +1,7 @@
 """The routes of rate limits."""
 
 from functools import partial
+from itertools import compress
 from typing import Any, Final, NotRequired, Required, TypedDict, TypeVar
 
 import msgspec
@@ -186,8 +187,11 @@ def _fields(outcome: Outcome, verdicts: list[PolicyVerdict]) -> dict[str, Any]:
         shown |= {"reset_ms": verdict.reset_ms, "period_ms": limit.period_ms, "revision": limit.revision}
         limits.append(shown)
     if len(clocks) > 1:
-        for shown, counter in zip(limits, outcome.check.counters, strict=False):
-            shown["at_ms"] = clocks[counter.shard]
+        evaluated = compress(outcome.check.counters, outcome.verdicts)
+        for shown, counter in zip(limits, evaluated, strict=True):
+            # A shard that failed has no clock. The check still has a verdict if another shard refused it.
+            if counter.shard in clocks:
+                shown["at_ms"] = clocks[counter.shard]
     return {
         "allowed": outcome.is_allowed,
         "policy": None if tightest is None else tightest.policy,

@@ -545,3 +545,19 @@ def test_matching_that_outlasts_its_deadline_ends_and_charges_nobody(node: ApiNo
     reply = node.ask_json("POST", "/v1/limits/check", {"checks": [{"user": "ann"}] * 1000})
     node.problem(reply, 504, "timeout")
     assert entries(node) == before
+
+
+def test_a_refusal_is_answered_although_a_third_shard_of_the_check_has_failed(node: ApiNode) -> None:
+    by_shard = {node.router.shard_of(b"s%d" % number): f"s{number}" for number in range(50)}
+    failed, *others = list(by_shard)[:3]
+    limits = [
+        {"name": f"n{shard}", "subject": by_shard[shard], "rate": 1, "period": "minute"}
+        for shard in (failed, *others)
+    ]
+    assert check(node, limits=limits)["allowed"]
+    node.router.fail[failed] = NoLeader("no leader")
+    refused = check(node, limits=limits)
+    assert not refused["allowed"]
+    assert [(each["policy"], each["at_ms"]) for each in refused["limits"]] == [
+        (f"n{n}", 1000) for n in others
+    ]
