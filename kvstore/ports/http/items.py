@@ -71,7 +71,7 @@ class OpResult(ItemFields, total=False):
 
 
 def item_fields(item: ops.Item | Row, is_msgpack: bool, key: bytes | None = None, into: Any = None) -> Item:
-    fields = into or {}
+    fields: Any = into or {}
     add: Any = setitem if is_msgpack else _set_text
     if key is not None:
         add(fields, "key", key)
