@@ -53,6 +53,19 @@ class Directory(msgspec.Struct, frozen=True):
         # Only the comparison of the hashes needs constant time: the token's id is not a secret.
         return owner_of(token_id) if stored is not None and compare_digest(stored, hash_of(token)) else None
 
+    def user(self, name: str) -> User:
+        if name not in self.users:
+            raise NotFound(f"there is no user {name!r:.80}")
+        return self.users[name]
+
+    def grants_of(self, role: str) -> tuple[str, ...]:
+        if role not in self.roles:
+            raise NotFound(f"there is no role {role!r:.80}")
+        return self.roles[role]
+
+    def holders_of(self, role: str) -> list[str]:
+        return sorted(name for name, user in self.users.items() if role in user.roles)
+
     def rights_of(self, user: str) -> Rights:
         grants = (text for role in self.users[user].roles for text in self.roles.get(role, ()))
         return Rights(parse_grant(text) for text in grants)
@@ -80,18 +93,18 @@ class Directory(msgspec.Struct, frozen=True):
         return self._with(name, User(roles, user.tokens | _checked_tokens(name, tokens)))
 
     def with_token(self, name: str, tokens: Mapping[str, str]) -> Directory:
-        user = self._user(name)
+        user = self.user(name)
         return self._with(name, User(user.roles, user.tokens | _checked_tokens(name, tokens)))
 
     def without_token(self, name: str, token_id: str) -> Directory:
-        user = self._user(name)
+        user = self.user(name)
         if token_id not in user.tokens:
             raise NotFound(f"{name} has no token {token_id!r:.80}; tokens: {_listed(user.tokens)}")
         left = {each: hashed for each, hashed in user.tokens.items() if each != token_id}
         return self._with(name, User(user.roles, left))
 
     def without_user(self, name: str) -> Directory:
-        self._user(name)
+        self.user(name)
         return self._checked(
             replace(self, users={each: self.users[each] for each in self.users if each != name})
         )
@@ -106,12 +119,10 @@ class Directory(msgspec.Struct, frozen=True):
         return self._checked(replace(self, roles=self.roles | {name: texts}))
 
     def without_role(self, name: str) -> Directory:
-        if name not in self.roles:
-            raise NotFound(f"there is no role {name!r:.80}")
-        held_by = [user for user, each in sorted(self.users.items()) if name in each.roles]
-        if held_by:
+        self.grants_of(name)
+        if users := self.holders_of(name):
             raise AccessRefused(
-                f"role {name} is held by {', '.join(held_by[:10])}: give them other roles first"
+                f"role {name} is held by {', '.join(users[:10])}: give them other roles first"
             )
         return replace(self, roles={each: self.roles[each] for each in self.roles if each != name})
 
@@ -146,12 +157,6 @@ class Directory(msgspec.Struct, frozen=True):
         }
         mode = max(self.mode, backup.mode, key=MODES.index)
         return self._checked(Directory(mode, users, backup.roles | self.roles))
-
-    def _user(self, name: str) -> User:
-        user = self.users.get(name)
-        if user is None:
-            raise NotFound(f"there is no user {name!r:.80}")
-        return user
 
     def _with(self, name: str, user: User) -> Directory:
         return self._checked(replace(self, users=self.users | {name: user}))

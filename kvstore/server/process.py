@@ -34,7 +34,8 @@ from kvstore.runtime.open_files import BACKLOG_MAX, Shares, files_advised, raise
 from kvstore.server import certificates
 from kvstore.server.assembly import build_api
 from kvstore.server.scrape import scraper
-from kvstore.service.admin import NodeView
+from kvstore.service.cluster_control import ClusterControl
+from kvstore.service.node_view import NodeView
 from kvstore.store.engine.interface import Engines
 from kvstore.store.engine.memory import MemoryEngines
 from kvstore.store.engine.rocks import RocksEngines
@@ -94,7 +95,8 @@ class Server:
         self._node = self._make_node()
         node = self._node
         view = NodeView(node, self._links)
-        api = build_api(node.router, view, config, self._runtime, node.watches, node.access)
+        control = ClusterControl(node, view)
+        api = build_api(node.router, view, control, config, self._runtime, node.watches, node.access)
         limits = _http_limits(config, self._share_files())
         self._http = HttpServer(api.handle, limits, api.body_limit, api.refusal)
         api.metrics.on_scrape(

@@ -7,20 +7,22 @@ from typing import Any, Final
 
 import msgspec
 
+from kvstore import __version__
 from kvstore.config import Config
 from kvstore.errors import KvError, Unavailable, WrongRoute
 from kvstore.node.leases.keepalive import ATTACHMENTS_MAX, Leases
 from kvstore.node.meta.access import Access
 from kvstore.node.replication.calls import Answer
 from kvstore.node.replication.router import Router
+from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.node.watch import Watches
 from kvstore.runtime.promises import then
 from kvstore.runtime.protocols import Runtime
 from kvstore.runtime.turns import Turns
 from kvstore.service.answer_budget import AnswerBudget
-from kvstore.service.cluster_state import ClusterView
 from kvstore.service.context import Context, Done
 from kvstore.service.guard import Guard
+from kvstore.service.node_view import NodeView
 from kvstore.store import commands
 from kvstore.store.kv.ops import lease_of
 from kvstore.store.results import REFUSED, CommandResult, require_ok
@@ -40,7 +42,7 @@ class Backend:
         config: Config,
         runtime: Runtime,
         router: Router,
-        view: ClusterView,
+        view: NodeView,
         access: Access,
         watches: Watches,
     ) -> None:
@@ -51,6 +53,7 @@ class Backend:
         self.view = view
         self.access = access
         self.watches = watches
+        self.metrics = NodeMetrics(__version__, view.me)
         self.guard = Guard(config.limits, access, view.feature_level)
         self.leases = Leases(router, runtime)
         self.turns = Turns(runtime)

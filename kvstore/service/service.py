@@ -4,23 +4,38 @@ from __future__ import annotations
 
 from typing import Any
 
+from kvstore.service.admin import Admin
 from kvstore.service.backend import Backend
+from kvstore.service.backup import Backups
 from kvstore.service.batch import Batches
+from kvstore.service.cluster_control import ClusterControl
 from kvstore.service.kv import Keys
+from kvstore.service.leases import Leasing
+from kvstore.service.locks import Locks
+from kvstore.service.monitoring import Monitoring
 from kvstore.service.ranges import Ranges
+from kvstore.service.restore import Restores
 from kvstore.service.txn import Txns
+from kvstore.service.users import Accounts
 from kvstore.service.watch import Watching
 
 
 class Service:
     """One per node. Ports and extensions are built on it."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: Backend, control: ClusterControl) -> None:
         self.backend = backend
         self.keys = Keys(backend)
         self.batches = Batches(backend)
         self.ranges = Ranges(backend)
         self.txns = Txns(backend)
         self.watches = Watching(backend)
+        self.leases = Leasing(backend)
+        self.locks = Locks(backend)
+        self.backups = Backups(backend)
+        self.restores = Restores(backend)
+        self.accounts = Accounts(backend)
+        self.admin = Admin(backend, control)
+        self.monitoring = Monitoring(backend)
         self.extensions: dict[bytes, Any] = {}
         """The service of each extension, by the prefix of its documents."""

@@ -130,6 +130,11 @@ def path_key(encoded: str, bytes_max: int) -> bytes:
     return key
 
 
+def path_text(encoded: str, what: str) -> str:
+    """Decode a name in a path. Bytes that are not UTF-8 are replaced, so such a name matches nothing."""
+    return percent_decoded(encoded, what).decode("utf-8", "replace")
+
+
 def check_key(key: bytes, bytes_max: int, where: str) -> None:
     if not key:
         raise InvalidArgument(f"{where} is empty: a key has at least one byte")

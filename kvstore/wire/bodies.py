@@ -11,12 +11,12 @@ import json
 import math
 import re
 from functools import cache
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 
 from kvstore.errors import InvalidArgument, UnsupportedMedia
-from kvstore.wire.api import INT64_MAX, MSGPACK_TYPES, HeaderLookup, text_or_base64
+from kvstore.wire.api import MSGPACK_TYPES, HeaderLookup, text_or_base64
 
 T = TypeVar("T")
 
@@ -99,83 +99,12 @@ class Requests(msgspec.Struct, forbid_unknown_fields=True):
     requests: Annotated[list[InnerRequest], msgspec.Meta(min_length=1)]
 
 
-class RestoreStep(msgspec.Struct, forbid_unknown_fields=True):
-    step: Literal["begin", "leases", "keys", "end", "abort"]
-    id: Annotated[bytes, msgspec.Meta(max_length=64)] = b""
-    """To begin, the backup's: the same however often that is restored. Else what the answer to that said."""
-    revision: Annotated[int, msgspec.Meta(ge=0, le=INT64_MAX)] = 0
-    """To begin: all revisions are to be above."""
-    clock_ms: Annotated[int, msgspec.Meta(ge=0, le=1 << 48)] = 0
-    """To begin: no shard clock of the store that was backed up is beyond this."""
-    rows: list[list[Any]] = []
-    """Of leases, of keys, or to end of the meta shard's records: see `node.api.restore`."""
-
-
 class Increment(msgspec.Struct, forbid_unknown_fields=True):
     """`by` is added; the result must stay within [`min`, `max`] where those are given."""
 
     by: int = 1
     min: int | None = None
     max: int | None = None
-
-
-class TransferBody(msgspec.Struct, forbid_unknown_fields=True):
-    to: str
-
-
-class RecoverBody(msgspec.Struct, forbid_unknown_fields=True):
-    """A step of recovering shards that have lost their majority. `dead` is for the first two."""
-
-    step: Literal["plan", "take", "settle", "open"] = "plan"
-    dead: list[str] = []
-    revision: Annotated[int, msgspec.Meta(ge=0, le=INT64_MAX)] = 0
-    """To take and to open: above all that was ever given out."""
-
-
-class ClaimBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Of a lock or an election. `value` is text, in MessagePack also bytes."""
-
-    ttl: str | int | float | None = None
-    wait: str | int | float | None = None
-    value: Any = None
-    value_b64: Any = None
-
-
-class GrantBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Of a lease."""
-
-    ttl: str | int | float | None = None
-    id: str | None = None
-
-
-class KeepaliveBody(msgspec.Struct, forbid_unknown_fields=True):
-    leases: list[str]
-
-
-class MoveBody(msgspec.Struct, forbid_unknown_fields=True):
-    source: str = msgspec.field(name="from")
-    to: str
-
-
-class RebuildBody(msgspec.Struct, forbid_unknown_fields=True):
-    node: str
-
-
-_packed_restore = msgspec.msgpack.Decoder(RestoreStep)
-_json_transfer = msgspec.json.Decoder(TransferBody)
-_packed_transfer = msgspec.msgpack.Decoder(TransferBody)
-_json_recover = msgspec.json.Decoder(RecoverBody)
-_packed_recover = msgspec.msgpack.Decoder(RecoverBody)
-_json_grant = msgspec.json.Decoder(GrantBody)
-_packed_grant = msgspec.msgpack.Decoder(GrantBody)
-_json_keepalive = msgspec.json.Decoder(KeepaliveBody)
-_packed_keepalive = msgspec.msgpack.Decoder(KeepaliveBody)
-_json_claim = msgspec.json.Decoder(ClaimBody)
-_packed_claim = msgspec.msgpack.Decoder(ClaimBody)
-_json_move = msgspec.json.Decoder(MoveBody)
-_packed_move = msgspec.msgpack.Decoder(MoveBody)
-_json_rebuild = msgspec.json.Decoder(RebuildBody)
-_packed_rebuild = msgspec.msgpack.Decoder(RebuildBody)
 
 
 def is_msgpack(headers: HeaderLookup) -> bool:
@@ -273,53 +202,6 @@ def plain_puts(headers: HeaderLookup, body: bytes) -> list[PlainPut]:
     except (msgspec.DecodeError, ValueError, RecursionError):
         return []
     return puts
-
-
-def restore_step(body: bytes) -> RestoreStep:
-    found: RestoreStep = decoded(_packed_restore, body, 'an object with a "step", in MessagePack')
-    return found
-
-
-def transfer_body(headers: HeaderLookup, body: bytes) -> TransferBody:
-    decoder: Any = _packed_transfer if is_msgpack(headers) else _json_transfer
-    parsed: TransferBody = decoded(decoder, body, 'an object with "to", the node that shall lead')
-    return parsed
-
-
-def recover_body(headers: HeaderLookup, body: bytes) -> RecoverBody:
-    decoder: Any = _packed_recover if is_msgpack(headers) else _json_recover
-    parsed: RecoverBody = decoded(decoder, body, 'an object with "step" and "dead", a list of nodes')
-    return parsed
-
-
-def claim_body(headers: HeaderLookup, body: bytes) -> ClaimBody:
-    decoder: Any = _packed_claim if is_msgpack(headers) else _json_claim
-    parsed: ClaimBody = decoded(decoder, body, 'an object with "ttl", and possibly "wait" and "value"')
-    return parsed
-
-
-def grant_body(headers: HeaderLookup, body: bytes) -> GrantBody:
-    decoder: Any = _packed_grant if is_msgpack(headers) else _json_grant
-    parsed: GrantBody = decoded(decoder, body, 'an object with "ttl", and possibly "id"')
-    return parsed
-
-
-def keepalive_body(headers: HeaderLookup, body: bytes) -> KeepaliveBody:
-    decoder: Any = _packed_keepalive if is_msgpack(headers) else _json_keepalive
-    parsed: KeepaliveBody = decoded(decoder, body, 'an object with "leases", a list of ids')
-    return parsed
-
-
-def move_body(headers: HeaderLookup, body: bytes) -> MoveBody:
-    decoder: Any = _packed_move if is_msgpack(headers) else _json_move
-    parsed: MoveBody = decoded(decoder, body, 'an object with "from" and "to", two nodes')
-    return parsed
-
-
-def rebuild_body(headers: HeaderLookup, body: bytes) -> RebuildBody:
-    decoder: Any = _packed_rebuild if is_msgpack(headers) else _json_rebuild
-    parsed: RebuildBody = decoded(decoder, body, 'an object with "node", whose replica is lost')
-    return parsed
 
 
 def bytes_of(plain: Any, encoded: Any, name: str, where: str) -> bytes:

@@ -99,7 +99,8 @@ async def main() -> None:
         runtime: Any = PaperRuntime()
         watches = Watches(router, {}, runtime, 1)  # type: ignore[arg-type]
         access = access_on(router, runtime)
-        api = build_api(router, PaperCluster(router.shard_map), config_of(), runtime, watches, access)  # type: ignore[arg-type]
+        cluster = PaperCluster(router.shard_map)
+        api = build_api(router, cluster, cluster, config_of(), runtime, watches, access)  # type: ignore[arg-type]
         server = HttpServer(api.handle, body_limit=api.body_limit)
         await server.start("127.0.0.1", 0)
         connection = Connection(server)

@@ -32,7 +32,8 @@ from kvstore.node.telemetry.raft_trace import Observe
 from kvstore.placement import ShardMap
 from kvstore.runtime.protocols import Lane
 from kvstore.server.assembly import build_api
-from kvstore.service.admin import NodeView
+from kvstore.service.cluster_control import ClusterControl
+from kvstore.service.node_view import NodeView
 from kvstore.store.engine.interface import Engines
 from kvstore.store.engine.memory import MemoryEngines
 from kvstore.types import NodeId, ShardId
@@ -112,8 +113,9 @@ class Process:
         # Nobody but nodes is on the simulated network.
         self.node.access.check_peers = lambda: None  # type: ignore[method-assign]
         view = NodeView(self.node, self.transport)
+        control = ClusterControl(self.node, view)
         self.api = build_api(
-            self.node.router, view, config, self.runtime, self.node.watches, self.node.access
+            self.node.router, view, control, config, self.runtime, self.node.watches, self.node.access
         )
 
     def _note_touched(self) -> None:

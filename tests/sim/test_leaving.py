@@ -59,7 +59,7 @@ def test_a_node_that_holds_nothing_is_removed_stops_and_stays_away(script: Scrip
     with pytest.raises(DirectoryRefused, match="node n4 was removed"):
         has_entered(script.cluster.machines[N4].files, DATA)
     assert [N4 in process.node.host.peers for process in script.cluster.processes.values()] == [False] * 3
-    assert N4 not in [node.id for node in script.process(N2).api.context.view.routes().nodes]
+    assert N4 not in [node.id for node in script.process(N2).api.service.backend.view.routes().nodes]
     assert script.join(NodeId("n5")) == 201
     assert ask(script, "DELETE", "/v1/nodes/n4") == (200, {"moves": 0}), "asking again does no harm"
 

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from kvstore.node.replication.calls import Call, ReadAnswer
 from kvstore.node.replication.replica import Replica
-from kvstore.ports.http.locks import Taking
 from kvstore.raft.messages import AppendRequest
+from kvstore.service.locks import Taking
 from kvstore.store import commands
 from kvstore.store.locks import ops as lock_commands
 from kvstore.store.locks import queue as lock_queue

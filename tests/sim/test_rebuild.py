@@ -212,7 +212,7 @@ def test_only_a_home_of_the_shard_is_rebuilt() -> None:
     (stranger,) = set(story.cluster.config.node_ids()) - homes
     answer = story.rebuild(stranger, via=min(homes))
     assert answer.status == 400
-    assert f"{stranger} is no home of shard 0" in msgspec.json.decode(answer.body)["detail"]
+    assert f"{stranger} has no replica of shard 0" in msgspec.json.decode(answer.body)["detail"]
     assert story.rebuild(NodeId("n9"), via=min(homes)).status == 400
 
 

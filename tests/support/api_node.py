@@ -18,6 +18,7 @@ from kvstore.config import Config, NodeConfig
 from kvstore.errors import KvError
 from kvstore.http.messages import Headers, Request, Response
 from kvstore.node.features import Features
+from kvstore.node.health import Check
 from kvstore.node.meta.access import Access
 from kvstore.node.meta.cluster_map import ClusterMap, ClusterSettings
 from kvstore.node.meta.records import MetaRecords
@@ -29,7 +30,6 @@ from kvstore.runtime.promises import Promise
 from kvstore.server.assembly import build_api
 from kvstore.service.cluster_state import (
     AddedNodeRow,
-    Check,
     ClusterRow,
     LostShardRow,
     MoveRow,
@@ -50,8 +50,7 @@ from kvstore.store.machine import Machine
 from kvstore.store.ops import OPS
 from kvstore.store.txn import ops as txn_commands
 from kvstore.types import META_SHARD, LogIndex, NodeId, ReplicaId, ShardId, Term
-from kvstore.wire.bodies import RecoverBody
-from kvstore.wire.node_bodies import NodeBody
+from kvstore.wire.admin_bodies import NewNode, Recover
 from tests.support.sim_files import SimFiles
 
 REPEATABLE_TXN_OPS = {
@@ -270,7 +269,7 @@ def _settling(promise: Promise[Any]) -> Done:
 
 
 class PaperCluster:
-    """Three nodes that exist on paper; n1 leads everything unless a test says otherwise."""
+    """Stands in for `NodeView` and `ClusterControl`: three nodes, of which n1 leads all shards by default."""
 
     me = NodeId("n1")
 
@@ -289,7 +288,7 @@ class PaperCluster:
         self.rebuild_role = "learner"
         self.moves: list[tuple[ShardId, NodeId, NodeId]] = []
         self.level = 1
-        self.recoveries: list[RecoverBody] = []
+        self.recoveries: list[Recover] = []
 
     def epoch(self) -> int:
         return self.current_epoch
@@ -316,7 +315,7 @@ class PaperCluster:
             [NodeRow(node, address, "", "", "", 1.0, True) for node, address in self.addresses.items()]
         )
 
-    def add_node(self, body: NodeBody, deadline: float) -> Promise[AddedNodeRow]:
+    def add_node(self, body: NewNode, deadline: float) -> Promise[AddedNodeRow]:
         self.changes.append(("add", body.id))
         return _known(AddedNodeRow(NodeId(body.id), "joining", f"kvstored --join a:1 --node {body.id}"))
 
@@ -368,7 +367,7 @@ class PaperCluster:
         self.rebuilds.append((shard, node))
         return _known(RebuildRow(shard, node, ReplicaId(f"{node}/2"), self.rebuild_role))
 
-    def recover(self, step: RecoverBody, deadline: float) -> Promise[RecoveryRow]:
+    def recover(self, step: Recover, deadline: float) -> Promise[RecoveryRow]:
         self.recoveries.append(step)
         lost = LostShardRow(ShardId(0), NodeId("n1"), 9, 0.5, [])
         torn = TornRow("00ff", [ShardId(1)], [ShardId(0)], ["a"], is_certain=True)
@@ -548,7 +547,9 @@ class ApiNode:
             config.limits.watchers_max,
         )
         self.access = access_on(self.router, self.runtime)
-        self.api = build_api(self.router, self.view, config, self.runtime, self.watches, self.access)  # type: ignore[arg-type]
+        self.api = build_api(
+            self.router, self.view, self.view, config, self.runtime, self.watches, self.access
+        )  # type: ignore[arg-type]
 
     def ask(
         self, method: str, target: str, body: bytes = b"", headers: dict[str, str] | None = None, **more: str

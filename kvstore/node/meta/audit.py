@@ -44,6 +44,15 @@ class RefusalGroup(msgspec.Struct):
     """A line was logged less than `QUIET_S` ago, so further refusals are only counted."""
 
 
+class RefusalRow(msgspec.Struct, frozen=True):
+    """`missing` is the grant that the latest of these requests lacked."""
+
+    user: str | None
+    address: str = msgspec.field(name="from")
+    missing: str
+    count: int
+
+
 class RefusalLog:
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
@@ -81,10 +90,7 @@ class RefusalLog:
         if group.count > group.logged:
             self._log(group)
 
-    def rows(self) -> list[dict[str, Any]]:
+    def rows(self) -> list[RefusalRow]:
         """The groups, the largest first."""
-        rows = sorted(self._groups.values(), key=lambda each: (-each.count, each.user, each.address))
-        return [
-            {"user": each.user or None, "from": each.address, "missing": each.grant, "count": each.count}
-            for each in rows
-        ]
+        groups = sorted(self._groups.values(), key=lambda each: (-each.count, each.user, each.address))
+        return [RefusalRow(each.user or None, each.address, each.grant, each.count) for each in groups]

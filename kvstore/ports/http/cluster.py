@@ -1,71 +1,90 @@
-"""The cluster as a whole: its health, its routes, where a key lives; upgrade, recovery."""
+"""The routes that administer the cluster and its nodes."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Final, TypedDict
 
-from kvstore.errors import NotFound
-from kvstore.http.messages import Request
-from kvstore.placement import hash_tag, token_of
-from kvstore.ports.http.context import Context
-from kvstore.runtime.promises import Promise
-from kvstore.service.cluster_state import UpgradeRow
-from kvstore.wire import api, bodies
-
-
-def answer_with(
-    context: Context, request: Request, promise: Promise[Any], shape: Any, *, status: int = 200
-) -> None:
-    """Answer with `shape(value)` once the value is known."""
-
-    def settled(known: Promise[Any]) -> None:
-        if known.error is not None:
-            context.fail(request, known.error)
-            return
-        try:
-            content = shape(known.result())
-        except NotFound as error:
-            context.fail(request, error)
-            return
-        context.respond_content(request, status, content, context.head(request))
-
-    promise.on_done(settled)
+from kvstore.ports.http.exchange import Exchange
+from kvstore.ports.http.routes import JOIN, Parameter, Routes
+from kvstore.service.cluster_state import AddedNodeRow, ClusterRow, MovesRow, NodeRow, RecoveryRow, UpgradeRow
+from kvstore.types import NodeId
+from kvstore.wire import api
+from kvstore.wire.admin_bodies import NewNode, Recover
 
 
-def cluster(context: Context, request: Request, query: api.Query) -> None:
-    answer_with(context, request, context.view.cluster(), lambda row: row)
+class Nodes(TypedDict):
+    nodes: list[NodeRow]
 
 
-def upgrade(context: Context, request: Request, query: api.Query) -> None:
-    answer_with(context, request, context.view.upgrade(context.deadline(request)), UpgradeRow)
+_ERRORS: Final = (409, 501, 503, 504)
+_DRAINING: Final = {200: ("No replica has to move.", MovesRow), 202: ("Replicas are moving.", MovesRow)}
+
+routes = Routes()
 
 
-def recover(context: Context, request: Request, query: api.Query) -> None:
-    step = bodies.recover_body(request.headers, request.body)
-    answer_with(context, request, context.view.recover(step, context.deadline(request)), lambda row: row)
+@routes.add("GET", "/v1/cluster", answers={200: ("", ClusterRow)})
+async def cluster(exchange: Exchange) -> None:
+    """Show the health of the cluster."""
+    exchange.reply(await exchange.service.admin.cluster(exchange))
 
 
-def routes(context: Context, request: Request, query: api.Query) -> None:
-    context.respond_content(request, 200, context.view.routes(), context.head(request))
+@routes.add("POST", "/v1/cluster/upgrade", answers={200: ("Upgraded.", UpgradeRow)}, errors=(409, 503, 504))
+async def upgrade(exchange: Exchange) -> None:
+    """Enable the new features of the release that all nodes run. Earlier releases cannot run afterwards."""
+    exchange.reply(await exchange.service.admin.upgrade(exchange))
 
 
-def explain(context: Context, request: Request, encoded_key: str, query: api.Query) -> None:
-    key = api.path_key(encoded_key, context.key_bytes_max)
-    request.caller.read(key)
-    which = request.shard = context.shard_of(key)
-    known = context.view.routes()
-    addresses = {node.id: node.client for node in known.nodes}
-    content: dict[str, Any] = {}
-    bodies.named_bytes("key", key, content)
-    bodies.named_bytes("hash_tag", hash_tag(key), content)
-    content |= {"token": f"{token_of(key):016x}", "shard": which, "epoch": known.epoch}
-    for row in known.shards:
-        if row.id == which:
-            content |= {
-                "start": row.start,
-                "end": row.end,
-                "leader": row.leader,
-                "address": None if row.leader is None else addresses.get(row.leader),
-                "replicas": [{"node": node, "address": addresses.get(node)} for node in row.replicas],
-            }
-    context.respond_content(request, 200, content, context.head(request))
+@routes.add("POST", "/v1/cluster/recover", body=Recover, answers={200: ("", RecoveryRow)}, errors=_ERRORS)
+async def recover(exchange: Exchange) -> None:
+    """Run one step of recovering shards that have lost their majority for good: plan, take, settle or
+    open."""
+    step = exchange.body(Recover, 'an object with "step" and "dead", a list of nodes')
+    exchange.reply(await exchange.service.admin.recover(exchange, step))
+
+
+@routes.add("GET", "/v1/nodes", answers={200: ("", Nodes)})
+async def nodes(exchange: Exchange) -> None:
+    """List the nodes."""
+    exchange.reply(Nodes(nodes=await exchange.service.admin.nodes(exchange)))
+
+
+@routes.add(
+    "POST",
+    "/v1/nodes",
+    grant=JOIN,
+    body=NewNode,
+    answers={201: ("The node is announced, or admitted.", AddedNodeRow)},
+    errors=_ERRORS,
+)
+async def node_add(exchange: Exchange) -> None:
+    """Announce a node, and get the command that starts it. The node then joins through this route too."""
+    node = exchange.body(NewNode, 'an object with "id", of letters, digits, ".", "_" or "-"')
+    exchange.reply(await exchange.service.admin.add_node(exchange, node), 201)
+
+
+@routes.add(
+    "DELETE",
+    "/v1/nodes/{id}",
+    parameters=(Parameter("dead", "boolean", "The node is lost for good: replace its replicas."),),
+    answers=_DRAINING,
+    errors=(404, *_ERRORS),
+)
+async def node_remove(exchange: Exchange, encoded_node: str) -> None:
+    """Move all replicas off a node, then remove it. Its id can never be used again."""
+    is_dead, node = api.flag_of(exchange.query, "dead"), NodeId(api.path_text(encoded_node, "the node"))
+    left = await exchange.service.admin.remove_node(exchange, node, is_dead=is_dead)
+    exchange.reply(left, 202 if left.moves else 200)
+
+
+@routes.add(
+    "POST",
+    "/v1/nodes/{id}/drain",
+    parameters=(Parameter("undo", "boolean", "Cancel a drain or an unfinished removal of the node."),),
+    answers=_DRAINING,
+    errors=(404, *_ERRORS),
+)
+async def node_drain(exchange: Exchange, encoded_node: str) -> None:
+    """Move all replicas off a node."""
+    undo, node = api.flag_of(exchange.query, "undo"), NodeId(api.path_text(encoded_node, "the node"))
+    left = await exchange.service.admin.drain_node(exchange, node, undo=undo)
+    exchange.reply(left, 202 if left.moves else 200)

@@ -22,7 +22,7 @@ from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.ports.http.kv import content_type_of
 from kvstore.runtime.promises import Promise, spawn
 from kvstore.runtime.turns import Turns
-from kvstore.service.cluster_state import ClusterView
+from kvstore.service.node_view import NodeView
 from kvstore.store import commands
 from kvstore.types import ShardId
 from kvstore.wire import api
@@ -64,7 +64,7 @@ class Context:
         self.router: Router = backend.router
         self.shard_of: Callable[[bytes], ShardId] = self.router.shard_of
         self.leases: Leases = backend.leases
-        self.view: ClusterView = backend.view
+        self.view: NodeView = backend.view
         self.now: Callable[[], float] = runtime.now
         self.call_soon = runtime.call_soon
         self.turns: Turns = backend.turns

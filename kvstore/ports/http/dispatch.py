@@ -11,13 +11,43 @@ from kvstore.access.caller import UNRESTRICTED
 from kvstore.errors import Denied, KvError, MethodNotAllowed, NotFound
 from kvstore.http.messages import JSON, Headers, Request, Response
 from kvstore.node.telemetry.metrics import NodeMetrics
-from kvstore.ports.http import batch, kv, legacy, openapi, ranges, requests, txn, watch
+from kvstore.ports.http import (
+    backup,
+    batch,
+    cluster,
+    kv,
+    leases,
+    legacy,
+    locks,
+    monitoring,
+    openapi,
+    ranges,
+    requests,
+    shards,
+    txn,
+    users,
+    watch,
+)
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import ANY_USER, PUBLIC, Route
 from kvstore.service.service import Service
 from kvstore.wire import api
 
-_SUBJECTS: Final = (kv, ranges, batch, requests, watch, txn)
+_SUBJECTS: Final = (
+    kv,
+    ranges,
+    batch,
+    requests,
+    watch,
+    txn,
+    leases,
+    locks,
+    cluster,
+    shards,
+    backup,
+    users,
+    monitoring,
+)
 
 _KEY_PREFIX: Final = "/v1/kv/"
 _HOT: Final = {"GET": kv.get, "PUT": kv.put, "DELETE": kv.delete, "HEAD": kv.get}

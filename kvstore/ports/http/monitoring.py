@@ -1,34 +1,49 @@
-"""What operators and tools ask: liveness, readiness, metrics, limits and versions, the API's description."""
+"""The routes that describe a node: health checks, metrics, limits, the routing table and a start page."""
 
 from __future__ import annotations
 
 import html
-from typing import Any
+from typing import Any, Final, Required, TypedDict
 
-import msgspec
-
-from kvstore.access.grants import ADMIN
-from kvstore.errors import NotReady
-from kvstore.http.messages import Request, Response
-from kvstore.node.health import Check
-from kvstore.ports.http.context import Context
+from kvstore.http.messages import Response
+from kvstore.ports.http.exchange import Exchange
+from kvstore.ports.http.routes import ANY_USER, PUBLIC, Parameter, Routes
 from kvstore.runtime.metrics import CONTENT_TYPE
-from kvstore.store.locks import ops as lock_commands
-from kvstore.store.locks import queue as lock_queue
+from kvstore.service import cluster_state
+from kvstore.service.monitoring import Health, Info
 from kvstore.wire import api
+from kvstore.wire.bodies import named_bytes
 
-NO_STORE = b"Cache-Control: no-store\r\n"
 
-LOCK_LIMITS = {
-    "ttl_ms_min": lock_commands.TTL_MS_MIN,
-    "ttl_ms_max": lock_commands.TTL_MS_MAX,
-    "wait_ms_max": lock_commands.WAIT_MS_MAX,
-    "value_bytes_max": lock_commands.VALUE_BYTES_MAX,
-    "entries_max": lock_queue.ENTRIES_MAX,
+class Explained(TypedDict, total=False):
+    """`token` is the hash of `hash_tag`. It lies in the range of `shard`, from `start` to `end`."""
+
+    key: str
+    key_b64: str
+    hash_tag: str
+    hash_tag_b64: str
+    token: Required[str]
+    shard: Required[int]
+    epoch: int
+    start: str
+    end: str
+    leader: str | None
+    address: str | None
+    replicas: list[dict[str, str | None]]
+
+
+_NO_STORE: Final = b"Cache-Control: no-store\r\n"
+_PROBE: Final = {
+    "grant": PUBLIC,
+    "parameters": (Parameter("verbose", "boolean", "List every check."),),
+    "answers": {200: ("Yes.", Health)},
+    "errors": (503,),
 }
-"""Part of the data format and not configured: every replica must judge by the same."""
-
-_PAGE = """<!doctype html>
+_PAGE_HEAD: Final = (
+    b"Content-Type: text/html; charset=utf-8\r\n"
+    b"Content-Security-Policy: default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'\r\n"
+)
+_PAGE: Final = """<!doctype html>
 <html lang="en"><head><meta charset="utf-8"><title>kvstore {node}</title>
 <style>body{{font:16px/1.5 system-ui,sans-serif;max-width:40rem;margin:3rem auto;padding:0 1rem}}</style>
 </head>
@@ -37,7 +52,7 @@ _PAGE = """<!doctype html>
 <ul>
 <li><a href="/v1/cluster">/v1/cluster</a> health of the cluster</li>
 <li><a href="/v1/nodes">/v1/nodes</a>, <a href="/v1/shards">/v1/shards</a> members and shards</li>
-<li><a href="/v1/routes">/v1/routes</a> what a client routes by</li>
+<li><a href="/v1/routes">/v1/routes</a> the routing table for clients</li>
 <li><a href="/v1/info">/v1/info</a> limits and version</li>
 <li><a href="/readyz?verbose=1">/readyz</a>, <a href="/livez">/livez</a> health checks</li>
 <li><a href="/metrics">/metrics</a> for Prometheus</li>
@@ -48,68 +63,66 @@ curl http://THIS/v1/kv/greeting</pre>
 </body></html>
 """
 
-
-def _answer_checks(context: Context, request: Request, checks: list[Check], query: api.Query) -> None:
-    failed = [check for check in checks if not check.is_ok]
-    content: dict[str, Any] = {}
-    caller = request.caller
-    # A node that cannot judge callers yet tells them nothing, and asks for no token: there may be none.
-    if api.flag_of(query, "verbose") and context.access.is_known:
-        caller.use(ADMIN)
-        content["checks"] = [
-            {"name": check.name, "ok": check.is_ok, "detail": check.detail} for check in checks
-        ]
-        content["warnings"] = [
-            {"name": check.name, "detail": check.detail} for check in checks if check.is_warning
-        ]
-    if failed and not context.access.is_known:
-        raise NotReady("member: this node is starting and waits for the meta shard", failed=["member"])
-    if failed and not (caller.is_observed or caller.rights.is_admin):
-        raise NotReady("not ready: with verbose=1 an administrator is told why")
-    if failed:
-        reasons = "; ".join(f"{check.name}: {check.detail or 'failed'}" for check in failed)
-        raise NotReady(reasons, failed=[check.name for check in failed], **content)
-    context.respond_content(request, 200, {"status": "ok"} | content, NO_STORE + context.head(request))
+routes = Routes()
 
 
-def livez(context: Context, request: Request, query: api.Query) -> None:
-    _answer_checks(context, request, context.view.liveness(), query)
+@routes.add("GET", "/v1/routes", name="routes", grant=ANY_USER, answers={200: ("", cluster_state.Routes)})
+def routing_table(exchange: Exchange) -> None:
+    """Show the routing table, by which a client sends each request to the leader of its shard."""
+    exchange.reply(exchange.service.monitoring.routes(exchange))
 
 
-def readyz(context: Context, request: Request, query: api.Query) -> None:
-    _answer_checks(context, request, context.view.readiness(), query)
-
-
-def metrics(context: Context, request: Request, query: api.Query) -> None:
-    body = context.metrics.exposition()
-    context.respond(request, Response(200, CONTENT_TYPE + NO_STORE + context.head(request), body))
-
-
-def info(context: Context, request: Request, query: api.Query) -> None:
-    settings, view = context.settings, context.view
-    content = {
-        "version": settings.version,
-        "api": "v1",
-        "node": view.me,
-        "cluster": settings.cluster,
-        "limits": msgspec.structs.asdict(settings.limits),
-        "sessions": {"window": settings.session_window, "lifetime_s": settings.session_lifetime_s},
-        "timeouts": {"request_s": settings.request_s},
-        "locks": LOCK_LIMITS,
-        **view.facts(),
-    }
-    context.respond_content(request, 200, content, context.head(request))
-
-
-def index(context: Context, request: Request, query: api.Query) -> None:
-    settings = context.settings
-    page = _PAGE.format(
-        node=html.escape(context.view.me),
-        cluster=html.escape(settings.cluster),
-        version=html.escape(settings.version),
+@routes.add("GET", "/v1/keys/{key}/explain", grant="read", answers={200: ("", Explained)})
+def explain(exchange: Exchange, encoded_key: str) -> None:
+    """Show which shard and nodes hold a key, and why."""
+    key = api.percent_decoded(encoded_key, "the key")
+    hash_tag, hash_token, shard, epoch, addresses = exchange.service.monitoring.locate(exchange, key)
+    names: dict[str, Any] = {}
+    named_bytes("key", key, names)
+    named_bytes("hash_tag", hash_tag, names)
+    location = Explained(
+        token=f"{hash_token:016x}",
+        shard=shard.id,
+        epoch=epoch,
+        start=shard.start,
+        end=shard.end,
+        leader=shard.leader,
+        address=None if shard.leader is None else addresses.get(shard.leader),
+        replicas=[{"node": node, "address": addresses.get(node)} for node in shard.replicas],
     )
-    head = (
-        b"Content-Type: text/html; charset=utf-8\r\n"
-        b"Content-Security-Policy: default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'\r\n"
-    )
-    context.respond(request, Response(200, head + context.head(request), page.encode()))
+    exchange.reply({**names, **location})
+
+
+@routes.add("GET", "/v1/info", grant=ANY_USER, answers={200: ("", Info)})
+def info(exchange: Exchange) -> None:
+    """Show the version and the size limits."""
+    exchange.reply(exchange.service.monitoring.info(exchange))
+
+
+@routes.add("GET", "/livez", **_PROBE)
+def livez(exchange: Exchange) -> None:
+    """Check whether the process works."""
+    is_verbose = api.flag_of(exchange.query, "verbose")
+    exchange.reply(exchange.service.monitoring.liveness(exchange, is_verbose=is_verbose), head=_NO_STORE)
+
+
+@routes.add("GET", "/readyz", **_PROBE)
+def readyz(exchange: Exchange) -> None:
+    """Check whether the node can serve requests."""
+    is_verbose = api.flag_of(exchange.query, "verbose")
+    exchange.reply(exchange.service.monitoring.readiness(exchange, is_verbose=is_verbose), head=_NO_STORE)
+
+
+@routes.add("GET", "/metrics", grant="metrics", answers={200: ("Metrics.", {"text/plain": str})}, errors=())
+def metrics(exchange: Exchange) -> None:
+    """Export the node's metrics for Prometheus."""
+    body = exchange.service.monitoring.metrics(exchange)
+    exchange.respond(Response(200, CONTENT_TYPE + _NO_STORE + exchange.head(), body))
+
+
+@routes.add("GET", "/", grant=ANY_USER, answers={200: ("HTML.", {"text/html": str})}, errors=())
+def index(exchange: Exchange) -> None:
+    """Show a start page with links to the other routes."""
+    facts = exchange.service.monitoring.info(exchange)
+    page = _PAGE.format_map({name: html.escape(facts[name]) for name in ("node", "cluster", "version")})
+    exchange.respond(Response(200, _PAGE_HEAD + exchange.head(), page.encode()))

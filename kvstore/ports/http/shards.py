@@ -1,94 +1,104 @@
-"""Shards: list them, move their leaders and replicas, rebuild what is lost."""
+"""The routes that list shards, transfer their leadership, and move or rebuild their replicas."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TypedDict
+
+import msgspec
 
 from kvstore.errors import NotFound
-from kvstore.http.messages import Request
-from kvstore.ports.http.cluster import answer_with
-from kvstore.ports.http.context import Context
-from kvstore.runtime.promises import Promise
-from kvstore.service.cluster_state import MoveRow, RebuildRow, ShardRow
+from kvstore.ports.http.exchange import Exchange
+from kvstore.ports.http.routes import Routes
+from kvstore.service.admin import check_shard
+from kvstore.service.cluster_state import MoveRow, RebuildRow, ShardRow, Transferred
 from kvstore.types import META_SHARD, NodeId, ShardId
-from kvstore.wire import api, bodies
+from kvstore.wire import api
 
 
-def shards(context: Context, request: Request, query: api.Query) -> None:
-    def with_tokens(rows: list[ShardRow]) -> Any:
-        return {"shards": [row for row in rows if row.id != META_SHARD]}
-
-    answer_with(context, request, context.view.shard_rows(), with_tokens)
+class Transfer(msgspec.Struct, forbid_unknown_fields=True):
+    to: NodeId
 
 
-def shard(context: Context, request: Request, number: str, query: api.Query) -> None:
-    wanted = shard_named(context, number)
-
-    def only(rows: list[Any]) -> Any:
-        for row in rows:
-            if row.id == wanted:
-                return row
-        raise NotFound(f"this node knows nothing of shard {wanted}")
-
-    answer_with(context, request, context.view.shard_rows(), only)
+class Rebuild(msgspec.Struct, forbid_unknown_fields=True):
+    node: NodeId
 
 
-def shard_named(context: Context, number: str) -> ShardId:
-    text = api.percent_decoded(number, "the shard").decode("utf-8", "replace")
+class MoveReplica(msgspec.Struct, forbid_unknown_fields=True):
+    source: NodeId = msgspec.field(name="from")
+    to: NodeId
+
+
+class Shards(TypedDict):
+    shards: list[ShardRow]
+
+
+routes = Routes()
+
+
+@routes.add("GET", "/v1/shards", answers={200: ("", Shards)})
+async def shards(exchange: Exchange) -> None:
+    """List the shards that hold keys."""
+    exchange.reply(Shards(shards=await exchange.service.admin.shards(exchange)))
+
+
+@routes.add("GET", "/v1/shards/{id}", answers={200: ("", ShardRow)}, errors=(404, 503, 504))
+async def shard(exchange: Exchange, encoded_shard: str) -> None:
+    """Show one shard. The id `meta` names the shard with the cluster's own state."""
+    exchange.reply(await exchange.service.admin.shard(exchange, shard_in_path(exchange, encoded_shard)))
+
+
+@routes.add(
+    "POST",
+    "/v1/shards/{id}/transfer",
+    body=Transfer,
+    answers={200: ("The node leads the shard.", Transferred), 202: ("Under way.", Transferred)},
+    errors=(404, 503, 504),
+)
+async def transfer(exchange: Exchange, encoded_shard: str) -> None:
+    """Make another replica the leader of the shard."""
+    shard_id = shard_in_path(exchange, encoded_shard)
+    body = exchange.body(Transfer, 'an object with "to", the node that shall lead')
+    row = await exchange.service.admin.transfer(exchange, shard_id, body.to)
+    exchange.reply(row, 200 if row.leader == row.to else 202)
+
+
+@routes.add(
+    "POST",
+    "/v1/shards/{id}/rebuild",
+    body=Rebuild,
+    answers={200: ("The new replica votes.", RebuildRow), 202: ("Under way.", RebuildRow)},
+    errors=(404, 429, 503, 504),
+)
+async def rebuild(exchange: Exchange, encoded_shard: str) -> None:
+    """Replace a quarantined or lost replica by a new copy on the same node."""
+    shard_id = shard_in_path(exchange, encoded_shard)
+    body = exchange.body(Rebuild, 'an object with "node", whose replica is lost')
+    row = await exchange.service.admin.rebuild(exchange, shard_id, body.node)
+    exchange.reply(row, 202 if row.role == "learner" else 200)
+
+
+@routes.add(
+    "POST",
+    "/v1/shards/{id}/move",
+    body=MoveReplica,
+    answers={200: ("The replica is on that node already.", MoveRow), 202: ("Under way.", MoveRow)},
+    errors=(404, 501, 503, 504),
+)
+async def shard_move(exchange: Exchange, encoded_shard: str) -> None:
+    """Move a replica to another node. The move continues in the background."""
+    shard_id = shard_in_path(exchange, encoded_shard)
+    body = exchange.body(MoveReplica, 'an object with "from" and "to", two nodes')
+    row = await exchange.service.admin.move(exchange, shard_id, body.source, body.to)
+    exchange.reply(row, 200 if row.is_done else 202)
+
+
+def shard_in_path(exchange: Exchange, encoded: str) -> ShardId:
+    """Parse a shard's number, or `meta`. An unknown shard is refused before the body and the query are."""
+    text = api.path_text(encoded, "the shard")
     if text == "meta":
         return META_SHARD
-    if text.isascii() and text.isdigit() and len(text) <= 5:
-        found = ShardId(int(text))
-        if found == META_SHARD or found in context.router.shards():
-            return found
-    raise NotFound(f"there is no shard {text[:40]!r}; shards are 0 to {len(context.router.shards()) - 1}")
-
-
-def transfer(context: Context, request: Request, number: str, query: api.Query) -> None:
-    """Answer 200 once the leadership has moved, 202 if that is still going on."""
-    which = request.shard = shard_named(context, number)
-    to = NodeId(bodies.transfer_body(request.headers, request.body).to)
-    view = context.view
-
-    def settled(known: Promise[None]) -> None:
-        if known.error is not None:
-            context.fail(request, known.error)
-            return
-        leader = view.leader_of(which)
-        status = 200 if leader == to else 202
-        content = {"shard": which, "to": to, "leader": leader}
-        context.respond_content(request, status, content, context.head(request))
-
-    view.transfer(which, to, context.deadline(request)).on_done(settled)
-
-
-def move(context: Context, request: Request, number: str, query: api.Query) -> None:
-    """Answer 202 once the wish is written, 200 if the shard is there already."""
-    which = request.shard = shard_named(context, number)
-    body = bodies.move_body(request.headers, request.body)
-
-    def settled(known: Promise[MoveRow]) -> None:
-        if known.error is not None:
-            context.fail(request, known.error)
-            return
-        row = known.result()
-        context.respond_content(request, 200 if row.is_done else 202, row, context.head(request))
-
-    source, target = NodeId(body.source), NodeId(body.to)
-    context.view.move(which, source, target, context.deadline(request)).on_done(settled)
-
-
-def rebuild(context: Context, request: Request, number: str, query: api.Query) -> None:
-    """Answer 202 once the new incarnation is sure to come, 200 if it votes already."""
-    which = request.shard = shard_named(context, number)
-    node = NodeId(bodies.rebuild_body(request.headers, request.body).node)
-
-    def settled(known: Promise[RebuildRow]) -> None:
-        if known.error is not None:
-            context.fail(request, known.error)
-            return
-        row = known.result()
-        status = 202 if row.role == "learner" else 200
-        context.respond_content(request, status, row, context.head(request))
-
-    context.view.rebuild(which, node, context.deadline(request)).on_done(settled)
+    if not (text.isascii() and text.isdigit() and len(text) <= 5):
+        raise NotFound(f"there is no shard {text[:40]!r}; a shard is a number or 'meta'")
+    shard_id = ShardId(int(text))
+    check_shard(exchange.service.backend, shard_id)
+    return shard_id

@@ -1,215 +1,155 @@
-"""Users, roles, and whether requests need a name. What they allow is judged in `kvstore.access`."""
+"""The routes of users, roles and the authentication mode."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+from typing import Annotated, Final, TypedDict
 
-from kvstore.access.directory import OFF, ON, Directory
-from kvstore.access.tokens import owner_of
-from kvstore.errors import InvalidArgument, NotFound
-from kvstore.http.messages import Request
-from kvstore.node.meta.audit import audit
-from kvstore.ports.http.context import Context
+import msgspec
+from msgspec import Meta
+
+from kvstore.access.directory import MODES
+from kvstore.ports.http.exchange import Exchange
+from kvstore.ports.http.routes import Parameter, Routes
+from kvstore.service.users import Auth, Role, User
 from kvstore.wire import api
-from kvstore.wire.access_bodies import AuthBody, RoleBody, TokensBody, UserBody, access_body
+
+Tokens = Annotated[dict[str, str], Meta(description="The SHA-256 of each token in hexadecimal, by token id.")]
 
 
-def _answer(context: Context, request: Request, show: Callable[[Directory], dict[str, Any]]) -> None:
-    """Show what the meta shard has now."""
+class NewAdmin(msgspec.Struct, forbid_unknown_fields=True):
+    """A user to create if the cluster has no administrator."""
 
-    async def read() -> None:
-        context.access.check_level()
-        await context.access.ask()
-        context.respond_content(request, 200, show(context.access.directory), context.head(request))
-
-    context.answer_by(request, read())
+    name: str
+    tokens: Tokens
 
 
-def _change(
-    context: Context,
-    request: Request,
-    what: str,
-    how: Callable[[Directory], Directory],
-    show: Callable[[Directory], dict[str, Any]],
-    **facts: Any,
-) -> None:
-    async def write() -> None:
-        changed = await context.access.change(how, context.deadline(request))
-        audit(what, request.caller.name, request.address, **facts)
-        context.respond_content(request, 200, show(changed), context.head(request))
-
-    context.answer_by(request, write())
+class SetAuth(msgspec.Struct, forbid_unknown_fields=True):
+    mode: Annotated[str, Meta(extra_json_schema={"enum": list(MODES)})]
+    admin: NewAdmin | None = None
 
 
-def _named(encoded: str, what: str) -> str:
-    return api.percent_decoded(encoded, what).decode("utf-8", "replace")
+class SetUser(msgspec.Struct, forbid_unknown_fields=True):
+    """The roles replace the user's roles. The tokens are added to its tokens."""
+
+    roles: list[str]
+    tokens: Tokens = {}
 
 
-# ---- users ---------------------------------------------------------------------------------------
+class AddTokens(msgspec.Struct, forbid_unknown_fields=True):
+    tokens: Tokens
 
 
-def _user_fields(name: str, directory: Directory) -> dict[str, Any]:
-    user = directory.users.get(name)
-    if user is None:
-        raise NotFound(f"there is no user {name!r:.80}")
-    return {"user": name, "roles": list(user.roles), "tokens": sorted(user.tokens)}
+class SetRole(msgspec.Struct, forbid_unknown_fields=True):
+    grants: list[str]
 
 
-def users(context: Context, request: Request, query: api.Query) -> None:
-    _answer(
-        context,
-        request,
-        lambda held: {"users": [_user_fields(name, held) for name in sorted(held.users)]},
-    )
+class Users(TypedDict):
+    users: list[User]
 
 
-def user_get(context: Context, request: Request, name: str, query: api.Query) -> None:
-    name = _named(name, "the user")
-    _answer(context, request, lambda held: _user_fields(name, held))
+class Roles(TypedDict):
+    roles: list[Role]
 
 
-def user_put(context: Context, request: Request, name: str, query: api.Query) -> None:
-    name = _named(name, "the user")
-    body: UserBody = access_body(UserBody, request.headers, request.body)
-    _change(
-        context,
-        request,
-        "user set",
-        lambda held: held.with_user(name, body.roles, body.tokens),
-        lambda held: _user_fields(name, held),
-        subject=name,
-        roles=body.roles,
-        tokens=sorted(body.tokens),
-    )
+class AccessGone(TypedDict, total=False):
+    """`deleted` with `user` or `role`. After the removal of a token, the fields of a `User`."""
+
+    user: str
+    role: str
+    deleted: bool
+    roles: list[str]
+    tokens: list[str]
 
 
-def user_post(context: Context, request: Request, name: str, query: api.Query) -> None:
-    """Further tokens."""
-    name = _named(name, "the user")
-    body: TokensBody = access_body(TokensBody, request.headers, request.body)
-    _change(
-        context,
-        request,
-        "token add",
-        lambda held: held.with_token(name, body.tokens),
-        lambda held: _user_fields(name, held),
-        subject=name,
-        tokens=sorted(body.tokens),
-    )
+_USER: Final = "/v1/users/{name}"
+_ROLE: Final = "/v1/roles/{name}"
+_ERRORS: Final = (501, 503, 504)
+
+routes = Routes()
 
 
-def user_delete(context: Context, request: Request, name: str, query: api.Query) -> None:
-    name = _named(name, "the user")
-    token_id = api.text_of(query, "token")
+@routes.add("GET", "/v1/auth", answers={200: ("", Auth)}, errors=_ERRORS)
+async def auth(exchange: Exchange) -> None:
+    """Show the authentication mode, the administrators, and the requests that this node has refused."""
+    exchange.reply(await exchange.service.accounts.auth(exchange))
+
+
+@routes.add("PUT", "/v1/auth", body=SetAuth, answers={200: ("", Auth)}, errors=(409, 415, *_ERRORS))
+async def auth_put(exchange: Exchange) -> None:
+    """Set the authentication mode: on, off, or observe, which only reports what `on` would refuse."""
+    body = exchange.body(SetAuth, 'an object with "mode": "off", "observe" or "on"')
+    first_admin = None if body.admin is None else (body.admin.name, body.admin.tokens)
+    exchange.reply(await exchange.service.accounts.set_mode(exchange, body.mode, first_admin))
+
+
+@routes.add("GET", "/v1/users", answers={200: ("", Users)}, errors=_ERRORS)
+async def users(exchange: Exchange) -> None:
+    """List all users."""
+    exchange.reply(Users(users=await exchange.service.accounts.users(exchange)))
+
+
+@routes.add("GET", _USER, answers={200: ("", User)}, errors=(404, *_ERRORS))
+async def user(exchange: Exchange, name: str) -> None:
+    """Show a user's roles and the ids of its tokens."""
+    exchange.reply(await exchange.service.accounts.user(exchange, api.path_text(name, "the user")))
+
+
+@routes.add("PUT", _USER, body=SetUser, answers={200: ("", User)}, errors=(404, 409, 413, 415, *_ERRORS))
+async def user_put(exchange: Exchange, name: str) -> None:
+    """Create a user, or replace its roles. All nodes enforce the change within a second."""
+    name = api.path_text(name, "the user")
+    body = exchange.body(SetUser, 'an object with "roles", a list of names, and maybe "tokens"')
+    exchange.reply(await exchange.service.accounts.put_user(exchange, name, body.roles, body.tokens))
+
+
+@routes.add("POST", _USER, body=AddTokens, answers={200: ("", User)}, errors=(404, 413, 415, *_ERRORS))
+async def user_tokens(exchange: Exchange, name: str) -> None:
+    """Add tokens to a user. The client generates the tokens, and sends only their SHA-256."""
+    name = api.path_text(name, "the user")
+    body = exchange.body(AddTokens, 'an object with "tokens", SHA-256 by id')
+    exchange.reply(await exchange.service.accounts.add_tokens(exchange, name, body.tokens))
+
+
+@routes.add(
+    "DELETE",
+    _USER,
+    parameters=(Parameter("token", "string", "Remove only the token with this id."),),
+    answers={200: ("", AccessGone)},
+    errors=(404, 409, *_ERRORS),
+)
+async def user_delete(exchange: Exchange, name: str) -> None:
+    """Remove a user, or one of its tokens. The last administrator cannot be removed."""
+    name, token_id = api.path_text(name, "the user"), api.text_of(exchange.query, "token")
     if token_id is None:
-        _change(
-            context,
-            request,
-            "user remove",
-            lambda held: held.without_user(name) if name in held.users else held,
-            lambda held: {"user": name, "deleted": True},
-            subject=name,
-        )
-        return
-    if owner_of(token_id) != name:
-        raise InvalidArgument(f"the ids of {name}'s tokens begin with {name}.", parameter="token")
-    _change(
-        context,
-        request,
-        "token remove",
-        lambda held: held.without_token(name, token_id),
-        lambda held: _user_fields(name, held),
-        subject=name,
-        token=token_id,
-    )
+        await exchange.service.accounts.remove_user(exchange, name)
+        exchange.reply(AccessGone(user=name, deleted=True))
+    else:
+        exchange.reply(await exchange.service.accounts.remove_token(exchange, name, token_id))
 
 
-# ---- roles ---------------------------------------------------------------------------------------
+@routes.add("GET", "/v1/roles", answers={200: ("", Roles)}, errors=_ERRORS)
+async def roles(exchange: Exchange) -> None:
+    """List all roles."""
+    exchange.reply(Roles(roles=await exchange.service.accounts.roles(exchange)))
 
 
-def _role_fields(name: str, directory: Directory) -> dict[str, Any]:
-    if name not in directory.roles:
-        raise NotFound(f"there is no role {name!r:.80}")
-    held_by = sorted(user for user, each in directory.users.items() if name in each.roles)
-    return {"role": name, "grants": list(directory.roles[name]), "users": held_by}
+@routes.add("GET", _ROLE, answers={200: ("", Role)}, errors=(404, *_ERRORS))
+async def role(exchange: Exchange, name: str) -> None:
+    """Show a role's grants and the users that have the role."""
+    exchange.reply(await exchange.service.accounts.role(exchange, api.path_text(name, "the role")))
 
 
-def roles(context: Context, request: Request, query: api.Query) -> None:
-    _answer(
-        context,
-        request,
-        lambda held: {"roles": [_role_fields(name, held) for name in sorted(held.roles)]},
-    )
+@routes.add("PUT", _ROLE, body=SetRole, answers={200: ("", Role)}, errors=(409, 413, 415, *_ERRORS))
+async def role_put(exchange: Exchange, name: str) -> None:
+    """Create a role, or replace its grants."""
+    name = api.path_text(name, "the role")
+    body = exchange.body(SetRole, 'an object with "grants", a list like ["read app/", "write app/"]')
+    exchange.reply(await exchange.service.accounts.put_role(exchange, name, body.grants))
 
 
-def role_get(context: Context, request: Request, name: str, query: api.Query) -> None:
-    name = _named(name, "the role")
-    _answer(context, request, lambda held: _role_fields(name, held))
-
-
-def role_put(context: Context, request: Request, name: str, query: api.Query) -> None:
-    name = _named(name, "the role")
-    body: RoleBody = access_body(RoleBody, request.headers, request.body)
-    _change(
-        context,
-        request,
-        "role set",
-        lambda held: held.with_role(name, body.grants),
-        lambda held: _role_fields(name, held),
-        subject=name,
-        grants=body.grants,
-    )
-
-
-def role_delete(context: Context, request: Request, name: str, query: api.Query) -> None:
-    name = _named(name, "the role")
-    _change(
-        context,
-        request,
-        "role remove",
-        lambda held: held.without_role(name) if name in held.roles else held,
-        lambda held: {"role": name, "deleted": True},
-        subject=name,
-    )
-
-
-# ---- whether requests need a name ----------------------------------------------------------------
-
-
-def _auth_fields(context: Context, directory: Directory) -> dict[str, Any]:
-    """With what this node has refused, or would have."""
-    return {
-        "mode": directory.mode,
-        "admins": directory.admins(),
-        "node": context.view.me,
-        "refused": context.access.refusals.rows(),
-    }
-
-
-def auth(context: Context, request: Request, query: api.Query) -> None:
-    _answer(context, request, lambda held: _auth_fields(context, held))
-
-
-def auth_put(context: Context, request: Request, query: api.Query) -> None:
-    body: AuthBody = access_body(AuthBody, request.headers, request.body)
-    is_made = False
-
-    def how(held: Directory) -> Directory:
-        nonlocal is_made
-        is_made = body.admin is not None and body.mode != OFF and not held.admins()
-        if is_made and body.admin is not None:
-            held = held.with_admin(body.admin.name, body.admin.tokens)
-        return held.with_mode(body.mode)
-
-    if body.mode == ON:
-        context.access.check_level()
-        context.access.check_peers()
-    _change(
-        context,
-        request,
-        "auth set",
-        how,
-        lambda held: _auth_fields(context, held) | {"admin_made": is_made},
-        mode=body.mode,
-    )
+@routes.add("DELETE", _ROLE, answers={200: ("", AccessGone)}, errors=(409, *_ERRORS))
+async def role_delete(exchange: Exchange, name: str) -> None:
+    """Remove a role that no user has."""
+    name = api.path_text(name, "the role")
+    await exchange.service.accounts.remove_role(exchange, name)
+    exchange.reply(AccessGone(role=name, deleted=True))

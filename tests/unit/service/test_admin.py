@@ -1,18 +1,23 @@
-"""What a node may say about the cluster, from its own knowledge and what the others answer."""
+"""The cluster as a node sees it, and the transfer of leadership, on simulated nodes."""
 
 from __future__ import annotations
 
+from collections.abc import Coroutine
 from functools import partial
+from types import SimpleNamespace
+from typing import Any
 
 import msgspec
 import pytest
 
 from kvstore import __version__
+from kvstore.access.caller import UNRESTRICTED
 from kvstore.errors import InvalidArgument, NoLeader, NotFound
 from kvstore.node.features import SUPPORTED
 from kvstore.node.replication.status import newest_leaders
-from kvstore.runtime.promises import Promise
-from kvstore.service.admin import NodeView
+from kvstore.runtime.promises import spawn
+from kvstore.service.cluster_control import ClusterControl
+from kvstore.service.node_view import NodeView
 from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, Term
 from tests.sim.script import N1, N2, N3, SHARD, Script
 
@@ -30,7 +35,12 @@ def view_of(script: Script, name: NodeId = N1) -> NodeView:
     return NodeView(process.node, process.transport)
 
 
-def wait(script: Script, promise: Promise) -> object:  # type: ignore[type-arg]
+def control_of(script: Script, name: NodeId = N1) -> ClusterControl:
+    return ClusterControl(script.process(name).node, view_of(script, name))
+
+
+def wait(script: Script, work: Coroutine[Any, Any, object]) -> object:
+    promise = spawn(work)
     script.run_until(lambda: promise.is_done, 8.0, "an answer")
     return promise.result()
 
@@ -55,7 +65,7 @@ class TestRoutes:
         view = view_of(script)
         shard = next(iter(script.process(N1).node.host.replicas))
         before = view.epoch()
-        others = [name for name in view._homes(shard) if name != script.leader(shard)]
+        others = [name for name in view.nodes_of(shard) if name != script.leader(shard)]
         script.process(N1).node.ask_transfer(shard, others[0])
         script.run(0.5)
         assert view.epoch() > before
@@ -189,28 +199,29 @@ class TestTransfer:
         view = view_of(script)
         homes = view.routes().shards[0].replicas
         to = next(name for name in homes if name != script.leader(0))
-        asker = view_of(script, to)
+        asker = control_of(script, to)
         wait(script, asker.transfer(SHARD, to, script.process(to).runtime.now() + 5.0))
         assert script.leader(0) == to
 
     def test_unknown_shards_and_nodes_that_are_no_home_are_refused(self, script: Script) -> None:
         view = view_of(script)
+        admin = script.process(N1).api.service.admin
         with pytest.raises(NotFound):
-            wait(script, view.transfer(ShardId(9), N1, 1e9))
+            wait(script, admin.transfer(SimpleNamespace(caller=UNRESTRICTED), ShardId(9), N1))  # type: ignore[arg-type]
         stranger = next(
             name for name in script.cluster.config.node_ids() if name not in view.routes().shards[0].replicas
         )
         with pytest.raises(InvalidArgument, match="no voting replica"):
-            wait(script, view.transfer(SHARD, stranger, 1e9))
+            wait(script, control_of(script).transfer(SHARD, stranger, 1e9))
 
     def test_it_gives_up_at_its_deadline(self, script: Script) -> None:
         view = view_of(script)
         homes = view.routes().shards[0].replicas
         to = next(name for name in homes if name not in (script.leader(0), N1))
         script.kill(to)
-        promise = view.transfer(SHARD, to, script.process(N1).runtime.now() + 0.5)
+        transfer = control_of(script).transfer(SHARD, to, script.process(N1).runtime.now() + 0.5)
         with pytest.raises(NoLeader, match="before the deadline"):
-            wait(script, promise)
+            wait(script, transfer)
 
 
 def test_facts_of_the_node(script: Script) -> None:

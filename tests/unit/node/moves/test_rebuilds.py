@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.errors import InvalidArgument, Unavailable
 from kvstore.raft.messages import Configuration
-from kvstore.service.admin import check_lost, newest_on, pending_on
+from kvstore.service.cluster_control import check_lost, newest_on, pending_on
 from kvstore.types import LogIndex, NodeId, ReplicaId, Term
 from kvstore.wire.peer import LedShard, StatusReply
 from tests.unit.node.moves.groups import LEARNING, N1, NEW, OLD, SHARD, SWAPPED, THREE
@@ -29,7 +29,7 @@ def status(hosted: str | None, damaged: str = "") -> StatusReply:
 def test_a_request_is_about_the_newest_incarnation_of_a_home() -> None:
     assert newest_on(N1, led(THREE)) == OLD
     assert newest_on(N1, led(LEARNING)) == NEW
-    with pytest.raises(InvalidArgument, match="n4 is no home of shard 3: n1, n2, n3 are"):
+    with pytest.raises(InvalidArgument, match="n4 has no replica of shard 3, which is on n1, n2, n3"):
         newest_on(NodeId("n4"), led(THREE))
 
 

@@ -55,7 +55,7 @@ def keys_here_and_elsewhere(node: ApiNode, lease: str) -> tuple[str, str]:
 
 def make_the_next_tie_late(node: ApiNode, then: Any = lambda: None) -> None:
     """Its not-after has passed when the put arrives."""
-    leases = node.api.context.leases
+    leases = node.api.service.backend.leases
 
     async def late(*arguments: Any) -> Any:
         del leases.attach
@@ -162,7 +162,7 @@ def test_a_renewal_that_is_worth_little_is_no_write(node: ApiNode) -> None:
 def test_keepalives_of_one_turn_travel_together(node: ApiNode) -> None:
     grant(node, "10s", id="mine")
     node.router.calls.clear()
-    leases = node.api.context.leases
+    leases = node.api.service.backend.leases
     found = [spawn(leases.renew([b"mine"], node.runtime.now() + 5)) for _ in range(5)]
     assert not node.router.calls
     node.runtime.turn()

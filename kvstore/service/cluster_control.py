@@ -1,0 +1,250 @@
+"""Carries out an administrator's changes to the nodes, the shards and the feature level of the cluster."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvstore.errors import (
+    InvalidArgument,
+    KvError,
+    NoLeader,
+    NotReady,
+    OutcomeUnknown,
+    Overloaded,
+    Unavailable,
+)
+from kvstore.node.majority_loss.plan import Loss
+from kvstore.node.majority_loss.steps import TornKeys
+from kvstore.node.meta.cluster_map import (
+    JOINING,
+    DesiredPlacement,
+    NodeRecord,
+    decode_placement,
+    encode,
+    placement_key,
+)
+from kvstore.node.moves.manual import moved
+from kvstore.node.node import Node
+from kvstore.node.replication.status import newest_leaders
+from kvstore.raft.quorum import majority
+from kvstore.runtime.promises import sleep
+from kvstore.service.cluster_state import (
+    AddedNodeRow,
+    LostShardRow,
+    MoveRow,
+    RebuildRow,
+    RecoveryRow,
+    TornRow,
+)
+from kvstore.service.node_view import NodeView, replica_count
+from kvstore.types import NodeId, ReplicaId, ShardId, incarnation_of, node_of
+from kvstore.wire.admin_bodies import NewNode, Recover
+from kvstore.wire.peer import LedShard, StatusReply
+
+TRANSFER_POLL_S: Final = 0.02
+REBUILD_POLL_S: Final = 0.1
+
+
+class ClusterControl:
+    """Callers are authorized, and shard ids are checked, in `admin.py`."""
+
+    def __init__(self, node: Node, view: NodeView) -> None:
+        self._node = node
+        self._view = view
+        self._runtime = node.host.runtime
+
+    async def upgrade(self, deadline: float) -> int:
+        """Raise the feature level to the highest that this node supports, and return the new level."""
+        return await self._node.upgrade.run(deadline)
+
+    # ---- nodes -----------------------------------------------------------------------------------
+
+    async def add_node(self, body: NewNode, deadline: float) -> AddedNodeRow:
+        """Reserve the id of an announced node, or admit a node that has sent the id of its data directory."""
+        if not self._node.is_ready:
+            raise NotReady("this node is not a member of the cluster yet", retry_after=1)
+        node, membership = NodeId(body.id), self._node.membership
+        command = self._join_command(node)
+        if not body.directory:
+            needs_token = not self._node.access.is_open
+            await membership.expect(node, body.token_sha256 if needs_token else "", deadline)
+            return AddedNodeRow(node, JOINING, command, needs_token=needs_token)
+        record = NodeRecord(
+            body.directory,
+            body.peer,
+            body.client,
+            body.host,
+            body.zone,
+            body.weight,
+            body.release,
+            body.feature_level,
+            JOINING,
+        )
+        await membership.admit(node, record, deadline)
+        return AddedNodeRow(node, JOINING, command, self._node.welcome())
+
+    def _join_command(self, node: NodeId) -> str:
+        tls, address = self._node.config.tls, self._view.client_address(self._view.me)
+        scheme = "http://" if tls.peer and not tls.client else ""
+        command = f"kvstored --join {scheme}{address} --node {node} --data data/{node}"
+        return f"{command} --tls certs" if tls.peer or tls.client else command
+
+    async def drain_node(self, node: NodeId, deadline: float, *, undo: bool) -> int:
+        """Start moving all replicas off a node, or cancel that. Return how many replicas it still has."""
+        if undo:
+            await self._node.membership.keep(node, deadline)
+        else:
+            await self._node.membership.drain(node, deadline, is_leaving=False)
+        return await self._replica_count(node)
+
+    async def remove_node(self, node: NodeId, deadline: float, *, is_dead: bool) -> int:
+        """Like `drain_node`, but the node is removed once it has no replicas."""
+        if is_dead:
+            await self._node.membership.give_up(node, deadline)
+        else:
+            await self._node.membership.drain(node, deadline, is_leaving=True)
+        return await self._replica_count(node)
+
+    async def _replica_count(self, node: NodeId) -> int:
+        return replica_count(node, newest_leaders(await self._node.status.ask_all()).values())
+
+    # ---- transfer --------------------------------------------------------------------------------
+
+    async def transfer(self, shard: ShardId, to: NodeId, deadline: float) -> None:
+        """Return once `to` leads the shard."""
+        if to not in (nodes := self._view.nodes_of(shard)):
+            raise InvalidArgument(f"{to} holds no voting replica of shard {shard}: try {', '.join(nodes)}")
+        while await self._current_leader(shard) != to:
+            if self._runtime.now() > deadline:
+                raise NoLeader(f"shard {shard} was not handed to {to} before the deadline", retry_after=1)
+            self._node.ask_transfer(shard, to)
+            await sleep(self._runtime, TRANSFER_POLL_S)
+
+    async def _current_leader(self, shard: ShardId) -> NodeId | None:
+        if self._node.router.local(shard) is None:
+            # A node without a replica of the shard learns of elections only by asking.
+            await self._node.status.ask_all()
+        return self._view.leader_of(shard)
+
+    # ---- moves -----------------------------------------------------------------------------------
+
+    async def move(self, shard: ShardId, source: NodeId, target: NodeId, deadline: float) -> MoveRow:
+        """Change the shard's desired placement. The shard's leader then moves the replica."""
+        led = newest_leaders(await self._node.status.ask_all()).get(shard)
+        if led is None:
+            raise NoLeader(f"shard {shard} has no leader that could move it", retry_after=1)
+        # The first desired node is the preferred leader.
+        actual = tuple(map(node_of, sorted(led.voters, key=lambda voter: voter != led.leader)))
+        desired = actual
+
+        def update(stored: bytes | None) -> bytes | None:
+            nonlocal desired
+            before = actual if stored is None else decode_placement(stored).nodes
+            desired = moved(shard, before, source, target, self._node.cluster_map.nodes)
+            if desired == before:
+                return None
+            self._check_majority(led)
+            return encode(DesiredPlacement(desired))
+
+        await self._node.meta_records.replace(placement_key(shard), update, deadline)
+        return MoveRow(shard, source, target, list(desired), {*desired} == {*actual})
+
+    def _check_majority(self, led: LedShard) -> None:
+        live = [voter for voter in led.voters if self._view.is_up(node_of(voter))]
+        needed = majority(len(led.voters))
+        if len(live) < needed:
+            raise Unavailable(
+                f"{len(live)} of {len(led.voters)} voters of shard {led.shard} live; {needed} are needed",
+                retry_after=1,
+            )
+
+    # ---- rebuild ---------------------------------------------------------------------------------
+
+    async def rebuild(self, shard: ShardId, node: NodeId, deadline: float) -> RebuildRow:
+        """Ask the shard's leader for a new replica on `node`, until that replica appears in the committed
+        configuration. From then on the rebuild survives any crash."""
+        replacement: ReplicaId | None = None
+        while True:
+            failure: KvError = NoLeader(f"shard {shard} has no leader that could rebuild it", retry_after=1)
+            statuses = await self._node.status.ask_all()
+            led = newest_leaders(statuses).get(shard)
+            if led is not None:
+                newest = newest_on(node, led)
+                if newest in (replacement, pending_on(node, led, statuses.get(node))):
+                    role = "learner" if newest in led.learners else "follower"
+                    return RebuildRow(shard, node, newest, role)
+                check_lost(newest, led, statuses.get(node))
+                try:
+                    replacement = await self._node.rebuilds.ask(node_of(led.leader), shard, newest)
+                    failure = OutcomeUnknown(f"{replacement} was proposed, but is not committed yet")
+                except (NoLeader, Overloaded, OutcomeUnknown) as error:
+                    failure = error
+            if self._runtime.now() + REBUILD_POLL_S > deadline:
+                raise failure
+            await sleep(self._runtime, REBUILD_POLL_S)
+
+    # ---- recovery --------------------------------------------------------------------------------
+
+    async def recover(self, step: Recover, deadline: float) -> RecoveryRow:
+        recovery, dead = self._node.recovery, sorted(map(NodeId, {*step.dead}))
+        if not self._node.is_ready:
+            raise NotReady("this node is not a member of the cluster yet", retry_after=1)
+        match step.step:
+            case "settle":
+                torn = await recovery.settle(deadline)
+                return RecoveryRow(torn=[_torn_row(each) for each in torn])
+            case "open":
+                await recovery.open(step.revision, deadline)
+                return RecoveryRow()
+            case "take":
+                plan = await recovery.take(dead, step.revision, deadline)
+            case _:
+                plan = await recovery.plan(dead, deadline)
+        return RecoveryRow([_lost_row(each) for each in plan.losses], plan.unsettled)
+
+
+def _lost_row(loss: Loss) -> LostShardRow:
+    copy = loss.copy
+    if copy is None:
+        return LostShardRow(loss.shard, None, 0, None, [])
+    silent_s = None if copy.silent_ms is None else copy.silent_ms / 1000
+    aside = [node_of(each.replica) for each in loss.others]
+    return LostShardRow(loss.shard, node_of(copy.replica), copy.keys, silent_s, aside)
+
+
+def _torn_row(each: TornKeys) -> TornRow:
+    torn = each.torn
+    keys = [key.decode("utf-8", "backslashreplace") for key in each.keys]
+    return TornRow(torn.txid.hex(), list(torn.done), torn.lost, keys, any(torn.done.values()))
+
+
+def newest_on(node: NodeId, led: LedShard) -> ReplicaId:
+    """The shard's newest replica on `node`. Raises: InvalidArgument, if it has none there."""
+    members = [replica for replica in (*led.voters, *led.learners) if node_of(replica) == node]
+    if not members:
+        nodes = sorted({node_of(replica) for replica in (*led.voters, *led.learners)})
+        raise InvalidArgument(f"{node} has no replica of shard {led.shard}, which is on {', '.join(nodes)}")
+    return max(members, key=incarnation_of)
+
+
+def pending_on(node: NodeId, led: LedShard, status: StatusReply | None) -> ReplicaId | None:
+    """The learner on `node` that is already replacing a voter there, unless the learner is damaged too."""
+    newest = newest_on(node, led)
+    is_replacing = newest in led.learners and any(node_of(voter) == node for voter in led.voters)
+    is_damaged = status is not None and (led.shard, newest) in status.damaged
+    return newest if is_replacing and not is_damaged else None
+
+
+def check_lost(replica: ReplicaId, led: LedShard, status: StatusReply | None) -> None:
+    """A replica may be replaced only if its own node confirms that the replica is out of service.
+
+    Raises: Unavailable, if the node cannot be asked; InvalidArgument, if the replica is healthy."""
+    node = node_of(replica)
+    if status is None:
+        raise Unavailable(
+            f"node {node} does not answer: it must be running to receive the copy", retry_after=1
+        )
+    if status.hosted is None:
+        raise Unavailable(f"node {node} is not ready yet", retry_after=1)
+    if (led.shard, replica) in status.hosted:
+        raise InvalidArgument(f"{node} holds a healthy replica of shard {led.shard}: {replica}")

@@ -1,0 +1,244 @@
+"""Leases: grant, renew, inspect, list and revoke.
+
+With authentication on, every user may grant leases, but only an administrator may use another user's.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from kvstore.access.grants import ADMIN
+from kvstore.errors import Conflict, Denied, IdempotencyMismatch, InvalidArgument, KvError, LeaseNotFound
+from kvstore.node.leases.keepalive import Renewed
+from kvstore.node.leases.owners import of_others, owners_of
+from kvstore.node.replication.calls import ReadAnswer
+from kvstore.runtime.promises import Promise, prefetched
+from kvstore.service.backend import Backend
+from kvstore.service.context import Context
+from kvstore.service.guard import LEASE_ID, check_lease_id
+from kvstore.store import commands
+from kvstore.store.format.keys import HOME_SHARD
+from kvstore.store.leases import ops
+from kvstore.store.leases.apply import REVOKED
+from kvstore.store.leases.queries import LeaseAnswer, LeaseKeysPage, LeasePage, LeaseRow
+from kvstore.store.results import PRECONDITION_FAILED, require_ok
+from kvstore.types import ShardId
+from kvstore.wire import api
+
+PAGE_ITEMS: Final = 1_000
+PAGE_ITEMS_MAX: Final = 10_000
+_ID_BYTES: Final = 12
+_NO_LEASE: Final = "there is no such lease; it may have expired"
+
+
+class Granted(NamedTuple):
+    lease_id: bytes
+    clock_ms: int
+    replayed: bool
+
+
+class LeaseDetails(NamedTuple):
+    ttl_ms: int
+    remaining_ms: int
+    keys: list[bytes]
+    has_more_keys: bool
+    clock_ms: int
+
+
+class LiveLease(NamedTuple):
+    lease_id: bytes
+    ttl_ms: int
+    remaining_ms: int
+    owner: bytes | None = None
+
+
+class LeaseListing(NamedTuple):
+    leases: list[LiveLease]
+    next_cursor: str | None
+
+
+class Revocation(NamedTuple):
+    pending_shards: list[ShardId]
+    """The shards that still have keys of the lease. Those keys are deleted in the background."""
+    clock_ms: int
+    replayed: bool
+
+
+class Leasing:
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._guard = backend.guard
+        self._router = backend.router
+        self._leases = backend.leases
+
+    async def grant(self, context: Context, ttl_ms: int, lease_id: bytes | None = None) -> Granted:
+        """Raises: Conflict, if a lease with the given id exists."""
+        self._guard.require_user(context)
+        self._guard.check_ttl(ttl_ms, "$.ttl")
+        identity = context.identity
+        if lease_id is not None:
+            check_lease_id(lease_id, "$.id")
+            if lease_id == b"keepalive":
+                raise InvalidArgument("$.id must not be 'keepalive', which is a route")
+        elif identity is not None:
+            # Derived from the identity, so that a retry reaches the same home shard with the same id.
+            parts = (b"lease", identity.session, b"%d" % identity.sequence)
+            lease_id = api.digest(_ID_BYTES, *parts).hex().encode()
+        else:
+            lease_id = self._backend.fresh_bytes(_ID_BYTES).hex().encode()
+        home = context.shard = self._leases.home_of(lease_id)
+        owner = context.caller.name.encode()
+        op = ops.GrantTo(lease_id, ttl_ms, owner) if owner else ops.Grant(lease_id, ttl_ms)
+        command = commands.encode(identity, [op])
+        answer = await self._router.write(home, command, identity is not None, context.deadline)
+        result = answer.result.results[0]
+        if result[0] == PRECONDITION_FAILED:
+            raise Conflict("a lease with this id exists", lease=lease_id.decode())
+        require_ok(result)
+        return Granted(lease_id, answer.clock_ms, answer.result.replayed)
+
+    async def renew(self, context: Context, lease_id: bytes) -> Renewed:
+        self._locate(context, lease_id)
+        await self._require_owner(context, lease_id)
+        [renewed] = await self._leases.renew([lease_id], context.deadline)
+        if isinstance(renewed, Renewed):
+            return renewed
+        raise renewed or LeaseNotFound(_NO_LEASE)
+
+    async def renew_many(self, context: Context, lease_ids: Sequence[bytes]) -> list[Renewed | KvError]:
+        """Return one outcome for each id, in order."""
+        self._guard.require_user(context)
+        self._guard.check_count("the body", "batch_ops_max", len(lease_ids), "leases")
+        for index, lease_id in enumerate(lease_ids):
+            if not LEASE_ID.fullmatch(lease_id):
+                check_lease_id(lease_id, f"$.leases[{index}]")
+        deadline = context.deadline
+        denied = await self._denials(context, lease_ids, deadline)
+        allowed = [lease_id for lease_id in lease_ids if lease_id not in denied]
+        outcomes = dict(zip(allowed, await self._leases.renew(allowed, deadline), strict=True)) | denied
+        return [outcomes[lease_id] or LeaseNotFound(_NO_LEASE) for lease_id in lease_ids]
+
+    async def get(self, context: Context, lease_id: bytes, limit: int = PAGE_ITEMS) -> LeaseDetails:
+        """Return the lease's times and up to `limit` of its keys."""
+        home = self._locate(context, lease_id)
+        _check_limit(limit, 0)
+        await self._require_owner(context, lease_id)
+        answer = await self._read(context, home, "lease", lease_id, None)
+        if answer.value is None:
+            raise LeaseNotFound(_NO_LEASE)
+        lease = LeaseAnswer(*answer.value)
+        shards = (await self._read(context, home, "lease_shards", lease.generation)).value
+        keys: list[bytes] = []
+        has_more = False
+
+        def read_keys(shard: int) -> Promise[ReadAnswer]:
+            query = ("lease_keys", lease_id, lease.generation, b"", limit - len(keys) + 1)
+            return self._read(context, home if shard == HOME_SHARD else ShardId(shard), *query)
+
+        for reading in prefetched(map(read_keys, shards if limit else ())):
+            page = LeaseKeysPage(*(await reading).value)
+            keys += page.keys
+            if has_more := page.has_more or len(keys) > limit:
+                break
+        remaining_ms = max(0, lease.deadline_ms - answer.clock_ms)
+        return LeaseDetails(lease.ttl_ms, remaining_ms, sorted(keys[:limit]), has_more, answer.clock_ms)
+
+    async def page(
+        self, context: Context, limit: int = PAGE_ITEMS, cursor: str | None = None
+    ) -> LeaseListing:
+        """List the leases of all users, shard by shard."""
+        context.caller.use(ADMIN)
+        _check_limit(limit, 1)
+        shards = self._router.shards()
+        first, after = (0, b"") if cursor is None else _position_in(cursor, len(shards))
+        leases: list[LiveLease] = []
+        next_cursor = None
+
+        def read_page(index: int) -> Promise[ReadAnswer]:
+            start = after if index == first else b""
+            return self._read(context, shards[index], "lease_list", start, limit - len(leases))
+
+        for index, reading in enumerate(prefetched(map(read_page, range(first, len(shards)))), first):
+            answer = await reading
+            page = LeasePage(*answer.value)
+            rows = [LeaseRow(*row) for row in page.rows[: limit - len(leases)]]
+            leases += [
+                LiveLease(row.lease_id, row.ttl_ms, max(0, row.deadline_ms - answer.clock_ms)) for row in rows
+            ]
+            if page.has_more or len(rows) < len(page.rows):
+                next_cursor = api.seal("leases", [index, rows[-1].lease_id])
+                break
+            if len(leases) == limit and index + 1 < len(shards):
+                next_cursor = api.seal("leases", [index + 1, b""])
+                break
+        if self._backend.view.feature_level():  # At feature level 0 leases have no owners.
+            lease_ids = [lease.lease_id for lease in leases]
+            owners = await owners_of(self._router, self._leases.home_of, lease_ids, context.deadline)
+            leases = [lease._replace(owner=owners.get(lease.lease_id)) for lease in leases]
+        return LeaseListing(leases, next_cursor)
+
+    async def revoke(self, context: Context, lease_id: bytes) -> Revocation:
+        """End a lease, and wait until its keys are deleted or the deadline is near.
+
+        The op names the generation that was read here. So even if the op is delayed, it cannot end a later
+        lease with the same id (pitfall 43)."""
+        home = self._locate(context, lease_id)
+        identity, deadline = context.identity, context.deadline
+        await self._require_owner(context, lease_id)
+        lease = (await self._read(context, home, "lease", lease_id, None)).value
+        if lease is None and identity is None:
+            raise LeaseNotFound(_NO_LEASE)
+        # Even if the lease is gone, the session may hold the result of an earlier attempt to revoke it.
+        op = ops.Revoke(lease_id, 0 if lease is None else LeaseAnswer(*lease).generation)
+        answer = await self._router.write(home, commands.encode(identity, [op]), True, deadline)
+        try:
+            revoked = ops.GenerationResult(*require_ok(answer.result.results[0]))
+        except TypeError:
+            # The session has replayed the result of another kind of write with the same sequence number.
+            raise IdempotencyMismatch("this identity was used with another request") from None
+        pending = await self._leases.finish(lease_id, revoked.generation, REVOKED, deadline)
+        return Revocation(sorted(pending), answer.clock_ms, answer.result.replayed)
+
+    def _locate(self, context: Context, lease_id: bytes) -> ShardId:
+        """Require an authenticated user and a well-formed id, and return the lease's home shard."""
+        self._guard.require_user(context)
+        if not LEASE_ID.fullmatch(lease_id):
+            raise LeaseNotFound("no lease has such an id")
+        home = context.shard = self._leases.home_of(lease_id)
+        return home
+
+    async def _require_owner(self, context: Context, lease_id: bytes) -> None:
+        if await self._denials(context, [lease_id], context.deadline):
+            raise Denied("the lease belongs to another user", grant=ADMIN)
+
+    async def _denials(
+        self, context: Context, lease_ids: Sequence[bytes], deadline: float
+    ) -> dict[bytes, KvError]:
+        """Return an error for each of the leases that the caller may not use."""
+        caller = context.caller
+        denials: dict[bytes, KvError] = {}
+        if caller.name and not caller.rights.is_admin:
+            user = caller.name.encode()
+            for lease_id in await of_others(self._router, self._leases.home_of, lease_ids, user, deadline):
+                try:
+                    caller.use(ADMIN)
+                except Denied as error:
+                    denials[lease_id] = error
+        return denials
+
+    def _read(self, context: Context, shard: ShardId, *query: object) -> Promise[ReadAnswer]:
+        return self._router.read(shard, list(query), "linearizable", context.deadline)
+
+
+def _check_limit(limit: int, lowest: int) -> None:
+    if not lowest <= limit <= PAGE_ITEMS_MAX:
+        raise InvalidArgument(f"the limit must be from {lowest} to {PAGE_ITEMS_MAX}")
+
+
+def _position_in(cursor: str, shard_count: int) -> tuple[int, bytes]:
+    """Return the index of the shard at which a listing continues, and the last id that was listed there."""
+    match api.unseal("leases", cursor):
+        case [index, bytes(after)] if type(index) is int and 0 <= index < shard_count:
+            return index, after
+    raise InvalidArgument("the cursor is not one this service gave out")

@@ -1,0 +1,281 @@
+"""Locks and elections. A request enters a queue (`store/locks/queue.py`) and waits here for its turn.
+
+A caller must never hold a lock without knowing it (pitfall 44). So a request that ends without the lock also
+withdraws its queue entry: when the wait is over, when the caller has disconnected, and when the outcome of
+entering is unknown. If the withdrawal fails because this node or the shard is down, the entry expires.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from kvstore.errors import KeyNotFound, KvError, Locked, LockLost, NotApplied, Unavailable
+from kvstore.node.replication.calls import Answer, ReadAnswer
+from kvstore.reserved import ELECTIONS, LOCKS
+from kvstore.runtime.promises import Promise
+from kvstore.service.backend import Backend
+from kvstore.service.context import Context
+from kvstore.service.guard import check_duration
+from kvstore.store import commands
+from kvstore.store.locks import ops
+from kvstore.store.locks.ops import EnterRefused, LeaveResult, LockResult
+from kvstore.store.locks.queries import ClaimAnswer, HolderAnswer
+from kvstore.store.results import REFUSED, require_ok
+from kvstore.types import ShardId
+from kvstore.wire import api
+
+ANSWER_S: Final = 5.0
+"""The time between the end of a request's wait and its deadline."""
+WITHDRAWAL_S: Final = 10.0
+"""How long this node keeps trying to withdraw a queue entry after its request has ended."""
+ENTER_DELAY_MS: Final = 10_000
+"""How long after the end of its wait an `Enter` may still be applied, which allows for a slow cluster."""
+_ENTER_TRIES_MAX: Final = 5
+_ENTRY_EXPIRED: Final = "the request's entry in the queue has expired"
+
+
+class Terms(NamedTuple):
+    ttl_ms: int
+    wait_ms: int | None
+    """None: wait as long as the request's timeout allows."""
+    value: bytes
+
+
+class Holding(NamedTuple):
+    fence: int
+    left_ms: int
+    clock_ms: int
+
+
+class CurrentHolder(NamedTuple):
+    value: bytes
+    fence: int
+    left_ms: int
+    waiting_count: int
+    clock_ms: int
+    staleness_s: float | None
+
+
+class Locks:
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    def lock(self, context: Context, name: bytes) -> Queue:
+        return self._queue(context, LOCKS, name)
+
+    def election(self, context: Context, name: bytes) -> Queue:
+        return self._queue(context, ELECTIONS, name)
+
+    def _queue(self, context: Context, prefix: bytes, name: bytes) -> Queue:
+        guard = self._backend.guard
+        guard.check_key(name)
+        context.caller.lock(name)
+        key = prefix + name
+        guard.check_key(key, "the key of this name")
+        shard = context.shard = self._backend.router.shard_of(key)
+        return Queue(self._backend, context, shard, key)
+
+
+class Queue:
+    """The queue of one lock or election, for a request that is authorized to use it."""
+
+    def __init__(self, backend: Backend, context: Context, shard: ShardId, key: bytes) -> None:
+        self.backend = backend
+        self.context = context
+        self.shard = shard
+        self.key = key
+
+    def take(self, terms: Terms) -> Taking:
+        """Prepare an attempt to acquire the lock. Nothing is sent before `Taking.run`."""
+        if terms.wait_ms is not None:
+            check_duration(terms.wait_ms, "$.wait", 0, ops.WAIT_MS_MAX)
+        check_duration(terms.ttl_ms, "$.ttl", ops.TTL_MS_MIN, ops.TTL_MS_MAX)
+        if len(terms.value) > ops.VALUE_BYTES_MAX:
+            raise api.too_large("$.value", "lock_value_bytes_max", ops.VALUE_BYTES_MAX, len(terms.value))
+        if (identity := self.context.identity) is None:
+            claim = self.backend.fresh_bytes(ops.CLAIM_BYTES_MIN)
+        else:
+            # Derived from the identity, so that a retry finds the queue entry of its earlier attempts.
+            parts = (b"claim", identity.session, b"%d" % identity.sequence, self.key)
+            claim = api.digest(ops.CLAIM_BYTES_MIN, *parts)
+        self.backend.route(self.context, self.shard)
+        return Taking(self, terms, claim)
+
+    async def renew(self, claim: bytes) -> Holding:
+        """Hold the lock for another TTL. Raises: LockLost."""
+        answer = await self._write_as_holder(ops.Renew(self.key, claim))
+        result = LockResult(*require_ok(answer.result.results[0]))
+        return Holding(result.fence, result.left_ms, answer.clock_ms)
+
+    async def release(self, claim: bytes) -> int:
+        """Return the shard clock at the release. Raises: LockLost."""
+        answer = await self._write_as_holder(ops.release(self.key, claim))
+        if not LeaveResult(*require_ok(answer.result.results[0])).ended:
+            raise LockLost("this token neither holds the lock nor waits for it: its time ran out")
+        return answer.clock_ms
+
+    async def holder(
+        self, consistency: str = "linearizable", max_staleness_s: float | None = None
+    ) -> CurrentHolder:
+        """Raises: KeyNotFound, if the lock is free."""
+        self.backend.route(self.context, self.shard)
+        answer = await self.backend.router.read(
+            self.shard, ("holder", self.key), consistency, self.context.deadline, max_staleness_s
+        )
+        if answer.value is None:
+            raise KeyNotFound("there is no holder")
+        holder = HolderAnswer(*answer.value)
+        left_ms = max(0, holder.due_ms - answer.clock_ms)
+        return CurrentHolder(
+            holder.value, holder.fence, left_ms, holder.waiting_count, answer.clock_ms, answer.staleness_s
+        )
+
+    def _write_as_holder(self, op: ops.Renew | ops.Leave) -> Promise[Answer]:
+        if len(op.claim) != ops.CLAIM_BYTES_MIN:
+            raise LockLost("this is not a token that was given out")
+        self.backend.route(self.context, self.shard)
+        return self.write(op, self.context.deadline)
+
+    def write(self, op: commands.Op, deadline: float) -> Promise[Answer]:
+        """Ops on a queue are idempotent by their claim, so they need no session."""
+        return self.backend.router.write(self.shard, commands.encode(None, (op,)), True, deadline)
+
+
+class Taking:
+    """One attempt to acquire a lock. The port must call `abandon` if its caller disconnects during `run`."""
+
+    def __init__(self, queue: Queue, terms: Terms, claim: bytes) -> None:
+        self.claim = claim
+        """The token with which the holder renews and releases the lock."""
+        self._queue = queue
+        self._backend = backend = queue.backend
+        self._terms = terms
+        self._attempt = int.from_bytes(backend.fresh_bytes(6), "big")
+        self._not_after_ms = 0
+        """The shard clock after which the shard refuses this attempt's `Enter`."""
+        started_s, timeout_s = queue.context.started_s, queue.context.timeout_s
+        longest_ms = _longest_wait_ms(timeout_s or backend.config.timeouts.request_s)
+        self._wait_ms = longest_ms if terms.wait_ms is None else terms.wait_ms
+        wait_s = self._wait_ms / 1000
+        timeout_s = timeout_s or wait_s + ANSWER_S
+        # If the caller's timeout is shorter, end the wait early enough to withdraw.
+        self._wait_until = started_s + min(wait_s, max(timeout_s - ANSWER_S, timeout_s / 2))
+        self._deadline = started_s + timeout_s
+        self._is_abandoned = False
+        self._waiting: Promise[ReadAnswer | None] | None = None
+
+    async def run(self) -> LockResult:
+        """Return once the claim holds the lock. Raises: Locked, LockLost, or the error of the shard."""
+        has_entered = False
+        try:
+            result = await self._enter()
+            has_entered = True
+            if not result.holds and result.left_ms > 0:
+                result = await self._wait()
+        except KvError as error:
+            if has_entered or not isinstance(error, NotApplied):
+                self._withdraw()
+            raise
+        if not result.holds:
+            raise Locked(f"held with fence {result.fence}", fence=result.fence)
+        if self._is_abandoned:
+            self._withdraw()
+            raise Locked("the caller has disconnected, so the lock was released")
+        return result
+
+    def abandon(self) -> None:
+        self._is_abandoned = True
+        if self._waiting is not None:
+            self._waiting.resolve(None)
+
+    async def _enter(self) -> LockResult:
+        """Enter the queue, or join the entry of an earlier attempt with the same claim."""
+        floor_ms, clock_ms = 0, self._backend.router.clock_of(self._queue.shard) or 0
+        for _ in range(_ENTER_TRIES_MAX):
+            self._not_after_ms = max(clock_ms + self._wait_ms + ENTER_DELAY_MS, floor_ms + 1)
+            answer = await self._send_enter()
+            result = answer.result.results[0]
+            if result[0] != REFUSED:
+                return LockResult(*require_ok(result))
+            floor_ms, clock_ms = EnterRefused(*result).floor_ms, answer.clock_ms
+        raise Unavailable("the shard's clock is not known well enough to enter the queue", retry_after=1)
+
+    async def _wait(self) -> LockResult:
+        """Wait in the queue. Then accept the lock by a second `Enter`, or leave if the wait is over."""
+        failure: KvError | None = None
+        fence: int | None = 0
+        if not self._is_abandoned:
+            try:
+                fence = await self._turn()
+            except KvError as error:
+                failure = error
+        if self._is_abandoned:
+            raise Locked("the caller has disconnected")
+        if fence is None:
+            raise Locked(_ENTRY_EXPIRED)
+        if fence:
+            result = (await self._send_enter()).result.results[0]
+            if result[0] == REFUSED:
+                raise Locked(_ENTRY_EXPIRED)
+            return LockResult(*require_ok(result))
+        # The lock may have been granted since the wait ended. In that case the caller still gets it.
+        answer = await self._send_leave(self._deadline, keeps_grant=True)
+        left = LeaveResult(*require_ok(answer.result.results[0]))
+        if failure is not None and not left.holds:
+            raise failure
+        return left
+
+    async def _turn(self) -> int | None:
+        """Return the fence once the lock is granted, 0 if the wait is over, or None if the entry is gone."""
+        router, gauge = self._backend.router, self._backend.metrics.lock_waits.of()
+        waiting: Promise[ReadAnswer | None] = Promise()
+
+        def on_read(answer: ReadAnswer | None, error: BaseException | None) -> None:
+            if error is None:
+                waiting.resolve(answer)
+            else:
+                waiting.fail(error)
+
+        query = ("claim", self._queue.key, self.claim)
+        call = router.wait_then(self._queue.shard, query, self._wait_until, self._deadline, on_read)
+        self._waiting = waiting
+        gauge.value += 1
+        try:
+            answer = await waiting
+        finally:
+            self._waiting = None
+            gauge.value -= 1
+            if self._is_abandoned and call is not None:
+                router.cancel(call)
+        return None if answer is None or answer.value is None else ClaimAnswer(*answer.value).fence
+
+    def _withdraw(self) -> None:
+        """Remove the entry in the background, even if it holds the lock by now."""
+        self._send_leave(self._backend.runtime.now() + WITHDRAWAL_S, keeps_grant=False)
+
+    def _send_enter(self) -> Promise[Answer]:
+        op = ops.Enter(
+            self._queue.key,
+            self.claim,
+            self._attempt,
+            ttl_ms=self._terms.ttl_ms,
+            wait_ms=self._wait_ms,
+            not_after_ms=self._not_after_ms,
+            value=self._terms.value,
+        )
+        return self._queue.write(op, self._deadline)
+
+    def _send_leave(self, deadline: float, *, keeps_grant: bool) -> Promise[Answer]:
+        op = ops.give_up(
+            self._queue.key,
+            self.claim,
+            self._attempt,
+            not_after_ms=self._not_after_ms,
+            keeps_grant=keeps_grant,
+        )
+        return self._queue.write(op, deadline)
+
+
+def _longest_wait_ms(timeout_s: float) -> int:
+    """Return the wait that leaves a second of the timeout for the answer, or half of a short timeout."""
+    return int(min(timeout_s - min(1.0, timeout_s / 2), ops.WAIT_MS_MAX / 1000) * 1000)

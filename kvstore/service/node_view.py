@@ -1,0 +1,235 @@
+"""The state of the cluster as this node sees it. Async methods also ask the other nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any, Final
+
+from kvstore.node.features import LEVELS
+from kvstore.node.health import Check
+from kvstore.node.meta.cluster_map import (
+    JOINING,
+    MEMBER,
+)
+from kvstore.node.moves.progress import Move, moves_of
+from kvstore.node.node import Node
+from kvstore.node.replication.status import newest_leaders
+from kvstore.runtime.protocols import Transport
+from kvstore.service.cluster_state import (
+    ClusterRow,
+    MovingShard,
+    NodeRow,
+    ReplicaRow,
+    RouteNode,
+    RouteRow,
+    Routes,
+    ShardRow,
+    Trouble,
+)
+from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, node_of
+from kvstore.wire.peer import LedShard, SnapshotFetch, StatusReply
+
+DOWN: Final = "down"
+"""The state that is shown for a member that does not answer."""
+
+
+class NodeView:
+    def __init__(self, node: Node, transport: Transport) -> None:
+        self.me = node.me
+        self._node = node
+        self._host = node.host
+        self._transport = transport
+        self._config = node.config
+        self._map = node.cluster_map
+
+    # ---- routes ----------------------------------------------------------------------------------
+
+    def epoch(self) -> int:
+        """The version of the routing table. It grows with every election that this node learns of, and with
+        every change in the meta shard, such as a new node or a new desired placement."""
+        return self._map.revision + sum(replica.core.term for replica in self._host.replicas.values())
+
+    def feature_level(self) -> int:
+        return self._node.features.level
+
+    def leader_of(self, shard: ShardId) -> NodeId | None:
+        return self._node.router.leader_node(shard)
+
+    def client_address(self, node: NodeId) -> str | None:
+        return self._node.client_address(node)
+
+    def nodes_of(self, shard: ShardId) -> list[NodeId]:
+        """The nodes with a replica of the shard, or its desired nodes if no local replica knows better."""
+        replica = self._host.replicas.get(shard)
+        if replica is not None and not replica.is_left_out:
+            # A node has two replicas during a rebuild. A new replica has an empty configuration.
+            nodes = {node_of(member): None for member in replica.core.configuration.members()}
+            if nodes:
+                return list(nodes)
+        return list(self._node.router.desired_nodes.get(shard, ()))
+
+    def routes(self) -> Routes:
+        rows = []
+        for shard in self._node.shard_map.shards:
+            start, end = self._node.shard_map.range_of(shard)
+            replica = self._host.replicas.get(shard)
+            clock_ms = None if replica is None else replica.known_clock_ms
+            rows.append(RouteRow(shard, start, end, self.leader_of(shard), self.nodes_of(shard), clock_ms))
+        nodes = [
+            RouteNode(
+                node,
+                self.client_address(node) or self._map.nodes[node].client,
+                node in self._node.tls_speakers,
+            )
+            for node in self._map.running()
+        ]
+        return Routes(self.epoch(), rows, nodes)
+
+    # ---- nodes and shards ------------------------------------------------------------------------
+
+    def is_up(self, node: NodeId) -> bool:
+        """A frozen node keeps its connections open, so a recent heartbeat is required as well."""
+        if node == self.me:
+            return True
+        heard_at = self._node.heartbeats.heard_at.get(node)
+        silence_s = self._config.timeouts.election_ms_max / 1000
+        return (
+            self._transport.is_connected(node)
+            and heard_at is not None
+            and self._host.runtime.now() - heard_at < silence_s
+        )
+
+    async def nodes(self) -> list[NodeRow]:
+        statuses = await self._node.status.ask_all()
+        led = newest_leaders(statuses).values()
+        return [self._node_row(node, statuses, led) for node in self._map.present()]
+
+    def _node_row(
+        self, node: NodeId, statuses: dict[NodeId, StatusReply], led: Collection[LedShard]
+    ) -> NodeRow:
+        record, address, status = self._map.nodes[node], self._node.address_of(node), statuses.get(node)
+        is_up = self.is_up(node)
+        release = record.release or None
+        if status is not None:
+            release = status.release or LEVELS[0].release
+        return NodeRow(
+            node,
+            address.client if address else record.client,
+            address.peer if address else record.peer,
+            record.host,
+            record.zone,
+            record.weight,
+            is_up,
+            release,
+            _troubles_of(node, statuses),
+            DOWN if record.state == MEMBER and not is_up else record.state,
+            replica_count(node, led),
+            sum(node_of(shard.leader) == node for shard in led),
+        )
+
+    async def cluster(self) -> ClusterRow:
+        statuses = await self._node.status.ask_all()
+        led = newest_leaders(statuses)
+        leaderless = [shard for shard in self._node.shard_map.shards if shard not in led]
+        names = self._map.running()
+        # A joining node holds no replicas yet, so its absence does not degrade the cluster.
+        down = [node for node in names if self._map.nodes[node].state != JOINING and not self.is_up(node)]
+        damaged = any(status.damaged for status in statuses.values())
+        troubles = [each for node in sorted(statuses) for each in _troubles_of(node, statuses)]
+        meta = led.get(META_SHARD)
+        is_closed = any(each.name == "restored" for each in troubles)
+        is_degraded = down or damaged or troubles or meta is None
+        health = "unavailable" if leaderless or is_closed else "degraded" if is_degraded else "ok"
+        cluster_id = self._node.boot.identity.cluster_id
+        return ClusterRow(
+            self._config.cluster,
+            cluster_id.hex() if cluster_id else None,
+            node_of(meta.leader) if meta else None,
+            health,
+            leaderless,
+            self._config.shards,
+            len(names),
+            down,
+            self._map.settings.replication,
+            self.me,
+            troubles,
+            self._node.features.level,
+            {node: statuses[node].supported if node in statuses else None for node in names},
+            [
+                MovingShard(shard, moves)
+                for shard in sorted(led)
+                if (moves := self._moves(led[shard], statuses))
+            ],
+        )
+
+    async def shard_rows(self) -> list[ShardRow]:
+        """All shards, with the meta shard last."""
+        statuses = await self._node.status.ask_all()
+        led = newest_leaders(statuses)
+        shards = (*self._node.shard_map.shards, META_SHARD)
+        return [self._shard_row(shard, led.get(shard), statuses) for shard in shards]
+
+    def _shard_row(
+        self, shard: ShardId, led: LedShard | None, statuses: dict[NodeId, StatusReply]
+    ) -> ShardRow:
+        start, end = ("", "") if shard == META_SHARD else self._node.shard_map.range_of(shard)
+        if led is None:
+            followers = [ReplicaRow(node, "follower") for node in self.nodes_of(shard)]
+            return ShardRow(shard, start, end, self.leader_of(shard), 0, followers)
+        matches = dict(led.matches)
+        rows = []
+        for replica in (*led.voters, *led.learners):
+            role = "follower"
+            if replica == led.leader:
+                role = "leader"
+            elif _is_quarantined(shard, replica, led, statuses.get(node_of(replica))):
+                role = "quarantined"
+            elif replica in led.learners:
+                role = "learner"
+            rows.append(ReplicaRow(node_of(replica), role, matches.get(replica)))
+        moves = self._moves(led, statuses)
+        return ShardRow(shard, start, end, node_of(led.leader), led.term, rows, led.applied, led.keys, moves)
+
+    def _moves(self, led: LedShard, statuses: dict[NodeId, StatusReply]) -> list[Move]:
+        placement = self._map.desired_placements.get(led.shard)
+        desired = None if placement is None else placement.nodes
+        return moves_of(led, desired, lambda node: _fetched(led.shard, statuses.get(node)))
+
+    # ---- health ----------------------------------------------------------------------------------
+
+    def liveness(self) -> list[Check]:
+        return self._node.health.liveness()
+
+    def readiness(self) -> list[Check]:
+        return self._node.health.readiness()
+
+    def facts(self) -> dict[str, Any]:
+        """The fields of `monitoring.Info` that describe this node and its cluster."""
+        return {
+            "node": self.me,
+            "engine": self._config.storage.engine,
+            "shards": self._config.shards,
+            "replication": self._map.settings.replication,
+        }
+
+
+def replica_count(node: NodeId, led: Collection[LedShard]) -> int:
+    return sum(node_of(each) == node for shard in led for each in (*shard.voters, *shard.learners))
+
+
+def _troubles_of(node: NodeId, statuses: dict[NodeId, StatusReply]) -> list[Trouble]:
+    status = statuses.get(node)
+    return [] if status is None else [Trouble(node, name, detail) for name, detail in status.troubles]
+
+
+def _is_quarantined(shard: ShardId, replica: ReplicaId, led: LedShard, status: StatusReply | None) -> bool:
+    """Whether the replica's node reports it as damaged, or lacks it although it is a voter."""
+    if status is None:
+        return False
+    is_missing = status.hosted is not None and (shard, replica) not in status.hosted
+    return (shard, replica) in status.damaged or (is_missing and replica in led.voters)
+
+
+def _fetched(shard: ShardId, status: StatusReply | None) -> SnapshotFetch | None:
+    fetches = () if status is None else status.fetches
+    return next((each for each in fetches if each.shard == shard), None)

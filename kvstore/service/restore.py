@@ -1,0 +1,246 @@
+"""Fills an empty store from a backup, in idempotent steps: begin, leases, keys, leases again, end.
+
+`store/restore/apply.py` describes what the steps do to a shard. This module keeps no state: `kvctl backup
+restore` may send each step to any node, and repeats all of them after a crash on either side.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Any, Final, NamedTuple, TypeVar
+
+import msgspec
+
+from kvstore.access import directory
+from kvstore.access.directory import ON, Directory
+from kvstore.access.grants import ADMIN
+from kvstore.errors import InvalidArgument, KvError, NotFound, Unavailable
+from kvstore.node.features import ACCESS_KEY
+from kvstore.node.leases.keepalive import ATTACHMENTS_MAX
+from kvstore.runtime.promises import gather, spawn
+from kvstore.service.backend import Backend
+from kvstore.service.context import Context
+from kvstore.service.guard import check_lease_id
+from kvstore.store import commands
+from kvstore.store.kv.ops import Put
+from kvstore.store.leases.ops import Grant, LeaseId, Own, Owner, Renew
+from kvstore.store.ops import Key
+from kvstore.store.restore import ops
+from kvstore.store.restore.apply import EMPTYING, FILLING, WHOLE
+from kvstore.store.restore.queries import RestoreAnswer
+from kvstore.store.results import REFUSED, Result, require_ok
+from kvstore.types import ShardId
+from kvstore.wire.admin_bodies import Restore, check_fields
+
+_Row = TypeVar("_Row")
+_TtlMs = Annotated[int, msgspec.Meta(ge=1, le=1 << 51)]
+"""The upper bound exceeds any `limits.ttl_ms_max`, but cannot make a deadline overflow."""
+_CLOSED: Final = (FILLING, EMPTYING)
+
+
+class KeyRow(NamedTuple):
+    key: Key
+    value: bytes
+    content_type: Annotated[str, msgspec.Meta(pattern=r"\A[^\r\n]*\Z")] | None
+    lease: LeaseId | None
+    ttl_ms: _TtlMs | None
+
+
+class LeaseRow(NamedTuple):
+    lease_id: LeaseId
+    ttl_ms: _TtlMs
+    owner: Owner | None = None
+
+
+class RecordRow(NamedTuple):
+    key: Key
+    value: bytes
+
+
+class RestoreProgress(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The answer to the step `begin`. The answers to the other steps are empty."""
+
+    id: bytes = b""
+    state: str = ""
+    """`filling`: send all steps. `filled`: only `end` is left. `open`: the restore is complete."""
+    merges_users: bool = False
+    """This release restores the backup's users and roles in the step `end`."""
+
+
+class Restores:
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    async def run(self, context: Context, step: Restore) -> RestoreProgress:
+        context.caller.use(ADMIN)
+        check_fields(step)
+        size = sum(len(field) for row in step.rows for field in row if type(field) is bytes)
+        self._backend.guard.check_bytes("the step", "batch_bytes_max", size)
+        shards = _AllShards(self._backend, context.deadline)
+        match step.step:
+            case "begin":
+                return await shards.begin(step)
+            case "leases":
+                await shards.grant_leases(step.id, _rows(step, list[LeaseRow]))
+            case "keys":
+                await shards.put_keys(step.id, _rows(step, list[KeyRow]))
+            case "end":
+                await shards.end(step.id, _rows(step, list[RecordRow]))
+            case "abort":
+                await shards.abort()
+        return RestoreProgress()
+
+
+class _AllShards:
+    """Carries out one step on the shards, within one deadline."""
+
+    def __init__(self, backend: Backend, deadline: float) -> None:
+        self._backend = backend
+        self._router = backend.router
+        self._deadline = deadline
+
+    async def begin(self, step: Restore) -> RestoreProgress:
+        """Close all shards, or resume an earlier restore of this backup. A store with other keys is left
+        unchanged."""
+        if not step.id:
+            raise InvalidArgument("$.id must be the id of the backup")
+        before = await self._states()
+        earlier = [each for each in before.values() if each.restore_id.startswith(step.id)]
+        has_keys = any(each.key_count for each in before.values())
+        if has_keys and earlier and all(each.state == WHOLE for each in before.values()):
+            return RestoreProgress(earlier[0].restore_id, "open")
+        # Each restore gets a new id, so that delayed ops of an aborted restore do not apply to this one.
+        unfinished = [each.restore_id for each in earlier if each.state == FILLING]
+        restore_id = unfinished[0] if unfinished else step.id + self._backend.fresh_bytes(8)
+        _check_free(restore_id, before)
+        results = await self._write_all(ops.BeginRestore(restore_id, step.revision, step.clock_ms))
+        after = {shard: ops.BeginRestoreResult(*result) for shard, result in results.items()}
+        try:
+            _check_free(restore_id, after)
+        except KvError:
+            # A write or another restore came in between. Reopen the empty shards that we have closed.
+            await gather(
+                spawn(self._write(shard, ops.EndRestore(restore_id, False)))
+                for shard, each in after.items()
+                if (each.restore_id, each.state, each.key_count) == (restore_id, FILLING, 0)
+            )
+            raise
+        # No shard is opened before all are filled, so one open shard proves that all keys have arrived.
+        if any(each.state == WHOLE for each in after.values()):
+            return RestoreProgress(restore_id, "filled")
+        return RestoreProgress(restore_id, "filling", merges_users=True)
+
+    async def grant_leases(self, restore_id: bytes, rows: list[LeaseRow]) -> None:
+        """Grant the leases that are missing, and renew those that exist."""
+        grants: dict[ShardId, list[Any]] = {}
+        owners: dict[ShardId, list[Own]] = {}
+        for index, (lease_id, ttl_ms, owner) in enumerate(rows):
+            check_lease_id(lease_id, f"$.rows[{index}][0]")
+            home = self._backend.leases.home_of(lease_id)
+            grants.setdefault(home, []).extend((Grant(lease_id, ttl_ms), Renew([lease_id])))
+            if owner is not None:
+                owners.setdefault(home, []).append(Own([lease_id], owner))
+        await gather(spawn(self._write(home, ops.Restore(restore_id, each))) for home, each in grants.items())
+        await gather(
+            self._router.write(home, commands.encode(None, each), True, self._deadline)
+            for home, each in owners.items()
+        )
+
+    async def put_keys(self, restore_id: bytes, rows: list[KeyRow]) -> None:
+        puts: dict[ShardId, list[Any]] = {}
+        for key, value, content_type, lease, ttl_ms in rows:
+            given = {"content_type": content_type, "lease": lease, "ttl_ms": ttl_ms}
+            options: Any = {name: option for name, option in given.items() if option is not None}
+            puts.setdefault(self._router.shard_of(key), []).append(Put(key, value, options or None))
+        await gather(spawn(self._put(restore_id, shard, each)) for shard, each in puts.items())
+
+    async def _put(self, restore_id: bytes, shard: ShardId, puts: list[Any]) -> None:
+        """A key whose lease is not in the backup is skipped: the lease had ended before the key was
+        deleted."""
+        for _ in range(ATTACHMENTS_MAX):
+            puts = await self._backend.leases.attach_all(puts, shard, self._deadline)
+            results = ops.RestoreResult(*await self._write(shard, ops.Restore(restore_id, puts))).results
+            puts = [put for put, result in zip(puts, results, strict=True) if result and result[0] == REFUSED]
+            if not puts:
+                return
+        raise Unavailable("a lease or the shard's clock changes too fast", retry_after=1)
+
+    async def end(self, restore_id: bytes, records: list[RecordRow]) -> None:
+        """Open all shards. The caller must have received the answers to all earlier steps.
+
+        The users are restored first, so that the keys are never readable without authentication if the
+        backed-up cluster required it."""
+        for index, (key, value) in enumerate(records):
+            if key == ACCESS_KEY:
+                await self._merge_users(restore_id, _directory_in(value, f"$.rows[{index}][1]"))
+        results = await self._write_all(ops.EndRestore(restore_id, True))
+        if any(ops.StateResult(*result).state != WHOLE for result in results.values()):
+            raise NotFound("this backup is not being restored: begin first")
+
+    async def _merge_users(self, restore_id: bytes, backup: Directory) -> None:
+        """Merge only while all shards are closed, so that a delayed `end` cannot bring back a removed user.
+
+        Raises: AccessRefused, and the store then stays closed."""
+        states = await self._states()
+        if all((each.restore_id, each.state) == (restore_id, FILLING) for each in states.values()):
+            await self._backend.access.change(lambda current: current.merged(backup), self._deadline)
+            if backup.mode == ON:
+                await self._backend.access.until_in_force()
+
+    async def abort(self) -> None:
+        """Empty and reopen the shards that any restore has closed."""
+        states = await self._states()
+        closed = {shard: each.restore_id for shard, each in states.items() if each.state in _CLOSED}
+        if not closed:
+            raise NotFound("no backup is being restored")
+        if any(each.state == WHOLE and each.restore_id in closed.values() for each in states.values()):
+            raise InvalidArgument(
+                "everything is restored, and some shards serve it: restore again to open the others"
+            )
+        await gather(spawn(self._empty(shard, restore_id)) for shard, restore_id in closed.items())
+
+    async def _empty(self, shard: ShardId, restore_id: bytes) -> None:
+        """Each op deletes a bounded number of keys."""
+        state = EMPTYING
+        while state == EMPTYING:
+            state = ops.StateResult(*await self._write(shard, ops.EndRestore(restore_id, False))).state
+
+    async def _states(self) -> dict[ShardId, RestoreAnswer]:
+        shards = self._router.shards()
+        reads = (self._router.read(shard, ("restore",), "linearizable", self._deadline) for shard in shards)
+        return {answer.shard: RestoreAnswer(*answer.value) for answer in await gather(reads)}
+
+    async def _write_all(self, op: commands.Op) -> dict[ShardId, Result]:
+        shards = self._router.shards()
+        return dict(zip(shards, await gather(spawn(self._write(shard, op)) for shard in shards), strict=True))
+
+    async def _write(self, shard: ShardId, op: commands.Op) -> Result:
+        answer = await self._router.write(shard, commands.encode(None, (op,)), True, self._deadline)
+        return require_ok(answer.result.results[0])
+
+
+def _check_free(restore_id: bytes, states: Mapping[ShardId, RestoreAnswer | ops.BeginRestoreResult]) -> None:
+    """Raises: InvalidArgument, unless every shard is empty and open, or belongs to this restore."""
+    for shard, each in states.items():
+        if each.restore_id == restore_id and each.state in (FILLING, WHOLE):
+            continue
+        if each.state in _CLOSED:
+            raise InvalidArgument("another restore is under way, or was given up: end it with --abort")
+        if each.key_count:
+            detail = f"the store is not empty: shard {shard} holds {each.key_count} keys"
+            raise InvalidArgument(detail, shard=shard)
+
+
+def _rows(step: Restore, kind: type[list[_Row]]) -> list[_Row]:
+    """Validate all rows before any is written. Raises: InvalidArgument, which names the bad row."""
+    try:
+        return msgspec.convert(step.rows, kind, builtin_types=(bytes,))
+    except msgspec.ValidationError as error:
+        raise InvalidArgument(f"the step {step.step!r}: {str(error).replace('`$', '`$.rows')}") from error
+
+
+def _directory_in(record: bytes, where: str) -> Directory:
+    try:
+        return directory.decode(record)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise InvalidArgument(f"{where}: expected the record of users and roles: {error}") from error

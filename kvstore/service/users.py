@@ -1,0 +1,149 @@
+"""Users, roles and the authentication mode. Every operation needs `admin`, and every change is audited."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+
+import msgspec
+
+from kvstore.access.directory import OFF, ON, Directory
+from kvstore.access.grants import ADMIN
+from kvstore.access.tokens import owner_of
+from kvstore.errors import InvalidArgument
+from kvstore.node.meta.audit import RefusalRow
+from kvstore.service.admin import audit_change
+from kvstore.service.backend import Backend
+from kvstore.service.context import Context
+from kvstore.types import NodeId
+
+
+class User(msgspec.Struct, frozen=True):
+    user: str
+    roles: list[str]
+    tokens: list[str]
+    """The ids of the user's tokens."""
+
+
+class Role(msgspec.Struct, frozen=True):
+    role: str
+    grants: list[str]
+    users: list[str]
+
+
+class Auth(msgspec.Struct, frozen=True):
+    mode: str
+    admins: list[str]
+    node: NodeId
+    refused: list[RefusalRow]
+    """The requests that `node` has refused, or would have in the mode `observe`."""
+    admin_made: bool | msgspec.UnsetType = msgspec.UNSET
+    """After a change of the mode: whether it created the first administrator."""
+
+
+class Accounts:
+    """Where an operation takes `tokens`, they are SHA-256 hashes by token id."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._access = backend.access
+        self._me = backend.view.me
+
+    # ---- users -----------------------------------------------------------------------------------
+
+    async def users(self, context: Context) -> list[User]:
+        directory = await self._read(context)
+        return [_user(directory, name) for name in sorted(directory.users)]
+
+    async def user(self, context: Context, name: str) -> User:
+        return _user(await self._read(context), name)
+
+    async def put_user(
+        self, context: Context, name: str, roles: Sequence[str], tokens: Mapping[str, str]
+    ) -> User:
+        directory = await self._change(context, lambda old: old.with_user(name, roles, tokens))
+        audit_change(context, "user set", subject=name, roles=roles, tokens=sorted(tokens))
+        return _user(directory, name)
+
+    async def remove_user(self, context: Context, name: str) -> None:
+        """Succeeds also if there is no such user."""
+        await self._change(context, lambda old: old.without_user(name) if name in old.users else old)
+        audit_change(context, "user remove", subject=name)
+
+    async def add_tokens(self, context: Context, name: str, tokens: Mapping[str, str]) -> User:
+        directory = await self._change(context, lambda old: old.with_token(name, tokens))
+        audit_change(context, "token add", subject=name, tokens=sorted(tokens))
+        return _user(directory, name)
+
+    async def remove_token(self, context: Context, name: str, token_id: str) -> User:
+        if owner_of(token_id) != name:
+            raise InvalidArgument(f"the ids of {name}'s tokens begin with {name}.", parameter="token")
+        directory = await self._change(context, lambda old: old.without_token(name, token_id))
+        audit_change(context, "token remove", subject=name, token=token_id)
+        return _user(directory, name)
+
+    # ---- roles -----------------------------------------------------------------------------------
+
+    async def roles(self, context: Context) -> list[Role]:
+        directory = await self._read(context)
+        return [_role(directory, name) for name in sorted(directory.roles)]
+
+    async def role(self, context: Context, name: str) -> Role:
+        return _role(await self._read(context), name)
+
+    async def put_role(self, context: Context, name: str, grants: Sequence[str]) -> Role:
+        directory = await self._change(context, lambda old: old.with_role(name, grants))
+        audit_change(context, "role set", subject=name, grants=grants)
+        return _role(directory, name)
+
+    async def remove_role(self, context: Context, name: str) -> None:
+        """Succeeds also if there is no such role."""
+        await self._change(context, lambda old: old.without_role(name) if name in old.roles else old)
+        audit_change(context, "role remove", subject=name)
+
+    # ---- the authentication mode -----------------------------------------------------------------
+
+    async def auth(self, context: Context) -> Auth:
+        return self._auth(await self._read(context))
+
+    async def set_mode(
+        self, context: Context, mode: str, first_admin: tuple[str, Mapping[str, str]] | None = None
+    ) -> Auth:
+        """`first_admin` is the name and the tokens of a user to create if the cluster has no
+        administrator."""
+        context.caller.use(ADMIN)
+        if mode == ON:
+            self._access.check_level()
+            self._access.check_peers()
+        is_admin_created = False
+
+        def update(old: Directory) -> Directory:
+            nonlocal is_admin_created
+            admin = None if mode == OFF or old.admins() else first_admin
+            is_admin_created = admin is not None
+            return (old if admin is None else old.with_admin(*admin)).with_mode(mode)
+
+        directory = await self._access.change(update, context.deadline)
+        audit_change(context, "auth set", mode=mode)
+        return msgspec.structs.replace(self._auth(directory), admin_made=is_admin_created)
+
+    def _auth(self, directory: Directory) -> Auth:
+        return Auth(directory.mode, directory.admins(), self._me, self._access.refusals.rows())
+
+    async def _read(self, context: Context) -> Directory:
+        """Read from the meta shard, because this node's copy may be out of date."""
+        context.caller.use(ADMIN)
+        self._access.check_level()
+        await self._access.ask()
+        return self._access.directory
+
+    async def _change(self, context: Context, update: Callable[[Directory], Directory]) -> Directory:
+        context.caller.use(ADMIN)
+        return await self._access.change(update, context.deadline)
+
+
+def _user(directory: Directory, name: str) -> User:
+    user = directory.user(name)
+    return User(name, list(user.roles), sorted(user.tokens))
+
+
+def _role(directory: Directory, name: str) -> Role:
+    return Role(name, list(directory.grants_of(name)), directory.holders_of(name))

@@ -1,0 +1,60 @@
+"""Requests of administrators that a port passes to the service as they are."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta
+
+from kvstore.config.settings import Address, Name
+from kvstore.errors import InvalidArgument
+from kvstore.wire.api import INT64_MAX
+
+
+class NewNode(msgspec.Struct, forbid_unknown_fields=True):
+    """An administrator announces a node by its id. The node sends the other fields itself when it joins."""
+
+    id: Name
+    directory: Annotated[str, Meta(pattern=r"^([0-9a-f]{32})?\Z")] = ""
+    peer: Address = ""
+    client: Address = ""
+    host: Annotated[str, Meta(max_length=255)] = ""
+    zone: Annotated[str, Meta(max_length=255)] = ""
+    weight: Annotated[float, Meta(gt=0, le=1000)] = 1.0
+    release: Annotated[str, Meta(max_length=64)] = ""
+    feature_level: Annotated[int, Meta(ge=0)] = 0
+    token_sha256: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""
+    """The hash of the token with which the announced node joins while authentication is on."""
+
+
+class Recover(msgspec.Struct, forbid_unknown_fields=True):
+    """One step of recovering shards that have lost their majority."""
+
+    step: Literal["plan", "take", "settle", "open"] = "plan"
+    dead: list[str] = []
+    """For `plan` and `take`: the nodes that are lost for good."""
+    revision: Annotated[int, Meta(ge=0, le=INT64_MAX)] = 0
+    """For `take` and `open`: a revision above any that the cluster has ever issued."""
+
+
+class Restore(msgspec.Struct, forbid_unknown_fields=True):
+    """One step of filling an empty store from a backup."""
+
+    step: Literal["begin", "leases", "keys", "end", "abort"]
+    id: Annotated[bytes, Meta(max_length=64)] = b""
+    """For `begin`, the id of the backup. For later steps, the id of the restore that `begin` returned."""
+    revision: Annotated[int, Meta(ge=0, le=INT64_MAX)] = 0
+    """For `begin`: all revisions of the restored store will be above this one."""
+    clock_ms: Annotated[int, Meta(ge=0, le=1 << 48)] = 0
+    """For `begin`: the highest shard clock of the store that was backed up."""
+    rows: list[list[Any]] = []
+    """Leases, keys, or for `end` the records of the meta shard. `service/restore.py` defines the rows."""
+
+
+def check_fields(request: NewNode | Recover | Restore) -> None:
+    """Enforce the constraints in the annotations, which msgspec checks only when it decodes a struct."""
+    try:
+        msgspec.convert(msgspec.structs.asdict(request), type(request))
+    except msgspec.ValidationError as error:
+        raise InvalidArgument(str(error)) from None
