@@ -74,9 +74,10 @@ class Accounts:
         return _user(directory, name)
 
     async def remove_token(self, context: Context, name: str, token_id: str) -> User:
+        context.caller.use(ADMIN)
         if owner_of(token_id) != name:
             raise InvalidArgument(f"the ids of {name}'s tokens begin with {name}.", parameter="token")
-        directory = await self._change(context, lambda old: old.without_token(name, token_id))
+        directory = await self._access.change(lambda old: old.without_token(name, token_id), context.deadline)
         audit_change(context, "token remove", subject=name, token=token_id)
         return _user(directory, name)
 

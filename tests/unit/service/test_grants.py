@@ -12,12 +12,16 @@ from kvstore.errors import Denied, InvalidArgument, KvError, TooLarge, Unauthent
 from kvstore.node.watch import Interest
 from kvstore.ports.http.watch_lines import STYLES
 from kvstore.service.key_ops import Get
+from kvstore.service.locks import Terms
 from kvstore.service.scans import Freshness, KeyRange
 from kvstore.service.service import Service
 from kvstore.service.watch import WatchPlan
 from kvstore.store.commands import RequestIdentity
 from kvstore.store.kv.ops import Delete, Incr, Put
+from kvstore.store.locks.ops import VALUE_BYTES_MAX
 from kvstore.store.txn.ops import Compare
+from kvstore.types import NodeId, ShardId
+from kvstore.wire.admin_bodies import NewNode, Recover, Restore
 from tests.support.api_node import ApiNode, ListStream
 from tests.support.service_calls import PlainContext, operations_of, outcome, promised
 from tests.support.users import secured
@@ -26,6 +30,8 @@ ANY_USER = "experiment"
 """A grant that none of these operations needs."""
 KEY, APP = b"app/1", KeyRange.of(b"app/")
 LIMITS = Limits()
+SHARD, N2 = ShardId(0), NodeId("n2")
+TERMS = Terms(ttl_ms=5_000, wait_ms=0, value=b"")
 
 Call = Callable[[Service, Any], Any]
 
@@ -58,6 +64,19 @@ def open_watch(service: Service, context: Any) -> Any:
     return service.watches.open(context, plan, STYLES[False, False], lambda: ListStream(b""))
 
 
+async def renew_in_batch(service: Service, context: Any) -> Any:
+    [first] = await service.leases.renew_many(context, [b"mine"])
+    if isinstance(first, KvError):
+        raise first
+    return first
+
+
+ON_LEASE: dict[str, Call] = {
+    "renew": lambda s, c: s.leases.renew(c, b"mine"),
+    "renew_many": renew_in_batch,
+    "get": lambda s, c: s.leases.get(c, b"mine"),
+    "revoke": lambda s, c: s.leases.revoke(c, b"mine"),
+}
 CASES: dict[str, Case] = {
     "keys.get_then": Case("read app/", lambda s, c: promised(s.keys.get_then, c, KEY)),
     "keys.wait_then": Case("read app/", lambda s, c: promised(s.keys.wait_then, c, KEY, 7, 0)),
@@ -71,6 +90,46 @@ CASES: dict[str, Case] = {
     "txns.run": Case("write app/", lambda s, c: s.txns.run(c, [], [Put(KEY, b"v")], [])),
     "watches.plan": Case("read app/", lambda s, c: s.watches.plan(c, [], b"app/", None)),
     "watches.open": Case("read app/", open_watch),
+    "leases.grant": Case(ANY_USER, lambda s, c: s.leases.grant(c, 10_000)),
+    **{f"leases.{name}": Case(ANY_USER, call) for name, call in ON_LEASE.items()},
+    "leases.page": Case("admin", lambda s, c: s.leases.page(c)),
+    "locks.lock": Case("lock app", lambda s, c: s.locks.lock(c, b"app").take(TERMS).run()),
+    "locks.election": Case("lock app", lambda s, c: s.locks.election(c, b"app").holder()),
+    "backups.begin": Case("admin", lambda s, c: s.backups.begin(c)),
+    "backups.keep_alive": Case("admin", lambda s, c: s.backups.keep_alive(c, SHARD, 0)),
+    "backups.keys": Case("admin", lambda s, c: s.backups.keys(c, SHARD, 0, None)),
+    "backups.records": Case("admin", lambda s, c: s.backups.records(c, b"")),
+    "restores.run": Case("admin", lambda s, c: s.restores.run(c, Restore("begin", b"backup"))),
+    "accounts.users": Case("admin", lambda s, c: s.accounts.users(c)),
+    "accounts.user": Case("admin", lambda s, c: s.accounts.user(c, "bob")),
+    "accounts.put_user": Case("admin", lambda s, c: s.accounts.put_user(c, "bob", ["root"], {})),
+    "accounts.remove_user": Case("admin", lambda s, c: s.accounts.remove_user(c, "bob")),
+    "accounts.add_tokens": Case("admin", lambda s, c: s.accounts.add_tokens(c, "bob", {"bob.2": "0" * 64})),
+    "accounts.remove_token": Case("admin", lambda s, c: s.accounts.remove_token(c, "bob", "bob.01")),
+    "accounts.roles": Case("admin", lambda s, c: s.accounts.roles(c)),
+    "accounts.role": Case("admin", lambda s, c: s.accounts.role(c, "bob")),
+    "accounts.put_role": Case("admin", lambda s, c: s.accounts.put_role(c, "bob", ["admin"])),
+    "accounts.remove_role": Case("admin", lambda s, c: s.accounts.remove_role(c, "none")),
+    "accounts.auth": Case("admin", lambda s, c: s.accounts.auth(c)),
+    "accounts.set_mode": Case("admin", lambda s, c: s.accounts.set_mode(c, "off")),
+    "admin.cluster": Case("admin", lambda s, c: s.admin.cluster(c)),
+    "admin.upgrade": Case("admin", lambda s, c: s.admin.upgrade(c)),
+    "admin.recover": Case("admin", lambda s, c: s.admin.recover(c, Recover())),
+    "admin.nodes": Case("admin", lambda s, c: s.admin.nodes(c)),
+    "admin.add_node": Case("admin", lambda s, c: s.admin.add_node(c, NewNode("n9", "a" * 32, "h:1", "h:2"))),
+    "admin.drain_node": Case("admin", lambda s, c: s.admin.drain_node(c, N2)),
+    "admin.remove_node": Case("admin", lambda s, c: s.admin.remove_node(c, N2)),
+    "admin.shards": Case("admin", lambda s, c: s.admin.shards(c)),
+    "admin.shard": Case("admin", lambda s, c: s.admin.shard(c, SHARD)),
+    "admin.transfer": Case("admin", lambda s, c: s.admin.transfer(c, SHARD, N2)),
+    "admin.move": Case("admin", lambda s, c: s.admin.move(c, SHARD, N2, NodeId("n4"))),
+    "admin.rebuild": Case("admin", lambda s, c: s.admin.rebuild(c, SHARD, N2)),
+    "monitoring.liveness": Case("admin", lambda s, c: s.monitoring.liveness(c, is_verbose=True)),
+    "monitoring.readiness": Case("admin", lambda s, c: s.monitoring.readiness(c, is_verbose=True)),
+    "monitoring.metrics": Case("metrics", lambda s, c: s.monitoring.metrics(c)),
+    "monitoring.info": Case(ANY_USER, lambda s, c: s.monitoring.info(c)),
+    "monitoring.routes": Case(ANY_USER, lambda s, c: s.monitoring.routes(c)),
+    "monitoring.locate": Case("read app/", lambda s, c: s.monitoring.locate(c, KEY)),
 }
 
 
@@ -80,7 +139,9 @@ def called(node: ApiNode, user: str | None, call: Call) -> Any:
 
 
 def wrote(node: ApiNode) -> bool:
-    return any(kind == "write" for kind, *_ in node.router.calls)
+    view = node.view
+    is_changed = any((view.changes, view.transfers, view.moves, view.rebuilds, view.recoveries))
+    return is_changed or any(kind == "write" for kind, *_ in node.router.calls)
 
 
 def test_every_operation_has_a_case() -> None:
@@ -100,6 +161,15 @@ def test_an_operation_needs_its_grant(name: str) -> None:
     allowed = called(node, "ann", call)
     assert not isinstance(allowed, Denied | Unauthenticated)
     assert isinstance(allowed, KvError) or not isinstance(allowed, Exception), allowed
+
+
+@pytest.mark.parametrize("name", ON_LEASE)
+def test_a_lease_is_only_for_its_owner(name: str) -> None:
+    node = secured(ann=ANY_USER, bob=ANY_USER)
+    called(node, "ann", lambda s, c: s.leases.grant(c, 10_000, b"mine"))
+    assert isinstance(called(node, "bob", ON_LEASE[name]), Denied)
+    assert not wrote(node)
+    assert not isinstance(called(node, "ann", ON_LEASE[name]), Exception)
 
 
 WAYS: dict[str, Callable[[Any], Call]] = {
@@ -152,9 +222,21 @@ TOO_LARGE: dict[str, list[Call]] = {
         lambda s, c: s.txns.run(c, [Compare(LONG_KEY, 0, 0, 0)], [], []),
         lambda s, c: s.txns.run(c, [], [Get(LONG_KEY)], []),
         lambda s, c: s.watches.plan(c, [LONG_KEY], b"", None),
+        lambda s, c: s.locks.lock(c, LONG_KEY),
+        lambda s, c: s.locks.election(c, LONG_KEY[: LIMITS.key_bytes_max]),
+        lambda s, c: s.monitoring.locate(c, LONG_KEY),
     ],
-    "batch_ops_max": [lambda s, c: in_batch(s, c, *[Get(KEY)] * (LIMITS.batch_ops_max + 1))],
-    "batch_bytes_max": [lambda s, c: in_batch(s, c, *[FULL] * (LIMITS.batch_bytes_max // len(FULL.value)))],
+    "batch_ops_max": [
+        lambda s, c: in_batch(s, c, *[Get(KEY)] * (LIMITS.batch_ops_max + 1)),
+        lambda s, c: s.leases.renew_many(c, [b"a"] * (LIMITS.batch_ops_max + 1)),
+    ],
+    "batch_bytes_max": [
+        lambda s, c: in_batch(s, c, *[FULL] * (LIMITS.batch_bytes_max // len(FULL.value))),
+        lambda s, c: s.restores.run(c, Restore("keys", rows=[[KEY, bytes(LIMITS.batch_bytes_max)]])),
+    ],
+    "lock_value_bytes_max": [
+        lambda s, c: s.locks.lock(c, KEY).take(TERMS._replace(value=bytes(VALUE_BYTES_MAX + 1)))
+    ],
     "txn_ops_max": [lambda s, c: s.txns.run(c, [], [Get(KEY)] * (LIMITS.txn_ops_max + 1), [])],
     "txn_bytes_max": [lambda s, c: s.txns.run(c, [], [FULL] * (LIMITS.txn_bytes_max // len(FULL.value)), [])],
     "watch_keys_max": [lambda s, c: s.watches.plan(c, [b"%d" % each for each in range(1001)], b"", None)],
@@ -167,3 +249,29 @@ def test_a_request_beyond_a_limit_is_refused_by_name(limit: str) -> None:
     for call in TOO_LARGE[limit]:
         assert called(node, None, call).fields["limit"] == limit
         assert node.router.calls == []
+
+
+INVALID: dict[str, Call] = {
+    "ttl of a lease": lambda s, c: s.leases.grant(c, LIMITS.ttl_ms_max + 1),
+    "id of a lease": lambda s, c: s.leases.grant(c, 10_000, b"a\r\nb"),
+    "id of a renewed lease": lambda s, c: s.leases.renew_many(c, [b""]),
+    "keys of a lease": lambda s, c: s.leases.get(c, b"mine", 1 << 20),
+    "page of leases": lambda s, c: s.leases.page(c, 0),
+    "ttl of a lock": lambda s, c: s.locks.lock(c, KEY).take(TERMS._replace(ttl_ms=0)),
+    "wait for a lock": lambda s, c: s.locks.lock(c, KEY).take(TERMS._replace(wait_ms=-1)),
+    "pinned revision": lambda s, c: s.backups.keep_alive(c, SHARD, -1),
+    "revision of a backup": lambda s, c: s.backups.keys(c, SHARD, 1 << 63, None),
+    "id of a restore": lambda s, c: s.restores.run(c, Restore("begin", bytes(65))),
+    "row of a restore": lambda s, c: s.restores.run(c, Restore("keys", b"id", rows=[[b""]])),
+    "id of a node": lambda s, c: s.admin.add_node(c, NewNode("n/1")),
+    "revision of a recovery": lambda s, c: s.admin.recover(c, Recover("take", revision=-1)),
+    "name of a user": lambda s, c: s.accounts.put_user(c, "a b", [], {}),
+    "grant of a role": lambda s, c: s.accounts.put_role(c, "r", ["fly"]),
+}
+
+
+@pytest.mark.parametrize("name", INVALID)
+def test_an_invalid_argument_is_refused(name: str) -> None:
+    node = ApiNode()
+    assert isinstance(called(node, None, INVALID[name]), InvalidArgument)
+    assert not wrote(node)
