@@ -1,8 +1,8 @@
-"""Where keys and shards live: key to token to shard, and shard to nodes by a consistent-hash ring.
+"""Maps keys to shards by their hash, and shards to nodes by a consistent-hash ring.
 
-Two steps that never mix. Key to shard (`hashing`) is fixed at the first boot: a ring change moves no key
-to another shard. Shard to nodes (`planner`) follows the members; it is a wish, and the truth about a
-shard is its own committed configuration. All functions are pure and give the same answer on every node.
+The two mappings are independent. Key to shard (`hashing`) is fixed at the first boot. Shard to nodes
+(`planner`) follows the membership and is only a plan: a shard's committed Raft configuration decides where
+its replicas really are. All functions are pure and give the same answer on every node.
 """
 
 from kvstore.placement.hashing import ShardMap, hash_tag, token_of

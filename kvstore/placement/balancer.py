@@ -1,9 +1,8 @@
-"""From the plan (`planner.plan_placement`) to the next steps: which shard exchanges which replica, who should
-lead.
+"""Derives the next replica moves and leadership transfers from the plan (`planner.plan_placement`).
 
-A step is a changed wish: the shard's homes with one of them exchanged. The shard's own leader carries it out,
-and until the shard's members are as wished it gets no other. Pure functions of what is seen at one moment;
-whoever looks next, on any node, goes on from there.
+A step replaces one of a shard's desired nodes. The shard's leader carries the step out, and the shard gets no
+further step until its members match the desired nodes. These are pure functions of one observation, so any
+node can continue where another has stopped.
 """
 
 from collections import Counter
@@ -17,44 +16,44 @@ from kvstore.placement.ring import Member
 from kvstore.types import META_SHARD, NodeId, ShardId
 
 LEADERS_FACTOR_MAX = Fraction(6, 5)
-"""A node that leads more than this part of its share gives leaderships away."""
+"""A node gives up leaderships when it leads more than this multiple of its share of the shards."""
 
 
 class ObservedShard(msgspec.Struct, frozen=True):
-    """A shard that has a leader, as that one and the others tell it."""
+    """The observed members of a shard that has a leader."""
 
     leader: NodeId
     voters: tuple[NodeId, ...]
-    """While they change, the old and the new."""
+    """During a membership change, both the old and the new voters."""
     learners: tuple[NodeId, ...]
     live: frozenset[NodeId]
-    """Voters whose node answers and has the replica in service: neither missing nor quarantined."""
+    """The voters whose node answers and whose replica is neither missing nor quarantined."""
 
 
 class Observation(msgspec.Struct, frozen=True):
-    """What is seen of the cluster."""
+    """The state of the cluster as observed at one moment."""
 
     members: tuple[Member, ...]
     silent: frozenset[NodeId]
-    """They do not answer now: nothing is sent there."""
+    """Nodes that do not answer. No replica or leadership is moved to them."""
     desired: Mapping[ShardId, tuple[NodeId, ...]]
-    """Where each shard is wished to be, the meta shard too."""
+    """The desired nodes of each shard, including the meta shard."""
     groups: Mapping[ShardId, ObservedShard]
 
 
 class BalancerSteps(msgspec.Struct, frozen=True):
     desired: dict[ShardId, tuple[NodeId, ...]]
-    """To be wished now."""
+    """The new desired nodes of the shards that take a step now."""
     under_way: int
     to_come: int
-    """Replicas that the plan has elsewhere, without those under way."""
+    """Moves that the plan still requires, not counting those under way."""
     waiting: tuple[str, ...]
-    """Why something does not go on, for people."""
+    """Messages for operators that explain why moves are blocked."""
 
 
 def starting_map(observation: Observation) -> Placement:
-    """What to plan from: the wished homes, or the present ones where an awaited home is itself to leave, or
-    was removed before anything came."""
+    """Return the placement to plan from: each shard's desired nodes, or its current voters if the target of a
+    pending move is itself leaving or has been removed."""
     staying_nodes = {member.node for member in observation.members if not member.is_leaving}
     start = {}
     for shard, desired in sorted(observation.desired.items()):
@@ -70,7 +69,7 @@ def starting_map(observation: Observation) -> Placement:
 def next_steps(
     observation: Observation, plan: Placement, *, replication: int, moves_max: int
 ) -> BalancerSteps:
-    """Which replicas to exchange now, the shards with the fewest live voters first."""
+    """Choose the replicas to move now. Shards with the fewest live voters go first."""
     start = starting_map(observation)
     under_way = to_come = 0
     waiting = [
@@ -114,15 +113,15 @@ def next_steps(
 def next_transfer(
     observation: Observation, plan: Placement, pinned: Collection[ShardId]
 ) -> tuple[ShardId, NodeId] | None:
-    """A shard to be handed to the node that should lead it, if its leader leads too many. Every such step
-    gives one shard more its preferred leader, so that they end. `pinned` shards stay as they are."""
+    """Return a shard whose leader leads too many shards, with the preferred leader to transfer it to. Each
+    transfer gives one more shard its preferred leader, so transfers end. `pinned` shards are skipped."""
     if len(plan.keys() - {META_SHARD}) == 1:
-        # One node has all the load, whichever it is, and clients may have chosen it for that.
+        # With one data shard, balancing gains nothing, and clients may have been placed near its leader.
         return None
     led = Counter(group.leader for group in observation.groups.values())
     share = Counter(nodes[0] for nodes in plan.values())
     if any(shard in pinned and group.leader != plan[shard][0] for shard, group in observation.groups.items()):
-        # The next leader of the meta shard would not know that they rest, and hand them back at once.
+        # Pin the meta shard too: its next leader would not know the pins and would undo those transfers.
         pinned = {*pinned, META_SHARD}
     for shard, group in sorted(observation.groups.items()):
         preferred = plan[shard][0]
@@ -139,7 +138,7 @@ def next_transfer(
 
 
 def is_moving(shard: ShardId, observation: Observation) -> bool:
-    """Whether the members of a shard, which has a leader, are not as wished yet."""
+    """Whether the shard's members differ from its desired nodes. The shard must have a leader."""
     return _is_moving(observation.desired[shard], observation.groups[shard])
 
 
@@ -153,8 +152,8 @@ def _exchange(
     targets: Sequence[NodeId],
     hosts: Mapping[NodeId, str],
 ) -> tuple[NodeId, ...]:
-    """One target in the place of a source, on a host that no other home is on if that can be had. With no
-    source the shard gets a replica more."""
+    """Replace one of `sources` by one of `targets`, choosing the pair that spreads the shard over the most
+    machines. If `sources` is empty, add a target."""
     options = [
         tuple(target if node == source else node for node in desired)
         for source in sources
@@ -180,7 +179,7 @@ def _without_successor(members: Sequence[Member], plan: Placement, replication: 
 
 
 def _too_few(members: Sequence[Member], plan: Placement, replication: int) -> Iterator[str]:
-    """After a recovery, say."""
+    """Report shards with fewer replicas than `replication`, as happens after `kvctl recover`."""
     short = sum(len(nodes) < replication for nodes in plan.values())
     if short:
         nodes = ", ".join(sorted(member.node for member in members))

@@ -1,7 +1,7 @@
-"""From a key to its token and its shard.
+"""Maps a key to its hash token and its shard.
 
-A shard owns an equal, contiguous range of the 64-bit token space, so that the shard is the token's first
-bits and a range can later be split without moving a key anywhere else.
+Each shard owns an equal, contiguous range of the 64-bit hash tokens. The shard number is thus the token's
+leading bits, and a range can later be split without moving keys of other shards.
 """
 
 from mmh3 import mmh3_x64_128_utupledigest
@@ -12,7 +12,7 @@ TOKEN_BITS = 64
 
 
 def hash_tag(key: bytes) -> bytes:
-    """Return what decides the key's shard: the first non-empty `{...}` in it, else the whole key."""
+    """Return the bytes that are hashed: the first non-empty `{...}` in the key, or else the entire key."""
     start = key.find(b"{")
     while start >= 0:
         end = key.find(b"}", start + 1)
@@ -29,12 +29,12 @@ def token_of(key: bytes) -> Token:
 
 
 def token_of_name(name: str) -> Token:
-    """Token of a point on the ring. Unlike a key, a name has no hash tag."""
+    """Return the hash token of a point on the ring. Unlike in keys, `{...}` has no special meaning."""
     return Token(mmh3_x64_128_utupledigest(name.encode())[0])
 
 
 class ShardMap:
-    """The data shards and their ranges. `count` is a power of two and fixed for a cluster's life."""
+    """The data shards and their hash token ranges. `count` is a power of two and never changes."""
 
     __slots__ = ("_shift", "count", "shards")
 
@@ -43,7 +43,7 @@ class ShardMap:
         assert count & (count - 1) == 0, "a power of two"
         self.count = count
         self.shards: tuple[ShardId, ...] = tuple(ShardId(number) for number in range(count))
-        """In token order."""
+        """The data shards in the order of their hash token ranges."""
         self._shift = TOKEN_BITS - (count.bit_length() - 1)
 
     def shard_of(self, key: bytes) -> ShardId:
@@ -54,15 +54,15 @@ class ShardMap:
         return ShardId(token >> self._shift)
 
     def start_of(self, shard: ShardId) -> Token:
-        """Return the first token of a data shard. The meta shard owns no range: its place on the ring is
-        the token of its name."""
+        """Return the shard's first hash token. The meta shard owns no range, so it gets the hash of
+        "meta"."""
         if shard == META_SHARD:
             return token_of_name("meta")
         assert 0 <= shard < self.count, "one of this map's shards"
         return Token(shard << self._shift)
 
     def range_of(self, shard: ShardId) -> tuple[str, str]:
-        """Return the first token and the last one, both inclusive, as 16 hex digits."""
+        """Return the shard's first and last hash token, both inclusive, as 16 hex digits."""
         start = self.start_of(shard)
         assert shard != META_SHARD, "the meta shard owns no keys"
         return f"{start:016x}", f"{start + (1 << self._shift) - 1:016x}"

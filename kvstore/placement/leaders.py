@@ -1,4 +1,4 @@
-"""Which replica of each shard should lead, so that leaders are spread as replicas are."""
+"""Chooses each shard's preferred leader, so that leaders are distributed like replicas."""
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -12,8 +12,8 @@ from kvstore.types import NodeId, ShardId
 def spread_leaders(
     holders: Mapping[ShardId, Sequence[NodeId]], current: Mapping[ShardId, NodeId]
 ) -> dict[ShardId, NodeId]:
-    """Choose one holder per shard. A node that holds x of all replicas leads x of all shards, rounded up
-    or down; such a choice always exists. `current` leaders stay as far as that allows."""
+    """Choose a leader for each shard. A node with a fraction x of all replicas leads x of all shards, rounded
+    up or down, which is always possible. `current` leaders are kept where that rule allows."""
     loads = Counter(node for nodes in holders.values() for node in nodes)
     share = {node: Fraction(load * len(holders), loads.total()) for node, load in loads.items()}
     led: dict[NodeId, set[ShardId]] = {node: set() for node in sorted(loads)}

@@ -1,7 +1,7 @@
-"""Chains of moves between nodes: an augmenting path, found breadth first.
+"""Finds chains of replica moves (augmenting paths) by breadth-first search.
 
-Where no replica can go straight from a node that has too many to one that has too few, a chain of moves
-through others may do it: a's shard to b, another of b's to c. Every node between keeps its count.
+If no replica can move directly from an overloaded node A to an underloaded node C, a chain may help: one
+shard moves from A to B and another from B to C. The nodes in between keep their number of replicas.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -24,10 +24,8 @@ def shortest_chain(
 ) -> list[Move] | None:
     """Return the moves of a shortest chain from `start` to a goal, or None if there is no chain.
 
-    `steps_from(node, reached)` yields the shards that can leave the node and where to; it may leave out the
-    nodes in `reached`. A shard moves at most once in a chain, so that each step is as possible at its turn
-    as it was before the first.
-    """
+    `steps_from(node, reached)` yields the possible moves from `node` as (shard, target), and may omit targets
+    in `reached`. A shard moves at most once in a chain, so earlier moves cannot invalidate later ones."""
     came_by: dict[NodeId, Move | None] = {start: None}
     frontier = [start]
     while frontier:

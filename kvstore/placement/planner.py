@@ -1,22 +1,19 @@
-"""The wish: which nodes hold which shard. A pure function of the members and of the map as it is.
+"""Plans which nodes should hold which shard, as a pure function of the members and the current placement.
 
-In falling order of force:
+The rules, strongest first:
 
-1. a node holds a shard once;
-2. a host holds a shard once, when there are at least `replication` hosts;
-3. no node holds more than 1.25 times its fair share (by weight, rounded up), and none less than its
-   fair share rounded down. In a change only who is more than a quarter below its share, or one where shares
-   are small, is brought up to it: what an operator has moved, or a departure left uneven, may stay;
-4. a replica stays where it is: only what the rules above ask for moves, so that a node added to n
-   others receives about 1/(n+1) of the replicas and nothing else moves;
-5. the zones (and below rule 2's condition the hosts) of a shard's replicas differ;
-6. the ring's order from the shard's token decides among what is left.
+1. A node holds at most one replica of a shard.
+2. So does a machine (`Member.host`), if there are at least `replication` machines.
+3. A node holds at most 1.25 times its fair share (by weight, rounded up) and at least its fair share rounded
+   down. When an existing placement is changed, a node is filled up only if it is empty, or short by more than
+   a quarter of its share and more than one replica. So manual moves and small imbalances are left alone.
+4. Replicas move only if the rules above require it: a node added to n others receives about 1/(n+1) of the
+   replicas, and nothing else moves.
+5. A shard's replicas are in different zones, and on different machines where rule 2 does not apply.
+6. Remaining ties are broken by the order of the nodes on the ring, starting at the shard's hash token.
 
-A move that rules 1 to 3 ask for prefers to repair zones, but bad zones alone move nothing. The order of
-a shard's nodes means one thing: the first is the preferred leader.
-
-A node that is leaving gets nothing new, and keeps a replica only where nobody can take it: replicas are
-exchanged, never dropped.
+A move required by rules 1 to 3 also improves the spread over zones if it can, but a bad spread alone causes
+no move. A leaving node gets no new replicas, and keeps a replica only if no other node can accept it.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -48,9 +45,8 @@ def plan_placement(
 ) -> Placement:
     """Return the nodes of every data shard and of the meta shard, each shard's preferred leader first.
 
-    `current` is the map to start from; nodes in it that are no members are gone. With fewer members than
-    `replication` every member holds every shard. The same input gives the same placement on every node.
-    """
+    `current` is the placement to start from; its nodes that are not in `members` are dropped. With fewer
+    members than `replication`, every member holds every shard."""
     assert members, "nobody to place on"
     present = current or {}
     staying = [member for member in members if not member.is_leaving]
@@ -74,7 +70,7 @@ def plan_placement(
 
 
 class _Draft:
-    """A placement in the making. Every change keeps rules 1 and 2."""
+    """A placement under construction. Every change preserves rules 1 and 2 of the module docstring."""
 
     def __init__(
         self,
@@ -107,11 +103,12 @@ class _Draft:
         self.ring = Ring(members, virtual_nodes)
         self.start = {shard: shard_map.start_of(shard) for shard in shards}
         self.fresh: dict[NodeId, set[ShardId]] = {node: set() for node in self.sites}
-        """What each node gets in this plan: to send it elsewhere instead moves nothing more."""
+        """The shards newly assigned to each node in this plan. Reassigning them costs no additional move."""
         self.crowds: dict[NodeId, set[tuple[str, str]]] = {}
-        """Hosts and zones that whatever a node can give would crowd; forgotten when that changes."""
+        """Cache, by node: the (host, zone) targets where each of its shards would be spread worse than
+        now."""
         self.givers: SortedList[tuple[float, NodeId]] = SortedList()
-        """Who has more than its minimum, the fullest first."""
+        """The nodes that hold more than their minimum, the fullest first."""
         self.vacancies = Vacancies()
         for node, site in self.sites.items():
             self.vacancies.add(site, self._fill_level(node))
@@ -122,8 +119,8 @@ class _Draft:
                 self._add(shard, node)
 
     def fill(self) -> None:
-        """Give every shard the replicas that it lacks. In a change, no more of them go past nodes that are
-        below their minimum than can be spared: those would have to be brought there by another move."""
+        """Assign the missing replicas of every shard. When changing a placement, reserve enough of them for
+        the nodes below their minimum, which would otherwise need additional moves."""
         lacking = sum(self.count - len(nodes) for nodes in self.holders.values())
         below = sum(max(0, self.fewest[node] - len(held)) for node, held in self.held.items())
         spare = lacking - below if self.is_change else lacking
@@ -139,7 +136,7 @@ class _Draft:
                     self.fresh[node].add(shard)
 
     def redirect(self) -> None:
-        """Let nodes below their minimum have what `fill` has given to others, as far as that goes."""
+        """Reassign replicas that `fill` has just placed to nodes below their minimum, where possible."""
         for node in filter(self._is_short, self.sites):
             while self._is_short(node):
                 givers = [each for each, shards in self.fresh.items() if shards and self._can_give(each)]
@@ -147,7 +144,7 @@ class _Draft:
                     break
 
     def lift(self) -> None:
-        """Bring nodes up to their minimum: what a new node receives."""
+        """Move replicas to nodes below their minimum. This is how a new node receives its share."""
         self.givers.update(self._as_giver(node) for node in self.sites if self._can_give(node))
         lifted = [node for node in self.sites if not self.is_change or self._is_far_below(node)]
         for node in sorted(lifted, key=lambda each: (self._fullness(each), each)):
@@ -156,7 +153,7 @@ class _Draft:
                     break
 
     def relieve(self) -> None:
-        """Bring every node down to its maximum, as far as hosts allow."""
+        """Move replicas away from nodes above their maximum, as far as rules 1 and 2 allow."""
         for node in self.sites:
             while len(self.held[node]) > self.most[node]:
                 below_usual = {each for each in self.held if len(self.held[each]) < self.usual[each]}
@@ -165,7 +162,7 @@ class _Draft:
                     break
 
     def allows(self, shard: ShardId, node: NodeId, leaving: NodeId | None = None) -> bool:
-        """May `node` take the shard, once `leaving` has given it up?"""
+        """Whether rules 1 and 2 let `node` hold the shard, once the node `leaving` no longer holds it."""
         apart = self.sites[node].apart
         for each in self.holders[shard]:
             if each == node or (each != leaving and self.sites[each].apart == apart):
@@ -173,7 +170,7 @@ class _Draft:
         return True
 
     def _best_for(self, shard: ShardId) -> NodeId:
-        """The first node on the ring of those that cost least."""
+        """Return the node where a new replica costs least. The order on the ring breaks ties."""
         lowest = self.vacancies.lowest_cost([self.sites[node] for node in self.holders[shard]])
         best: tuple[Cost, NodeId] | None = None
         for node in self.ring.walk(self.start[shard]):
@@ -201,7 +198,9 @@ class _Draft:
         return self._crowding(shard, target, source) > self._crowding(shard, source, None)
 
     def _take_from_fullest(self, target: NodeId) -> bool:
-        """Move shards straight to the target, first those that crowd nothing; False if that is not enough."""
+        """Move replicas directly to `target`, preferring moves that keep shards well spread.
+
+        Returns whether `target` has reached its minimum."""
         for may_crowd in (False, True):
             at = 0
             while at < len(self.givers) and self._is_short(target):
@@ -214,7 +213,7 @@ class _Draft:
         return not self._is_short(target)
 
     def _best_offer(self, giver: NodeId, target: NodeId, *, may_crowd: bool) -> ShardId | None:
-        """What to move: what crowds least, then what the ring sends there first."""
+        """Choose the shard to move from `giver` to `target`: by least crowding, then by ring order."""
         shards: Collection[ShardId] = self.held[giver]
         if not may_crowd:
             site, crowds = self.sites[target], self.crowds.setdefault(giver, set())
@@ -237,8 +236,8 @@ class _Draft:
     def _shift(
         self, source: NodeId, goals: set[NodeId], movable: Mapping[NodeId, Collection[ShardId]] | None = None
     ) -> bool:
-        """Pass one replica's worth of load from `source` to a goal, over others if need be. Only what is
-        `movable` moves, by default all."""
+        """Move one replica's load from `source` to any node in `goals`, by a chain of moves if necessary.
+        `movable` restricts which shards may leave each node."""
         for may_crowd in (False, True):
             steps = partial(self._steps_from, movable=movable or self.held, may_crowd=may_crowd)
             chain = shortest_chain(source, goals.__contains__, steps)

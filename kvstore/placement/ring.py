@@ -1,8 +1,8 @@
-"""The consistent-hash ring: which nodes come first for a token, and who they are.
+"""The consistent-hash ring, which gives each shard an order of preference among the nodes.
 
-Each node has `weight x virtual_nodes` points on a circle of tokens. From a shard's token the ring is
-walked clockwise; the order in which nodes are met is that shard's order of preference. A node that
-comes or goes only inserts itself into, or leaves, the orders: it never swaps two others.
+Each node has `weight x virtual_nodes` points on a circle of hash tokens. A shard prefers the nodes in the
+order in which they appear clockwise from its own token. Adding or removing a node never changes the relative
+order of the other nodes.
 """
 
 from bisect import bisect_left
@@ -19,11 +19,11 @@ class Member(msgspec.Struct, frozen=True):
 
     node: NodeId
     host: str
-    """Machine; its nodes fail together."""
+    """The machine that the node runs on. Nodes on the same machine fail together."""
     zone: str = ""
     weight: float = 1.0
     is_leaving: bool = False
-    """Drained or given up: its replicas go to others."""
+    """The node is being drained or is considered dead, so its replicas should move to other nodes."""
 
 
 class Ring:
@@ -36,12 +36,12 @@ class Ring:
         self._tokens = [token for token, _ in points]
         self._owners = [node for _, node in points]
         self._points: dict[NodeId, list[int]] = {}
-        """Where in `_owners` each node stands, ascending."""
+        """The indexes of each node's points in `_owners`, ascending."""
         for at, node in enumerate(self._owners):
             self._points.setdefault(node, []).append(at)
 
     def walk(self, token: Token) -> Iterator[NodeId]:
-        """Yield every node once, in the order in which the ring meets them clockwise from `token`."""
+        """Yield every node once, in clockwise order from `token`."""
         first = bisect_left(self._tokens, token)
         met: set[NodeId] = set()
         for points in (range(first, len(self._owners)), range(first)):
@@ -54,14 +54,14 @@ class Ring:
                         return
 
     def sort(self, token: Token, nodes: Collection[NodeId]) -> Iterator[NodeId]:
-        """Yield `nodes` in the order of `walk`; few of many without walking past the others."""
+        """Yield `nodes` in the order of `walk`. A small subset is sorted instead of walking the ring."""
         if len(nodes) * _WALK_WORTH > len(self._points):
             return (node for node in self.walk(token) if node in nodes)
         first = bisect_left(self._tokens, token)
         return iter(sorted(nodes, key=lambda node: self._steps_to(node, first)))
 
     def rank(self, token: Token, node: NodeId) -> int:
-        """Count the nodes that `walk` yields before this one."""
+        """Count the nodes that `walk` yields before `node`."""
         first = bisect_left(self._tokens, token)
         last = first + self._steps_to(node, first)
         passed = set(self._owners[first:last])
@@ -77,4 +77,4 @@ class Ring:
 
 
 _WALK_WORTH = 8
-"""A walk that ends early is quicker than sorting, once one node in so many is wanted."""
+"""`sort` walks the ring if more than one node in this many is wanted, which is then faster than sorting."""

@@ -1,4 +1,4 @@
-"""How many replicas each node should hold: exact arithmetic, so that every node computes the same."""
+"""Computes how many replicas each node should hold, in exact fractions so that all nodes agree."""
 
 from collections.abc import Mapping, Sequence
 from fractions import Fraction
@@ -11,8 +11,8 @@ Owner = TypeVar("Owner", str, NodeId)
 
 
 def fair_shares(members: Sequence[Member], shard_count: int, replication: int) -> dict[NodeId, Fraction]:
-    """Split `shard_count x replication` replicas by weight, where no node holds a shard twice and, if the
-    host rule binds, no host does. What a capped one cannot take goes to the others by weight."""
+    """Divide `shard_count x replication` replicas among the nodes by weight. A node gets at most one replica
+    per shard, and so does a machine if `host_rule_binds`. The excess goes to the other nodes."""
     total = Fraction(shard_count * replication)
     limit = Fraction(shard_count)
     weights = {member.node: Fraction(member.weight) for member in members}
@@ -29,7 +29,7 @@ def fair_shares(members: Sequence[Member], shard_count: int, replication: int) -
 
 
 def host_rule_binds(members: Sequence[Member], replication: int) -> bool:
-    """With fewer hosts than replicas the rule cannot be kept, and two replicas may share a host."""
+    """Whether there are enough machines to put each replica of a shard on a different one."""
     return len({member.host for member in members}) >= replication
 
 

@@ -1,19 +1,20 @@
-"""How full nodes are, counted by zone: it tells the least that one replica more can cost, so that the planner
-need not look at every node to know that it has found the best."""
+"""Counts nodes by fill level and zone, to give a lower bound for the cost of one more replica. The planner
+stops searching the ring at the first node that reaches this bound."""
 
 from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
 Crowding = tuple[int, int]
-"""Other replicas of the shard on a node's host, and in its zone."""
+"""How many other replicas of a shard are on a node's machine, and how many are in its zone."""
 
 FULL = 3
-"""The highest fill level: nothing more fits. Level 2 has its usual load, 1 its minimum, 0 less than that."""
+"""Fill level of a node at its maximum. Levels 2 and 1: it has its share rounded up, or down. Level 0:
+less."""
 
 
 class Cost(NamedTuple):
-    """Of one more replica on a node; the lowest is taken."""
+    """The cost of placing one more replica on a node. The planner chooses the lowest."""
 
     is_full: bool
     crowding: Crowding
@@ -21,12 +22,13 @@ class Cost(NamedTuple):
 
 
 class Site(NamedTuple):
-    """Where a node is."""
+    """The failure domains of a node."""
 
     apart: str
-    """What may hold a shard only once: the host, or the node itself where there are too few hosts."""
+    """The unit that may hold only one replica of a shard: the machine, or the node if machines are too
+    few."""
     host: str
-    """Only told apart where a shard may have two replicas on one."""
+    """The machine, if two replicas of a shard may share one. Otherwise empty."""
     zone: str
 
 
@@ -34,7 +36,7 @@ class Vacancies:
     def __init__(self) -> None:
         self._hosts: set[str] = set()
         self._count: Counter[tuple[int, str | None, str | None]] = Counter()
-        """Nodes by fill level, zone and `apart`; None stands for all."""
+        """Number of nodes by (fill level, zone, `apart`). None in a key means the sum over that field."""
 
     def add(self, site: Site, fill_level: int, count: int = 1) -> None:
         self._hosts.add(site.host)
@@ -48,7 +50,7 @@ class Vacancies:
             self.add(site, after)
 
     def lowest_cost(self, taken: Sequence[Site]) -> Cost:
-        """No node costs less for a shard whose replicas are at `taken`; mostly one costs as much."""
+        """Return a lower bound, usually exact, for the cost of a further replica beside those at `taken`."""
         zones = Counter(site.zone for site in taken)
         hosts = Counter(site.host for site in taken)
         on_host = min(hosts.values()) if len(hosts) == len(self._hosts) else 0

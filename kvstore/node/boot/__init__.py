@@ -1,1 +1,1 @@
-"""Who this node is, and how a cluster is founded."""
+"""The identity of a node's data directory, and the founding of a cluster."""

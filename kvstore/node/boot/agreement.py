@@ -1,31 +1,30 @@
-"""The first boot: all seeds agree on one cluster, or none begins.
+"""The first boot: either all seeds agree on one cluster, or none of them starts serving.
 
-A cluster begins exactly once. A seed whose disk was emptied must neither found a second history beside
-a living one nor vote again in the first (pitfalls 20, 26), and a seed that is merely late must not need
-a human. So the seeds run single-decree Paxos (Lamport, "Paxos Made Simple") in which a quorum is ALL of
-them and the acceptors are data directories, not nodes:
+A cluster must be founded exactly once. A seed whose disk was wiped must neither found a second cluster nor
+vote again in the first (pitfalls 20, 26), and a late seed must not need an operator. So the seeds run
+single-decree Paxos (Lamport, "Paxos Made Simple"), where the quorum is ALL seeds and the acceptors are data
+directories rather than nodes:
 
-1. The lowest seed promises itself a new ballot, once every seed answers, is no member, and has the same
-   configuration. Each seed that hears of the ballot promises it.
-2. When all have promised, the lowest seed proposes: the newest proposal that any of them holds (for the same
-   configuration and directories), else a newly minted cluster id and plan. The proposal names the directory
-   in which each seed has promised. Each named directory accepts, unless it has promised a later ballot.
-3. Whoever sees that all named directories have accepted is a member; a member's word promotes the rest.
+1. The seed with the lowest id opens a ballot once all seeds answer, none is a member, and their
+   configurations match. Each seed that learns of the ballot promises it.
+2. With all promises, that seed proposes the newest proposal that any seed holds for the same configuration
+   and directories, or else a new cluster id and plan. The proposal lists each seed's directory id. Each
+   listed directory accepts, unless it has promised a later ballot.
+3. A seed becomes a member when it sees that all listed directories have accepted, or hears from a member.
 
-Why this is safe: a member exists only if every directory has accepted its ballot. A later ballot needs a
-promise from every seed, and a member gives none. A seed emptied after it had accepted has a new
-directory, which no earlier proposal names, so it can get in only through a later ballot, that is, only
-while no seed is a member: before it can have voted in anything that counts.
+Safety: a member exists only if every directory has accepted its ballot. A later ballot needs a promise from
+every seed, and members make no promises. A seed wiped after accepting has a new directory id, which no
+earlier proposal lists. It can get in only through a later ballot, hence only before any seed is a member, and
+so before it can have cast a Raft vote.
 
-The proposal also says at which feature level the cluster begins: the highest that all seeds support. Who
-accepts it pledges that level, so that no release below it can take the directory over.
+The proposal also sets the initial feature level, the highest that all seeds support. Accepting raises the
+directory's minimum feature level, which locks out older releases.
 
-The seeds listen for a while before the first ballot: the cluster may live on other nodes, its founders
-removed and their disks emptied since. Its members dial all that ever were in it, and their word stops a seed
-whose name they know.
+The seeds listen for a while before the first ballot, because the cluster may still run on other nodes after
+its founders were removed and wiped. Members dial all former nodes, and stop a seed whose id they know.
 
-There is one message, `BootState`: a copy of what its sender has made durable. It may be lost, late,
-twice, out of order. A state is said only after it was persisted, so a crash takes back nothing.
+The only message, `BootState`, is a copy of the sender's durable state, so a crash never retracts a message.
+Messages may be lost, delayed, duplicated or reordered.
 """
 
 from __future__ import annotations
@@ -53,31 +52,30 @@ from kvstore.wire.boot_messages import (
 )
 
 SILENT_TICKS = 10
-"""A seed unheard for so long counts as not reached."""
+"""A seed that has been silent for this many ticks counts as unreachable."""
 BALLOT_TICKS = 10
-"""How long the lowest seed lets a ballot run before it tries another."""
+"""Ticks after which the lowest seed abandons a ballot and opens a new one."""
 
 
 class NodeIdTaken(Fatal):
-    """The cluster has a node of this id with another data directory: this one may have voted before."""
+    """The cluster knows this node id with a different data directory, so the node may have voted before."""
 
 
 class BootReady(msgspec.Struct, frozen=True):
-    """What the host must do. Messages tell durable things only: send them at any time. `persist` must be
-    made durable, then `Boot.persisted` called with it; until then no other is handed out."""
+    """Work for the caller of `Boot`. `messages` contain only durable state and may be sent at once. Make
+    `persist` durable and then call `Boot.persisted`; until then no further identity is handed out."""
 
     persist: DirectoryIdentity | None
     messages: tuple[tuple[NodeId, BootState], ...]
 
 
 class Boot:
-    """The part of one seed in the agreement.
+    """One seed's state machine in the agreement. It does no I/O.
 
-    `facts` is what the configurations must have in common, by name; `config_hash` a hash of the same.
-    `make_plan` computes every shard's first voters; `mint_id` gives 16 random bytes. `knows` tells a
-    member which node ids its cluster has; the seeds by default. `link_problem` tells why a node can't be
-    reached. `listen_ticks` is how long to listen before the first ballot.
-    """
+    `facts` are the settings that must match on all seeds, and `config_hash` is their hash. `make_plan`
+    computes every shard's first voters, and `mint_id` returns 16 random bytes. `knows(node)` is whether the
+    cluster has ever had that node id (default: the seeds). `link_problem(node)` explains why a node is
+    unreachable. `listen_ticks` is the delay before the first ballot."""
 
     def __init__(
         self,
@@ -94,9 +92,9 @@ class Boot:
     ) -> None:
         assert identity.node in seeds or identity.is_member, "only seeds take part in the first boot"
         self.identity = identity
-        """As durable. `is_member` may be believed."""
+        """The identity as it is on disk. A change that is not durable yet is in `_wanted`."""
         self.refusal: NodeIdTaken | None = None
-        """Set when this node must not start; the host raises it."""
+        """Set when this node must not start. The caller then stops the node with this error."""
         self._me = identity.node
         self._seeds = tuple(sorted(seeds))
         self._facts = as_text(facts)
@@ -110,14 +108,14 @@ class Boot:
         self._heard_at: dict[NodeId, int] = {}
         self._ticks = 0
         self._ballot = identity.promised
-        """Of the lowest seed: the ballot it is running, its own also after a restart."""
+        """On the lowest seed: the current ballot, which is resumed after a restart."""
         self._listen_ticks = listen_ticks
         self._ballot_at = listen_ticks - BALLOT_TICKS
         self._wanted: DirectoryIdentity | None = None
         self._is_persisting = False
         self._outbox: dict[NodeId, BootState] = {}
 
-    # ---- what the host does ------------------------------------------------------------------------
+    # ---- called by the runner --------------------------------------------------------------------
 
     @property
     def is_member(self) -> bool:
@@ -131,7 +129,7 @@ class Boot:
             self._advance()
 
     def greet(self, node: NodeId) -> None:
-        """A link to `node` has come up: let it know at once where we stand and what our settings are."""
+        """Queue our state and settings for `node`, whose link has just come up."""
         if node in self._seeds or self.is_member:
             self._send_state(node)
 
@@ -139,7 +137,7 @@ class Boot:
         if state.node != node or node == self._me or self.refusal is not None:
             return
         if self._newest().is_member:
-            # Until that is durable, nothing new is promised and nothing said.
+            # Make no further promises, and answer only once our membership is durable.
             if self.is_member and state.stage != MEMBER:
                 self._send_state(node)
             return
@@ -163,7 +161,7 @@ class Boot:
         return BootReady(self._wanted, messages)
 
     def persisted(self, identity: DirectoryIdentity) -> None:
-        """`identity`, handed out by `take_ready`, survives a crash from here on."""
+        """Report that `identity`, which `take_ready` handed out, is now durable."""
         assert self._is_persisting, "nothing was handed out to persist"
         self._is_persisting = False
         if self._wanted == identity:
@@ -174,7 +172,7 @@ class Boot:
             self._advance()
 
     def waiting_for(self) -> list[str]:
-        """What keeps this node from being a member, for people; empty when nothing does."""
+        """Return messages for operators that explain why this node is not a member yet."""
         if self.is_member:
             return []
         if self.refusal is not None:
@@ -189,10 +187,11 @@ class Boot:
             reasons.append("whoever may know a living cluster of this name")
         return reasons or ["storing the agreement"]
 
-    # ---- hearing others ----------------------------------------------------------------------------
+    # ---- handling messages -----------------------------------------------------------------------
 
     def _follow(self, theirs: BootState) -> None:
-        """Promise and accept what `theirs` shows, where the rules allow it."""
+        """Promise the ballot and accept the proposal in another seed's state, where the protocol allows
+        it."""
         mine = self._newest()
         if theirs.node == self._seeds[0] and theirs.facts == self._facts and theirs.promised > mine.promised:
             mine = replace(mine, promised=theirs.promised)
@@ -208,13 +207,15 @@ class Boot:
         self._want(mine)
 
     def _on_member(self, theirs: BootState) -> None:
-        """A cluster exists: we are of it, or we must not start."""
+        """Handle a member's state: become a member if its cluster includes our directory, or refuse to start
+        if the cluster knows our id with another directory."""
         mine, agreed = self._newest(), theirs.accepted
         self._heard[theirs.node] = theirs
         self._heard_at[theirs.node] = self._ticks
         if agreed is not None and agreed.directory_of(self._me) == mine.directory:
-            # What a member holds is what all had accepted, so its word replaces a later try that can't
-            # succeed because it needs this member. Another may have won since the speaker's disk was emptied.
+            # All seeds accepted the member's proposal, so it replaces any later one that needs this member
+            # and thus cannot win. But a later proposal that lists a different directory for the sender may
+            # have won.
             later = mine.accepted
             if later is not None and (
                 later.cluster_id == agreed.cluster_id or later.directory_of(theirs.node) == theirs.directory
@@ -231,7 +232,7 @@ class Boot:
     # ---- the agreement -----------------------------------------------------------------------------
 
     def _advance(self) -> None:
-        """Do what has become possible. Decisions rest on durable state: one step at a time."""
+        """Take the next step. Decisions use only durable state, so do nothing while a write is pending."""
         if self._wanted is not None or self.refusal is not None:
             return
         if self._is_agreed():
@@ -261,7 +262,7 @@ class Boot:
         )
 
     def _coordinate(self) -> None:
-        """The lowest seed's part: open ballots, propose when all have promised."""
+        """On the lowest seed: open a ballot, and propose once all seeds have promised it."""
         others = [node for node in self._seeds if node != self._me]
         if any(self._obstacle(node) is not None for node in others):
             return
@@ -276,7 +277,7 @@ class Boot:
             self._want(replace(self.identity, promised=self._ballot))
 
     def _is_open(self, others: list[NodeId]) -> bool:
-        """Whether our proposal can still be accepted by everybody, if only they hear of it."""
+        """Whether every seed can still accept our current proposal once it arrives."""
         proposal = self.identity.accepted
         if proposal is None or proposal.ballot != self._ballot or proposal.config_hash != self._config_hash:
             return False
@@ -308,21 +309,21 @@ class Boot:
         ):
             cluster_id, plan = newest.cluster_id, newest.plan
         else:
-            # Nobody holds a proposal, or it was for another configuration or other disks. Then its cluster
-            # may have been founded after all, and live on without these seeds: no other may have its id.
+            # There is no earlier proposal, or it was for other settings or directories. Its cluster may have
+            # been founded and may still run without these seeds, so its id must not be reused.
             cluster_id, plan = self._mint_id(), self._make_plan()
         level = min([self._supported, *(self._heard[node].supported for node in others)])
         proposal = Proposal(ballot, cluster_id, self._config_hash, plan, directories, level)
         self._want(self._accept(replace(self.identity, stage=PROPOSED), proposal))
 
     def _accept(self, mine: DirectoryIdentity, proposal: Proposal) -> DirectoryIdentity:
-        """`mine` with the proposal in it, and its level pledged. What this release does not support it does
-        not accept: the lowest seed sees that and proposes less."""
+        """Return `mine` with the proposal accepted and the minimum feature level raised to match. The level
+        is capped at what this release supports; the lowest seed notices that and proposes a lower level."""
         level = min(proposal.level, self._supported)
         version = max(mine.version, VERSION + level)
         return replace(mine, version=version, accepted=replace(proposal, level=level))
 
-    # ---- small parts -------------------------------------------------------------------------------
+    # ---- helpers ---------------------------------------------------------------------------------
 
     def _newest(self) -> DirectoryIdentity:
         return self._wanted or self.identity
@@ -350,7 +351,7 @@ class Boot:
                 self._send_state(node)
 
     def _reason(self, node: NodeId) -> str | None:
-        """Why `node` keeps us waiting, if it does."""
+        """Explain why we are waiting for `node`, or return None if we are not."""
         heard, mine = self._heard.get(node), self.identity.accepted
         if heard is not None and heard.stage == MEMBER:
             add = f"has no {self._me}: `kvctl node add {self._me}` says how to add it"
@@ -362,7 +363,7 @@ class Boot:
         return "has not stored the proposal yet" if mine is not None else None
 
     def _obstacle(self, node: NodeId) -> str | None:
-        """Why no ballot can be won with `node` as we know it."""
+        """Explain why `node` currently prevents any ballot from succeeding, or return None."""
         heard = self._heard.get(node)
         if heard is None or self._ticks - self._heard_at[node] > SILENT_TICKS:
             problem = self._link_problem(node)

@@ -1,8 +1,8 @@
-"""From "member" to hosting: what a later start rests on is written down before any replica speaks.
+"""Saves the state that the next start depends on, before any replica sends a message.
 
-That is where everybody is, what the cluster was founded with, and for how long this node promises not to
-vote. The last one binds the next life too: started again with a shorter `timeouts.election_ms_min`, it waits
-until the old promise is over.
+The identity file receives the members' addresses, the founding settings and `timeouts.election_ms_min`. For
+that long after hearing a leader, this node promises not to vote for another. The promise outlasts a restart:
+if the setting was lowered, the node first waits for the old duration.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 
 class StartupState:
-    """`written` is the configuration as its file says, `effective` the one that this process runs with."""
+    """Saves that state. `written` is the configuration in the file, and `effective` is the one in use."""
 
     def __init__(
         self,
@@ -41,17 +41,15 @@ class StartupState:
         self._runtime = runtime
 
     def check(self) -> None:
-        """The cluster may have been founded while this node, which had only heard of the proposal, was
-        restarted with another file.
+        """Check the configuration against the founding proposal. They can differ if this node accepted the
+        proposal and was restarted with a different cluster.yaml before it became a member.
 
-        Raises:
-            Fatal: the cluster is not what this process was started for.
-        """
+        Raises: Fatal, if they differ."""
         if in_force(self._effective, self._directory.identity)[0] != self._effective:
             raise Fatal(f"{self._effective.file} was changed during the first boot: start this node again")
 
     def write_down(self, go_on: Callable[[], None]) -> None:
-        """Call `go_on` once all is durable; at once if it was already."""
+        """Save the state if it has changed, and call `go_on` afterwards."""
         identity = self._directory.identity
         if replace(identity, **self._fields()) == identity:
             go_on()
@@ -91,5 +89,5 @@ class StartupState:
 
     def _on_saved(self, _result: Any, error: BaseException | None) -> None:
         if error is not None:
-            # A full disk must not keep a node from serving what it has.
+            # Only warn: a full disk must not keep a node from serving its data.
             log.warning("identity of %s could not be written: %s", self._directory.path, error)

@@ -1,8 +1,7 @@
-"""What the founding of the cluster has fixed, against what cluster.yaml says today.
+"""Reconciles cluster.yaml with the settings that were fixed when the cluster was founded.
 
-Shards, replicas and the first members come from the founding proposal, which every member keeps. A file that
-says something else is put right, with a warning, or refused where keys would be looked for in the wrong
-place.
+The number of shards, the replication and the founders come from the founding proposal, which every member
+stores, and override the file. A different number of shards is refused, because it would misroute keys.
 """
 
 from __future__ import annotations
@@ -19,10 +18,10 @@ from kvstore.wire.boot_messages import Proposal
 
 
 def in_force(config: Config, identity: DirectoryIdentity) -> tuple[Config, list[str]]:
-    """The configuration that holds for a member, and what its file says in vain, one sentence each.
+    """Return the effective configuration, and a warning for each setting in the file that is overridden.
 
     Raises:
-        DirectoryRefused: the file names another number of shards, or not where a member can be found.
+        DirectoryRefused: the file has a different number of shards, or lacks a founder with unknown address.
     """
     proposal = identity.accepted
     if not identity.is_member or proposal is None:
@@ -43,7 +42,7 @@ def in_force(config: Config, identity: DirectoryIdentity) -> tuple[Config, list[
 
 
 def _members(config: Config, identity: DirectoryIdentity, proposal: Proposal) -> Iterator[NodeConfig]:
-    """The founders, in the order of the file, then those that it does not name."""
+    """Yield the founders: first those in the file, in its order, and then those that the file omits."""
     members = [directory.node for directory in proposal.directories]
     yield from (node for node in config.nodes if node.id in members)
     addresses = {address.node: address for address in identity.addresses}

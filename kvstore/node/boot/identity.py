@@ -1,12 +1,11 @@
-"""What a data directory is: whose, of which cluster, and how far into its first boot.
+"""The file `identity`, which records a data directory's node, cluster and progress through the first boot.
 
-One small file, `identity`, written before anything else and only ever replaced in one durable step:
-4 bytes `KVID`, CRC32C of the rest (big endian), MessagePack of `DirectoryIdentity` (`docs/data_on_disk.md`).
-A directory says "empty" only while it holds nothing else: a node that lost this file but not its log
-must not pass for a new one (pitfall 20).
+The file is written before any other and is replaced atomically. It holds `KVID`, a CRC32C of the rest (big
+endian) and a `DirectoryIdentity` in MessagePack (`docs/data_on_disk.md`). A directory without the file counts
+as new only if it is empty, so a node that lost the file but kept its log cannot pass as new (pitfall 20).
 
-The file's format number is 1 + the feature level that the directory has *pledged*: a release that does not
-work at that level refuses it, also one that knew nothing of levels.
+The format version is 1 + the directory's minimum feature level. So even a release that predates feature
+levels refuses a directory that is too new for it.
 """
 
 from __future__ import annotations
@@ -32,37 +31,38 @@ LOCK: Final = "lock"
 MAGIC: Final = b"KVID"
 VERSION: Final = 1
 
-# What may lie in a directory that counts as new: our own lock, a torn first write, a mount point's.
+# Files allowed in a new directory: our lock, an interrupted first write, and a mount point's `lost+found`.
 _HARMLESS = {LOCK, FILE + ".tmp", "lost+found"}
 
 
 class DirectoryRefused(Fatal):
-    """This data directory is not this node's to use. The message says whose it is and what to do."""
+    """This node must not use the data directory. The message explains why and what to do."""
 
 
 class Removed(Fatal):
-    """The cluster has removed this node, which has nothing left to do."""
+    """The cluster has removed this node, so the process should exit."""
 
 
 class DirectoryIdentity(msgspec.Struct, frozen=True, array_like=True):
-    """The content of the file. Replaced as a whole with `msgspec.structs.replace`."""
+    """The content of the file `identity`."""
 
     version: Annotated[int, Meta(ge=1)]
-    """Of the format: says what was pledged."""
+    """The format version: VERSION plus the directory's minimum feature level."""
     cluster: str
     node: NodeId
     directory: Id16
-    """Random, made with the directory: tells it from what lay at the same path before."""
+    """A random id that distinguishes this directory from earlier ones at the same path."""
     stage: Annotated[int, Meta(ge=EMPTY, le=REMOVED)] = EMPTY
     promised: Ballot = Ballot()
     accepted: Proposal | None = None
-    """From PROPOSED on: the cluster id and the shards' first configurations."""
+    """The founding proposal, with the cluster id and the shards' first voters. Set from stage PROPOSED on."""
     addresses: tuple[NodeAddress, ...] = ()
     founded: dict[str, str] = {}
-    """What cluster.yaml said when the cluster was founded (`agreed_facts`), as text. Empty if no release that
-    keeps it has started here with the same settings."""
+    """The settings at the founding (`agreed_facts`), as text. Empty if an older release founded the cluster
+    and the node has not started with the founding settings since."""
     election_ms: Annotated[int, Meta(ge=0)] = 0
-    """The `timeouts.election_ms_min` by which this node has promised not to vote; 0: not known."""
+    """The last `timeouts.election_ms_min`, for which this node may have promised not to vote. 0 if
+    unknown."""
 
     @property
     def is_member(self) -> bool:
@@ -70,22 +70,22 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_unused(self) -> bool:
-        """It has taken no part in a founding, and has joined no cluster."""
+        """Whether the directory has neither taken part in a founding nor joined a cluster."""
         return self.stage == EMPTY and self.promised == Ballot()
 
     @property
     def min_level(self) -> int:
-        """No release below this feature level may run here."""
+        """The minimum feature level that a release must support to use this directory."""
         return self.version - VERSION
 
     @property
     def level(self) -> int:
-        """The cluster's feature level when this was saved."""
+        """The cluster's feature level at the time the identity was saved."""
         return self.accepted.level if self.is_member and self.accepted else 0
 
     @property
     def cluster_id(self) -> bytes | None:
-        """The id of the cluster this node is a member of."""
+        """The id of the cluster, or None if this node is not a member."""
         return self.accepted.cluster_id if self.stage == MEMBER and self.accepted else None
 
     def describe(self) -> str:
@@ -102,12 +102,11 @@ def encode_identity(identity: DirectoryIdentity) -> bytes:
 
 
 def decode_identity(content: bytes, path: str, supported: int = SUPPORTED) -> DirectoryIdentity:
-    """Open the file's content.
+    """Decode the content of the file `identity`.
 
     Raises:
-        Corrupt: damaged. The file was replaced in one step, so no crash explains it.
-        DirectoryRefused: used at a feature level above `supported`.
-    """
+        Corrupt: the file is damaged. It is replaced atomically, so a crash cannot be the cause.
+        DirectoryRefused: the directory's minimum feature level is above `supported`."""
     body = unseal(MAGIC, content)
     if body is None:
         raise Corrupt(
@@ -127,7 +126,7 @@ def decode_identity(content: bytes, path: str, supported: int = SUPPORTED) -> Di
 
 
 def was_member(files: Files, path: str) -> bool:
-    """Whether the data directory at `path` is or was that of a member. Takes no lock and changes nothing.
+    """Whether the data directory at `path` belongs or belonged to a member. Reads without locking.
 
     Raises: Corrupt, DirectoryRefused, OSError."""
     file = join(path, FILE)
@@ -162,13 +161,12 @@ class DataDirectory:
         supported: int = SUPPORTED,
         config_file: str = "cluster.yaml",
     ) -> DataDirectory:
-        """Lock the directory, make sure that it is ours, give an empty one its id. One that was never used
-        becomes ours. `config_file`, which names the cluster, is for messages.
+        """Lock the directory and check that it belongs to this node and cluster. An empty directory gets an
+        identity, and an unused one is taken over. `config_file` appears only in error messages.
 
         Raises:
             DirectoryRefused: in use, another cluster's or node's, removed, or not empty without identity.
-            Corrupt: the identity file is damaged.
-        """
+            Corrupt: the identity file is damaged."""
         files.mkdirs(path)
         try:
             lock = files.lock(join(path, LOCK))
@@ -198,7 +196,7 @@ class DataDirectory:
             return identity
         identity = decode_identity(read_atomic(files, file), file, supported)
         if identity.is_unused and (identity.cluster, identity.node) != (cluster, node):
-            # It is left from a start that was refused or given up, and has promised nothing to anybody.
+            # The directory is left from a refused or aborted start and has promised nothing, so reuse it.
             log.info(
                 "data directory %s (%s) was never used: node %s takes it", path, identity.describe(), node
             )
@@ -217,21 +215,21 @@ class DataDirectory:
         return identity
 
     def save(self, identity: DirectoryIdentity) -> None:
-        """Make `identity` durable."""
+        """Write `identity` durably."""
         self._files.write_atomic(join(self.path, FILE), encode_identity(identity))
         self.identity = identity
 
     def save_with(self, **fields: Any) -> None:
-        """Make the identity durable with some of its fields replaced."""
+        """Write the identity durably with the given fields replaced."""
         self.save(msgspec.structs.replace(self.identity, **fields))
 
     def raise_min_level(self, level: int) -> None:
-        """Keep releases below `level` out of this directory, for ever."""
+        """Permanently lock releases that do not support `level` out of this directory."""
         if level > self.identity.min_level:
             self.save(msgspec.structs.replace(self.identity, version=VERSION + level))
 
     def save_level(self, level: int) -> None:
-        """`level` is in force in the cluster."""
+        """Record that the cluster has reached the feature level `level`."""
         accepted = self.identity.accepted
         if accepted is not None and level > accepted.level:
             version = max(self.identity.version, VERSION + level)
@@ -239,7 +237,7 @@ class DataDirectory:
             self.save(msgspec.structs.replace(self.identity, version=version, accepted=accepted))
 
     def mark_removed(self) -> None:
-        """The cluster has removed this node: never again mistake the directory for an empty one."""
+        """Record that the cluster has removed this node, so that the directory is never used as a new one."""
         self.save_with(stage=REMOVED)
 
     def release(self) -> None:

@@ -1,7 +1,8 @@
-"""Drives `Boot` on a runtime: ticks, makes its state durable before anything is said, ends in one callback.
+"""Runs the first-boot protocol (`agreement.Boot`): calls its ticks, persists its state and sends its
+messages.
 
-After the node has become a member it goes on answering, because a member's word promotes seeds that
-come late and stops those that came back with an empty disk.
+The runner keeps answering after the node has become a member. A member's answer lets late seeds complete
+their boot, and stops seeds that come back with an empty disk.
 """
 
 from __future__ import annotations
@@ -23,9 +24,9 @@ TICK_S: Final = 0.2
 
 
 class BootRunner:
-    """`on_member` is called once, on the loop, when membership is durable; at once from `start` if it
-    already was. `on_fatal` when this node must stop instead: refused, or its disk failed.
-    `prepare(identity, go_on)` makes durable whatever must be there before that identity is."""
+    """Calls `on_member` once membership is durable, directly from `start` if the node was a member already.
+    Calls `on_fatal` instead if the cluster refuses the node or the disk fails. `prepare(identity, go_on)`
+    must persist anything that has to be on disk before `identity`, and then call `go_on`."""
 
     def __init__(
         self,
@@ -66,7 +67,7 @@ class BootRunner:
             self._drain()
 
     def greet(self, node: NodeId) -> None:
-        """The link to `node` came up."""
+        """Send our boot state to `node`, whose link has just come up."""
         if not self._is_stopped:
             self._boot.greet(node)
             self._drain()

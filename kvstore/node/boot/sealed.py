@@ -1,5 +1,5 @@
-"""Small files that are replaced as a whole: four bytes that name the kind, CRC32C of the rest (big endian),
-and the content."""
+"""The format of small, atomically replaced files: four magic bytes, the body's CRC32C (big endian), the
+body."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ def seal(magic: bytes, body: bytes) -> bytes:
 
 
 def unseal(magic: bytes, content: bytes) -> bytes | None:
-    """What `seal` was given; None: damaged, or of another kind."""
+    """Return the body, or None if the content is damaged or has different magic bytes."""
     body = content[8:]
     checksum = int.from_bytes(content[4:8], "big")
     if content[:4] != magic or not body or int(google_crc32c.value(body)) != checksum:

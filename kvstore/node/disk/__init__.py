@@ -1,1 +1,1 @@
-"""Tablets, flushing, reclaiming and free space."""
+"""Manages a node's disk: opens and flushes tablets, reclaims log segments and monitors free space."""

@@ -1,13 +1,13 @@
-"""The data directory's tablets: which directory belongs to which replica, opened or made at start.
+"""Maps replicas to their tablet directories, and opens or creates the tablets.
 
-    DIR/identity     who this node is (`identity.py`)
+    DIR/identity     the node's identity (`boot/identity.py`)
     DIR/wal/         the log (`kvstore.wal`)
-    DIR/tablets/     one directory per replica, named by the log; what the log does not name is debris
-    DIR/snapshots/   checkpoints being sent, and nothing that outlives the process
+    DIR/tablets/     one directory per replica
+    DIR/snapshots/   checkpoints being sent; emptied at each start
 
-The log is the truth: `shard-created` or the newest `snapshot-installed` record of a replica names its
-directory. A crash between making a directory and its record leaves debris, which is removed here
-(pitfall 36).
+The log decides which directory is a replica's tablet: the one in its newest `snapshot-installed` record, or
+else in its `shard-created` record. A crash between creating a directory and writing its record leaves debris,
+which this module removes (pitfall 36).
 """
 
 from __future__ import annotations
@@ -34,10 +34,9 @@ log = logging.getLogger(__name__)
 
 @contextmanager
 def explaining_disk_errors(data: str) -> Iterator[None]:
-    """Tell in one line what keeps a node from its data directory, and what helps.
+    """Turn errors in accessing the data directory into a one-line message with a remedy.
 
-    Raises: DiskFailed, for what the disk or the system refuses.
-    """
+    Raises: DiskFailed, in place of OSError or DiskFull."""
     try:
         yield
     except (FileExistsError, NotADirectoryError) as error:
@@ -51,7 +50,7 @@ def explaining_disk_errors(data: str) -> Iterator[None]:
 
 
 class OpenedReplica(NamedTuple):
-    """A replica as recovery found it, ready to be hosted."""
+    """A replica that has been opened and is ready to be hosted."""
 
     shard: ShardId
     me: ReplicaId
@@ -70,11 +69,10 @@ class Tablets:
         self.snapshots = join(data, "snapshots")
 
     def check(self, recovered: Recovered, *, is_member: bool) -> None:
-        """Refuse a start that would take files out of reach, or of another engine, for lost ones. Changes
-        nothing.
+        """Refuse to start if files are unmounted, inaccessible or from another storage engine. They would
+        otherwise be mistaken for lost data. Changes nothing.
 
-        Raises: OSError, DiskFailed, DirectoryRefused.
-        """
+        Raises: OSError, DiskFailed, DirectoryRefused."""
         if is_member and recovered.is_new:
             raise DiskFailed(
                 f"{join(self._data, 'wal')} holds no log, but this node is a member of its cluster: mount "
@@ -93,7 +91,7 @@ class Tablets:
             self._check_kind(path)
 
     def _check_kind(self, path: str) -> None:
-        """To another engine a tablet, or a snapshot of another node, looks empty."""
+        """Refuse a tablet or fetched snapshot from a different storage engine, where it would look empty."""
         kinds, mine = kinds_of(self._files, path), self._engines.kind
         if kinds and mine not in kinds:
             raise DirectoryRefused(
@@ -101,10 +99,9 @@ class Tablets:
             )
 
     def open_engine(self, path: str) -> Engine:
-        """Open the tablet at `path`, or make an empty one.
+        """Open the tablet at `path`, or create an empty one.
 
-        Raises: as `Engines.open`; DirectoryRefused, if another engine has written it.
-        """
+        Raises: as `Engines.open`; DirectoryRefused, if a different storage engine wrote the tablet."""
         self._check_kind(path)
         return self._engines.open(path)
 
@@ -113,7 +110,7 @@ class Tablets:
         return directory is not None and self._files.exists(self.path(directory))
 
     def prepare(self) -> None:
-        """Make the directories; checkpoints of an earlier life are of no use."""
+        """Create the directories, and remove checkpoints left from before the restart."""
         self._files.remove_tree(self.snapshots)
         self._files.mkdirs(self.tablets)
         self._files.mkdirs(self.snapshots)
@@ -122,11 +119,12 @@ class Tablets:
         return join(self.tablets, directory)
 
     def fresh_name(self, shard: ShardId, incarnation: Incarnation) -> str:
-        """A directory name that was never used, so that no install can meet an older one."""
+        """Return a directory name that was never used, so that a new tablet cannot mix with an old one."""
         return f"{shard}-{incarnation}-{self._files.entropy(6).hex()}"
 
     def planned(self, plan: Iterable[ShardPlan], recovered: Recovered) -> list[ShardCreated]:
-        """Records of the replicas that the founding plan puts here and the log does not know yet."""
+        """Return creation records for this node's replicas in the founding plan that are not in the log
+        yet."""
         records = []
         for shard_plan in plan:
             for voter in shard_plan.voters:
@@ -138,9 +136,9 @@ class Tablets:
         return records
 
     def remove_debris(self, recovered: Recovered, missing: Iterable[Key]) -> None:
-        """Remove what no living replica needs. Every directory of a damaged replica stays, also those that
-        its log no longer names: they may be all that is left of a shard. `missing` are replicas that
-        should be here and that the log has no trace of."""
+        """Remove the directories that no replica needs. All directories of a damaged replica are kept, even
+        those that the log does not mention, because they may be a shard's last copy. `missing` lists replicas
+        that should be on this node but do not appear in the log."""
         named = {directory_of(replica) for replica in recovered.replicas.values() if not replica.destroyed}
         lost = set(missing)
         try:
@@ -171,12 +169,11 @@ class Tablets:
         make_machine: Callable[[Engine], Machine],
         observe: Callable[[ShardId], Callable[[str, dict[str, object]], None] | None],
     ) -> OpenedReplica:
-        """Open one live replica.
+        """Open a replica that is neither destroyed nor quarantined.
 
         Raises:
             Corrupt: the tablet contradicts itself or the log; the replica must be quarantined.
-            Fatal: it can not be opened for any other reason, which proves no damage.
-        """
+            Fatal: opening failed for another reason, which does not imply damage."""
         shard, incarnation = key
         directory = directory_of(replica)
         if replica.created is None or directory is None:
@@ -194,7 +191,7 @@ class Tablets:
         core = Core(me, settings, restored(replica, machine.snapshot_meta()), rng, observe(shard))
         voters = core.configuration.voters
         if me in voters:
-            # The first leaders of many shards are spread evenly over the nodes.
+            # Stagger the first campaigns by shard number, so that the initial leaders are spread evenly.
             core.order_first_campaign((voters.index(me) - shard) % len(voters))
         return OpenedReplica(shard, me, core, machine, directory)
 
@@ -207,10 +204,9 @@ class Tablets:
 
 
 def check_fit(applied: int, replica: RecoveredReplica) -> None:
-    """Log and tablet together must hold all that the replica ever had.
+    """Check that the log and a tablet at index `applied` together hold the replica's entire history.
 
-    Raises: Corrupt.
-    """
+    Raises: Corrupt."""
     entries, installed = replica.entries, replica.installed
     if installed is not None and applied < installed.meta.index:
         raise Corrupt(f"tablet is at {applied}, below the snapshot at {installed.meta.index} it came from")
@@ -223,7 +219,7 @@ def check_fit(applied: int, replica: RecoveredReplica) -> None:
 
 
 def restored(replica: RecoveredReplica, tablet: SnapshotMeta) -> Restored:
-    """What Raft starts from: the log, and the state that the tablet stands for."""
+    """Return Raft's initial state, built from the recovered log and the tablet's metadata."""
     return Restored(
         hard_state=replica.hard_state,
         entries=tuple(replica.entries),
@@ -234,12 +230,12 @@ def restored(replica: RecoveredReplica, tablet: SnapshotMeta) -> Restored:
 
 
 def needs_tablet(replica: RecoveredReplica) -> bool:
-    """The log alone can not make this replica's state again."""
+    """Whether the log alone is insufficient to rebuild the replica's state."""
     return replica.installed is not None or replica.first > 1
 
 
 def is_unused(replica: RecoveredReplica) -> bool:
-    """The log knows that this replica was made, and nothing that it ever did."""
+    """Whether the log holds only the replica's creation record."""
     return replica == RecoveredReplica(created=replica.created)
 
 
@@ -250,7 +246,7 @@ def directory_of(replica: RecoveredReplica) -> str | None:
 
 
 def _key_of(directory: str) -> Key | None:
-    """Whose tablet a directory of `fresh_name` was made for."""
+    """Parse the shard and incarnation from a name that `fresh_name` returned. None for other names."""
     parts = directory.split("-")
     if len(parts) != 3 or not (parts[0].isdecimal() and parts[1].isdecimal()):
         return None
@@ -258,17 +254,17 @@ def _key_of(directory: str) -> Key | None:
 
 
 def _is_known(key: Key, recovered: Recovered) -> bool:
-    """The log has this replica, or a later incarnation, which alone proves that this one is gone."""
+    """Whether the log has this replica or a later incarnation, which proves that this one was replaced."""
     return any(shard == key[0] and incarnation >= key[1] for shard, incarnation in recovered.replicas)
 
 
 def _is_debris(key: Key | None, recovered: Recovered, missing: set[Key]) -> bool:
-    """Judge a directory that the log does not name."""
+    """Whether a tablet directory that the log does not mention can be removed."""
     if key is None:
         return True
     replica = recovered.replicas.get(key)
     if replica is not None:
         return replica.destroyed or replica.quarantined is None
-    # Unknown: superseded and forgotten, or never recorded, or damage has swallowed every trace of it.
+    # The log lacks the replica. Keep the directory if log damage or loss could explain that.
     is_trackless = recovered.has_lost_track or recovered.is_new or key in missing
     return _is_known(key, recovered) or not is_trackless

@@ -1,7 +1,7 @@
-"""After a burst of writes the node gives back the memory and the disk space that the burst took.
+"""Releases the memory and disk space that a burst of writes has used, once the node is quiet again.
 
-Caches and the log kept for slow peers are bounded, but they stay full of what may be gone for good, such as
-the counters of a million callers who came once. Steady load, high or low, trims nothing.
+The caches and the in-memory log are bounded, but they stay full of data that may be dead, such as the rate
+limit counters of a million one-time callers. Steady load, high or low, never triggers a trim.
 """
 
 from __future__ import annotations
@@ -21,14 +21,15 @@ from kvstore.wal import Wal
 class TrimSettings(msgspec.Struct, frozen=True):
     interval_s: float = 10.0
     burst_records_min: int = 30_000
-    """Records written to all tablets in one interval. Not log bytes: a small entry expires many keys."""
+    """Records per interval that count as a burst. Log bytes would mislead: one small entry expires many
+    keys."""
     quiet_records_max: int = 1_500
     memory_log_bytes_max: int = MIB
-    """Log that stays in memory, all shards together."""
+    """Bytes of log that stay in memory after a trim, summed over all shards."""
 
 
 class Trim:
-    """Takes one step in each quiet interval after a burst. `reached` names the peers that answer."""
+    """Takes one trimming step in each quiet interval after a burst. `reached` returns the reachable peers."""
 
     def __init__(
         self,
@@ -46,11 +47,11 @@ class Trim:
         self._reached = reached
         self._steps = (self._flush, self._drop, self._release)
         self._next: int | None = None
-        """Which step is due; None: there was no burst since the last one."""
+        """The index of the next step, or None if there has been no burst since the last trim."""
         self._record_count = 0
         self.settings = TrimSettings()
         self.release_memory = release_memory
-        """Hands what the process has freed to the system. Runs in a thread."""
+        """Returns freed memory to the operating system. It runs in a thread."""
 
     def start(self) -> None:
         self._host.runtime.call_later(self.settings.interval_s, self._round)
@@ -71,8 +72,8 @@ class Trim:
         self.start()
 
     def _is_quiet(self, written: int) -> bool:
-        """Not while a peer is away: without the log it would need snapshots. The count falls when a replica
-        leaves or is replaced."""
+        """Whether few records were written and all peers are reachable: after a trim, an absent peer would
+        need snapshots. `written` can be negative if a replica was removed or replaced."""
         return 0 <= written <= self.settings.quiet_records_max and {*self._host.peers} <= {*self._reached()}
 
     def _flush(self) -> None:
@@ -81,7 +82,7 @@ class Trim:
                 self._maintenance.flush(replica)
 
     def _drop(self) -> None:
-        """Maintenance then reclaims the segments that held these entries."""
+        """Drop in-memory entries and cached keys. `Maintenance` later reclaims the entries' log segments."""
         for replica in self._host.replicas.values():
             self._maintenance.cut(replica, self.settings.memory_log_bytes_max)
             replica.machine.clear_head_cache()

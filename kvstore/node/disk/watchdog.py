@@ -1,7 +1,8 @@
-"""Ends a process whose loop is stuck in a log write: a small sync may run on the loop itself.
+"""Terminates the process if a log write hangs. This needs a thread, because small syncs run on the event
+loop.
 
-While the loop is stuck the node is silent, so its peers elect others; nothing is acknowledged. But a
-process that never comes back should make room for a restart (pitfall 22).
+While the loop hangs, the node acknowledges nothing and its peers elect other leaders. Exiting lets a
+supervisor restart the node (pitfall 22).
 """
 
 from __future__ import annotations
@@ -17,13 +18,13 @@ log = logging.getLogger(__name__)
 
 
 def watch_log(busy_s: Callable[[], float], limit_s: float, period_s: float = 1.0) -> None:
-    """Start a daemon thread that exits the process, code 1, once `busy_s()` passes `limit_s`."""
+    """Start a daemon thread that exits the process with code 1 once `busy_s()` exceeds `limit_s`."""
 
     never = threading.Event()
     stall = StallDetector(limit_s, period_s)
 
     def watch() -> None:
-        # Not time.sleep: it fails where libfaketime moves the wall clock (tests do).
+        # `time.sleep` fails under libfaketime, which tests use to shift the wall clock.
         while not never.wait(period_s):
             seconds = busy_s()
             if stall.is_over(seconds):

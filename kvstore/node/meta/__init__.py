@@ -1,1 +1,1 @@
-"""What the cluster keeps of itself in the meta shard, its feature level above all."""
+"""The cluster's own state in the meta shard: members, placement, feature level, users and roles."""

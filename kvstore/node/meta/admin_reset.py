@@ -1,8 +1,7 @@
-"""An administrator whom an operator has entered beside the data of a stopped node, for want of a token that
-works.
+"""`kvctl auth reset`: an admin user is written into a stopped node's data directory when no token works.
 
-Who can write there could read all data too, so that nothing is given away. The node makes the change like any
-other, in the meta shard, once it is up and the cluster answers.
+The node adds the user to the meta shard by an ordinary write once it runs and the cluster answers. This opens
+no security hole: write access to the data directory already gives access to all data.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ RETRY_S: Final = 0.5
 class NewAdmin(msgspec.Struct, frozen=True):
     name: str
     tokens: dict[str, str]
-    """SHA-256 by id."""
+    """The SHA-256 of each token, by token id."""
 
 
 _encode = msgspec.json.Encoder().encode
@@ -39,12 +38,13 @@ _decode = msgspec.json.Decoder(NewAdmin).decode
 
 
 def leave(files: Files, data: str, admin: NewAdmin) -> None:
-    """For the next start of the node, whose data directory the caller holds. Raises: OSError, Fatal."""
+    """Save `admin` for the node's next start. The caller holds the directory's lock. Raises: OSError,
+    Fatal."""
     files.write_atomic(join(data, FILE), seal(MAGIC, _encode(admin)))
 
 
 class AdminEntry:
-    """Enters whoever was left, until it has succeeded."""
+    """Adds the admin user that `kvctl auth reset` has saved, if any, and retries until that succeeds."""
 
     def __init__(self, access: Access, runtime: Runtime, files: Files, data: str) -> None:
         self._access = access

@@ -1,9 +1,8 @@
-"""Spreads replicas and leaders over the nodes, by itself, on the node that leads the meta shard.
+"""The balancer: spreads replicas and leaders over the nodes. It is active on the leader of the meta shard.
 
-A look asks all nodes, plans (`kvstore.placement`), and writes the next few wishes. Nothing is remembered that
-matters: who leads the meta shard next reads off records and configurations how far things are. Only how long
-a node has been silent, or a replica out of service, is counted anew: a change of leaders can delay what
-replaces them.
+Each check collects the status of all nodes, computes a plan (`kvstore.placement`) and changes the desired
+placement of a few shards. A new leader of the meta shard continues from the records and Raft configurations.
+Only the timers for silent nodes and lost replicas restart, so a leader change can delay a replacement.
 """
 
 from __future__ import annotations
@@ -46,9 +45,9 @@ log = logging.getLogger(__name__)
 
 CHECK_S: Final = 1.0
 IDLE_CHECK_S: Final = 5.0
-"""Between looks while nothing is to be done."""
+"""Interval between checks while there is nothing to do."""
 GAP_S: Final = 10.0
-"""More between two looks means that this node has slept: that is no silence of the others."""
+"""Most silence counted per check. A longer gap means that this node was suspended, not that others failed."""
 WRITE_S: Final = 5.0
 WAITING_SHOWN: Final = 3
 
@@ -68,8 +67,8 @@ class Balancer:
         rebuild: Callable[[NodeId, ShardId, ReplicaId], Promise[ReplicaId]],
         settings: PlacementSettings,
     ) -> None:
-        """`desired` tells where each shard is wished to be or was founded. `rebuild` has a shard's leader
-        replace a lost replica by another on the same node."""
+        """`desired` returns each shard's desired nodes, or its initial nodes if it was never moved. `rebuild`
+        asks a shard's leader to replace a lost replica by a new one on the same node."""
         self._map = cluster_map
         self._host = host
         self._status = status
@@ -83,13 +82,14 @@ class Balancer:
 
     def _reset(self) -> None:
         self._term: Term | None = None
-        """In which this node leads the meta shard; None: it does not."""
+        """The term in which this node leads the meta shard, or None if it is not the leader."""
         self._silent_s: dict[NodeId, float] = {}
         self._lost_s: dict[tuple[ShardId, ReplicaId], float] = {}
         self._observed_at = self._host.runtime.now()
         self._handed_over: dict[ShardId, float] = {}
         self._last_leaders: dict[ShardId, NodeId] = {}
-        """Who was last seen to lead each shard. In the middle of a hand-over nobody does."""
+        """The last observed leader of each shard. It is kept because a shard has no leader during a
+        transfer."""
         self._planned: tuple[_Inputs, Placement] | None = None
         self._steps = BalancerSteps({}, 0, 0, ())
 
@@ -97,7 +97,7 @@ class Balancer:
         self._host.runtime.call_later(CHECK_S, self._check)
 
     def waits_for(self) -> str:
-        """What keeps replicas from moving, for people; empty where this node does not decide."""
+        """Describe for operators what blocks moves. Empty unless this node leads the meta shard."""
         waiting = self._steps.waiting
         more = f"; {len(waiting) - WAITING_SHOWN} more" if len(waiting) > WAITING_SHOWN else ""
         return "; ".join(waiting[:WAITING_SHOWN]) + more
@@ -122,9 +122,9 @@ class Balancer:
         self._host.runtime.call_later(CHECK_S if is_busy else IDLE_CHECK_S, self._check)
 
     async def _balance(self, term: Term) -> bool:
-        """Take the next steps; whether there may soon be more.
+        """Take the next steps, and return whether more may soon follow.
 
-        Raises: KvError; the next look goes on."""
+        Raises: KvError; the next check tries again."""
         observation = self._observe(await self._status.ask_all())
         desired_placements = dict(self._map.desired_placements)
         plan = await self._plan(observation)
@@ -148,13 +148,13 @@ class Balancer:
         meta = self._host.replicas.get(META_SHARD)
         return meta is not None and meta.led_term == term
 
-    # ---- what is seen ----------------------------------------------------------------------------
+    # ---- observing -------------------------------------------------------------------------------
 
     def _observe(self, statuses: Mapping[NodeId, StatusReply]) -> Observation:
         now, settings = self._host.runtime.now(), self._settings
         passed_s, self._observed_at = min(now - self._observed_at, GAP_S), now
         members, silent = [], set()
-        # That this node alone does not reach a member is no reason to empty it.
+        # A member counts as silent only if no answering node reaches it: the problem may be our own link.
         present = statuses.keys() | {node for status in statuses.values() for node in status.reached}
         for node, record in sorted(self._map.nodes.items()):
             if record.state not in (MEMBER, DRAINING, DEAD):
@@ -203,11 +203,11 @@ class Balancer:
         self._planned = inputs, plan
         return plan
 
-    # ---- what is done ----------------------------------------------------------------------------
+    # ---- acting ----------------------------------------------------------------------------------
 
     async def _rebuild_lost(self, observation: Observation, steps: BalancerSteps) -> None:
-        """Have replicas made anew whose nodes have been without them for as long as a silent node is waited
-        for: until then an operator may mend what is wrong there."""
+        """Rebuild replicas that have been out of service for `replace_s`, the same delay as for silent nodes.
+        Until then an operator can fix the cause."""
         count = self._settings.moves_max - steps.under_way - len(steps.desired)
         for (shard, lost), lost_s in sorted(self._lost_s.items()):
             is_at_rest = shard not in steps.desired and not is_moving(shard, observation)
@@ -232,7 +232,7 @@ class Balancer:
         for shard, group in observation.groups.items():
             before = self._last_leaders.get(shard, group.leader)
             if before != group.leader and before in group.live:
-                # No failure: an operator may have asked for it.
+                # The old leader is alive, so an operator may have asked for this transfer: do not undo it.
                 self._handed_over.setdefault(shard, now)
         self._last_leaders |= {shard: group.leader for shard, group in observation.groups.items()}
         transfer = next_transfer(observation, plan, self._handed_over)
@@ -259,7 +259,7 @@ def _group(led: LedShard, statuses: Mapping[NodeId, StatusReply]) -> ObservedSha
 
 
 def _lost(led: LedShard, statuses: Mapping[NodeId, StatusReply]) -> list[ReplicaId]:
-    """Voters that their own nodes say they do not have in service."""
+    """Return the voters whose node answers but reports that the replica is not in service."""
     hosted = {node: status.hosted for node, status in statuses.items()}
     return [
         voter
@@ -271,7 +271,7 @@ def _lost(led: LedShard, statuses: Mapping[NodeId, StatusReply]) -> list[Replica
 def _new_record(
     stored: bytes | None, *, before: DesiredPlacement | None, desired: tuple[NodeId, ...]
 ) -> bytes | None:
-    """The new record, unless somebody has wished something else meanwhile."""
+    """Encode the new desired placement, or return None if the stored one no longer equals `before`."""
     return (
         encode(DesiredPlacement(desired))
         if (None if stored is None else decode_placement(stored)) == before

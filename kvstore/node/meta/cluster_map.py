@@ -1,18 +1,16 @@
-"""Who is in the cluster, and where each shard should be: this node's copy of the meta shard's records.
+"""This node's copy of the meta shard's records: the members, and where each shard should be.
 
 | key | value |
 |---|---|
-| `level` | the feature level in force, in decimal |
+| `level` | the cluster's feature level, in decimal |
 | `node/ID` | a `NodeRecord` as JSON |
 | `wish/SHARD` | a `DesiredPlacement` as JSON; the shard in decimal |
 | `settings` | `ClusterSettings` as JSON |
 | `access` | users, roles and tokens: an `access.Directory` as JSON |
 
-Others may belong to the store rather than to its nodes: these are in backups (`IN_BACKUPS`).
-
-A record that is missing says nothing: the founders are members before they have one, and a node that was
-removed keeps its record for ever. Who really holds a shard is decided by the shard's own committed
-configuration; a wish only says where it should go.
+A node without a record may still be a member: founders write theirs after the first boot. The record of a
+removed node is kept forever. A desired placement is only a goal; the shard's committed Raft configuration
+decides where its replicas really are.
 """
 
 from __future__ import annotations
@@ -29,24 +27,24 @@ from kvstore.node.features import ACCESS_KEY, LEVEL_KEY, NODE_PREFIX, PLACEMENT_
 from kvstore.types import NodeId, ShardId
 
 IN_BACKUPS: Final[tuple[bytes, ...]] = (ACCESS_KEY,)
-"""How keys of the meta shard begin that a backup holds. `api/restore.py` must restore each of them."""
+"""Prefixes of the meta shard's keys that go into backups. The restore service must handle each of them."""
 
 JOINING: Final = "joining"
-"""Expected, or started for the first time: gets no replicas yet."""
+"""The node has been added but has not announced itself yet. It gets no replicas."""
 MEMBER: Final = "member"
 DRAINING: Final = "draining"
-"""Its replicas go to other nodes."""
+"""The node's replicas are being moved to other nodes."""
 DEAD: Final = "dead"
-"""Given up, but some configuration still names it: its links and votes count until none does."""
+"""The node was declared dead. It keeps its links and votes while any shard's configuration includes it."""
 REMOVED: Final = "removed"
-"""For ever: no node of this id comes back."""
+"""The node has left the cluster, and its id can never be used again."""
 
 
 class NodeRecord(msgspec.Struct, frozen=True):
-    """What is known of a node, also while it does not answer."""
+    """The cluster's record of a node, available even while the node is down."""
 
     directory: str
-    """Id of its data directory, in hex; empty until its first start."""
+    """The id of the node's data directory, in hex. Empty until the node's first start."""
     peer: str
     client: str
     host: str
@@ -54,30 +52,30 @@ class NodeRecord(msgspec.Struct, frozen=True):
     weight: float
     release: str
     feature_level: int
-    """The highest that its release works at."""
+    """The highest feature level that the node's release supports."""
     state: str = MEMBER
     is_leaving: bool = False
-    """To be removed once it is empty."""
+    """The node will be removed once it holds no replicas."""
     guards_peers: bool = False
-    """Whoever comes to its port for nodes from another machine must show a certificate."""
+    """The node's peer port requires a certificate for connections from other machines."""
     token_sha256: str = ""
-    """Of its join token, until its first start."""
+    """The SHA-256 of the node's join token. It is cleared once the node runs."""
 
 
 def is_expected(record: NodeRecord) -> bool:
-    """Named by an operator, and never started yet."""
+    """Whether an operator has added the node but it has never been started."""
     return record.state == JOINING and not record.directory
 
 
 class DesiredPlacement(msgspec.Struct, frozen=True):
-    """Where a shard should be."""
+    """The nodes on which a shard should have its replicas."""
 
     nodes: tuple[NodeId, ...] = msgspec.field(name="homes")
-    """The nodes that should have a voter; the first is the preferred leader."""
+    """Each of these nodes should have a voter. The first is the preferred leader."""
 
 
 class ClusterSettings(msgspec.Struct, frozen=True):
-    """What placement rests on."""
+    """The cluster-wide settings on which placement depends."""
 
     replication: int
     virtual_nodes: int
@@ -98,8 +96,8 @@ def placement_key(shard: ShardId) -> bytes:
 
 
 def announced_over(stored: bytes | None, reported: NodeRecord) -> bytes | None:
-    """A node's record with what it says of itself; None: it stays as it is. Its state is the cluster's to
-    decide, but who was expected has come."""
+    """Merge what a node reports about itself into its stored record. Returns None if nothing changes. The
+    stored state is kept, except that a joining node becomes a member."""
     if stored is None:
         return encode(reported)
     record = decode_node(stored)
@@ -109,8 +107,8 @@ def announced_over(stored: bytes | None, reported: NodeRecord) -> bytes | None:
 
 
 def founders(config: Config, identity: DirectoryIdentity) -> dict[NodeId, NodeRecord]:
-    """What is known of the cluster's first nodes before they have written their records. `config` is what
-    holds (`boot/founding.py`)."""
+    """Return records for the founding nodes, for use until they have written their own. `config` must be the
+    effective configuration (`boot/founding.py`)."""
     proposal = identity.accepted if identity.is_member else None
     return {
         NodeId(each.id): NodeRecord(
@@ -128,38 +126,39 @@ def founders(config: Config, identity: DirectoryIdentity) -> dict[NodeId, NodeRe
 
 
 class ClusterMap:
-    """Read it at any time and keep nothing of it: `on_change` is called after each change, on the loop."""
+    """The records in memory. They change between turns of the loop; `on_change` callbacks run afterwards."""
 
     def __init__(self, founders: Mapping[NodeId, NodeRecord], settings: ClusterSettings) -> None:
         self.nodes: dict[NodeId, NodeRecord] = dict(founders)
-        """All that ever were in the cluster, the removed ones too."""
+        """Every node that was ever in the cluster, including removed nodes."""
         self.desired_placements: dict[ShardId, DesiredPlacement] = {}
         self.settings = settings
         self.level = 0
-        """The feature level in force."""
+        """The cluster's current feature level."""
         self.access = b""
-        """As the record has it; empty: there is none."""
+        """The undecoded `access` record, or empty if there is none."""
         self.revision = 0
-        """Of the meta shard, up to which this copy is complete."""
+        """The revision of the meta shard up to which this copy is complete."""
         self.on_change: list[Callable[[], None]] = []
 
     def present(self) -> list[NodeId]:
-        """Whoever is not removed, sorted."""
+        """Return the nodes that have not been removed, sorted."""
         return sorted(node for node, record in self.nodes.items() if record.state != REMOVED)
 
     def running(self) -> list[NodeId]:
-        """As `present`, without those that are expected and were never started."""
+        """Like `present`, but without nodes that were added and never started."""
         return [node for node in self.present() if not is_expected(self.nodes[node])]
 
     def has_removed(self, node: NodeId) -> bool:
         return node in self.nodes and self.nodes[node].state == REMOVED
 
     def going(self) -> list[NodeId]:
-        """Whoever is to be removed and is not yet."""
+        """Return the nodes whose removal is in progress."""
         return [node for node in self.present() if self.nodes[node].is_leaving]
 
     def take(self, rows: Iterable[tuple[bytes, bytes | None]], revision: int) -> None:
-        """Take over records of the meta shard as they are at `revision`; None: deleted."""
+        """Apply records of the meta shard as of `revision`. A value of None means that the key was
+        deleted."""
         before = dict(self.nodes), dict(self.desired_placements), self.settings, self.level, self.access
         for key, value in rows:
             self._take(key, value)
@@ -187,7 +186,7 @@ class ClusterMap:
             self.access = value
 
     def rows(self) -> list[tuple[bytes, bytes]]:
-        """What `take` needs to build this copy again."""
+        """Return the records from which `take` can rebuild this copy."""
         access = [(ACCESS_KEY, self.access)] if self.access else []
         return [
             *access,

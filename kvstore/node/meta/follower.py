@@ -1,8 +1,7 @@
-"""Keeps this node's `ClusterMap` up to date, and a copy of it on disk.
+"""Keeps this node's `ClusterMap` up to date, and saves it to disk.
 
-A node with a replica of the meta shard looks there after each apply; another has a read waiting at a node
-that has one.
-The copy on disk is for the next start: who is in the cluster must be known before anybody can be asked.
+A node with a replica of the meta shard reads the changes after each apply; other nodes long-poll a node that
+has one. The saved copy is for the next start, when the node must know the members in order to contact them.
 """
 
 from __future__ import annotations
@@ -31,13 +30,13 @@ log = logging.getLogger(__name__)
 FILE: Final = "members"
 MAGIC: Final = b"KVMB"
 LOOK_S: Final = 5.0
-"""The replica here may come or go without applying anything."""
+"""Polling interval. It is needed because the local replica can be added or removed without any apply."""
 RETRY_S: Final = 0.5
 ANSWER_S: Final = 5.0
 
 
 class SavedMap(msgspec.Struct, frozen=True, array_like=True):
-    """The file's content."""
+    """The content of the file `members`."""
 
     revision: int
     rows: tuple[tuple[bytes, bytes], ...]
@@ -49,12 +48,12 @@ _decode = msgspec.msgpack.Decoder(SavedMap).decode
 
 
 def packed(cluster_map: ClusterMap) -> bytes:
-    """The content of the file."""
+    """Encode the map as the content of the file `members`."""
     return seal(MAGIC, _encode(SavedMap(cluster_map.revision, tuple(cluster_map.rows()))))
 
 
 def read_saved(files: Files, data: str, cluster_map: ClusterMap) -> None:
-    """Take over what the last life has saved. Without it the cluster tells everything again."""
+    """Load the map saved before the restart. If the file is missing or damaged, the map is fetched anew."""
     path = join(data, FILE)
     if not files.exists(path):
         return
@@ -76,7 +75,7 @@ class MapFollower:
         self._files = files
         self._path = join(data, FILE)
         self._is_complete = cluster_map.revision > 0
-        """Up to the map's revision: changes are enough from there on."""
+        """The map is complete up to its revision, so reading changes suffices and no full scan is needed."""
         self._is_asking = False
         self._is_saving = False
         self._saved_revision = cluster_map.revision
@@ -109,7 +108,7 @@ class MapFollower:
             return
         rows, revision = scanned.result()
         self._is_complete = True
-        # A wish that the scan does not have was deleted while this node heard nothing.
+        # A desired placement that the scan did not find was deleted while this node was out of contact.
         found: dict[bytes, bytes | None] = dict.fromkeys(map(placement_key, self._map.desired_placements))
         found.update((row.key, row.value) for row in starmap(Row, rows))
         self._take(list(found.items()), revision)
@@ -118,7 +117,7 @@ class MapFollower:
         if error is not None:
             self._failed(error)
         elif answer is None:
-            # Nothing new: the next apply says when to look again.
+            # No changes yet. The next apply triggers another read.
             self._is_asking = False
         else:
             page = ChangePage(*answer)
@@ -142,7 +141,7 @@ class MapFollower:
     # ---- the copy on disk ------------------------------------------------------------------------
 
     def _save(self) -> None:
-        """One write at a time; what changes meanwhile is in the next."""
+        """Save the map, one write at a time. Changes made during a write go into the next write."""
         if self._is_saving or self._saved_revision == self._map.revision:
             return
         self._is_saving = True

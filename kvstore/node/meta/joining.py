@@ -1,12 +1,11 @@
-"""How a node enters a running cluster: its own part, but for asking.
+"""The new node's side of joining a running cluster, except the HTTP request (`server/join.py`).
 
-1. Its data directory is empty, and gets a random id.
-2. Any member is asked to admit a node with this id (`membership.py`). From then on the node's name belongs to
-   this directory.
-3. `enter` writes down what the answer tells, the identity last: now the node is a member without replicas.
+1. The node gives its empty data directory a random id.
+2. It asks any member to admit it (`membership.py`), which binds the node id to this directory id.
+3. `enter` saves the member's answer, the identity file last. The node is now a member without replicas.
 
-After a crash in between all is done again, for the same directory is admitted again. Once it is a member's, a
-start asks nobody.
+After a crash in between, the steps are repeated, and the same directory is admitted again. Once the identity
+file records membership, later starts skip the join.
 """
 
 from __future__ import annotations
@@ -41,16 +40,16 @@ CONFIG: Final = "cluster.yaml"
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True):
-    """All that a new member must know."""
+    """The answer to a join request: everything that the new member needs in order to start."""
 
     proposal: Proposal
-    """The founding, with the feature level in force."""
+    """The proposal with which the cluster was founded, updated to the current feature level."""
     founded: dict[str, str]
     addresses: tuple[NodeAddress, ...]
     members: bytes
-    """Content of the file of that name (`follower.py`)."""
+    """The content of the file `members` (`follower.py`)."""
     settings: dict[str, Any]
-    """Content of a cluster.yaml that does not name the new node yet."""
+    """The content of a cluster.yaml that does not list the new node yet."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -60,7 +59,7 @@ _decode = msgspec.msgpack.Decoder(Welcome).decode
 def welcome(
     config: Config, identity: DirectoryIdentity, addresses: Addresses, cluster_map: ClusterMap
 ) -> bytes:
-    """What a member tells a new one. `config` is what its own file says."""
+    """Encode the `Welcome` for a new member. `config` is the answering member's own cluster.yaml."""
     assert identity.accepted is not None, "a member knows its plan"
     settings = as_tree(config) | msgspec.structs.asdict(cluster_map.settings)
     others = [node for node in cluster_map.running() if cluster_map.nodes[node].state != DEAD]
@@ -83,7 +82,7 @@ def _seed(node: Any, cluster_map: ClusterMap, addresses: Addresses) -> dict[str,
 
 
 def has_entered(files: Files, data: str) -> bool:
-    """Whether the data directory is a member's already.
+    """Whether the data directory already belongs to a member.
 
     Raises: Corrupt, DirectoryRefused."""
     path = join(data, IDENTITY)
@@ -95,7 +94,7 @@ def has_entered(files: Files, data: str) -> bool:
 
 
 def certificate_files(directory: str) -> dict[str, str]:
-    """Of each node, where all lie in one directory, as section `tls` names them."""
+    """Return a `tls` section's file names for a directory that holds the certificates of all nodes."""
     return {
         "certificate": join(directory, "{node}.crt"),
         "key": join(directory, "{node}.key"),
@@ -106,11 +105,10 @@ def certificate_files(directory: str) -> dict[str, str]:
 def enter(
     files: Files, directory: DataDirectory, mine: NodeConfig, answer: bytes, certificates: str | None = None
 ) -> Config:
-    """Make the directory a member's; the configuration to start it with. `certificates` is the directory
-    where this machine has them, if not where the others do.
+    """Turn the directory into a member's, and return the configuration to start with. `answer` is the encoded
+    `Welcome`, and `certificates` is the directory with this node's TLS files.
 
-    Raises: ConfigError, if `mine` or the lack of certificates does not go with the cluster; Fatal, OSError.
-    """
+    Raises: ConfigError, if `mine` does not fit the cluster or certificates are required; Fatal, OSError."""
     try:
         known = _decode(answer)
     except msgspec.MsgspecError as error:
@@ -118,11 +116,12 @@ def enter(
     others = [each for each in known.settings["nodes"] if each["id"] != mine.id]
     entry = {key: value for key, value in msgspec.structs.asdict(mine).items() if value is not None}
     nodes = [*others, entry]
-    # After a recovery there may be fewer nodes than replicas. The founding says how many there should be.
+    # After a recovery there may be fewer nodes than replicas, which cluster.yaml does not allow. Lowering the
+    # number is harmless: the founding proposal overrides it.
     replication = min(known.settings["replication"], len(nodes) - (len(nodes) + 1) % 2)
     path = join(directory.path, CONFIG)
     settings = dict(known.settings)
-    # Where the others have their certificates says nothing of this machine.
+    # The certificate paths of the other nodes need not exist on this machine.
     tls = settings.pop("tls", {})
     if certificates is None and "peer" in tls and not tls.get("allow_plain"):
         raise ConfigError(
@@ -145,7 +144,7 @@ def enter(
     config = parse_config(text, file=path)
     files.write_atomic(path, text.encode())
     files.write_atomic(join(directory.path, follower.FILE), known.members)
-    # A member without a log has lost it: it must be there before.
+    # Create the log before the identity records membership: a member without a log counts as having lost it.
     wal, _ = Wal.open(files, join(directory.path, "wal"), wal_settings(config), directory.identity.directory)
     wal.close()
     directory.save_with(

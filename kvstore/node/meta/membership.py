@@ -1,7 +1,7 @@
-"""Who comes into the cluster and who goes: what a member does when it is asked to add or remove a node.
+"""Handles requests to add, drain or remove a node.
 
-All of it is a change of the node's record. Others carry it out: replicas go to new homes, and when no
-configuration names the node any more its record says "removed" (`removals.py`).
+Each request only changes the node's record. The balancer then moves the replicas, and `removals.py` marks the
+node as removed once no shard's configuration includes it.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ ELECTION_POLL_S: Final = 0.1
 
 
 class Membership:
-    """`shards` are all of them, the meta shard too."""
+    """Changes node records in the meta shard. `shards` lists all shards, including the meta shard."""
 
     def __init__(
         self,
@@ -57,11 +57,10 @@ class Membership:
         self._shards = shards
 
     async def expect(self, node: NodeId, token_sha256: str, deadline: float) -> None:
-        """Reserve the name for a node that is started later. Asking again until then replaces its join token.
+        """Reserve the id of a node that will start later. Until then, another call replaces its join token.
 
-        Raises: NodeRefused, if there is or was such a node; Unsupported, at an earlier feature level;
-            NoLeader, OutcomeUnknown.
-        """
+        Raises: NodeRefused, if the id is or was in use; Unsupported, if the feature level is too low;
+            NoLeader, OutcomeUnknown."""
         expected = NodeRecord("", "", "", "", "", 1.0, "", 0, JOINING, token_sha256=token_sha256)
 
         def wanted(stored: bytes | None) -> bytes | None:
@@ -73,11 +72,9 @@ class Membership:
         await self._records.replace(node_key(node), wanted, deadline)
 
     async def admit(self, node: NodeId, reported: NodeRecord, deadline: float) -> None:
-        """Bind the name to the data directory that `reported` names. Asking again with the same one does no
-        harm.
+        """Bind the node id to the data directory in `reported`. A retry with the same directory is harmless.
 
-        Raises: as `expect`; InvalidArgument, if an address is another node's.
-        """
+        Raises: as `expect`; InvalidArgument, if an address belongs to another node."""
         if reported.feature_level < self._features.level:
             raise NodeRefused(
                 f"node {node} runs release {reported.release}, and the cluster is at feature level "
@@ -88,7 +85,7 @@ class Membership:
             record = self._held(node, stored)
             if record is None or is_expected(record):
                 self._check_addresses(node, reported)
-                # The answer may get lost: the token is needed until the node runs.
+                # Keep the join token until the node runs: it must be able to retry if the answer is lost.
                 return encode(
                     reported if record is None else replace(reported, token_sha256=record.token_sha256)
                 )
@@ -99,9 +96,9 @@ class Membership:
         await self._records.replace(node_key(node), wanted, deadline)
 
     async def drain(self, node: NodeId, deadline: float, *, is_leaving: bool) -> None:
-        """Have all replicas of a node go elsewhere, and the node too if it `is_leaving`.
+        """Request that all replicas move off a node. With `is_leaving`, the node is removed afterwards.
 
-        Raises: NodeRefused, if the others are too few to take them; NotFound; NoLeader, OutcomeUnknown."""
+        Raises: NodeRefused, if too few nodes would remain; NotFound; NoLeader, OutcomeUnknown."""
         needed = self._map.settings.replication
         others = [
             each
@@ -117,15 +114,15 @@ class Membership:
         await self._change(node, DRAINING, deadline, is_leaving=is_leaving)
 
     async def keep(self, node: NodeId, deadline: float) -> None:
-        """Take back what was asked of a node that is not removed yet: it gets its share again.
+        """Cancel a drain or an unfinished removal. The node gets its share of the replicas again.
 
-        Raises: as `drain`, but for NodeRefused."""
+        Raises: as `drain`, except NodeRefused."""
         await self._change(node, MEMBER, deadline, is_leaving=False)
 
     async def give_up(self, node: NodeId, deadline: float) -> None:
-        """A node is gone for good: have its replicas replaced, and remove it after that.
+        """Declare a node dead. Its replicas are replaced, and then the node is removed.
 
-        Raises: NodeRefused, if it answers, or a shard would be left without a majority; as `drain`."""
+        Raises: NodeRefused, if the node answers or a shard would be left without a majority; as `drain`."""
         statuses = await self._after_elections(deadline)
         if node in statuses:
             raise NodeRefused(f"{node} answers, so that it can be emptied: remove it without giving it up")
@@ -135,7 +132,8 @@ class Membership:
         await self._change(node, DEAD, deadline, is_leaving=True)
 
     async def _after_elections(self, deadline: float) -> dict[NodeId, StatusReply]:
-        """Ask all nodes. Shards whose leader has only just gone get half of the time to elect another."""
+        """Collect the status of all nodes, waiting up to half the remaining time for shards to elect
+        leaders."""
         until = (self._runtime.now() + deadline) / 2
         while True:
             statuses = await self._status.ask_all()
@@ -151,7 +149,7 @@ class Membership:
             if record.state == REMOVED:
                 return None
             if is_expected(record):
-                # It never had a directory, so that there is nothing to empty.
+                # The node never started, so it has no replicas to move.
                 return encode(replace(record, state=REMOVED)) if is_leaving else None
             changed = replace(record, state=state, is_leaving=is_leaving)
             return None if changed == record else encode(changed)
@@ -159,14 +157,14 @@ class Membership:
         await self._records.replace(node_key(node), wanted, deadline)
 
     def _held(self, node: NodeId, stored: bytes | None) -> NodeRecord | None:
-        """Founders may have no record yet."""
+        """Decode the stored record. Fall back to the map, because a founder may have no record yet."""
         return self._map.nodes.get(node) if stored is None else decode_node(stored)
 
     def _check_addresses(self, node: NodeId, reported: NodeRecord) -> None:
         for other in self._map.running():
             record = self._map.nodes[other]
             if record.state == DEAD:
-                continue  # a node may come to where one was that is gone for good
+                continue  # a new node may reuse the addresses of a dead node
             taken = {reported.peer, reported.client} & {record.peer, record.client}
             if other != node and taken:
                 raise InvalidArgument(f"{min(taken)} is an address of {other}: expected free ones for {node}")

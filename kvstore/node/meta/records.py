@@ -1,6 +1,6 @@
-"""Writes what the cluster keeps of itself in the meta shard (`cluster_map.py`): only over what was read.
+"""Writes the meta shard's records (listed in `cluster_map.py`) by compare-and-swap.
 
-Which records may be written yet says the feature level (`features.py`).
+The feature level decides which records may be written (`node/features.py`).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from kvstore.types import META_SHARD, NodeId
 log = logging.getLogger(__name__)
 
 WRITE_S = 2.0
-"""For one try. The first answers to a node that starts get lost where the way back to it is not there yet."""
+"""Timeout of one announcement. It is short: replies to a starting node are lost until its peers connect."""
 RETRY_S = 0.5
 
 
@@ -36,10 +36,10 @@ class MetaRecords:
     async def replace(
         self, key: bytes, wanted: Callable[[bytes | None], bytes | None], deadline: float
     ) -> int:
-        """Write what `wanted` makes of the present value, None to leave it; again if somebody came between.
-        The revision of the value that is there then, 0: there is none.
+        """Write `wanted(current value)` unless that is None, and retry if another writer came in between.
+        Returns the key's resulting revision, or 0 if the key does not exist.
 
-        Raises: KvError, if the shard does not answer; whether it was written may then be unknown."""
+        Raises: KvError, if the shard does not answer. The outcome of the write may then be unknown."""
         while True:
             found = (await self._router.read(META_SHARD, ["get", key, None], "linearizable", deadline)).value
             item = None if found is None else Item(*found)
@@ -53,7 +53,7 @@ class MetaRecords:
                 return PutResult(*answer.result.results[0]).revision
 
     async def raise_level(self, level: int, deadline: float) -> None:
-        """Raises: as `replace`."""
+        """Raise the stored feature level to at least `level`. Raises: as `replace`."""
 
         def higher(stored: bytes | None) -> bytes | None:
             return b"%d" % level if stored is None or int(stored) < level else None
@@ -61,7 +61,7 @@ class MetaRecords:
         await self.replace(LEVEL_KEY, higher, deadline)
 
     async def keys_below(self, prefixes: Iterable[bytes], limit: int, deadline: float) -> list[bytes]:
-        """The first keys of users that begin so, in order, each prefix one that ends with a slash.
+        """Return the first `limit` keys in the data shards under `prefixes`, which must end with a slash.
 
         Raises: KvError, if a shard does not answer."""
         options = {"limit": limit, "keys_only": True}
@@ -73,11 +73,11 @@ class MetaRecords:
         answers = await gather(reads)
         return sorted(Row(*row).key for answer in answers for row in ScanPage(*answer.value).rows)[:limit]
 
-    # ---- what this node says -----------------------------------------------------------------------
+    # ---- announcing this node --------------------------------------------------------------------
 
     def announce(self, node: NodeId, record: NodeRecord, settings: ClusterSettings, level: int) -> None:
-        """Keep this node's record, and see to it that what the cluster was founded with is written down: its
-        level and settings. Tries until it has succeeded."""
+        """Update this node's record, and write the founding feature level and settings if they are missing.
+        Retries until it succeeds."""
         if self._announced != (node, record, settings, level):
             self._announced = node, record, settings, level
             self._try_to_announce()

@@ -1,6 +1,6 @@
-"""The end of a node's removal: its record says "removed" once no shard's configuration names the node.
+"""Completes a node's removal: sets its state to "removed" once no shard's configuration includes the node.
 
-The node that leads the meta shard looks after that. What empties the node are the shards' leaders.
+This check runs on the leader of the meta shard. The replicas are moved away by the leaders of their shards.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ WRITE_S: Final = 5.0
 
 
 def is_free(node: NodeId, shards: Iterable[ShardId], statuses: Mapping[NodeId, StatusReply]) -> bool:
-    """Whether the cluster can do without the node: every shard has a leader, none counts a replica there as a
-    member, and the node, if it answers, holds none."""
+    """Whether the node can be removed: every shard has a leader and no member on the node, and the node, if
+    it answers, reports no replicas."""
     led, own = newest_leaders(statuses), statuses.get(node)
     if own is not None and (own.hosted or own.damaged):
         return False
@@ -42,7 +42,7 @@ def is_free(node: NodeId, shards: Iterable[ShardId], statuses: Mapping[NodeId, S
 def lost_without(
     node: NodeId, shards: Iterable[ShardId], statuses: Mapping[NodeId, StatusReply]
 ) -> list[str]:
-    """Shards that have no majority of living replicas beside those of the node, with what is missing."""
+    """Return a message for each shard that has no leader or would lack a live majority without `node`."""
     led, lost = newest_leaders(statuses), []
     for shard in shards:
         name = "meta shard" if shard == META_SHARD else f"shard {shard}"
@@ -97,7 +97,7 @@ class Removals:
         self._look_later()
 
     async def _finish(self, going: list[NodeId]) -> None:
-        """Raises: KvError; then the next look goes on."""
+        """Mark the empty nodes among `going` as removed. Raises: KvError; the next check tries again."""
         statuses = await self._status.ask_all()
         for node in going:
             if is_free(node, self._shards, statuses):

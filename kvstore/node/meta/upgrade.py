@@ -1,15 +1,14 @@
-"""Follows the cluster's feature level, and raises it when every node can work at the next one.
+"""Tracks the cluster's feature level, and raises it on request once every node supports the new level.
 
-The level stands in the meta shard, which every node follows (`follower.py`). Whoever learns of a higher one
-tells all others in its heartbeats and saves it, so that a node which is cut off at its start knows it.
+The level is stored in the meta shard (`follower.py`) and also spreads through heartbeats. Each node saves it,
+so that the node knows the level even if it starts while cut off from the cluster.
 
-To raise it, every node is first asked to *pledge* the new level: to make durable that no earlier release
-runs on its data directory again. Only when all have pledged is the level written. So at no moment can a
-node go back to a release that cannot read what the others write from then on. If a node fails in between,
-some have pledged and the level is what it was: all that is lost is their way back, and asking again goes
-on.
+Raising has two phases. First every node durably raises its data directory's minimum feature level, which
+locks out older releases. Only then is the new level written. So no node can be downgraded to a release that
+cannot read what the others write. After a failure in between, the cluster's level is unchanged, some nodes
+can no longer be downgraded, and the request can be repeated.
 
-A level may reserve prefixes of keys. It is not raised while users have keys there: the refusal names them.
+A level may reserve key prefixes. It is refused, with a list of the keys, while clients have keys there.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ log = logging.getLogger(__name__)
 
 ASK_AGAIN_S = 0.1
 NAMED_MAX = 20
-"""Keys that a refusal names."""
+"""Maximum number of conflicting keys listed in a refusal."""
 
 
 class Upgrade:
@@ -44,14 +43,14 @@ class Upgrade:
         self._is_started = False
 
     def start(self, level: int) -> None:
-        """This node is a member, of a cluster that was at `level` when it last knew."""
+        """Call this once the node is a member. `level` is the last feature level that the node has saved."""
         self._is_started = True
         self._features.rise(level)
-        # It may have risen before, by the others' heartbeats.
+        # A peer's heartbeat may have raised the level before this call, without saving it.
         self._save_level()
 
     def save(self) -> None:
-        """The level has risen."""
+        """Save the feature level. Call this whenever it has risen."""
         log.info("feature level %d is in force", self._features.level)
         if self._is_started:
             self._save_level()
@@ -62,13 +61,13 @@ class Upgrade:
             runtime = self._host.runtime
             runtime.in_thread(lambda: self._directory.save_level(level), self._saved, lane="files")
 
-    # ---- raising it ------------------------------------------------------------------------------
+    # ---- raising the level -----------------------------------------------------------------------
 
     def run(self, deadline: float) -> Promise[int]:
-        """Raise the level to the highest that this node supports; the one in force then.
+        """Raise the level to the highest that this node supports, and resolve with the resulting level.
 
-        Fails with NotUpgradable, which names the nodes that are too old or silent, or the keys in the way;
-        with NoLeader or OutcomeUnknown if a shard does not answer. Asking again is safe."""
+        Fails with NotUpgradable, which lists the outdated or silent nodes or the conflicting keys, or with
+        NoLeader or OutcomeUnknown if a shard does not answer. A retry is safe."""
         return spawn(self._run(deadline))
 
     async def _run(self, deadline: float) -> int:
@@ -92,7 +91,7 @@ class Upgrade:
             pause: Promise[None] = Promise()
             runtime.call_later(ASK_AGAIN_S, pause.resolve, None)
             await pause
-        # Once more, now that nothing is left to wait for.
+        # Check again: a client may have written a reserved key while we waited for the nodes.
         await self._check_keys(level, deadline)
         await self._records.raise_level(level, deadline)
         features.rise(level)
@@ -123,7 +122,8 @@ class Upgrade:
             )
 
     def raise_min_level(self, level: int, go_on: Callable[[], None]) -> None:
-        """Before it is a member a node only pledges what it is founded at (`agreement.py`)."""
+        """Lock out releases below `level`, then call `go_on`. Skipped before the node is a member, when the
+        first boot sets the minimum level (`boot/agreement.py`)."""
         if not self._is_started or level > self._features.supported:
             go_on()
             return

@@ -1,1 +1,1 @@
-"""Replicas that come and go: each shard's leader makes the configuration what the cluster wishes it to be."""
+"""Moves replicas: each shard's leader changes the Raft configuration to match the desired placement."""

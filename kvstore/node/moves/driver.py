@@ -1,7 +1,7 @@
-"""Takes the steps of `steps.py` for every shard that this node leads. It looks for the next step regularly.
+"""Periodically takes the next membership step (`steps.py`) for every shard that this node leads.
 
-A learner gets entries from Raft, or a snapshot where the log has been cut. This module remembers only how far
-each learner is and how long it has been silent. A new leader finds that out again.
+Raft brings a learner up to date with entries or a snapshot. This module only tracks each learner's progress
+and how long it has been silent. A new leader measures both again.
 """
 
 from __future__ import annotations
@@ -25,37 +25,37 @@ from kvstore.wire import peer
 log = logging.getLogger(__name__)
 
 CHECK_S: Final = 0.5
-"""How often a leader looks for the next step, and repeats orders that may have been lost."""
+"""How often a leader checks for the next step and repeats `CreateReplica` messages, which may be lost."""
 HEARD_S: Final = 0.5
-"""A learner that was silent for longer does not keep pace: it should answer several times in this time."""
+"""A learner silent for longer is not keeping pace. A healthy learner answers several times in this period."""
 NOTICED_S: Final = 5.0
-"""How long the notice of a damaged replica counts. It is repeated every second."""
+"""How long a replica counts as damaged after a quarantine notice. Notices are repeated every second."""
 LEARNER_TIMEOUT_S: Final = 60.0
-"""A learner that is silent for so long, while its node is connected, is given up."""
+"""A learner that is silent for this long, although its node is connected, is replaced."""
 HAND_OVER_S: Final = 5.0
-"""Pause between attempts of a leaving leader to hand over, because it takes no writes meanwhile."""
+"""Pause between a leaving leader's attempts to transfer leadership, because each attempt blocks writes."""
 ADDING_MAX: Final = 2
-"""How many shards led by this node may add members at the same time: each has to send a copy."""
+"""Maximum number of shards led by this node that add a member at once. Each may have to send a snapshot."""
 
 DesiredNodesOf = Callable[[ShardId], Sequence[NodeId] | None]
-"""The nodes where a shard should be; None: there is no wish."""
+"""Returns a shard's desired nodes, or None if the meta shard has no desired placement for it."""
 
 
 class LearnerState(NamedTuple):
-    """How a learner was doing at the last look."""
+    """A learner's progress at the previous check."""
 
     term: Term
     goal: LogIndex
-    """The end of the leader's log then. A learner that has reached it by the next look keeps pace (thesis
-    4.2.1). 0: the learner had nothing yet."""
+    """The leader's last index at that check, or 0 if the learner had no entries. A learner that reaches this
+    index by the next check keeps pace (Raft thesis 4.2.1)."""
     answered_at: float
-    """When it was last heard, or its node was last disconnected."""
+    """The last time at which the learner answered or its node was disconnected."""
     keeps_pace: bool
 
 
 class Moves:
-    """See the module. `desired_nodes_of` may be outdated: only committed configurations decide what is
-    safe."""
+    """Drives membership changes. `desired_nodes_of` may be stale: safety rests on committed
+    configurations."""
 
     def __init__(self, host: Host, transport: Transport, desired_nodes_of: DesiredNodesOf) -> None:
         self._host = host
@@ -80,7 +80,7 @@ class Moves:
         self._host.runtime.call_later(CHECK_S, self._check)
 
     def _is_adding(self, replica: Replica) -> bool:
-        """Whether it counts against COMING_MAX. A shard that waits for a disconnected node does not."""
+        """Whether the shard counts against ADDING_MAX, which requires a learner on a connected node."""
         return any(self.is_connected(node_of(each)) for each in replica.core.configuration.learners)
 
     def _forget_old(self, led: list[Replica]) -> None:
@@ -91,10 +91,10 @@ class Moves:
         self._handed_over = {key: at for key, at in self._handed_over.items() if now - at < HAND_OVER_S}
 
     def _advance(self, replica: Replica, *, may_begin: bool) -> bool:
-        """Take the next step, if there is one. True: it adds a member."""
+        """Take the shard's next step, if there is one. Returns True if the step adds a learner."""
         core = replica.core
         if not core.has_committed_in_term or replica.machine.applied < core.commit:
-            return False  # a later configuration may be committed than the one in force here
+            return False  # a newer configuration may be committed but not yet applied here
         for learner in core.configuration.learners:
             self._track(replica, learner)
         desired = self._desired_nodes_of(replica.shard) if self._host.features.may_move else None
@@ -115,7 +115,7 @@ class Moves:
         core, now = replica.core, self._host.runtime.now()
         progress = core.progress[learner]
         if progress.match == 0:
-            # It has acknowledged nothing, so it may be created again if its node has lost it.
+            # The learner has acknowledged nothing, so it is safe to create it again if its node lost it.
             self._host.send_control(node_of(learner), peer.CreateReplica(replica.shard, learner))
         before = self._learners.get((replica.shard, learner))
         is_known = before is not None and before.term == core.term
@@ -128,7 +128,8 @@ class Moves:
         self._learners[replica.shard, learner] = LearnerState(core.term, goal, answered_at, keeps_pace)
 
     def _hand_over(self, replica: Replica, change: Change, desired: Sequence[NodeId]) -> None:
-        """This leader has to leave: hand over, preferably to a voter that stays. The next leader goes on."""
+        """Transfer leadership, preferably to a desired node, so that the next leader can remove this
+        replica."""
         if replica.shard in self._handed_over:
             return
         core = replica.core
@@ -147,9 +148,9 @@ class Moves:
             self._host.mark_dirty(replica)
 
     def propose(self, replica: Replica, change: Change) -> None:
-        """Start a change of members.
+        """Propose a membership change.
 
-        Raises: NoLeader, Overloaded; nothing was proposed."""
+        Raises: NoLeader, Overloaded; in both cases nothing was proposed."""
         if not self._host.features.may_move:
             change = replace(change, newest=Incarnation(0))
         try:
@@ -167,10 +168,10 @@ class Moves:
             for member in members:
                 log.info("shard=%d replica=%s %s", replica.shard, member, name)
 
-    # ---- what is known of others -----------------------------------------------------------------
+    # ---- the state of peers ----------------------------------------------------------------------
 
     def notice(self, shard: ShardId, damaged: ReplicaId) -> None:
-        """Its node says that this replica is damaged."""
+        """Record that a replica's node has reported the replica as damaged."""
         self._noticed[shard, damaged] = self._host.runtime.now()
 
     def is_connected(self, node: NodeId) -> bool:
@@ -190,14 +191,14 @@ class Moves:
         return self._learners.get((replica.shard, learner))
 
     def _on_refused(self, node: NodeId, message: peer.CreateRefused) -> None:
-        """The replica to be replaced is healthy again, say after a restart, so no learner was created."""
+        """Cancel a rebuild if the node refused the learner because its old replica is healthy again."""
         replica = self._host.replicas.get(message.shard)
         if replica is None or replica.led_term is None or node_of(message.replica) != node:
             return
         core, learner = replica.core, message.replica
         is_coming = learner in core.configuration.learners and core.progress[learner].match == 0
         older = [each for each in incarnations(core.configuration, node) if each != learner]
-        # An older replica that is no member any more will be removed, and then the learner is created.
+        # If the older replica is no longer a voter, wait: it will be destroyed and the learner created.
         if is_coming and any(each in core.configuration.voters for each in older):
             log.warning("shard=%d replica=%s is not needed: its node is healthy", replica.shard, learner)
             try:
@@ -207,7 +208,7 @@ class Moves:
 
 
 class LeaderView:
-    """What the leader of one shard sees, as `steps.PeerView` asks for it."""
+    """Implements `steps.PeerView` for the leader of one shard."""
 
     def __init__(self, moves: Moves, replica: Replica) -> None:
         self._moves = moves

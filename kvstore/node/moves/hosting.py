@@ -1,12 +1,12 @@
-"""Carries out on this node what the leaders of shards order: a new replica, the end of an old one.
+"""Creates and destroys replicas on this node when a shard's leader orders it.
 
-1. `CreateReplica`: the leader has committed a learner for this node. Its creation is in the log before it is
-   hosted; it knows no configuration, so it cannot campaign, and takes everything from the leader.
-2. `DestroyReplica`: this incarnation is no member any more (`orphans.py`). The tombstone is written first,
-   then the tablet is removed. The tombstone outlives every other record of the replica, so that neither a
-   late message nor the founding plan brings it back.
+1. `CreateReplica`: the leader has committed a learner on this node. The creation is logged before the replica
+   is hosted. The replica starts without a configuration, so it cannot campaign.
+2. `DestroyReplica`: this incarnation is no longer a member (`orphans.py`). A tombstone is logged, and then
+   the tablet is removed. The tombstone outlives all other records of the replica, so neither a late message
+   nor the founding plan can recreate the replica.
 
-After a crash at any point both go on from these records: orders and questions are repeated.
+After a crash, both continue from the log records, because the messages are repeated.
 """
 
 from __future__ import annotations
@@ -31,9 +31,10 @@ OPEN_AGAIN_S: Final = 1.0
 
 
 class Hosting:
-    """`open_replica` opens and hosts a replica whose creation is durable, or raises Fatal; `end_copies`
-    ends the transfer of snapshots, to or from an earlier incarnation. `on_end(shard, leader)` is called when
-    a replica has left this node."""
+    """Creates, replaces and destroys local replicas.
+
+    `open_replica` opens and hosts a replica whose creation is durable, or raises Fatal. `end_copies` cancels
+    a shard's snapshot transfers. `on_end(shard, leader)` is called when a replica leaves this node."""
 
     def __init__(
         self,
@@ -51,18 +52,20 @@ class Hosting:
         self._end_copies = end_copies
         self._on_end = on_end
         self._creating: set[ShardId] = set()
-        """Shards with a replica that is being created. A later incarnation has to wait until it has gone."""
+        """Shards with a replica being created. Meanwhile, orders to create another incarnation are
+        ignored."""
         self._ending: dict[Key, Replica | None] = {}
-        """Replicas whose tombstone is being written, with what this process had opened of them."""
+        """Replicas whose tombstone is being written, each with its replica object if this process opened
+        it."""
         self.is_open = False
-        """Whether the log has been read. Before that nothing may be created or destroyed."""
+        """Whether the log has been recovered. Until then, no replica may be created or destroyed."""
         host.register({peer.CreateReplica: self._on_create, peer.DestroyReplica: self._on_destroy})
 
     def ending(self) -> Iterator[Replica]:
-        """Replicas that are still open here but out of service."""
+        """Return the replicas that are being destroyed but are still open."""
         return (replica for replica in self._ending.values() if replica is not None)
 
-    # ---- the beginning ---------------------------------------------------------------------------
+    # ---- creating --------------------------------------------------------------------------------
 
     def _on_create(self, node: NodeId, message: peer.CreateReplica) -> None:
         shard, incarnation = message.shard, incarnation_of(message.replica)
@@ -73,7 +76,7 @@ class Hosting:
             log.info("shard=%d replica=%s lives here: %s is refused", shard, hosted.me, message.replica)
             self._host.send_control(node, peer.CreateRefused(shard, message.replica))
             if self._host.features.may_move:
-                # The leader that sends a successor knows whether the present replica is still a member.
+                # The existing replica may be an orphan. The leader that sent this order can decide that.
                 self._host.send_control(node, peer.MembershipQuestion(shard, hosted.me))
         elif incarnation > self._quarantine.newest(shard) and shard not in self._creating:
             self._create(shard, incarnation)
@@ -89,7 +92,8 @@ class Hosting:
         self._host.write_down([created], then=lambda: self._created(RecoveredReplica(created=created)))
 
     def _created(self, replica: RecoveredReplica) -> None:
-        """Open the new replica, or try again later: a new tablet is not damaged, so the cause may pass."""
+        """Open the new replica. On failure retry later: a new tablet cannot be damaged, so the cause may
+        pass."""
         created = replica.created
         assert created is not None, "its creation is in the log"
         if self._host.is_stopped:
@@ -103,8 +107,8 @@ class Hosting:
             self._creating.discard(created.shard)
 
     def succeed(self, old: Replica, successor: RecoveredReplica, then: Callable[[], None]) -> None:
-        """Put another incarnation in the place of a replica whose group is lost for good. The heir's tablet
-        is durable; `then` is called when the heir is, too."""
+        """Replace `old`, whose shard has permanently lost its majority, by a new incarnation. The tablet of
+        `successor` must be durable already. `then` is called once the replacement is durable in the log."""
         created, installed, state = successor.created, successor.installed, successor.hard_state
         assert created is not None, "an heir was created"
         assert installed is not None, "an heir has a tablet"
@@ -124,7 +128,7 @@ class Hosting:
         promised = HardStateRecord(created.shard, created.incarnation, state.term, state.vote, state.commit)
         self._host.write_down([created, installed, promised, ShardDestroyed(*key)], then=durable)
 
-    # ---- the end ---------------------------------------------------------------------------------
+    # ---- destroying ------------------------------------------------------------------------------
 
     def _on_destroy(self, node: NodeId, message: peer.DestroyReplica) -> None:
         key = (message.shard, incarnation_of(message.replica))
@@ -132,7 +136,8 @@ class Hosting:
             return
         hosted = self._host.replicas.get(message.shard)
         if not self._host.features.may_move and (hosted is None or hosted.incarnation <= key[1]):
-            # A leader of the first release has proved less: its order counts only if a successor is here.
+            # At this feature level the leader may have skipped the proof in `orphans.py`, so obey it only if
+            # a newer incarnation is hosted here.
             return
         if hosted is not None and hosted.incarnation == key[1]:
             self._end_copies(message.shard)
@@ -159,5 +164,5 @@ class Hosting:
             if error is not None:
                 log.warning("tablet of shard=%d %s could not be removed: %s", shard, incarnation, error)
 
-        # In the lane of flushes and checkpoints, so that none of them still uses the closed machine.
+        # Flushes and checkpoints run in the same thread lane, so none of them can still be using the machine.
         self._host.runtime.in_thread(work, done, lane="store")

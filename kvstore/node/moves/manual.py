@@ -1,4 +1,4 @@
-"""The wish for a move by hand: one replica of a shard is to go from one node to another."""
+"""Validates an operator's request to move a replica, and computes the shard's new desired nodes."""
 
 from __future__ import annotations
 
@@ -16,10 +16,9 @@ def moved(
     target: NodeId,
     nodes: Mapping[NodeId, NodeRecord],
 ) -> tuple[NodeId, ...]:
-    """The homes of `shard` with `target` in the place of `source`; unchanged if that is so already.
+    """Return `desired` with `target` in place of `source`, or unchanged if that move was already requested.
 
-    Raises: InvalidArgument, which says what was expected.
-    """
+    Raises: InvalidArgument, if the move is not allowed."""
     if source not in desired and target in desired:
         return tuple(desired)
     if source not in desired:

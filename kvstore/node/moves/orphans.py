@@ -1,15 +1,15 @@
-"""Removes replicas that are no longer members of their group.
+"""Finds orphans, replicas that are no longer members of their shard, and has them destroyed.
 
-A replica that hears no leader asks the nodes of its shard whether it is still a member. The notices of a
-damaged replica count as that question. Only the shard's leader may order the end of a replica, by its
-incarnation; silence or an outdated map never ends one. The leader does so if
+A replica that hears from no leader asks the shard's nodes whether it is still a member. A quarantine notice
+counts as the same question. Silence or an outdated cluster map never destroys a replica. Only the shard's
+leader orders that, for a specific incarnation, and only if
 
-1. the configuration in force there is not joint and does not name the replica;
-2. one more entry, proposed after that and after the question, was committed.
+1. the leader's configuration is not joint and does not include the replica, and
+2. an entry that the leader proposed after the question, under that configuration, has been committed.
 
-The entry proves two things. This is the present leader, not an earlier one whose configuration may be older
-than the replica. And a majority has on disk that the change is committed. Until then the others might need
-the vote of the replica that has left, if this leader died.
+The entry proves that the leader is current, and not a deposed one whose configuration predates the replica.
+It also proves that a majority has durably learned that the removal is committed. Until then, the other
+members might need the removed replica's vote if this leader died.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ log = logging.getLogger(__name__)
 
 ASK_S: Final = 1.0
 ASK_ALL_EVERY: Final = 10
-"""One question in this many goes to all nodes, in case neither the replica nor the map knows the leader."""
+"""Every n-th question goes to all nodes, in case the shard has moved to nodes that this node does not
+expect."""
 PROOF_S: Final = 5.0
 _NO_OP: Final = commands.encode(None, [])
 
@@ -42,7 +43,8 @@ class Orphans:
         self._desired_nodes_of = desired_nodes_of
         self._asked = 0
         self._proving: set[ShardId] = set()
-        """Shards with such an entry under way. Other questions are dropped meanwhile, and come again."""
+        """Shards whose proving entry is not committed yet. Further questions are dropped; senders repeat
+        them."""
         host.register({peer.MembershipQuestion: self._on_question})
 
     def start(self) -> None:
@@ -71,7 +73,7 @@ class Orphans:
             self.destroy_if_orphan(node, question.shard, question.replica)
 
     def destroy_if_orphan(self, node: NodeId, shard: ShardId, member: ReplicaId) -> None:
-        """Leader: order the end of a replica of `node` that asks, if its group has left it behind."""
+        """On the shard's leader: order `node` to destroy the replica `member` if it has been removed."""
         replica = self._host.replicas.get(shard)
         if replica is None or replica.led_term is None or shard in self._proving:
             return
@@ -87,5 +89,5 @@ class Orphans:
 
         self._proving.add(shard)
         deadline = self._host.runtime.now() + PROOF_S
-        # As if forwarded already: the word of another leader would prove nothing about this one.
+        # `is_forwarded` prevents forwarding: a commit by another leader would not prove that we still lead.
         self._host.propose(replica, Call(shard, _NO_OP, deadline, committed, is_forwarded=True))

@@ -1,4 +1,4 @@
-"""How far the moves of a shard are, for people."""
+"""Describes the progress of a shard's moves for operators."""
 
 from __future__ import annotations
 
@@ -12,33 +12,33 @@ from kvstore.types import NodeId, node_of
 from kvstore.wire.peer import LedShard, SnapshotFetch
 
 WAITING: Final = "waiting"
-"""There is no replica yet: other moves go first, or the node cannot be reached."""
+"""The new replica does not exist yet, because other moves go first or its node is unreachable."""
 COPYING: Final = "copying"
 CATCHING_UP: Final = "catching up"
-"""It has the copy and gets what was written since. Next it becomes a voter."""
+"""The new replica has the data and is receiving recent writes. Next it becomes a voter."""
 
 
 class Move(msgspec.Struct, frozen=True):
-    """A new replica, and the one that it replaces."""
+    """The progress of one replica's move or rebuild."""
 
     source: NodeId | None = msgspec.field(name="from")
-    """Equal to `to` if a lost replica is rebuilt; None if the shard gets an additional voter."""
+    """Equal to `to` if a lost replica is rebuilt, or None if the shard gets an additional voter."""
     to: NodeId
     step: str
-    """waiting, copying or catching up."""
+    """One of "waiting", "copying" and "catching up"."""
     copied_bytes: int | None = None
-    """Only while a snapshot is sent."""
+    """Set only while a snapshot is being transferred."""
     total_bytes: int | None = None
     left_ms: int | None = None
-    """Of the copy, at its rate so far."""
+    """The estimated remaining time of the snapshot transfer, at its rate so far."""
 
 
 Fetched = Callable[[NodeId], SnapshotFetch | None]
-"""How far a node is with the shard's snapshot; None: it fetches none."""
+"""Returns a node's progress in fetching the shard's snapshot, or None if it is not fetching one."""
 
 
 def moves_of(led: LedShard, desired: Sequence[NodeId] | None, fetched: Fetched) -> list[Move]:
-    """Replicas that are missing at the wished homes of a shard, and rebuilds."""
+    """Return the shard's rebuilds, and a move for each desired node that has no voter yet."""
     voters = [node_of(voter) for voter in led.voters]
     learners = {node_of(learner): learner for learner in led.learners}
     matches = dict(led.matches)

@@ -1,7 +1,7 @@
-"""Rebuilds on request: a lost replica comes back as a new incarnation on the same node.
+"""Handles rebuild requests: a lost replica is replaced by a new incarnation on the same node.
 
-The request only adds the learner. From then on it is a move like any other (`driver.py`). Notices of damaged
-replicas arrive here too: their leader ignores what they have acknowledged.
+The request only adds the learner; `driver.py` continues as for any move. This module also receives quarantine
+notices, after which the leader no longer counts the damaged replica's acknowledgements.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ ASK_S: Final = 1.0
 
 
 class Rebuilds:
-    """Begins rebuilds as the leader, and passes requests on to other leaders."""
+    """Starts rebuilds of shards that this node leads, and forwards other requests to the shard's leader."""
 
     def __init__(self, host: Host, moves: Moves, orphans: Orphans) -> None:
         self._host = host
@@ -42,9 +42,9 @@ class Rebuilds:
         )
 
     def ask(self, leader: NodeId, shard: ShardId, lost: ReplicaId) -> Promise[ReplicaId]:
-        """Have the shard's leader replace `lost`; the new incarnation, which may not be committed yet.
+        """Ask the leader to replace `lost`. Resolves with the new replica's id, possibly before it commits.
 
-        Fails with what `replacement` raises; with OutcomeUnknown if no answer comes: ask again."""
+        Fails with the errors of `steps.replacement`, or with OutcomeUnknown on a timeout. A retry is safe."""
         promise: Promise[ReplicaId] = Promise()
         if leader == self._host.me:
             try:
@@ -83,10 +83,9 @@ class Rebuilds:
             promise.fail(BY_CODE.get(reply.error or "", OutcomeUnknown)(reply.detail))
 
     def begin(self, shard: ShardId, lost: ReplicaId) -> ReplicaId:
-        """Leader: propose the learner that will replace `lost`, unless that has begun already.
+        """On the leader: propose the learner that will replace `lost`, unless it exists already.
 
-        Raises: as `replacement`; NoLeader if this node does not lead the shard.
-        """
+        Raises: as `steps.replacement`; NoLeader if this node does not lead the shard."""
         replica = self._host.replicas.get(shard)
         if replica is None or replica.led_term is None:
             raise NoLeader(f"{self._host.me} does not lead shard {shard}", retry_after=1)
@@ -97,7 +96,7 @@ class Rebuilds:
         return successor
 
     def on_notice(self, node: NodeId, notice: peer.QuarantineNotice) -> None:
-        """A replica is damaged: ignore its acknowledgements, and remove it if it is no member any more."""
+        """Ignore a damaged replica's acknowledgements, and have it destroyed if it is no longer a member."""
         shard, damaged = notice.shard, notice.replica
         if node_of(damaged) != node:
             return

@@ -1,17 +1,17 @@
-"""The next step of a leader that moves its shard to the wished nodes, its homes.
+"""Computes the next membership change by which a leader moves its shard to the desired nodes.
 
-    the committed configuration has   the leader
-    a home without a voter            adds a learner there, with an incarnation that was never used
-    a learner that keeps pace         lets it vote and removes the voter that it replaces, in one joint change
-    a learner that is not wished      removes it
-    a learner that never answers      replaces it by another
-    a voter more than homes           removes it
+    the committed configuration has    the leader
+    a desired node without a voter     adds a learner there, with an incarnation that was never used
+    a learner that keeps pace          promotes it and removes the voter it replaces, in one joint change
+    a learner on an undesired node     removes the learner
+    a learner that never answers       replaces it by a new learner
+    more voters than desired nodes     removes a voter on an undesired node
 
-A rebuild is the same on one node: the learner replaces the older incarnations there. Replicas are exchanged,
-never just removed, so a shard has as many voters after a move as before it. A single voter has nobody to hand
-over to, so its successor votes beside it before it leaves.
+A rebuild works the same way within one node: the learner replaces the older incarnations there. A move does
+not change the number of voters. A sole voter needs another voter to transfer leadership to, so its successor
+is promoted first and the old voter is removed in a second step.
 
-Pure functions. Nothing is remembered between steps: any leader goes on from the committed configuration.
+Pure functions. Nothing is remembered between steps: any leader continues from the committed configuration.
 """
 
 from __future__ import annotations
@@ -27,37 +27,37 @@ from kvstore.types import Incarnation, NodeId, ReplicaId, incarnation_of, node_o
 
 
 class PeerView(Protocol):
-    """What a leader knows of the others, beside the configuration."""
+    """The leader's knowledge about its peers, apart from the Raft configuration."""
 
     me: ReplicaId
 
     def is_connected(self, node: NodeId) -> bool: ...
 
     def is_live(self, replica: ReplicaId) -> bool:
-        """Whether its node is connected and has not reported it as damaged."""
+        """Whether the replica's node is connected and has not reported the replica as damaged."""
         ...
 
     def keeps_pace(self, learner: ReplicaId) -> bool: ...
 
     def has_timed_out(self, learner: ReplicaId) -> bool:
-        """Whether it has not answered for long although its node was connected."""
+        """Whether the learner has been silent for too long although its node was connected."""
         ...
 
 
 def incarnations(configuration: Configuration, node: NodeId) -> list[ReplicaId]:
-    """Members of the group on `node`, the oldest first."""
+    """Return the shard's members on `node`, the oldest incarnation first."""
     mine = [member for member in configuration.members() if node_of(member) == node]
     return sorted(mine, key=incarnation_of)
 
 
 def next_incarnation(configuration: Configuration) -> Incarnation:
-    """An incarnation that no replica of the shard ever had, on any node."""
+    """Return an incarnation that no replica of the shard has ever had, on any node."""
     given = [incarnation_of(member) for member in configuration.members()]
     return Incarnation(max(configuration.newest, *given) + 1)
 
 
 def is_left_out(configuration: Configuration, replica: ReplicaId) -> bool:
-    """Whether `replica` is no member any more. False while the configuration is joint."""
+    """Whether `replica` is no longer a member. Always False while the configuration is joint."""
     return (
         bool(configuration.voters) and not configuration.is_joint and replica not in configuration.members()
     )
@@ -66,10 +66,10 @@ def is_left_out(configuration: Configuration, replica: ReplicaId) -> bool:
 def next_change(
     configuration: Configuration, desired: Sequence[NodeId] | None, view: PeerView
 ) -> Change | None:
-    """The next step toward a voter on each of `desired`; None: there is nothing to do now. Without homes only
-    rebuilds go on. If the change removes the leader itself, it has to hand over first."""
+    """Return the next change toward one voter on each desired node, or None. If `desired` is None, only
+    rebuilds advance. If the change removes the leader itself, the caller must transfer leadership instead."""
     if configuration.is_joint:
-        return None  # Raft leaves it by itself
+        return None  # Raft leaves the joint configuration automatically
     for learner in configuration.learners:
         change = _advance_learner(configuration, desired, learner, view)
         if change is not None:
@@ -84,7 +84,7 @@ def next_change(
 
 
 def _remove_surplus(configuration: Configuration, desired: Sequence[NodeId], view: PeerView) -> Change | None:
-    """All homes have a voter, and there is one voter too many."""
+    """Remove a voter that is not on a desired node, provided that a live majority remains."""
     leaving = _surplus(configuration, desired, view)
     following = [each for each in configuration.voters if each not in leaving]
     if sum(map(view.is_live, following)) < majority(len(following)):
@@ -99,7 +99,7 @@ def _advance_learner(
     *older, newest = incarnations(configuration, node)
     is_rebuild = newest == learner and any(each in configuration.voters for each in older)
     if desired is None and not is_rebuild:
-        return None  # a learner of a move, which has to wait for the homes
+        return None  # the learner belongs to a move, which must wait until the desired nodes are known
     if desired is not None and (node not in desired or newest != learner):
         return Change(removed=(learner,))
     if view.has_timed_out(learner):
@@ -108,7 +108,7 @@ def _advance_learner(
         return None
     leaving = tuple(older) if is_rebuild else _surplus(configuration, desired or (), view)
     if configuration.voters == (view.me,):
-        leaving = ()  # a single voter cannot hand over before another votes
+        leaving = ()  # a sole voter stays until there is another voter to transfer leadership to
     following = [*(each for each in configuration.voters if each not in leaving), learner]
     if sum(map(view.is_live, following)) < majority(len(following)):
         return None
@@ -123,8 +123,8 @@ def _add_learner(configuration: Configuration, node: NodeId, instead: tuple[Repl
 def _surplus(
     configuration: Configuration, desired: Sequence[NodeId], view: PeerView
 ) -> tuple[ReplicaId, ...]:
-    """The voter that a new one replaces: a dead one first, the leader last. Empty if the shard has fewer
-    voters than homes."""
+    """Choose a voter on an undesired node to remove: a dead one first, the leader last. Returns an empty
+    tuple if the shard has fewer voters than desired nodes."""
     if len(configuration.voters) < len(desired):
         return ()
     undesired = [voter for voter in configuration.voters if node_of(voter) not in desired]
@@ -135,19 +135,18 @@ def _nodes(replicas: Iterable[ReplicaId]) -> set[NodeId]:
     return {node_of(replica) for replica in replicas}
 
 
-# ---- a rebuild that is asked for ---------------------------------------------------------------------
+# ---- requested rebuilds ----------------------------------------------------------------------
 
 
 def replacement(
     configuration: Configuration, lost: ReplicaId, view: PeerView
 ) -> tuple[ReplicaId, Change | None]:
-    """The incarnation that replaces `lost`, and the change that brings it in; None: it is in already.
+    """Return the replica that replaces `lost`, and the change that adds it (None if it was added already).
 
     Raises:
         InvalidArgument: `lost` is not and was not a member.
         Overloaded: another change is under way.
-        Unavailable: without `lost` no majority of voters is live, so no change can be committed.
-    """
+        Unavailable: without `lost` no majority of voters is live, so no change can be committed."""
     node = node_of(lost)
     mine = incarnations(configuration, node)
     if not mine or incarnation_of(mine[-1]) < incarnation_of(lost):

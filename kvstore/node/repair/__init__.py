@@ -1,1 +1,1 @@
-"""Damaged copies of shards, and what takes their place."""
+"""Quarantine of damaged replicas, and their offline repair."""

@@ -1,11 +1,12 @@
-"""What an operator may decide about the replicas of a stopped node, without any leader.
+"""Repairs that an operator makes on the data directory of a stopped node, without any leader.
 
-`lift`: a quarantine was a mistake. A replica may come back if it is as if the node had only been switched off
-since the mark was written: all that the replica ever promised is there, and no successor has taken its place
+`lift` ends a mistaken quarantine. That is safe only if the replica has lost nothing that it acknowledged and
+has not been replaced, as if the node had merely been switched off
 (`docs/decisions/0010-a-mistaken-quarantine-is-lifted-offline.md`).
 
-`give_up`: a log or tablets that are not there are gone for good. A node does not start without them, because
-their disk may only not be mounted; this makes them damage, which a rebuild mends.
+`give_up` declares a missing log or missing tablets permanently lost. A node refuses to start without them,
+because their disk may just be unmounted. Once the replicas are quarantined, it starts and they can be
+rebuilt.
 """
 
 from __future__ import annotations
@@ -37,31 +38,30 @@ _NOT_THERE: Final = re.compile(
     r"tablet \S+ is gone|entries \d+\.\.\d+ are missing"
     r"|tablet is at \d+, below the snapshot at \d+ it came from"
 )
-"""Reasons that a disk can give which was not mounted. All others tell of damage, or of a successor."""
+"""Quarantine reasons that an unmounted disk can cause, as opposed to real damage."""
 
 
 class Examination(NamedTuple):
-    """A quarantined replica, and whether it is whole."""
+    """The result of examining one quarantined replica."""
 
     key: Key
     replica: ReplicaId
     reason: str
-    """Why it was taken out."""
+    """Why the replica was quarantined."""
     first: int
     last: int
-    """The entries that the log has of it."""
+    """`first` and `last` are the range of the replica's entries in the log."""
     applied: int | None
-    """Where its tablet stands; None: there is none that can be read."""
+    """The applied index of the replica's tablet, or None if the tablet was not read."""
     objection: str | None
-    """Why it must stay out; None: log and tablet are whole."""
+    """Why the quarantine must stay, or None if log and tablet are intact."""
 
 
 @contextmanager
 def stopped_node(files: Files, data: str) -> Iterator[DataDirectory]:
-    """Hold the data directory of a node that does not run.
+    """Lock and yield the data directory of a stopped node.
 
-    Raises: DirectoryRefused, DiskFailed, Corrupt.
-    """
+    Raises: DirectoryRefused, DiskFailed, Corrupt."""
     with explaining_disk_errors(data):
         file = join(data, FILE)
         if not files.exists(file):
@@ -74,14 +74,13 @@ def stopped_node(files: Files, data: str) -> Iterator[DataDirectory]:
             directory.release()
 
 
-# ---- a quarantine that was a mistake -----------------------------------------------------------------
+# ---- lifting a quarantine --------------------------------------------------------------------
 
 
 def examine(files: Files, engines: Engines, directory: DataDirectory) -> list[Examination]:
-    """Look at every quarantined replica, and read all of those that may come back. Changes nothing.
+    """Check for each quarantined replica whether its log and tablet are intact. Changes nothing.
 
-    Raises: Fatal, if something can not be read.
-    """
+    Raises: Fatal, if a file cannot be read."""
     recovered = _read_log(files, directory)
     return [
         _examine(files, engines, directory, recovered, key)
@@ -113,7 +112,7 @@ def _examine(
 
 
 def _check_log(recovered: Recovered, key: Key) -> None:
-    """Raises: Corrupt, if the replica may have lost anything, or may have a successor."""
+    """Raises: Corrupt, if the replica may have lost data or may have been replaced."""
     replica = recovered.replicas[key]
     if any(shard == key[0] and incarnation > key[1] for shard, incarnation in recovered.replicas):
         raise Corrupt("a later incarnation has taken its place")
@@ -134,7 +133,7 @@ def _may_be_mistaken(reason: str) -> bool:
 
 
 def lift(files: Files, directory: DataDirectory, examinations: Collection[Examination]) -> None:
-    """Take back the quarantine of replicas that `examine` has found whole, in this hold of the directory."""
+    """Lift the quarantine of replicas that `examine` found intact. Keep the directory locked in between."""
     assert all(result.objection is None for result in examinations), "only what is whole comes back"
     keys = [result.key for result in examinations]
     wal, _ = _open_log(files, directory)
@@ -144,11 +143,11 @@ def lift(files: Files, directory: DataDirectory, examinations: Collection[Examin
     assert all(again[key].quarantined is None for key in keys), "a mark is left"
 
 
-# ---- what is gone for good ---------------------------------------------------------------------------
+# ---- declaring data lost ---------------------------------------------------------------------
 
 
 def missing(files: Files, engines: Engines, directory: DataDirectory) -> dict[Key, str]:
-    """Replicas that should be here and whose log or tablet is not, with what is missing."""
+    """Return the replicas whose log or tablet is missing, each with a description of what is missing."""
     recovered = _read_log(files, directory)
     identity = directory.identity
     if recovered.is_new and identity.accepted is not None and identity.is_member:
@@ -174,7 +173,7 @@ def _lacks_tablet(files: Files, directory: DataDirectory, replica: RecoveredRepl
 
 
 def give_up(files: Files, directory: DataDirectory, lost: dict[Key, str]) -> None:
-    """Quarantine replicas that `missing` has named, for good."""
+    """Permanently quarantine the replicas that `missing` returned."""
     wal, recovered = _open_log(files, directory)
     if recovered.is_new:
         wal.lose_track()
@@ -191,7 +190,7 @@ def _read_log(files: Files, directory: DataDirectory) -> Recovered:
 
 
 def _open_log(files: Files, directory: DataDirectory) -> tuple[Wal, Recovered]:
-    """Its segments stay as long as they are: what the node is configured for is not known here."""
+    """Open the log with the segment size found on disk, because the node's configuration is unknown here."""
     path = join(directory.path, "wal")
     names = files.list(path) if files.exists(path) else []
     lengths = [files.byte_count(join(path, name)) for name in names if name.startswith("wal-")]

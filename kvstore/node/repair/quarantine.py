@@ -1,9 +1,9 @@
-"""Copies of shards on this node that are out of every quorum: damaged, halted, or lost.
+"""Tracks this node's quarantined replicas, which are damaged, halted or lost.
 
-They have no Raft core: they neither vote nor acknowledge nor support a leader (pitfall 29), whatever
-arrives for them. The mark is durable, peers are told again and again, and the damaged tablet stays where
-it is, because it may be all that is left of the shard. What ends it is the word of the shard's leader
-that the group does without it (`moves/endings.py`).
+A quarantined replica has no running Raft core, so it never votes, acknowledges or supports a leader (pitfall
+29). The quarantine is recorded in the log and announced to the peers repeatedly. The damaged tablet may be
+the shard's last copy, so it is kept until the shard's leader confirms that the replica is no longer a member
+(`moves/orphans.py`).
 """
 
 from __future__ import annotations
@@ -20,55 +20,56 @@ from kvstore.wire import peer
 log = logging.getLogger(__name__)
 
 NOTICE_S = 1.0
-"""How often peers are reminded of a quarantined replica: the notice may be lost, a leader may be new."""
+"""Interval for repeating quarantine notices, because a notice may be lost or the leader may change."""
 
 
 class QuarantinedReplica(NamedTuple):
     reason: str
     is_marked: bool
-    """Its mark is in the log, or on its way: no restart will host it."""
+    """A `Quarantined` record is in the log or queued for it, so a restart will not host the replica."""
     halted: Replica | None
-    """What this process had opened of it."""
+    """The replica object, if this process had opened the replica before it was halted."""
 
 
 class Quarantine:
     def __init__(self, host: Host) -> None:
         self._host = host
         self.copies: dict[Key, QuarantinedReplica] = {}
-        """Every incarnation on disk that is not hosted."""
+        """Every replica on this node's disk that is not in service."""
         self._newest: dict[ShardId, Incarnation] = {}
-        """Highest incarnation this node has ever known of each shard, destroyed ones included."""
+        """The highest incarnation of each shard that this node has ever had, including destroyed ones."""
 
     def start(self) -> None:
         self._notice()
 
     def know(self, shard: ShardId, incarnation: Incarnation) -> None:
-        """This incarnation exists or existed here, so it is never made again."""
+        """Note that this incarnation exists or existed here, so that it is never created again."""
         self._newest[shard] = max(incarnation, self._newest.get(shard, Incarnation(0)))
 
     def newest(self, shard: ShardId) -> int:
-        """Highest incarnation ever known here, 0 if there was none."""
+        """Return the highest incarnation of the shard that this node has ever had, or 0."""
         return self._newest.get(shard, 0)
 
     def halted(self) -> list[Replica]:
-        """Replicas that this process has opened and taken out of service."""
+        """Return the replicas that this process opened and later took out of service."""
         return [copy.halted for copy in self.copies.values() if copy.halted is not None]
 
-    # ---- taking out ------------------------------------------------------------------------------
+    # ---- entering quarantine ---------------------------------------------------------------------
 
     def mark(self, shard: ShardId, incarnation: Incarnation, reason: str) -> None:
-        """Take a replica out of every quorum, durably."""
+        """Quarantine a replica and record that in the log."""
         self._host.write_down([Quarantined(shard, incarnation, reason)])
         self.hold(shard, incarnation, reason)
 
     def hold(self, shard: ShardId, incarnation: Incarnation, reason: str) -> None:
-        """Keep a replica whose mark is in the log."""
+        """Register a replica whose `Quarantined` record is already in the log."""
         me = replica_id(self._host.me, incarnation)
         log.critical("shard=%d replica=%s is quarantined: %s", shard, me, reason)
         self._keep((shard, incarnation), QuarantinedReplica(reason, is_marked=True, halted=None))
 
     def on_halt(self, replica: Replica, reason: str, is_lost: bool) -> None:
-        """It is out of service. Unless it is lost, a restart may find it fit: it has no mark yet."""
+        """Register a halted replica. Only a lost one is recorded in the log: others may work after a
+        restart."""
         key = (replica.shard, replica.incarnation)
         if is_lost:
             self._host.write_down([Quarantined(*key, reason)])
@@ -80,7 +81,7 @@ class Quarantine:
         self._report_newest(key[0])
 
     def _report_newest(self, shard: ShardId) -> None:
-        """Several incarnations of a shard may be kept; people are told of the newest."""
+        """Show the shard's newest quarantined incarnation in the node's status."""
         mine = [key for key in self.copies if key[0] == shard]
         if mine:
             newest = max(mine)
@@ -100,17 +101,18 @@ class Quarantine:
                 self._host.send_control(node, notice)
         self._host.runtime.call_later(NOTICE_S, self._notice)
 
-    # ---- the end ---------------------------------------------------------------------------------
+    # ---- leaving quarantine ----------------------------------------------------------------------
 
     def mark_all(self, shard: ShardId) -> None:
-        """A later incarnation comes: no restart may host what was halted only beside it."""
+        """Make the shard's quarantines durable, so that no restart hosts an old replica beside a new one."""
         for key, copy in list(self.copies.items()):
             if key[0] == shard and not copy.is_marked:
                 self._host.write_down([Quarantined(*key, copy.reason)])
                 self.copies[key] = copy._replace(is_marked=True)
 
     def give_up(self, key: Key) -> Replica | None:
-        """This copy gets its tombstone; what this process had opened of it."""
+        """Forget a replica that is being destroyed. Returns the replica object if this process had opened
+        it."""
         halted = self.copies.pop(key).halted
         self._report_newest(key[0])
         return halted

@@ -1,1 +1,1 @@
-"""A shard's whole state on its way to a replica that is too far behind."""
+"""Transfers snapshots of a shard to replicas that are too far behind to catch up from the log."""

@@ -1,13 +1,12 @@
-"""The receiving end of snapshots: fetches a checkpoint into a directory of its own, chunk by chunk.
+"""Receives snapshots: fetches a checkpoint, chunk by chunk, into a new directory.
 
-The directory is named by the host, was never used before and is no replica's until the host has recorded
-it in the log (pitfall 36): this code never touches a live tablet, and what it leaves behind after a crash
-is debris. Every chunk is checked against the manifest before it is written; all files and directories are
-synced before `on_complete`.
+The directory becomes a replica's tablet only when `SnapshotHost` records it in the log (pitfall 36). So this
+code never touches a live tablet, and a crash leaves only debris. Each chunk is verified against the manifest
+before it is written, and all files and directories are synced before `on_complete`.
 
-A fetch survives lost, repeated and reordered frames and reconnects. If the sender no longer has the
-snapshot, what was fetched stays until the leader's next offer, and files that are the same there (tablet
-files never change) are not fetched again (pitfall 18). A newer offer supersedes an older fetch.
+A fetch tolerates reconnects and lost, duplicated or reordered frames. A newer offer supersedes an older
+fetch. If the sender drops the snapshot, the fetched chunks are kept until the next offer, and files that are
+identical in the new snapshot are not fetched again (pitfall 18).
 """
 
 from __future__ import annotations
@@ -44,12 +43,12 @@ from kvstore.wire.snapshot_messages import (
 log = logging.getLogger(__name__)
 
 ChunkId = tuple[int, int]
-"""(file, chunk), as places in the manifest."""
+"""The index of a file in the manifest, and the index of a chunk in that file."""
 
 FREE_BYTES_MIN = 64 << 20
-"""Kept free on the disk beyond the snapshot itself."""
+"""Disk space that must remain free after the snapshot has been fetched."""
 SYNC_EVERY_BYTES = 1 << 20
-"""Not for durability: if a whole snapshot went to the disk at once, syncs of the log would wait for it."""
+"""Sync at this interval so that log syncs never have to wait behind one huge sync of the entire snapshot."""
 
 
 class FetchProgress(NamedTuple):
@@ -57,13 +56,14 @@ class FetchProgress(NamedTuple):
     meta: SnapshotMeta
     bytes_done: int
     bytes_total: int
-    """0 while the manifest has not come."""
+    """0 until the manifest has arrived."""
     left_ms: int | None
-    """At the rate so far; None until a chunk has come."""
+    """The estimated remaining time at the rate so far, or None until a chunk has arrived."""
 
 
 class Fetch:
-    """One shard's transfer. `round` changes whenever answers to earlier disk work are void."""
+    """The state of one shard's transfer. Incrementing `round` invalidates the results of pending disk
+    work."""
 
     def __init__(
         self, shard: ShardId, source: NodeId, meta: SnapshotMeta, directory: str, now: float
@@ -73,17 +73,17 @@ class Fetch:
         self.meta = meta
         self.directory = directory
         self.manifest: SnapshotManifest | None = None
-        """Of `meta`, once it has come."""
+        """The manifest of the snapshot `meta`, once it has arrived."""
         self.leftovers: tuple[SnapshotManifest, set[ChunkId]] | None = None
-        """What the directory holds of an earlier snapshot."""
+        """The manifest and the written chunks of an earlier snapshot that was fetched into this directory."""
         self.owns_directory = False
-        """It did not exist before: whatever happens, only then may it be removed."""
+        """This transfer created the directory. A directory that existed before must never be removed."""
         self.is_prepared = False
-        """The directory exists and holds only what the manifest names."""
+        """The directory exists and holds only the files in the manifest."""
         self.is_gone = False
-        """The sender has dropped it: wait for the next offer."""
+        """The sender has dropped the snapshot, so the fetch waits for the next offer."""
         self.is_urgent = False
-        """An earlier fetch was outrun by the shard's writes, so this one does not yield to callers."""
+        """An earlier fetch was too slow for the shard's write rate, so this one does not yield to clients."""
         self.is_finishing = False
         self.is_over = False
         self.round = 0
@@ -94,10 +94,11 @@ class Fetch:
         self.bytes_done = 0
         self.manifest_at = now
         self.bytes_reused = 0
-        """Part of `bytes_done` that was there when the manifest came."""
+        """The part of `bytes_done` that was already on disk when the manifest arrived."""
         self.damaged = 0
         self.turn = 0
-        """Of its last request, so that fetches share the pace evenly."""
+        """The sequence number of this fetch's last request. Fetches take turns so that they share the
+        rate."""
         self.manifest_asked_at = -1e9
         self.progress_at = now
         self.timeouts = 0
@@ -111,14 +112,14 @@ class Fetch:
         return self.is_prepared and not self.is_gone and bool(self.missing) and not self.on_the_way
 
     def on_disk(self) -> tuple[SnapshotManifest, set[ChunkId]] | None:
-        """The chunks that the directory holds, as places in the manifest they came by."""
+        """Return the chunks that are in the directory, with the manifest that their ids refer to."""
         return (self.manifest, self.written) if self.manifest is not None else self.leftovers
 
 
 class SnapshotReceiver:
-    """`on_complete(shard, meta, directory)` hands over the finished directory; `on_failed(shard, reason)`
-    says that a fetch was given up (its directory is removed). The leader repeats its offer, so a failed
-    fetch begins again with the host's next `fetch`."""
+    """Fetches snapshots. `on_complete(shard, meta, directory)` hands over a finished directory.
+    `on_failed(shard, reason)` reports an abandoned fetch, whose directory is removed. The leader repeats its
+    offer, which starts a new fetch."""
 
     def __init__(
         self,
@@ -146,14 +147,13 @@ class SnapshotReceiver:
         self._pump_timer: Timer | None = None
         self.bytes_received = 0
 
-    # ---- for the host ------------------------------------------------------------------------------
+    # ---- called by SnapshotHost ------------------------------------------------------------------
 
     def fetch(self, shard: ShardId, source: NodeId, meta: SnapshotMeta, directory: str) -> None:
         """Fetch the snapshot `meta` from `source` into `directory`, a full path that was never used.
 
-        Call it for every offer, also a repeated one: then it does nothing, or goes on after the sender
-        had dropped the snapshot. `directory` is ignored while an earlier fetch of the shard has one.
-        """
+        Call this for every offer. A repeated offer has no effect, except to resume a fetch whose snapshot the
+        sender had dropped. If the shard has a fetch already, its directory is used instead of `directory`."""
         now = self._runtime.now()
         current = self._fetches.get(shard)
         if current is None:
@@ -173,7 +173,7 @@ class SnapshotReceiver:
         self._schedule_sweep()
 
     def cancel(self, shard: ShardId) -> None:
-        """Stop fetching and remove what was fetched: the replica caught up by its log, or is gone."""
+        """Stop fetching and remove the directory, because the replica has caught up or was destroyed."""
         fetch = self._fetches.pop(shard, None)
         if fetch is not None:
             self._discard(fetch)
@@ -298,7 +298,7 @@ class SnapshotReceiver:
         def written() -> None:
             now = self._runtime.now()
             if not fetch.is_urgent:
-                # The time behind other chunks in the lane is theirs.
+                # Do not count the time that this write spent queued behind other chunks.
                 worked_s = now - max(queued_at, self._written_at)
                 self._pace.stretch(len(content), self._yielding.rest_s(now, worked_s))
             self._written_at = now
@@ -312,7 +312,7 @@ class SnapshotReceiver:
         self._run(fetch, lambda: _write(self._files, path, offset, content), written)
 
     def _pump(self) -> None:
-        """Ask for chunks while the pace allows it, each time for the fetch that has waited longest."""
+        """Request as many chunks as the rate limit allows, each for the fetch that has waited longest."""
         now = self._runtime.now()
         requests: dict[NodeId, list[peer.PeerMessage]] = {}
         while (fetch := self._next_fetch()) is not None:
@@ -350,7 +350,7 @@ class SnapshotReceiver:
         self._pump_timer = None
         self._pump()
 
-    # ---- the end -----------------------------------------------------------------------------------
+    # ---- finishing -------------------------------------------------------------------------------
 
     def _finish_if_complete(self, fetch: Fetch) -> None:
         if fetch.missing or fetch.asked or fetch.writing or not fetch.is_prepared or fetch.is_finishing:
@@ -383,7 +383,7 @@ class SnapshotReceiver:
         self._on_failed(fetch.shard, reason)
 
     def _discard(self, fetch: Fetch) -> None:
-        """Remove what was fetched, after any disk work of the fetch that is still in the lane."""
+        """Remove the fetch's directory, after any of its disk work that is still queued."""
         fetch.is_over = True
         directory = fetch.directory
 
@@ -398,7 +398,7 @@ class SnapshotReceiver:
         self._runtime.in_thread(remove, removed, lane="files")
 
     def _successor(self, fetch: Fetch, source: NodeId, meta: SnapshotMeta) -> Fetch:
-        """The same directory for another snapshot; `on_manifest` sorts out what of it can stay."""
+        """Start a fetch of another snapshot in the same directory. `on_manifest` decides what is reused."""
         fetch.is_over = True
         successor = Fetch(fetch.shard, source, meta, fetch.directory, self._runtime.now())
         successor.leftovers = fetch.on_disk()
@@ -406,7 +406,7 @@ class SnapshotReceiver:
         successor.is_urgent = True
         return successor
 
-    # ---- time --------------------------------------------------------------------------------------
+    # ---- timeouts --------------------------------------------------------------------------------
 
     def _schedule_sweep(self) -> None:
         if self._sweep_timer is None and self._fetches:
@@ -433,7 +433,8 @@ class SnapshotReceiver:
                 self._ask_manifest(fetch)
             return
         if fetch.waits_for_pace:
-            # Nobody is late, and the sender must not think that nobody wants the snapshot.
+            # We are throttling ourselves, which is no stall. Ask now and then, so the sender keeps the
+            # snapshot.
             fetch.progress_at = min(now, fetch.progress_at + self._sweep_s)
             if now - fetch.manifest_asked_at >= self._settings.keep_s / 4:
                 self._ask_manifest(fetch)
@@ -449,10 +450,10 @@ class SnapshotReceiver:
         fetch.progress_at = self._runtime.now()
         fetch.timeouts = 0
 
-    # ---- small parts -------------------------------------------------------------------------------
+    # ---- helpers ---------------------------------------------------------------------------------
 
     def _run(self, fetch: Fetch, work: Callable[[], None], then: Callable[[], None]) -> None:
-        """Disk work of one fetch; its end is void once the fetch is over or has got another manifest."""
+        """Run disk work in a thread, then call `then`, unless the fetch has ended or has a new manifest."""
         number = fetch.round
 
         def done(_result: object, error: BaseException | None) -> None:
@@ -473,7 +474,7 @@ class SnapshotReceiver:
 
 
 def _reusable_chunks(fetch: Fetch, manifest: SnapshotManifest) -> set[ChunkId]:
-    """Chunks already on disk of files that are the same in `manifest`, as places in it."""
+    """Return the chunks on disk whose files are identical in `manifest`, with their ids in that manifest."""
     on_disk = fetch.on_disk()
     if on_disk is None or on_disk[0].chunk_bytes != manifest.chunk_bytes:
         return set()
@@ -485,7 +486,7 @@ def _reusable_chunks(fetch: Fetch, manifest: SnapshotManifest) -> set[ChunkId]:
 
 
 def _prepare(files: Files, fetch: Fetch, manifest: SnapshotManifest, keep: set[str], needed: int) -> None:
-    """Make the directory with an empty file for each name, but leave those in `keep` as they are."""
+    """Create the directory with an empty file for each manifest entry, leaving the files in `keep` alone."""
     directory = fetch.directory
     if not fetch.owns_directory:
         if files.exists(directory):

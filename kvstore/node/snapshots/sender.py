@@ -1,9 +1,9 @@
-"""The sending end of snapshots: keeps checkpoints for a while and answers requests from them.
+"""Sends snapshots: keeps checkpoints for a while and answers requests for their manifests and chunks.
 
-The host makes a checkpoint and hands it over with `offer`; from then on its directory belongs to the
-sender, which removes it when a newer one comes, when nobody has asked for `keep_s`, or when the node
-stops. Files are addressed by their place in the manifest, so no request can name another path. All disk
-work runs in the "files" lane, one piece at a time, so that a removal never overtakes a read.
+After `offer`, the sender owns the checkpoint's directory. It removes the directory when a newer checkpoint
+arrives, after `keep_s` without requests, or when the node stops. Requests address files by their index in the
+manifest, so they cannot reach other paths. All disk work runs serially in the "files" thread lane, so a
+removal never overtakes a read.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ from kvstore.wire.snapshot_messages import (
 log = logging.getLogger(__name__)
 
 WAITING_MAX = 256
-"""Chunk requests that may wait for the disk and the pace; more are dropped, and asked again."""
+"""Maximum number of queued chunk requests. Further requests are dropped, and the receiver repeats them."""
 
 
 class Checkpoint:
-    """One checkpoint on offer."""
+    """A checkpoint that peers can fetch."""
 
     def __init__(
         self, shard: ShardId, meta: SnapshotMeta, directory: str, snapshot: bytes, now: float
@@ -56,12 +56,12 @@ class Checkpoint:
         self.used_at = now
         self.is_dropped = False
         self.is_urgent = False
-        """It replaces a checkpoint that the shard's writes have outrun, so it does not yield to callers."""
+        """The previous checkpoint was fetched too slowly, so this transfer does not yield to clients."""
 
 
 class SnapshotSender:
-    """`on_missing(shard, node)` is called when a peer asks for a snapshot that is not kept (any more): the
-    host may make a new one and offer it. `directory` arguments are full paths."""
+    """Serves checkpoints. `on_missing(shard, node)` is called when a peer requests a snapshot that is not
+    available, so that the caller can offer a new one. `directory` arguments are full paths."""
 
     def __init__(
         self,
@@ -86,15 +86,15 @@ class SnapshotSender:
         self._is_closed = False
         self.bytes_sent = 0
 
-    # ---- for the host ------------------------------------------------------------------------------
+    # ---- called by SnapshotHost ------------------------------------------------------------------
 
     @property
     def has_room(self) -> bool:
-        """Whether an `offer` for a new shard would be taken."""
+        """Whether an `offer` for a further shard would be accepted."""
         return len(self._checkpoints) < self._settings.kept_max or self._idlest() is not None
 
     def offer(self, shard: ShardId, meta: SnapshotMeta, directory: str) -> bool:
-        """Take over a checkpoint. False: too many are in use; the directory is removed all the same."""
+        """Take ownership of a checkpoint. If too many are in use, remove its directory and return False."""
         if self._is_closed:
             return False
         is_replacement = shard in self._checkpoints
@@ -118,13 +118,13 @@ class SnapshotSender:
         return True
 
     def checkpoint(self, shard: ShardId) -> SnapshotMeta | None:
-        """The checkpoint on offer for `shard`, which another peer may as well be offered."""
+        """Return the metadata of the shard's available checkpoint, which can be offered to further peers."""
         checkpoint = self._checkpoints.get(shard)
         return checkpoint.meta if checkpoint is not None else None
 
     def pins(self) -> dict[ShardId, LogIndex]:
-        """For each shard the index of its kept checkpoint: whoever fetches it will need the log from
-        there on, so the log should not be cut above it (pitfall 18). Pins end with `keep_s`."""
+        """Return the log index of each shard's checkpoint. A receiver needs the entries after that index, so
+        they should not be compacted while the checkpoint is kept (pitfall 18)."""
         return {shard: checkpoint.meta.index for shard, checkpoint in self._checkpoints.items()}
 
     def drop(self, shard: ShardId) -> None:
@@ -176,7 +176,7 @@ class SnapshotSender:
         return (checkpoint, checkpoint.manifest, file) if request.chunk < len(file.chunk_crcs) else None
 
     def _read_next(self) -> None:
-        """One read at a time: the pace is per node, and the lane is shared with the receiver's writes."""
+        """Read one chunk at a time: the rate limit is per node, and the receiver shares the thread lane."""
         if self._is_reading or not self._waiting or self._is_closed:
             return
         now = self._runtime.now()
@@ -239,7 +239,7 @@ class SnapshotSender:
             self._checksum(checkpoint, deque(sorted(names)), [])
 
     def _checksum(self, checkpoint: Checkpoint, names: deque[str], done: list[SnapshotFile]) -> None:
-        """One file per piece of work, so that other users of the lane get their turn in between."""
+        """Checksum the files one per job, so that other work in the thread lane can run in between."""
         if checkpoint.is_dropped:
             return
         if not names:
@@ -271,7 +271,7 @@ class SnapshotSender:
             self._send(node, checkpoint.manifest)
         checkpoint.waiting_for_manifest.clear()
 
-    # ---- small parts -------------------------------------------------------------------------------
+    # ---- helpers ---------------------------------------------------------------------------------
 
     def _rest_s(self, checkpoint: Checkpoint, begun_at: float) -> float:
         now = self._runtime.now()
@@ -298,7 +298,7 @@ class SnapshotSender:
         self._runtime.in_thread(lambda: self._files.remove_tree(directory), removed, lane="files")
 
     def _idlest(self) -> Checkpoint | None:
-        """The checkpoint that has been idle longest, if long enough to make room by it."""
+        """Return the least recently used checkpoint, if it has been idle long enough to be evicted."""
         idle_since = self._runtime.now() - self._settings.stall_s
         idle = [checkpoint for checkpoint in self._checkpoints.values() if checkpoint.used_at < idle_since]
         return min(idle, key=lambda checkpoint: checkpoint.used_at, default=None)

@@ -1,9 +1,8 @@
-"""What both ends of a snapshot transfer share: settings, pacing, and what a manifest may say.
+"""Settings, pacing and manifest validation shared by `sender.py` and `receiver.py`.
 
-A snapshot is a checkpoint directory of a tablet. The follower pulls: it asks for the manifest (names,
-sizes, a CRC32C per chunk), then for chunks, a few at a time. The sender keeps no state per receiver, so
-a lost frame, a reconnect or a repeated request costs nothing but time. See `sender.py`,
-`receiver.py`; the messages are in `wire/snapshot_messages.py`.
+A snapshot is a checkpoint directory of a tablet. The follower pulls it: first the manifest (names, sizes and
+a CRC32C per chunk), then the chunks, a few at a time. The sender keeps no state per receiver, so a lost
+frame, a reconnect or a repeated request only costs time. The messages are in `wire/snapshot_messages.py`.
 """
 
 from __future__ import annotations
@@ -16,34 +15,34 @@ import msgspec
 from kvstore.wire.snapshot_messages import SnapshotFile, SnapshotManifest
 
 REST_FACTOR: Final = 5.0
-"""A transfer that yields allows so many times as long for a piece of work as the work took."""
+"""A transfer that yields to clients allots this multiple of a disk operation's duration to the operation."""
 REST_S_MAX: Final = 0.06
-"""After one piece of work. It leaves the busiest node about 4 MiB a second in chunks of the default size."""
+"""Maximum time allotted per operation. With the default chunk size a busy node still moves about 4 MiB/s."""
 CALLS_PER_S_MIN: Final = 20.0
-"""A node's own housekeeping makes fewer."""
+"""Above this rate of calls a node counts as serving clients. Its own housekeeping stays below it."""
 LOOK_S: Final = 0.5
 
 
 class SnapshotSettings(msgspec.Struct, frozen=True):
     chunk_bytes: int = 256 << 10
     bytes_per_s: int = 64 << 20
-    """What one node sends, and what it fetches, at most."""
+    """A node's maximum rate for sending snapshots, and separately for fetching them."""
     window_chunks: int = 8
-    """Chunks one fetch has on the way or being written."""
+    """Maximum number of chunks per fetch that are requested or being written."""
     retry_s: float = 1.0
-    """An unanswered request is repeated after this; longer each time nothing has come in between."""
+    """Timeout after which a request is repeated. It doubles, up to three times, while nothing arrives."""
     stall_s: float = 30.0
-    """A fetch without progress for so long is given up."""
+    """A fetch is abandoned after this long without progress."""
     keep_s: float = 120.0
-    """A checkpoint that nobody has asked about for so long is dropped."""
+    """The sender drops a checkpoint after this long without a request for it."""
     kept_max: int = 8
-    """Checkpoints that may exist for sending at once: each pins disk space and a part of the log."""
+    """Maximum number of checkpoints kept for sending. Each pins disk space and a part of the log."""
     damaged_max: int = 8
-    """Chunks with a wrong checksum after which a fetch is given up."""
+    """A fetch is abandoned after this many chunks with a wrong checksum."""
 
 
 class TransferPace:
-    """Spreads bytes over time: at most `burst_s` of the rate at once, then evenly."""
+    """Limits a transfer to `bytes_per_s`, allowing bursts of `burst_s` seconds' worth of bytes."""
 
     def __init__(self, bytes_per_s: int, burst_s: float = 0.05) -> None:
         self._seconds_per_byte = 1.0 / max(1, bytes_per_s)
@@ -51,23 +50,23 @@ class TransferPace:
         self._free_at = 0.0
 
     def delay(self, now: float) -> float:
-        """Seconds until something may be taken; 0: now."""
+        """Return the seconds to wait before the next `take`, or 0."""
         return max(0.0, self._free_at - self._burst_s - now)
 
     def take(self, now: float, count: int) -> None:
         self._free_at = max(self._free_at, now) + count * self._seconds_per_byte
 
     def stretch(self, count: int, seconds: float) -> None:
-        """Let `count` bytes that were taken already use up `seconds`, if that is longer than at the rate."""
+        """Charge `seconds` for `count` bytes already taken, if that is more than the rate charged for
+        them."""
         self._free_at += max(0.0, seconds - count * self._seconds_per_byte)
 
 
 class Yielding:
-    """How long transfers rest so that callers come first. `call_count` counts what this node has served.
+    """Slows transfers down while the node serves clients. `call_count` returns the calls served so far.
 
-    Work is timed from when it is handed to its thread until the loop takes the result. That includes waits
-    for the disk, for a core and for the loop, so the rest grows with whichever of them callers are short of.
-    """
+    Disk work is timed from its submission to a thread until the loop receives the result. That includes
+    waiting for the disk, a CPU and the loop, so the pause grows with whichever resource is scarce."""
 
     def __init__(self, call_count: Callable[[], int] = int) -> None:
         self._call_count = call_count
@@ -76,7 +75,7 @@ class Yielding:
         self._has_callers = False
 
     def rest_s(self, now: float, worked_s: float) -> float:
-        """The rest after a piece of work; 0 on a node without callers."""
+        """Return the pause after work that took `worked_s`, or 0 if the node is not serving clients."""
         if now - self._looked_at >= LOOK_S:
             count = self._call_count()
             self._has_callers = count - self._counted >= CALLS_PER_S_MIN * (now - self._looked_at)
@@ -97,7 +96,7 @@ def total_bytes(manifest: SnapshotManifest) -> int:
 
 
 def manifest_problem(manifest: SnapshotManifest) -> str | None:
-    """Why this manifest must not be followed. Names come from another machine and become paths here."""
+    """Return why the manifest is invalid, or None. Its file names come from a peer and become local paths."""
     names = [file.name for file in manifest.files]
     if len(set(names)) != len(names):
         return "a name appears twice"

@@ -1,4 +1,4 @@
-"""Watches: streams of what changes, fed from the shards' change logs, see `feed` for how."""
+"""Watches: streams of changes, read from the shards' change logs. `feed.py` explains the design."""
 
 from kvstore.node.watch.hub import Watches
 from kvstore.node.watch.interests import Interest

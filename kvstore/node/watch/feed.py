@@ -1,12 +1,11 @@
-"""One shard's changes, for everybody on this node who watches it.
+"""Reads one shard's change log on behalf of all watches on this node.
 
-Two runs go through the shard's change log. The live one stands at its end: what is applied is read once and
-told to all who are up to date. The replay starts where the hindmost of those stands who are not, picks up the
-others on its way, and hands them over where the live run is. So the work is one reading of the log for all,
-however many there are and however far apart, and nobody is ever given a change that it has seen: each
-part knows where it stands, whichever run it follows.
+Two cursors move through the log. The live cursor is at the end and delivers new changes to the subscriptions
+that are up to date. The replay cursor starts at the subscription furthest behind, serves the others on its
+way, and hands them all over when it reaches the live cursor. So many subscriptions share each read of the
+log. Each subscription tracks its own position, so it never receives a change twice.
 
-A node with a replica reads its own copy after each apply. Another asks one that has, by a read that waits.
+A node with a replica of the shard reads it after each apply. Other nodes long-poll a node that has one.
 """
 
 from __future__ import annotations
@@ -28,12 +27,12 @@ if TYPE_CHECKING:
 
 SLICE_CHANGES: Final = 250
 SLICE_BYTES: Final = 256 << 10
-"""Bounds of what is read at once, and so of what a watch may have beyond its stream's buffer."""
+"""Size limits of one read. They also bound how far a watch can overfill its stream's buffer."""
 RETRY_S: Final = 0.2
 
 
 class LogCursor:
-    """A place in a shard's log that moves on, and who follows it. It stands between revisions."""
+    """A position in the change log, always between two revisions, with the subscriptions that follow it."""
 
     __slots__ = ("asked", "at", "interests", "is_live")
 
@@ -42,14 +41,14 @@ class LogCursor:
         self.is_live = is_live
         self.interests = Interests()
         self.asked: dict[str, Any] | None = None
-        """Options of the slice that is on its way, if one is."""
+        """The options of the read in progress, or None if there is none."""
 
     def options(self) -> dict[str, Any]:
         return {"limit": SLICE_CHANGES, "bytes": SLICE_BYTES, **self.interests.options()}
 
 
 class Feed:
-    """Made for its first part, dropped after its last."""
+    """One shard's cursors. A feed is created for its first subscription and dropped after the last."""
 
     def __init__(self, shard: ShardId, at: At, source: ChangeSource, watches: Watches) -> None:
         self.shard = shard
@@ -59,14 +58,15 @@ class Feed:
         self._source = source
         self._watches = watches
         self._ahead: dict[Subscription, None] = {}
-        """Parts that follow the live run but have seen more, at another node."""
+        """Subscriptions that follow the live cursor but are ahead of it, because they began on another
+        node."""
         self._behind: dict[Subscription, None] = {}
-        """Parts that wait for the next replay."""
+        """Subscriptions that wait for the next replay."""
         self._is_waking = False
         self.user_count = 0
-        """Parts that are not closed, paused ones too."""
+        """The number of open subscriptions, including paused ones."""
         self.background_count = 0
-        """Those of them who need not hear at once."""
+        """How many of the open subscriptions are internal ones that tolerate a delay (`Watches.follow`)."""
 
     @property
     def behind_count(self) -> int:
@@ -74,20 +74,20 @@ class Feed:
 
     @property
     def lag(self) -> int:
-        """Revisions that are applied here and not told yet."""
+        """The number of revisions that the local replica has applied but this feed has not delivered."""
         newest = self._source.newest()
         return 0 if newest is None else max(0, newest + 1 - revision_of(self.live.at))
 
     @property
     def is_fresh(self) -> bool:
-        """What is told here is hardly older than the shard."""
+        """Whether this node has recently heard from the shard, so that the feed is not far behind."""
         return self._source.is_fresh
 
     def close(self) -> None:
         self.is_closed = True
         self._source.close()
 
-    # ---- parts -----------------------------------------------------------------------------------
+    # ---- subscriptions ---------------------------------------------------------------------------
 
     def join(self, subscription: Subscription) -> None:
         if subscription.at >= self.live.at:
@@ -108,10 +108,10 @@ class Feed:
         self._ahead.pop(subscription, None)
         self._behind.pop(subscription, None)
 
-    # ---- the live run ----------------------------------------------------------------------------
+    # ---- the live cursor -------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """Something may have been applied."""
+        """Schedule a read, because new changes may have been applied."""
         if not self._is_waking and not self.is_closed:
             self._is_waking = True
             self._watches.runtime.call_soon(self._run)
@@ -139,7 +139,7 @@ class Feed:
         elif answer is not None:
             if asked == live.options():
                 self._advance_live(ChangePage(*answer))
-            # Else somebody came who wants more than was asked for: once more.
+            # If the options changed during the read, the page may lack wanted changes and is read again.
             self.wake()
 
     def _advance_live(self, page: ChangePage) -> None:
@@ -159,7 +159,7 @@ class Feed:
             self._watches.runtime.call_later(RETRY_S, self.wake)
 
     def _skip_to(self, cursor: LogCursor, oldest: int) -> None:
-        """What comes next in this run is gone: whoever wanted it must be told, nobody else."""
+        """Move the cursor past compacted revisions, and notify the subscriptions that still needed them."""
         at = before(oldest)
         cursor.at, old_at = at, cursor.at
         for subscription in list(cursor.interests.subscriptions):
@@ -169,7 +169,7 @@ class Feed:
     # ---- the replay ------------------------------------------------------------------------------
 
     def step_replay(self) -> None:
-        """Read the next slice for those who are behind."""
+        """Read the next page of changes for the subscriptions that are behind."""
         replay = self.replay
         if self.is_closed or (replay is not None and replay.asked is not None):
             return
@@ -195,7 +195,7 @@ class Feed:
             self._failed(replay, error)
             return
         if answer is None:
-            # This replica is further behind than the replay: the next apply wakes it.
+            # The local replica has not reached the replay's position. The next apply wakes the feed.
             return
         if asked == replay.options():
             page = ChangePage(*answer)

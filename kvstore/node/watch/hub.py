@@ -1,4 +1,4 @@
-"""All watches of one node: their feeds, their progress lines, their bounds and their end."""
+"""Manages all watches of a node: opens and limits them, owns their feeds and sends progress notices."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from kvstore.types import ShardId
 
 PROGRESS_S: Final = 10.0
 BUCKETS: Final = 100
-"""Progress lines of all watches are spread evenly over the period."""
+"""Watches are divided into this many buckets, to spread their progress notices evenly over PROGRESS_S."""
 FLUSHED_AT_ONCE: Final = 256
-"""Watches that are written to in one turn of the loop: each costs a call of the kernel."""
+"""Maximum number of watches written to in one turn of the event loop. Each write costs a system call."""
 REPLAY_STEPS: Final = 4
-"""Slices of replays that are read in one turn of the loop."""
+"""Maximum number of replay pages read in one turn of the event loop."""
 
 
 class Watches:
-    """`on_applied` is the host's table of whom to tell that a shard's replica here has applied something."""
+    """`on_applied` is the replica host's table of callbacks, by shard, that run after each local apply."""
 
     def __init__(
         self,
@@ -41,7 +41,7 @@ class Watches:
         self.watchers: dict[Watcher, None] = {}
         self.feeds: dict[ShardId, Feed] = {}
         self.touched: dict[Watcher, None] = {}
-        """Watches with events that are not written yet."""
+        """Watches with events that have not been written to their stream yet."""
         self.event_count = 0
         self.paused_count = 0
         self.compacted_count = 0
@@ -59,7 +59,7 @@ class Watches:
     # ---- watches ---------------------------------------------------------------------------------
 
     def check_room(self) -> None:
-        """Raises: Overloaded, Unavailable."""
+        """Check that another watch may be opened. Raises: Overloaded, Unavailable."""
         if self._is_stopped:
             raise Unavailable("this node stops: ask another", retry_after=0)
         if len(self.watchers) >= self.watchers_max:
@@ -76,14 +76,14 @@ class Watches:
         stream: Stream,
         hidden: tuple[bytes, ...] = (),
     ) -> Watcher:
-        """Begin a watch. `starts` says where in each shard that it looks at, one or all of them in token
-        order; `newest` is a revision that each of those has reached; `hidden`, how keys begin that it must
-        not be told of."""
+        """Open a watch. `starts` has the start position in one shard, or in all shards in hash token order.
+        `newest` has a revision that each of these shards has reached. Changes of keys with a prefix in
+        `hidden` are left out."""
         shards = self._shards()
         watcher = Watcher(self, interest, encoding, stream, is_single=len(starts) < len(shards))
         watcher.hidden = hidden
         self.watchers[watcher] = None
-        # The bucket that comes last: the first progress line is due in a whole period.
+        # Use the bucket that is served last, so the first progress notice is due after a full period.
         watcher.bucket = (self._bucket - 1) % BUCKETS
         self._buckets[watcher.bucket][watcher] = None
         for shard, at in starts.items():
@@ -95,8 +95,8 @@ class Watches:
         return watcher
 
     def follow(self, listener: Listener, shard: ShardId, revision: int) -> Subscription:
-        """Tell a part of this node every change of a shard behind `revision`, which the shard has reached. It
-        can wait a little, so that nobody applies or reads anything at once for its sake."""
+        """Subscribe an internal listener to the changes after `revision`, which the shard must have reached.
+        Delivery may be delayed until the next tick, so that applying entries does no extra work."""
         feed = self._feed(shard, revision)
         feed.background_count += 1
         subscription = Subscription(listener, feed, behind(revision))
@@ -112,13 +112,13 @@ class Watches:
         subscription.feed.background_count -= 1
 
     def forget(self, watcher: Watcher) -> None:
-        """A watch is closed."""
+        """Unregister a watch that has been closed."""
         self.watchers.pop(watcher, None)
         self.touched.pop(watcher, None)
         self._buckets[watcher.bucket].pop(watcher, None)
 
     def stop(self) -> None:
-        """This node stops: its watchers must go on at another."""
+        """End all watches with an error that asks the client to resume at another node."""
         self._is_stopped = True
         for watcher in list(self.watchers):
             watcher.fail(Unavailable("this node is stopping: resume at another", retry_after=0))
@@ -132,10 +132,11 @@ class Watches:
             self.feeds[shard] = feed
         return feed
 
-    # ---- telling ---------------------------------------------------------------------------------
+    # ---- delivery --------------------------------------------------------------------------------
 
     def flush(self) -> None:
-        """Write what watches have been given: if many have, some in this turn of the loop, others later."""
+        """Write the buffered events of up to FLUSHED_AT_ONCE watches now, and the rest in later loop
+        turns."""
         if self._is_flushing:
             return
         some = list(islice(self.touched, FLUSHED_AT_ONCE))
@@ -152,8 +153,8 @@ class Watches:
         self.flush()
 
     def shared_line(self, encoding: Encoding, event: Event, is_single: bool) -> bytes:
-        """Encode an event once for all watches that have the same position after it: those of its shard
-        alone, and those of all shards that are up to date in each."""
+        """Encode an event once for all watches that have the same position after it: once for single-shard
+        watches, and once for all-shard watches that are up to date in every shard."""
         line = event.encoded.get((encoding, is_single))
         if line is None:
             if is_single:
@@ -175,7 +176,7 @@ class Watches:
             self.runtime.call_soon(self._step_replays)
 
     def _step_replays(self) -> None:
-        """A few slices in turn, then whoever else wants the loop."""
+        """Read one page for each of a few feeds, then yield to the event loop."""
         self._is_replaying = False
         for feed in list(self._replays)[:REPLAY_STEPS]:
             del self._replays[feed]
@@ -205,7 +206,7 @@ class Watches:
             else:
                 if feed.user_count == feed.background_count:
                     self._on_applied.pop(feed.shard, None)
-                # The replica here may have come or gone without having applied anything.
+                # Poll, because the local replica can be added or removed without any apply.
                 feed.wake()
         if self.feeds:
             self._tick_on()
@@ -217,8 +218,8 @@ class Watches:
         self._on_applied.pop(feed.shard, None)
 
     def _send_progress(self, watchers: list[Watcher]) -> None:
-        """No line while a shard's leader has not been heard for long: silence tells the reader to go on
-        elsewhere."""
+        """Send progress notices, except to watches of a shard whose leader has long been silent. The missing
+        notices make those clients resume at another node."""
         stale = {shard for shard, feed in self.feeds.items() if not feed.is_fresh}
         lines: dict[Any, bytes] = {}
         for watcher in watchers:

@@ -1,4 +1,4 @@
-"""Who wants to hear of a key: by exact key, and by prefix, one table for each length that occurs."""
+"""Finds the subscriptions that match a key, with one table for exact keys and one for each prefix length."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ if TYPE_CHECKING:
     from kvstore.node.watch.watcher import Subscription
 
 FILTERED_MAX: Final = 64
-"""Up to so many keys and prefixes are named to the log's reader, so that it leaves out the rest."""
+"""Up to this many keys and prefixes are sent with a read of the change log, so that the shard filters it."""
 
 
 class Interest(msgspec.Struct, frozen=True):
-    """One key, several, or all that begin with a prefix; the empty prefix is the whole store."""
+    """The keys to watch: one `key`, several `keys` by shard, or a `prefix`. The empty prefix matches all."""
 
     key: bytes | None
     prefix: bytes = b""
@@ -24,7 +24,7 @@ class Interest(msgspec.Struct, frozen=True):
 
 
 class Interests:
-    """Followers of one run through the log."""
+    """The subscriptions that follow one log cursor, indexed by key and prefix."""
 
     __slots__ = ("_exact", "_filter", "_prefixes", "_wants_prev", "subscriptions")
 
@@ -67,14 +67,14 @@ class Interests:
     def of(self, key: bytes) -> list[Subscription]:
         found = list(self._exact.get(key, ()))
         for length, table in self._prefixes.items():
-            # A shorter key cannot be found: a table holds prefixes of one length only.
+            # A key shorter than `length` matches nothing, because all prefixes in the table have that length.
             below = table.get(key[:length])
             if below is not None:
                 found.extend(below)
         return found
 
     def options(self) -> dict[str, Any]:
-        """What to ask of the change log for these followers; equal as long as the same is wanted."""
+        """Return the options for reading the change log. They stay equal while the same keys are watched."""
         if self._filter is None:
             self._filter = self._make_filter()
         return self._filter
@@ -89,7 +89,7 @@ class Interests:
 
 
 def _exact_keys(subscription: Subscription) -> list[bytes] | None:
-    """What it wants of its shard; None: a prefix."""
+    """Return the keys that the subscription watches in its shard, or None if it watches a prefix."""
     interest = subscription.watcher.interest
     if interest.keys is not None:
         return interest.keys.get(subscription.feed.shard, [])

@@ -1,10 +1,9 @@
-"""Where a watch stands, in one shard and over all.
+"""Positions of a watch, within one shard and across all shards.
 
-In a shard it stands before one change: an `At` is the change's revision and its number within that
-revision, as one integer that sorts. A position goes out as an opaque string. That of a scan or of a watch
-over all shards names each shard's, in token order; that of a watch of one shard names only that one.
-In both, what is named is the last revision seen whole, as `r`, or as `[r, n]` with n changes of the next
-one seen too: several changes of one revision are never repeated by a resume, and none is lost.
+Within a shard, an `At` identifies the next change: its revision and its ordinal in that revision, packed into
+one sortable integer. Clients get positions as opaque strings, which cover either one shard or all shards in
+hash token order. Each shard is encoded as `r`, the last revision received completely, or as `[r, n]` if n
+changes of the next revision were received too. So a resume within a revision repeats and loses nothing.
 """
 
 from __future__ import annotations
@@ -18,13 +17,13 @@ from kvstore.wire import api
 
 At = int
 ORDINAL_BITS: Final = 24
-"""More changes of one revision than any op may make."""
+"""Bits for the ordinal of a change within its revision. No op can make that many changes."""
 _ORDINAL_MAX: Final = (1 << ORDINAL_BITS) - 1
 
 
 class OtherShard(InvalidArgument):
-    """The position is that of one shard, and another one is asked for: by another key, or by the same where a
-    store was restored into one with another number of shards."""
+    """A single-shard position was used for a different shard. Either the watched key differs, or the data was
+    restored into a cluster with a different number of shards."""
 
     def __init__(self, at: At) -> None:
         super().__init__(
@@ -35,7 +34,7 @@ class OtherShard(InvalidArgument):
 
 
 def behind(revision: int) -> At:
-    """Behind everything of this revision and before."""
+    """Return the position just after all changes of `revision`."""
     return (revision + 1) << ORDINAL_BITS
 
 
@@ -44,12 +43,12 @@ def before(revision: int, ordinal: int = 0) -> At:
 
 
 def revision_of(at: At) -> int:
-    """The revision of the change at `at`: the first one not seen whole."""
+    """Return the revision of the change at `at`, which is the first revision not received completely."""
     return at >> ORDINAL_BITS
 
 
 def seal_all(ats: Sequence[At]) -> str:
-    """Position over all shards, in token order."""
+    """Encode a position for all shards. `ats` must be in hash token order."""
     return api.seal("pos", [_packed(at) for at in ats])
 
 
@@ -58,11 +57,10 @@ def seal_one(shard: ShardId, at: At) -> str:
 
 
 def unseal(text: str, shards: Sequence[ShardId], wanted: Sequence[ShardId]) -> dict[ShardId, At]:
-    """Where to go on in each of the `wanted` shards.
+    """Decode a position into the point at which to resume in each of the `wanted` shards.
 
-    Raises: InvalidArgument if this is no position, or does not name all of them; Compacted if it is of a
-    store that was restored into this one.
-    """
+    Raises: InvalidArgument, if `text` is malformed or does not cover all wanted shards; Compacted, if it
+    predates a restore into a different number of shards."""
     content = api.unseal("pos", text)
     named: Mapping[Any, Any]
     if len(content) == 1 and isinstance(content[0], dict):

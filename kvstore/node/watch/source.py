@@ -1,4 +1,4 @@
-"""Where a feed reads a shard's change log: the replica on this node, or over the link one that has it."""
+"""Reads a shard's change log from the local replica, or from another node if there is no local replica."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from kvstore.runtime.protocols import Runtime
 from kvstore.types import ShardId
 
 FRESH_S: Final = 15.0
-"""Silence of a shard's leader after which what is known here may be old."""
+"""A source counts as stale after this long without hearing from the shard."""
 WAIT_S: Final = 5.0
 ANSWER_S: Final = 5.0
 
 Arrived = Callable[[list[Any] | None, BaseException | None], None]
-"""Takes `[events, next revision]`, or None if there is nothing yet, or an error."""
+"""Callback that receives a packed `ChangePage`, or None if there are no changes yet, or an error."""
 
 
 class ChangeSource:
@@ -32,18 +32,18 @@ class ChangeSource:
     def is_fresh(self) -> bool:
         replica = self._router.local(self.shard)
         heard_at = self._heard_at if replica is None else replica.heard_at
-        # A leader without a quorum soon is none.
+        # A local leader counts as fresh, because it steps down soon after losing its quorum.
         is_led_here = replica is not None and replica.led_term is not None
         return is_led_here or self._now() - heard_at < FRESH_S
 
     def newest(self) -> int | None:
-        """The newest revision here, None without a replica."""
+        """Return the local replica's revision, or None if this node has no replica of the shard."""
         replica = self._router.local(self.shard)
         return None if replica is None else replica.machine.revision
 
     def read(self, revision: int, options: dict[str, Any], arrived: Arrived, *, wait: bool) -> None:
-        """The next slice from `revision` on. From the replica here, if there is one: at once, and
-        with None if it has nothing yet. From another: later, with `wait` once there is something."""
+        """Read a page of changes starting at `revision`. A local replica answers at once, with None if it has
+        no such changes yet. A remote read answers later, and with `wait` it is a long poll."""
         query = ["changes", revision, options]
         replica = self._router.local(self.shard)
         if replica is not None:

@@ -1,8 +1,8 @@
-"""One watch: a stream to its reader, and its place in the log of each shard it looks at.
+"""One watch: the stream to its client, and its position in the change log of each watched shard.
 
-The stream's own buffer is the only one. Once it is full the watch leaves all feeds, remembers where it
-stood, and goes on from the log when the reader has caught up: a slow reader costs the shard nothing
-but reads of its log, and misses nothing unless the log itself has been compacted meanwhile.
+Events are buffered only in the stream. When that buffer is full, the watch leaves its feeds and later resumes
+from the change log. So a slow client only causes extra reads, and misses nothing unless the log is compacted
+in the meantime.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Listener(Protocol):
-    """Who is told of changes: a `Watcher`, or a part of the node."""
+    """A receiver of changes: a `Watcher`, or a component of this node."""
 
     interest: Interest
     not_live_count: int
@@ -32,12 +32,12 @@ class Listener(Protocol):
     def take(self, event: Event) -> None: ...
 
     def compacted(self, subscription: Subscription, oldest: int) -> None:
-        """Changes before revision `oldest` are gone, and `subscription` has not been told all of them."""
+        """Called when changes that `subscription` still needed, before revision `oldest`, are compacted."""
         ...
 
 
 class Subscription:
-    """A listener's place in one shard."""
+    """A listener's position in one shard's change log."""
 
     __slots__ = ("at", "cursor", "feed", "is_live", "watcher")
 
@@ -45,14 +45,14 @@ class Subscription:
         self.watcher = watcher
         self.feed = feed
         self.at = at
-        """Nothing before this is ever told (again); behind it, `position` knows better."""
+        """Changes before this position are not delivered. It may lag behind the cursor; see `position`."""
         self.is_live = False
         self.cursor: LogCursor | None = None
-        """The run through the log that it follows, None while it waits for one or is paused."""
+        """The cursor that this subscription follows, or None while it is paused or waits for a replay."""
 
     @property
     def position(self) -> At:
-        """Where it stands: whatever it wanted of what its run has passed, it has been given."""
+        """The position to resume at. All matching changes that the cursor has passed have been delivered."""
         cursor = self.cursor
         return self.at if cursor is None or cursor.at < self.at else cursor.at
 
@@ -62,7 +62,7 @@ class Subscription:
         cursor.interests.add(self)
 
     def become_live(self) -> None:
-        """It follows the live run and stands where that does: its position needs no more thought."""
+        """Note that the subscription has caught up: from now on its position is that of the live cursor."""
         self.is_live = True
         self.watcher.not_live_count -= 1
 
@@ -102,14 +102,14 @@ class Watcher:
         self.encoding = encoding
         self.stream = stream
         self.is_single = is_single
-        """Looks at one shard only, and its positions name only that one."""
+        """The watch covers only one shard, and so do its positions."""
         self.subscriptions: dict[ShardId, Subscription] = {}
-        """In token order."""
+        """The subscription in each watched shard, in hash token order."""
         self.not_live_count = 0
         self.credentials: tuple[str | None, str, str] = (None, "", "")
-        """Of who reads it: judged again when users or roles change."""
+        """The client's credentials, kept to authorize the watch again when users or roles change."""
         self.hidden: tuple[bytes, ...] = ()
-        """How keys begin that it is not told of."""
+        """Changes of keys with these prefixes are not sent to the client."""
         self.bucket = 0
         self.is_paused = False
         self.is_closed = False
@@ -125,15 +125,15 @@ class Watcher:
         self.not_live_count += 1
 
     def begin(self) -> None:
-        """Say where the watch begins, and join the feeds there."""
+        """Send the `start` notice with the initial position, and join the feeds."""
         self._write(self.encoding.notice("start", self.position()))
         if not (self.is_paused or self.is_closed):
             self._join()
 
-    # ---- telling ---------------------------------------------------------------------------------
+    # ---- delivery --------------------------------------------------------------------------------
 
     def take(self, event: Event) -> None:
-        """Put an event into the next piece of the stream."""
+        """Encode an event and queue it for the next `flush`."""
         if self.hidden and event.key.startswith(self.hidden):
             return
         if self.not_live_count and not self.is_single:
@@ -192,7 +192,7 @@ class Watcher:
     # ---- ending ----------------------------------------------------------------------------------
 
     def compacted(self, subscription: Subscription, oldest: int) -> None:
-        """The log no longer holds what comes next: say so, and where it goes on."""
+        """End the watch with a `compacted` notice that gives the oldest position at which it can resume."""
         subscription.unfollow()
         subscription.at = before(oldest)
         self._watches.compacted_count += 1
@@ -216,7 +216,7 @@ class Watcher:
             self.end(self.encoding.error(error, self.position()))
 
     def close(self) -> None:
-        """The reader has gone, or was told everything."""
+        """Leave the feeds, after the client has disconnected or the stream has ended."""
         if self.is_closed:
             return
         self.is_closed = True
