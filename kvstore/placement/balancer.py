@@ -51,13 +51,13 @@ class BalancerSteps(msgspec.Struct, frozen=True):
     """Messages for operators that explain why moves are blocked."""
 
 
-def starting_map(observation: Observation) -> Placement:
+def starting_map(observed: Observation) -> Placement:
     """Return the placement to plan from: each shard's desired nodes, or its current voters if the target of a
     pending move is itself leaving or has been removed."""
-    staying_nodes = {member.node for member in observation.members if not member.is_leaving}
+    staying_nodes = {member.node for member in observed.members if not member.is_leaving}
     start = {}
-    for shard, desired in sorted(observation.desired.items()):
-        group = observation.groups.get(shard)
+    for shard, desired in sorted(observed.desired.items()):
+        group = observed.groups.get(shard)
         voters = () if group is None else group.voters
         start[shard] = desired
         if len(voters) == len(desired) and not staying_nodes.issuperset({*desired} - {*voters}):
@@ -66,80 +66,78 @@ def starting_map(observation: Observation) -> Placement:
     return start
 
 
-def next_steps(
-    observation: Observation, plan: Placement, *, replication: int, moves_max: int
-) -> BalancerSteps:
+def next_steps(observed: Observation, plan: Placement, *, replication: int, moves_max: int) -> BalancerSteps:
     """Choose the replicas to move now. Shards with the fewest live voters go first."""
-    start = starting_map(observation)
+    start = starting_map(observed)
     under_way = to_come = 0
     waiting = [
-        *_without_successor(observation.members, plan, replication),
-        *_too_few(observation.members, plan, replication),
+        *_without_successor(observed.members, plan, replication),
+        *_too_few(observed.members, plan, replication),
     ]
     ready: list[tuple[int, ShardId, tuple[NodeId, ...]]] = []
     for shard, desired in start.items():
-        group, name = observation.groups.get(shard), _name(shard)
+        group, name = observed.groups.get(shard), _name(shard)
         coming = [node for node in plan[shard] if node not in desired]
         to_come += len(coming)
         if group is None:
             if coming:
                 waiting.append(f"{name} has no leader")
-        elif desired == observation.desired[shard] and _is_moving(desired, group):
-            absent = sorted(observation.silent.intersection(desired).difference(group.voters))
+        elif desired == observed.desired[shard] and _is_moving(desired, group):
+            absent = sorted(observed.silent.intersection(desired).difference(group.voters))
             if absent:
-                waiting.append(f"{name} is to go to {', '.join(absent)}, which does not answer")
+                waiting.append(f"{name} cannot move to {', '.join(absent)}, which does not answer")
             else:
                 under_way += 1
         elif coming:
             lost = sorted({*group.voters} - group.live)
-            able = [node for node in coming if node not in observation.silent]
+            able = [node for node in coming if node not in observed.silent]
             leaving = [node for node in desired if node not in plan[shard]]
             if lost and not set(lost).intersection(leaving):
                 waiting.append(f"{name} lacks its replica on {', '.join(lost)}")
             elif not able:
-                waiting.append(f"{name} is to go to {', '.join(coming)}, which does not answer")
+                waiting.append(f"{name} cannot move to {', '.join(coming)}, which does not answer")
             else:
                 sources = [node for node in leaving if node in lost] or leaving
                 changed = _exchange(
-                    desired, sources, able, {each.node: each.host for each in observation.members}
+                    desired, sources, able, {each.node: each.host for each in observed.members}
                 )
                 ready.append((len(group.live), shard, _led_by(plan[shard][0], changed)))
-        elif desired != observation.desired[shard]:
+        elif desired != observed.desired[shard]:
             ready.append((len(group.live), shard, desired))
     chosen = sorted(ready)[: max(0, moves_max - under_way)]
     return BalancerSteps({shard: desired for _, shard, desired in chosen}, under_way, to_come, tuple(waiting))
 
 
 def next_transfer(
-    observation: Observation, plan: Placement, pinned: Collection[ShardId]
+    observed: Observation, plan: Placement, pinned: Collection[ShardId]
 ) -> tuple[ShardId, NodeId] | None:
     """Return a shard whose leader leads too many shards, with the preferred leader to transfer it to. Each
     transfer gives one more shard its preferred leader, so transfers end. `pinned` shards are skipped."""
     if len(plan.keys() - {META_SHARD}) == 1:
         # With one data shard, balancing gains nothing, and clients may have been placed near its leader.
         return None
-    led = Counter(group.leader for group in observation.groups.values())
+    led = Counter(group.leader for group in observed.groups.values())
     share = Counter(nodes[0] for nodes in plan.values())
-    if any(shard in pinned and group.leader != plan[shard][0] for shard, group in observation.groups.items()):
+    if any(shard in pinned and group.leader != plan[shard][0] for shard, group in observed.groups.items()):
         # Pin the meta shard too: its next leader would not know the pins and would undo those transfers.
         pinned = {*pinned, META_SHARD}
-    for shard, group in sorted(observation.groups.items()):
+    for shard, group in sorted(observed.groups.items()):
         preferred = plan[shard][0]
         if (
             led[group.leader] > share[group.leader] * LEADERS_FACTOR_MAX
             and preferred != group.leader
             and preferred in group.live
-            and preferred not in observation.silent
+            and preferred not in observed.silent
             and shard not in pinned
-            and not is_moving(shard, observation)
+            and not is_moving(shard, observed)
         ):
             return shard, preferred
     return None
 
 
-def is_moving(shard: ShardId, observation: Observation) -> bool:
+def is_moving(shard: ShardId, observed: Observation) -> bool:
     """Whether the shard's members differ from its desired nodes. The shard must have a leader."""
-    return _is_moving(observation.desired[shard], observation.groups[shard])
+    return _is_moving(observed.desired[shard], observed.groups[shard])
 
 
 def _is_moving(desired: Sequence[NodeId], group: ObservedShard) -> bool:
@@ -179,11 +177,11 @@ def _without_successor(members: Sequence[Member], plan: Placement, replication: 
 
 
 def _too_few(members: Sequence[Member], plan: Placement, replication: int) -> Iterator[str]:
-    """Report shards with fewer replicas than `replication`, as happens after `kvctl recover`."""
+    """Report shards with fewer replicas than `replication`, as happens after `kvctl cluster recover`."""
     short = sum(len(nodes) < replication for nodes in plan.values())
     if short:
         nodes = ", ".join(sorted(member.node for member in members))
-        yield f"{short} shards have fewer than {replication} replicas, for there is only {nodes}: add a node"
+        yield f"{short} shards have fewer than {replication} replicas, with only {nodes} left: add a node"
 
 
 def _name(shard: ShardId) -> str:

@@ -54,8 +54,7 @@ class ShardMap:
         return ShardId(token >> self._shift)
 
     def start_of(self, shard: ShardId) -> Token:
-        """Return the shard's first hash token. The meta shard owns no range, so it gets the hash of
-        "meta"."""
+        """Return the shard's first hash token. The meta shard has no range and uses the hash of its name."""
         if shard == META_SHARD:
             return token_of_name("meta")
         assert 0 <= shard < self.count, "one of this map's shards"

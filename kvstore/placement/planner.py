@@ -47,7 +47,7 @@ def plan_placement(
 
     `current` is the placement to start from; its nodes that are not in `members` are dropped. With fewer
     members than `replication`, every member holds every shard."""
-    assert members, "nobody to place on"
+    assert members, "a placement needs members"
     present = current or {}
     staying = [member for member in members if not member.is_leaving]
     leaving = {member.node for member in members if member.is_leaving}
@@ -105,8 +105,7 @@ class _Draft:
         self.fresh: dict[NodeId, set[ShardId]] = {node: set() for node in self.sites}
         """The shards newly assigned to each node in this plan. Reassigning them costs no additional move."""
         self.crowds: dict[NodeId, set[tuple[str, str]]] = {}
-        """Cache, by node: the (host, zone) targets where each of its shards would be spread worse than
-        now."""
+        """Cache, by node: the (host, zone) targets that would worsen the spread of each of its shards."""
         self.givers: SortedList[tuple[float, NodeId]] = SortedList()
         """The nodes that hold more than their minimum, the fullest first."""
         self.vacancies = Vacancies()

@@ -1,8 +1,7 @@
 """The consistent-hash ring, which gives each shard an order of preference among the nodes.
 
-Each node has `weight x virtual_nodes` points on a circle of hash tokens. A shard prefers the nodes in the
-order in which they appear clockwise from its own token. Adding or removing a node never changes the relative
-order of the other nodes.
+Each node has `weight x virtual_nodes` points on a circle of hash tokens. A shard prefers the nodes in
+clockwise order from its own token. Adding or removing a node never changes the order of the other nodes.
 """
 
 from bisect import bisect_left

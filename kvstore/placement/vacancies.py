@@ -9,8 +9,8 @@ Crowding = tuple[int, int]
 """How many other replicas of a shard are on a node's machine, and how many are in its zone."""
 
 FULL = 3
-"""Fill level of a node at its maximum. Levels 2 and 1: it has its share rounded up, or down. Level 0:
-less."""
+"""The fill level of a node at its maximum. Lower levels: 2 at its share rounded up, 1 rounded down, 0
+below."""
 
 
 class Cost(NamedTuple):
@@ -25,8 +25,7 @@ class Site(NamedTuple):
     """The failure domains of a node."""
 
     apart: str
-    """The unit that may hold only one replica of a shard: the machine, or the node if machines are too
-    few."""
+    """What may hold only one replica of a shard: the machine, or the node if there are too few machines."""
     host: str
     """The machine, if two replicas of a shard may share one. Otherwise empty."""
     zone: str

@@ -90,8 +90,8 @@ def test_the_meta_shard_moves_likewise(story: MoveStory) -> None:
 @pytest.mark.parametrize(
     ("source", "target", "refusal"),
     [
-        ("{target}", "n9", "{target} is no home of shard 0: "),
-        ("{victim}", "{victim}", "{victim} is a home of shard 0 already, with "),
+        ("{target}", "n9", "shard 0 is not placed on {target}, but on "),
+        ("{victim}", "{victim}", "shard 0 is already placed on {victim}, with "),
         ("{victim}", "n9", "there is no node n9 to move to; expected one of n1, n2, n3, n4"),
     ],
 )

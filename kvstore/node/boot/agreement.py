@@ -184,14 +184,13 @@ class Boot:
         if not reasons and self._me != self._seeds[0]:
             reasons.append(f"{self._seeds[0]}: has not proposed the cluster yet")
         elif not reasons and self._ticks < self._listen_ticks:
-            reasons.append("whoever may know a living cluster of this name")
+            reasons.append("any member of an existing cluster of this name")
         return reasons or ["storing the agreement"]
 
     # ---- handling messages -----------------------------------------------------------------------
 
     def _follow(self, theirs: BootState) -> None:
-        """Promise the ballot and accept the proposal in another seed's state, where the protocol allows
-        it."""
+        """Promise the ballot and accept the proposal in another seed's state, if the protocol allows."""
         mine = self._newest()
         if theirs.node == self._seeds[0] and theirs.facts == self._facts and theirs.promised > mine.promised:
             mine = replace(mine, promised=theirs.promised)
@@ -225,7 +224,7 @@ class Boot:
             cluster_id = agreed.cluster_id.hex() if agreed is not None else "unknown"
             self.refusal = NodeIdTaken(
                 f"cluster {self.identity.cluster!r} (id {cluster_id}) has or had a node {self._me}, with "
-                "another data directory. That one may have voted, so an empty directory must not take its "
+                "another data directory. That node may have voted, so an empty directory must not take its "
                 "place: restore the old directory, or add a node with another id (`kvctl node add`)"
             )
 

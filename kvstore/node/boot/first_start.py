@@ -64,7 +64,7 @@ class StartupState:
             self._runtime.in_thread(lambda: self._directory.save_with(**fields), saved, lane="files")
 
         if self._written.timeouts.election_ms_min < identity.election_ms:
-            log.info("waits %d ms: it may have promised not to vote for so long", identity.election_ms)
+            log.info("waiting %d ms: an earlier promise not to vote may hold", identity.election_ms)
             self._runtime.call_later(identity.election_ms / 1000, save)
         else:
             save()

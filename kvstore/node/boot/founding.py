@@ -63,8 +63,8 @@ def _ignored_settings(config: Config, effective: Config) -> Iterator[str]:
         written, in_use = getattr(config, name), getattr(effective, name)
         if written != in_use:
             yield (
-                f"{config.file}: {name}: {written}{config.origin(name)} has no effect: the cluster was founded "
-                f"with {in_use}, which holds"
+                f"{config.file}: {name}: {written}{config.origin(name)} has no effect: the cluster was "
+                f"founded with {in_use}"
             )
 
 

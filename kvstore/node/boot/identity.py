@@ -61,8 +61,7 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, array_like=True):
     """The settings at the founding (`agreed_facts`), as text. Empty if an older release founded the cluster
     and the node has not started with the founding settings since."""
     election_ms: Annotated[int, Meta(ge=0)] = 0
-    """The last `timeouts.election_ms_min`, for which this node may have promised not to vote. 0 if
-    unknown."""
+    """The `timeouts.election_ms_min` for which this node may have promised not to vote. 0 if unknown."""
 
     @property
     def is_member(self) -> bool:
@@ -117,8 +116,8 @@ def decode_identity(content: bytes, path: str, supported: int = SUPPORTED) -> Di
         min_level = msgspec.msgpack.decode(body)[0] - VERSION
         if min_level > supported:
             raise DirectoryRefused(
-                f"{path} belongs to a cluster at feature level {min_level}, and this release works up to level "
-                f"{supported}: run {release_for(min_level)}"
+                f"{path} belongs to a cluster at feature level {min_level}, and this release works up to "
+                f"level {supported}: run {release_for(min_level)}"
             )
         return _decoder.decode(body)
     except (msgspec.MsgspecError, TypeError, LookupError) as error:
@@ -138,7 +137,7 @@ def refuse_removed(identity: DirectoryIdentity, path: str) -> None:
     if identity.stage == REMOVED:
         raise DirectoryRefused(
             f"node {identity.node} was removed from cluster {identity.cluster!r}; data directory {path} "
-            "keeps its mark, so that it never passes for a new one"
+            "records the removal and cannot be used again"
         )
 
 
@@ -198,7 +197,7 @@ class DataDirectory:
         if identity.is_unused and (identity.cluster, identity.node) != (cluster, node):
             # The directory is left from a refused or aborted start and has promised nothing, so reuse it.
             log.info(
-                "data directory %s (%s) was never used: node %s takes it", path, identity.describe(), node
+                "data directory %s (%s) was never used: node %s reuses it", path, identity.describe(), node
             )
             identity = msgspec.structs.replace(identity, cluster=cluster, node=node)
             files.write_atomic(file, encode_identity(identity))

@@ -1,5 +1,4 @@
-"""Runs the first-boot protocol (`agreement.Boot`): calls its ticks, persists its state and sends its
-messages.
+"""Runs the first-boot protocol (`agreement.Boot`): ticks it, persists its state and sends its messages.
 
 The runner keeps answering after the node has become a member. A member's answer lets late seeds complete
 their boot, and stops seeds that come back with an empty disk.

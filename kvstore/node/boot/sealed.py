@@ -1,5 +1,4 @@
-"""The format of small, atomically replaced files: four magic bytes, the body's CRC32C (big endian), the
-body."""
+"""The format of small checksummed files: four magic bytes, the body's CRC32C (big endian), and the body."""
 
 from __future__ import annotations
 

@@ -123,8 +123,7 @@ class Tablets:
         return f"{shard}-{incarnation}-{self._files.entropy(6).hex()}"
 
     def planned(self, plan: Iterable[ShardPlan], recovered: Recovered) -> list[ShardCreated]:
-        """Return creation records for this node's replicas in the founding plan that are not in the log
-        yet."""
+        """Return creation records for the founding plan's replicas on this node that the log still lacks."""
         records = []
         for shard_plan in plan:
             for voter in shard_plan.voters:
@@ -149,7 +148,7 @@ class Tablets:
                     log.info("removing debris tablet=%s", name)
                     self._files.remove_tree(self.path(name))
         except OSError as error:
-            log.warning("debris is left: %s", explained(error))
+            log.warning("debris could not be removed: %s", explained(error))
 
     def remove_all_of(self, key: Key) -> None:
         """Remove every directory that a destroyed replica ever had."""

@@ -21,8 +21,7 @@ from kvstore.wal import Wal
 class TrimSettings(msgspec.Struct, frozen=True):
     interval_s: float = 10.0
     burst_records_min: int = 30_000
-    """Records per interval that count as a burst. Log bytes would mislead: one small entry expires many
-    keys."""
+    """Records per interval that make a burst. Log bytes would mislead: a small entry can expire many keys."""
     quiet_records_max: int = 1_500
     memory_log_bytes_max: int = MIB
     """Bytes of log that stay in memory after a trim, summed over all shards."""

@@ -1,5 +1,4 @@
-"""Terminates the process if a log write hangs. This needs a thread, because small syncs run on the event
-loop.
+"""Terminates the process if a log write hangs. It uses a thread, because small syncs run on the event loop.
 
 While the loop hangs, the node acknowledges nothing and its peers elect other leaders. Exiting lets a
 supervisor restart the node (pitfall 22).

@@ -38,8 +38,7 @@ _decode = msgspec.json.Decoder(NewAdmin).decode
 
 
 def leave(files: Files, data: str, admin: NewAdmin) -> None:
-    """Save `admin` for the node's next start. The caller holds the directory's lock. Raises: OSError,
-    Fatal."""
+    """Save `admin` for the next start. The caller holds the directory's lock. Raises: OSError, Fatal."""
     files.write_atomic(join(data, FILE), seal(MAGIC, _encode(admin)))
 
 
@@ -57,7 +56,7 @@ class AdminEntry:
             return
         body = unseal(MAGIC, read_atomic(self._files, self._path))
         if body is None:
-            log.warning("%s is damaged and left out: enter the administrator again", self._path)
+            log.warning("%s is damaged and ignored: run `kvctl auth reset` again", self._path)
             return
         self._enter(_decode(body))
 
@@ -68,7 +67,7 @@ class AdminEntry:
 
         def done(error: BaseException | None) -> None:
             if isinstance(error, KvError):
-                log.info("the new administrator is not entered yet: %s", error)
+                log.info("the new administrator has not been added yet: %s", error)
                 self._runtime.call_later(RETRY_S, self._enter, admin)
             elif error is not None:
                 raise error
@@ -80,6 +79,4 @@ class AdminEntry:
 
     def _removed(self, _result: object, error: BaseException | None) -> None:
         if error is not None:
-            log.warning(
-                "%s could not be removed, and is entered again at the next start: %s", self._path, error
-            )
+            log.warning("%s could not be removed, so the next start applies it again: %s", self._path, error)

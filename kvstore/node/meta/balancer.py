@@ -88,8 +88,7 @@ class Balancer:
         self._observed_at = self._host.runtime.now()
         self._handed_over: dict[ShardId, float] = {}
         self._last_leaders: dict[ShardId, NodeId] = {}
-        """The last observed leader of each shard. It is kept because a shard has no leader during a
-        transfer."""
+        """The last observed leader of each shard, kept because a shard has no leader during a transfer."""
         self._planned: tuple[_Inputs, Placement] | None = None
         self._steps = BalancerSteps({}, 0, 0, ())
 
@@ -125,13 +124,13 @@ class Balancer:
         """Take the next steps, and return whether more may soon follow.
 
         Raises: KvError; the next check tries again."""
-        observation = self._observe(await self._status.ask_all())
+        observed = self._observe(await self._status.ask_all())
         desired_placements = dict(self._map.desired_placements)
-        plan = await self._plan(observation)
+        plan = await self._plan(observed)
         if not self._leads(term):
             return False
         steps = next_steps(
-            observation, plan, replication=self._map.settings.replication, moves_max=self._settings.moves_max
+            observed, plan, replication=self._map.settings.replication, moves_max=self._settings.moves_max
         )
         self._log_steps(steps)
         for shard, desired in steps.desired.items():
@@ -140,8 +139,8 @@ class Balancer:
             await self._records.replace(placement_key(shard), wanted, deadline)
             if not self._leads(term):
                 return False
-        has_handed_over = self._spread_leaders(observation, plan)
-        await self._rebuild_lost(observation, steps)
+        has_handed_over = self._spread_leaders(observed, plan)
+        await self._rebuild_lost(observed, steps)
         return bool(steps.under_way or steps.to_come or steps.desired or has_handed_over or self._lost_s)
 
     def _leads(self, term: Term) -> bool:
@@ -171,14 +170,9 @@ class Balancer:
         groups = {shard: _group(each, statuses) for shard, each in led.items()}
         return Observation(tuple(members), frozenset(silent), dict(self._homes()), groups)
 
-    async def _plan(self, observation: Observation) -> Placement:
+    async def _plan(self, observed: Observation) -> Placement:
         settings = self._map.settings
-        inputs = (
-            observation.members,
-            starting_map(observation),
-            settings.replication,
-            settings.virtual_nodes,
-        )
+        inputs = (observed.members, starting_map(observed), settings.replication, settings.virtual_nodes)
         if self._planned is not None and self._planned[0] == inputs:
             return self._planned[1]
         members, start, replication, virtual_nodes = inputs
@@ -205,42 +199,42 @@ class Balancer:
 
     # ---- acting ----------------------------------------------------------------------------------
 
-    async def _rebuild_lost(self, observation: Observation, steps: BalancerSteps) -> None:
+    async def _rebuild_lost(self, observed: Observation, steps: BalancerSteps) -> None:
         """Rebuild replicas that have been out of service for `replace_s`, the same delay as for silent nodes.
         Until then an operator can fix the cause."""
         count = self._settings.moves_max - steps.under_way - len(steps.desired)
         for (shard, lost), lost_s in sorted(self._lost_s.items()):
-            is_at_rest = shard not in steps.desired and not is_moving(shard, observation)
+            is_at_rest = shard not in steps.desired and not is_moving(shard, observed)
             if count > 0 and lost_s >= self._settings.replace_s and is_at_rest:
                 count -= 1
                 try:
-                    await self._rebuild(observation.groups[shard].leader, shard, lost)
+                    await self._rebuild(observed.groups[shard].leader, shard, lost)
                 except KvError as error:
-                    log.info("shard=%d replica=%s waits to be made anew: %s", shard, lost, error)
+                    log.info("shard=%d replica=%s cannot be rebuilt yet: %s", shard, lost, error)
 
     def _log_steps(self, steps: BalancerSteps) -> None:
         before, self._steps = self._steps, steps
         if (steps.under_way, steps.to_come) != (before.under_way, before.to_come):
-            log.info("%d replicas are moving, %d more are to move", steps.under_way, steps.to_come)
+            log.info("%d replicas are moving, %d more moves are planned", steps.under_way, steps.to_come)
         for reason in steps.waiting:
             if reason not in before.waiting:
                 log.warning("%s", reason)
 
-    def _spread_leaders(self, observation: Observation, plan: Placement) -> bool:
+    def _spread_leaders(self, observed: Observation, plan: Placement) -> bool:
         now, rest_s = self._host.runtime.now(), self._settings.transfer_s
         self._handed_over = {shard: at for shard, at in self._handed_over.items() if now - at < rest_s}
-        for shard, group in observation.groups.items():
+        for shard, group in observed.groups.items():
             before = self._last_leaders.get(shard, group.leader)
             if before != group.leader and before in group.live:
                 # The old leader is alive, so an operator may have asked for this transfer: do not undo it.
                 self._handed_over.setdefault(shard, now)
-        self._last_leaders |= {shard: group.leader for shard, group in observation.groups.items()}
-        transfer = next_transfer(observation, plan, self._handed_over)
+        self._last_leaders |= {shard: group.leader for shard, group in observed.groups.items()}
+        transfer = next_transfer(observed, plan, self._handed_over)
         if transfer is None:
             return False
         shard, target = transfer
         self._handed_over[shard] = now
-        log.info("shard=%d is handed to %s, so that leaders are spread", shard, target)
+        log.info("shard=%d leadership is transferred to %s to balance the leaders", shard, target)
         self._hand_over(shard, target)
         return True
 

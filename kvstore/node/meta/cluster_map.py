@@ -95,7 +95,7 @@ def placement_key(shard: ShardId) -> bytes:
     return PLACEMENT_PREFIX + b"%d" % shard
 
 
-def announced_over(stored: bytes | None, reported: NodeRecord) -> bytes | None:
+def merge_announcement(stored: bytes | None, reported: NodeRecord) -> bytes | None:
     """Merge what a node reports about itself into its stored record. Returns None if nothing changes. The
     stored state is kept, except that a joining node becomes a member."""
     if stored is None:
@@ -157,8 +157,7 @@ class ClusterMap:
         return [node for node in self.present() if self.nodes[node].is_leaving]
 
     def take(self, rows: Iterable[tuple[bytes, bytes | None]], revision: int) -> None:
-        """Apply records of the meta shard as of `revision`. A value of None means that the key was
-        deleted."""
+        """Apply records of the meta shard as of `revision`. A value of None is a deletion."""
         before = dict(self.nodes), dict(self.desired_placements), self.settings, self.level, self.access
         for key, value in rows:
             self._take(key, value)

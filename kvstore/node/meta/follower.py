@@ -29,7 +29,7 @@ log = logging.getLogger(__name__)
 
 FILE: Final = "members"
 MAGIC: Final = b"KVMB"
-LOOK_S: Final = 5.0
+POLL_S: Final = 5.0
 """Polling interval. It is needed because the local replica can be added or removed without any apply."""
 RETRY_S: Final = 0.5
 ANSWER_S: Final = 5.0
@@ -59,7 +59,7 @@ def read_saved(files: Files, data: str, cluster_map: ClusterMap) -> None:
         return
     body = unseal(MAGIC, read_atomic(files, path))
     if body is None:
-        log.warning("%s is damaged and left out: the cluster tells it again", path)
+        log.warning("%s is damaged and ignored: its content is fetched from the cluster", path)
         return
     saved = _decode(body)
     cluster_map.take(saved.rows, saved.revision)
@@ -81,18 +81,18 @@ class MapFollower:
         self._saved_revision = cluster_map.revision
 
     def start(self) -> None:
-        self._host.on_applied[META_SHARD] = self._look
+        self._host.on_applied[META_SHARD] = self._poll
         self._map.on_change.append(self._save)
-        self._look_again()
+        self._poll_periodically()
 
-    def _look_again(self) -> None:
+    def _poll_periodically(self) -> None:
         if not self._host.is_stopped:
-            self._look()
-            self._runtime.call_later(LOOK_S, self._look_again)
+            self._poll()
+            self._runtime.call_later(POLL_S, self._poll_periodically)
 
     # ---- the meta shard --------------------------------------------------------------------------
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         if self._is_asking or self._host.is_stopped:
             return
         self._is_asking = True
@@ -128,7 +128,7 @@ class MapFollower:
     def _take(self, rows: list[tuple[bytes, bytes | None]], revision: int) -> None:
         self._map.take(rows, revision)
         self._is_asking = False
-        self._runtime.call_soon(self._look)
+        self._runtime.call_soon(self._poll)
 
     def _failed(self, error: BaseException | None) -> None:
         if isinstance(error, Compacted):
@@ -136,7 +136,7 @@ class MapFollower:
         elif not isinstance(error, KvError):
             raise error or AssertionError("an answer or an error")
         self._is_asking = False
-        self._runtime.call_later(RETRY_S, self._look)
+        self._runtime.call_later(RETRY_S, self._poll)
 
     # ---- the copy on disk ------------------------------------------------------------------------
 

@@ -125,15 +125,14 @@ class Membership:
         Raises: NodeRefused, if the node answers or a shard would be left without a majority; as `drain`."""
         statuses = await self._after_elections(deadline)
         if node in statuses:
-            raise NodeRefused(f"{node} answers, so that it can be emptied: remove it without giving it up")
+            raise NodeRefused(f"{node} answers, so it can be drained: remove it without declaring it dead")
         if lost := lost_without(node, self._shards, statuses):
             more = f"; {len(lost) - LOST_SHOWN} more" if len(lost) > LOST_SHOWN else ""
             raise NodeRefused(f"{'; '.join(lost[:LOST_SHOWN])}{more}: start the other nodes first")
         await self._change(node, DEAD, deadline, is_leaving=True)
 
     async def _after_elections(self, deadline: float) -> dict[NodeId, StatusReply]:
-        """Collect the status of all nodes, waiting up to half the remaining time for shards to elect
-        leaders."""
+        """Collect the status of all nodes. Wait up to half the remaining time for pending elections."""
         until = (self._runtime.now() + deadline) / 2
         while True:
             statuses = await self._status.ask_all()
@@ -173,9 +172,9 @@ class Membership:
 def _refusal(node: NodeId, record: NodeRecord) -> NodeRefused:
     if record.state == REMOVED:
         return NodeRefused(
-            f"node {node} was removed from the cluster, and an id never comes back: take another"
+            f"node {node} was removed from the cluster, and its id cannot be reused: choose another"
         )
     return NodeRefused(
-        f"the cluster has a node {node}, with another data directory. That one may have voted, so that no "
-        "other may take its place: start it with its own directory, or take another id"
+        f"the cluster has a node {node}, with another data directory. That node may have voted, so no other "
+        "directory may replace it: start it with its own directory, or choose another id"
     )

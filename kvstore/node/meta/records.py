@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 
 from kvstore.errors import KvError
 from kvstore.node.features import LEVEL_KEY, SETTINGS_KEY
-from kvstore.node.meta.cluster_map import ClusterSettings, NodeRecord, announced_over, encode, node_key
+from kvstore.node.meta.cluster_map import ClusterSettings, NodeRecord, encode, merge_announcement, node_key
 from kvstore.node.replication.router import Router
 from kvstore.runtime.promises import gather, spawn
 from kvstore.runtime.protocols import Runtime
@@ -73,8 +73,6 @@ class MetaRecords:
         answers = await gather(reads)
         return sorted(Row(*row).key for answer in answers for row in ScanPage(*answer.value).rows)[:limit]
 
-    # ---- announcing this node --------------------------------------------------------------------
-
     def announce(self, node: NodeId, record: NodeRecord, settings: ClusterSettings, level: int) -> None:
         """Update this node's record, and write the founding feature level and settings if they are missing.
         Retries until it succeeds."""
@@ -93,7 +91,7 @@ class MetaRecords:
             await self.replace(
                 SETTINGS_KEY, lambda stored: encode(settings) if stored is None else None, deadline
             )
-            await self.replace(node_key(node), lambda stored: announced_over(stored, record), deadline)
+            await self.replace(node_key(node), lambda stored: merge_announcement(stored, record), deadline)
 
         def done(error: BaseException | None) -> None:
             if isinstance(error, KvError):

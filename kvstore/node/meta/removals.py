@@ -23,7 +23,7 @@ from kvstore.wire.peer import StatusReply
 
 log = logging.getLogger(__name__)
 
-LOOK_S: Final = 1.0
+CHECK_S: Final = 1.0
 WRITE_S: Final = 5.0
 
 
@@ -53,7 +53,7 @@ def lost_without(
         living = [each for each in voters if node_of(each) != node and _is_alive(shard, each, statuses)]
         if len(living) < quorum.majority(len(voters)):
             missing = sorted({node_of(each) for each in voters if each not in living})
-            lost.append(f"{name} would be without a majority, for it lacks {', '.join(missing)}")
+            lost.append(f"{name} would be without a majority: it lacks {', '.join(missing)}")
     return lost
 
 
@@ -77,24 +77,24 @@ class Removals:
         self._shards = shards
 
     def start(self) -> None:
-        self._look_later()
+        self._check_later()
 
-    def _look_later(self) -> None:
+    def _check_later(self) -> None:
         if not self._host.is_stopped:
-            self._host.runtime.call_later(LOOK_S, self._look)
+            self._host.runtime.call_later(CHECK_S, self._check)
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         meta = self._host.replicas.get(META_SHARD)
         going = self._map.going()
         if meta is None or meta.led_term is None or not going:
-            self._look_later()
+            self._check_later()
             return
-        spawn(self._finish(going)).on_done(lambda done: self._looked(done.error))
+        spawn(self._finish(going)).on_done(lambda done: self._checked(done.error))
 
-    def _looked(self, error: BaseException | None) -> None:
+    def _checked(self, error: BaseException | None) -> None:
         if error is not None and not isinstance(error, KvError):
             raise error
-        self._look_later()
+        self._check_later()
 
     async def _finish(self, going: list[NodeId]) -> None:
         """Mark the empty nodes among `going` as removed. Raises: KvError; the next check tries again."""

@@ -61,8 +61,6 @@ class Upgrade:
             runtime = self._host.runtime
             runtime.in_thread(lambda: self._directory.save_level(level), self._saved, lane="files")
 
-    # ---- raising the level -----------------------------------------------------------------------
-
     def run(self, deadline: float) -> Promise[int]:
         """Raise the level to the highest that this node supports, and resolve with the resulting level.
 

@@ -54,8 +54,7 @@ class LearnerState(NamedTuple):
 
 
 class Moves:
-    """Drives membership changes. `desired_nodes_of` may be stale: safety rests on committed
-    configurations."""
+    """Drives membership changes. `desired_nodes_of` may return stale data without harming safety."""
 
     def __init__(self, host: Host, transport: Transport, desired_nodes_of: DesiredNodesOf) -> None:
         self._host = host
@@ -107,7 +106,7 @@ class Moves:
         try:
             self.propose(replica, change)
         except KvError as error:
-            log.info("shard=%d waits to change its members: %s", replica.shard, error)
+            log.info("shard=%d cannot change its members yet: %s", replica.shard, error)
             return False
         return bool(change.learners)
 
@@ -128,8 +127,7 @@ class Moves:
         self._learners[replica.shard, learner] = LearnerState(core.term, goal, answered_at, keeps_pace)
 
     def _hand_over(self, replica: Replica, change: Change, desired: Sequence[NodeId]) -> None:
-        """Transfer leadership, preferably to a desired node, so that the next leader can remove this
-        replica."""
+        """Transfer leadership, preferably to a desired node, so the next leader can remove this replica."""
         if replica.shard in self._handed_over:
             return
         core = replica.core
@@ -143,7 +141,9 @@ class Moves:
             successor = max(
                 candidates, key=lambda voter: (node_of(voter) in desired, core.progress[voter].match)
             )
-            log.info("shard=%d is handed to %s: this replica is to leave", replica.shard, successor)
+            log.info(
+                "shard=%d leadership is transferred to %s: this replica leaves", replica.shard, successor
+            )
             core.transfer_leadership(successor)
             self._host.mark_dirty(replica)
 
@@ -161,9 +161,9 @@ class Moves:
             raise Overloaded(str(error), retry_after=1) from error
         self._host.mark_dirty(replica)
         for name, members in (
-            ("is to vote", change.voters),
-            ("comes as a learner", change.learners),
-            ("is to leave", change.removed),
+            ("is being promoted to voter", change.voters),
+            ("is being added as a learner", change.learners),
+            ("is being removed", change.removed),
         ):
             for member in members:
                 log.info("shard=%d replica=%s %s", replica.shard, member, name)
@@ -204,7 +204,7 @@ class Moves:
             try:
                 self.propose(replica, Change(removed=(learner,)))
             except KvError as error:
-                log.info("shard=%d replica=%s stays for now: %s", replica.shard, learner, error)
+                log.info("shard=%d replica=%s cannot be removed yet: %s", replica.shard, learner, error)
 
 
 class LeaderView:

@@ -52,11 +52,9 @@ class Hosting:
         self._end_copies = end_copies
         self._on_end = on_end
         self._creating: set[ShardId] = set()
-        """Shards with a replica being created. Meanwhile, orders to create another incarnation are
-        ignored."""
+        """Shards with a replica being created. Further orders to create one are ignored meanwhile."""
         self._ending: dict[Key, Replica | None] = {}
-        """Replicas whose tombstone is being written, each with its replica object if this process opened
-        it."""
+        """Replicas whose tombstone is being written. The value is None if this process never opened it."""
         self.is_open = False
         """Whether the log has been recovered. Until then, no replica may be created or destroyed."""
         host.register({peer.CreateReplica: self._on_create, peer.DestroyReplica: self._on_destroy})
@@ -65,15 +63,13 @@ class Hosting:
         """Return the replicas that are being destroyed but are still open."""
         return (replica for replica in self._ending.values() if replica is not None)
 
-    # ---- creating --------------------------------------------------------------------------------
-
     def _on_create(self, node: NodeId, message: peer.CreateReplica) -> None:
         shard, incarnation = message.shard, incarnation_of(message.replica)
         if node_of(message.replica) != self._host.me or not self.is_open:
             return
         hosted = self._host.replicas.get(shard)
         if hosted is not None and hosted.incarnation < incarnation:
-            log.info("shard=%d replica=%s lives here: %s is refused", shard, hosted.me, message.replica)
+            log.info("shard=%d replica=%s exists here: %s is refused", shard, hosted.me, message.replica)
             self._host.send_control(node, peer.CreateRefused(shard, message.replica))
             if self._host.features.may_move:
                 # The existing replica may be an orphan. The leader that sent this order can decide that.
@@ -92,8 +88,7 @@ class Hosting:
         self._host.write_down([created], then=lambda: self._created(RecoveredReplica(created=created)))
 
     def _created(self, replica: RecoveredReplica) -> None:
-        """Open the new replica. On failure retry later: a new tablet cannot be damaged, so the cause may
-        pass."""
+        """Open the new replica. A new tablet cannot be damaged, so a failure is retried later."""
         created = replica.created
         assert created is not None, "its creation is in the log"
         if self._host.is_stopped:
@@ -110,8 +105,8 @@ class Hosting:
         """Replace `old`, whose shard has permanently lost its majority, by a new incarnation. The tablet of
         `successor` must be durable already. `then` is called once the replacement is durable in the log."""
         created, installed, state = successor.created, successor.installed, successor.hard_state
-        assert created is not None, "an heir was created"
-        assert installed is not None, "an heir has a tablet"
+        assert created is not None, "a successor was created"
+        assert installed is not None, "a successor has a tablet"
         key = (old.shard, old.incarnation)
         self._creating.add(old.shard)
         self._quarantine.know(old.shard, created.incarnation)
@@ -127,8 +122,6 @@ class Hosting:
 
         promised = HardStateRecord(created.shard, created.incarnation, state.term, state.vote, state.commit)
         self._host.write_down([created, installed, promised, ShardDestroyed(*key)], then=durable)
-
-    # ---- destroying ------------------------------------------------------------------------------
 
     def _on_destroy(self, node: NodeId, message: peer.DestroyReplica) -> None:
         key = (message.shard, incarnation_of(message.replica))

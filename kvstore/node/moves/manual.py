@@ -22,15 +22,15 @@ def moved(
     if source not in desired and target in desired:
         return tuple(desired)
     if source not in desired:
-        raise InvalidArgument(f"{source} is no home of shard {shard}: {', '.join(desired)} are")
+        raise InvalidArgument(f"shard {shard} is not placed on {source}, but on {', '.join(desired)}")
     if target in desired:
-        raise InvalidArgument(f"{target} is a home of shard {shard} already, with {_others(desired, target)}")
+        raise InvalidArgument(f"shard {shard} is already placed on {target}, with {_others(desired, target)}")
     _check_target(target, nodes)
     for node in desired:
         if node != source and node in nodes and nodes[node].host == nodes[target].host != nodes[source].host:
             raise InvalidArgument(
-                f"{target} and {node}, another home of shard {shard}, are both on host {nodes[node].host}: "
-                "they would fail together"
+                f"{target} and {node}, which also holds shard {shard}, are both on host "
+                f"{nodes[node].host}: they would fail together"
             )
     return tuple(target if node == source else node for node in desired)
 

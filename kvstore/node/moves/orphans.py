@@ -31,8 +31,7 @@ log = logging.getLogger(__name__)
 
 ASK_S: Final = 1.0
 ASK_ALL_EVERY: Final = 10
-"""Every n-th question goes to all nodes, in case the shard has moved to nodes that this node does not
-expect."""
+"""Every n-th membership question goes to all nodes, in case the shard has moved to unexpected nodes."""
 PROOF_S: Final = 5.0
 _NO_OP: Final = commands.encode(None, [])
 
@@ -43,8 +42,7 @@ class Orphans:
         self._desired_nodes_of = desired_nodes_of
         self._asked = 0
         self._proving: set[ShardId] = set()
-        """Shards whose proving entry is not committed yet. Further questions are dropped; senders repeat
-        them."""
+        """Shards whose proving entry is uncommitted. Further questions are dropped; senders repeat them."""
         host.register({peer.MembershipQuestion: self._on_question})
 
     def start(self) -> None:
@@ -84,7 +82,7 @@ class Orphans:
         def committed(_answer: Any, error: BaseException | None) -> None:
             self._proving.discard(shard)
             if error is None and replica.core.configuration == configuration:
-                log.info("shard=%d replica=%s is no member any more: it may go", shard, member)
+                log.info("shard=%d replica=%s was removed: ordering its destruction", shard, member)
                 self._host.send_control(node, peer.DestroyReplica(shard, member))
 
         self._proving.add(shard)

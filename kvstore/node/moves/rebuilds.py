@@ -92,7 +92,7 @@ class Rebuilds:
         successor, change = replacement(replica.core.configuration, lost, LeaderView(self._moves, replica))
         if change is not None:
             self._moves.propose(replica, change)
-            log.info("shard=%d replica=%s is lost, %s comes in its place", shard, lost, successor)
+            log.info("shard=%d replica=%s is lost, %s replaces it", shard, lost, successor)
         return successor
 
     def on_notice(self, node: NodeId, notice: peer.QuarantineNotice) -> None:

@@ -135,9 +135,6 @@ def _nodes(replicas: Iterable[ReplicaId]) -> set[NodeId]:
     return {node_of(replica) for replica in replicas}
 
 
-# ---- requested rebuilds ----------------------------------------------------------------------
-
-
 def replacement(
     configuration: Configuration, lost: ReplicaId, view: PeerView
 ) -> tuple[ReplicaId, Change | None]:

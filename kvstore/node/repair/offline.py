@@ -65,7 +65,7 @@ def stopped_node(files: Files, data: str) -> Iterator[DataDirectory]:
     with explaining_disk_errors(data):
         file = join(data, FILE)
         if not files.exists(file):
-            raise DirectoryRefused(f"{data} is no data directory of a node: it has no file {FILE!r}")
+            raise DirectoryRefused(f"{data} is not a node's data directory: it has no file {FILE!r}")
         known = decode_identity(files.read(file), file)
         directory = DataDirectory.open(files, data, known.cluster, known.node)
         try:
@@ -100,7 +100,7 @@ def _examine(
     try:
         _check_log(recovered, key)
         name = directory_of(replica)
-        assert name is not None, "a replica whose log is whole has its creation"
+        assert name is not None, "a replica whose log is intact has a creation record"
         path = join(directory.path, "tablets", name)
         tablet = read_snapshot_meta(engines, path) if engines.verify(path) else NO_SNAPSHOT
         result = result._replace(applied=tablet.index)
@@ -119,9 +119,9 @@ def _check_log(recovered: Recovered, key: Key) -> None:
     if replica.damage is not None:
         raise Corrupt(f"its log is damaged: {replica.damage}")
     if recovered.has_lost_track:
-        raise Corrupt("damage to the log may have taken every trace of a successor")
+        raise Corrupt("damage to the log may have erased every trace of a successor")
     if not _may_be_mistaken(replica.quarantined or ""):
-        raise Corrupt("it was taken out for damage, and what that took may not show any more")
+        raise Corrupt("it was taken out for damage, and the loss may not be visible")
     if replica.hard_state.commit >= replica.first + len(replica.entries):
         raise Corrupt(f"its log ends before {replica.hard_state.commit}, which it knew as committed")
 
@@ -134,13 +134,13 @@ def _may_be_mistaken(reason: str) -> bool:
 
 def lift(files: Files, directory: DataDirectory, examinations: Collection[Examination]) -> None:
     """Lift the quarantine of replicas that `examine` found intact. Keep the directory locked in between."""
-    assert all(result.objection is None for result in examinations), "only what is whole comes back"
+    assert all(result.objection is None for result in examinations), "only intact replicas are lifted"
     keys = [result.key for result in examinations]
     wal, _ = _open_log(files, directory)
     wal.forget_marks(keys)
     wal.close()
     again = _read_log(files, directory).replicas
-    assert all(again[key].quarantined is None for key in keys), "a mark is left"
+    assert all(again[key].quarantined is None for key in keys), "a quarantine record is left"
 
 
 # ---- declaring data lost ---------------------------------------------------------------------

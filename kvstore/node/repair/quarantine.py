@@ -1,9 +1,8 @@
 """Tracks this node's quarantined replicas, which are damaged, halted or lost.
 
-A quarantined replica has no running Raft core, so it never votes, acknowledges or supports a leader (pitfall
-29). The quarantine is recorded in the log and announced to the peers repeatedly. The damaged tablet may be
-the shard's last copy, so it is kept until the shard's leader confirms that the replica is no longer a member
-(`moves/orphans.py`).
+A quarantined replica never votes, acknowledges or supports a leader (pitfall 29). The quarantine is recorded
+in the log and announced to the peers repeatedly. The damaged tablet may be the shard's last copy, so it is
+kept until the shard's leader confirms that the replica is no longer a member (`moves/orphans.py`).
 """
 
 from __future__ import annotations
@@ -54,8 +53,6 @@ class Quarantine:
         """Return the replicas that this process opened and later took out of service."""
         return [copy.halted for copy in self.copies.values() if copy.halted is not None]
 
-    # ---- entering quarantine ---------------------------------------------------------------------
-
     def mark(self, shard: ShardId, incarnation: Incarnation, reason: str) -> None:
         """Quarantine a replica and record that in the log."""
         self._host.write_down([Quarantined(shard, incarnation, reason)])
@@ -68,8 +65,7 @@ class Quarantine:
         self._keep((shard, incarnation), QuarantinedReplica(reason, is_marked=True, halted=None))
 
     def on_halt(self, replica: Replica, reason: str, is_lost: bool) -> None:
-        """Register a halted replica. Only a lost one is recorded in the log: others may work after a
-        restart."""
+        """Register a halted replica. Persist that only if it is lost: otherwise a restart may revive it."""
         key = (replica.shard, replica.incarnation)
         if is_lost:
             self._host.write_down([Quarantined(*key, reason)])
@@ -101,8 +97,6 @@ class Quarantine:
                 self._host.send_control(node, notice)
         self._host.runtime.call_later(NOTICE_S, self._notice)
 
-    # ---- leaving quarantine ----------------------------------------------------------------------
-
     def mark_all(self, shard: ShardId) -> None:
         """Make the shard's quarantines durable, so that no restart hosts an old replica beside a new one."""
         for key, copy in list(self.copies.items()):
@@ -111,8 +105,7 @@ class Quarantine:
                 self.copies[key] = copy._replace(is_marked=True)
 
     def give_up(self, key: Key) -> Replica | None:
-        """Forget a replica that is being destroyed. Returns the replica object if this process had opened
-        it."""
+        """Forget a replica that is being destroyed, and return its object if this process had opened it."""
         halted = self.copies.pop(key).halted
         self._report_newest(key[0])
         return halted

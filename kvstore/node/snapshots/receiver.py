@@ -62,8 +62,7 @@ class FetchProgress(NamedTuple):
 
 
 class Fetch:
-    """The state of one shard's transfer. Incrementing `round` invalidates the results of pending disk
-    work."""
+    """The state of one shard's transfer. Incrementing `round` invalidates pending disk work."""
 
     def __init__(
         self, shard: ShardId, source: NodeId, meta: SnapshotMeta, directory: str, now: float
@@ -97,8 +96,7 @@ class Fetch:
         """The part of `bytes_done` that was already on disk when the manifest arrived."""
         self.damaged = 0
         self.turn = 0
-        """The sequence number of this fetch's last request. Fetches take turns so that they share the
-        rate."""
+        """The sequence number of this fetch's last request. Fetches take turns, to share the rate limit."""
         self.manifest_asked_at = -1e9
         self.progress_at = now
         self.timeouts = 0

@@ -106,12 +106,12 @@ class SnapshotSender:
                 self._remove(directory)
                 return False
             self.drop(idle.shard)
-        checkpoint = Checkpoint(shard, meta, directory, self._runtime.rng.randbytes(16), self._runtime.now())
-        checkpoint.is_urgent = is_replacement
-        self._checkpoints[shard] = checkpoint
+        offer = Checkpoint(shard, meta, directory, self._runtime.rng.randbytes(16), self._runtime.now())
+        offer.is_urgent = is_replacement
+        self._checkpoints[shard] = offer
         self._runtime.in_thread(
             lambda: self._files.list(directory),
-            lambda names, error: self._listed(checkpoint, names, error),
+            lambda names, error: self._listed(offer, names, error),
             lane="files",
         )
         self._schedule_sweep()
@@ -119,19 +119,19 @@ class SnapshotSender:
 
     def checkpoint(self, shard: ShardId) -> SnapshotMeta | None:
         """Return the metadata of the shard's available checkpoint, which can be offered to further peers."""
-        checkpoint = self._checkpoints.get(shard)
-        return checkpoint.meta if checkpoint is not None else None
+        offer = self._checkpoints.get(shard)
+        return offer.meta if offer is not None else None
 
     def pins(self) -> dict[ShardId, LogIndex]:
         """Return the log index of each shard's checkpoint. A receiver needs the entries after that index, so
         they should not be compacted while the checkpoint is kept (pitfall 18)."""
-        return {shard: checkpoint.meta.index for shard, checkpoint in self._checkpoints.items()}
+        return {shard: offer.meta.index for shard, offer in self._checkpoints.items()}
 
     def drop(self, shard: ShardId) -> None:
-        checkpoint = self._checkpoints.pop(shard, None)
-        if checkpoint is not None:
-            checkpoint.is_dropped = True
-            self._remove(checkpoint.directory)
+        offer = self._checkpoints.pop(shard, None)
+        if offer is not None:
+            offer.is_dropped = True
+            self._remove(offer.directory)
 
     def close(self) -> None:
         for shard in list(self._checkpoints):
@@ -141,19 +141,16 @@ class SnapshotSender:
     # ---- requests ----------------------------------------------------------------------------------
 
     def on_manifest_request(self, node: NodeId, request: SnapshotManifestRequest) -> None:
-        checkpoint = self._checkpoints.get(request.shard)
-        if checkpoint is None or (checkpoint.meta.index, checkpoint.meta.term) != (
-            request.index,
-            request.term,
-        ):
+        offer = self._checkpoints.get(request.shard)
+        if offer is None or (offer.meta.index, offer.meta.term) != (request.index, request.term):
             self._send(node, SnapshotGone(request.shard, request.index, request.term, b""))
             self._on_missing(request.shard, node)
             return
-        checkpoint.used_at = self._runtime.now()
-        if checkpoint.manifest is None:
-            checkpoint.waiting_for_manifest.add(node)
+        offer.used_at = self._runtime.now()
+        if offer.manifest is None:
+            offer.waiting_for_manifest.add(node)
         else:
-            self._send(node, checkpoint.manifest)
+            self._send(node, offer.manifest)
 
     def on_chunk_request(self, node: NodeId, request: SnapshotChunkRequest) -> None:
         if self._find(request) is None:
@@ -167,13 +164,13 @@ class SnapshotSender:
     def _find(
         self, request: SnapshotChunkRequest
     ) -> tuple[Checkpoint, SnapshotManifest, SnapshotFile] | None:
-        checkpoint = self._checkpoints.get(request.shard)
-        if checkpoint is None or checkpoint.snapshot != request.snapshot or checkpoint.manifest is None:
+        offer = self._checkpoints.get(request.shard)
+        if offer is None or offer.snapshot != request.snapshot or offer.manifest is None:
             return None
-        if request.file >= len(checkpoint.manifest.files):
+        if request.file >= len(offer.manifest.files):
             return None
-        file = checkpoint.manifest.files[request.file]
-        return (checkpoint, checkpoint.manifest, file) if request.chunk < len(file.chunk_crcs) else None
+        file = offer.manifest.files[request.file]
+        return (offer, offer.manifest, file) if request.chunk < len(file.chunk_crcs) else None
 
     def _read_next(self) -> None:
         """Read one chunk at a time: the rate limit is per node, and the receiver shares the thread lane."""
@@ -190,15 +187,15 @@ class SnapshotSender:
             self._gone(node, request)
             self._read_next()
             return
-        checkpoint, manifest, file = found
-        checkpoint.used_at = now
-        path = join(checkpoint.directory, file.name)
+        offer, manifest, file = found
+        offer.used_at = now
+        path = join(offer.directory, file.name)
         offset, length = request.chunk * manifest.chunk_bytes, chunk_length(manifest, file, request.chunk)
         self._pace.take(now, length)
         self._is_reading = True
         self._runtime.in_thread(
             lambda: _read(self._files, path, offset, length),
-            lambda content, error: self._read(node, request, checkpoint, now, content, error),
+            lambda content, error: self._read(node, request, offer, now, content, error),
             lane="files",
         )
 
@@ -210,21 +207,21 @@ class SnapshotSender:
         self,
         node: NodeId,
         request: SnapshotChunkRequest,
-        checkpoint: Checkpoint,
+        offer: Checkpoint,
         begun_at: float,
         content: bytes,
         error: BaseException | None,
     ) -> None:
         self._is_reading = False
         if error is not None:
-            self._fail(checkpoint, error)
-        elif not checkpoint.is_dropped:
+            self._fail(offer, error)
+        elif not offer.is_dropped:
             self.bytes_sent += len(content)
             self._send(
                 node,
                 SnapshotChunk(request.shard, request.snapshot, request.file, request.chunk, content),
             )
-            self._pace.stretch(len(content), self._rest_s(checkpoint, begun_at))
+            self._pace.stretch(len(content), self._rest_s(offer, begun_at))
         self._read_next()
 
     def _gone(self, node: NodeId, request: SnapshotChunkRequest) -> None:
@@ -232,60 +229,56 @@ class SnapshotSender:
 
     # ---- the manifest ------------------------------------------------------------------------------
 
-    def _listed(self, checkpoint: Checkpoint, names: list[str], error: BaseException | None) -> None:
+    def _listed(self, offer: Checkpoint, names: list[str], error: BaseException | None) -> None:
         if error is not None:
-            self._fail(checkpoint, error)
+            self._fail(offer, error)
         else:
-            self._checksum(checkpoint, deque(sorted(names)), [])
+            self._checksum(offer, deque(sorted(names)), [])
 
-    def _checksum(self, checkpoint: Checkpoint, names: deque[str], done: list[SnapshotFile]) -> None:
+    def _checksum(self, offer: Checkpoint, names: deque[str], done: list[SnapshotFile]) -> None:
         """Checksum the files one per job, so that other work in the thread lane can run in between."""
-        if checkpoint.is_dropped:
+        if offer.is_dropped:
             return
         if not names:
-            self._complete(checkpoint, done)
+            self._complete(offer, done)
             return
         name, chunk_bytes = names.popleft(), self._settings.chunk_bytes
         begun_at = self._runtime.now()
 
         def checked(file: SnapshotFile, error: BaseException | None) -> None:
             if error is not None:
-                self._fail(checkpoint, error)
+                self._fail(offer, error)
             else:
                 done.append(file)
-                self._runtime.call_later(
-                    self._rest_s(checkpoint, begun_at), self._checksum, checkpoint, names, done
-                )
+                self._runtime.call_later(self._rest_s(offer, begun_at), self._checksum, offer, names, done)
 
-        path = join(checkpoint.directory, name)
+        path = join(offer.directory, name)
         self._runtime.in_thread(
             lambda: _describe(self._files, path, name, chunk_bytes), checked, lane="files"
         )
 
-    def _complete(self, checkpoint: Checkpoint, files: list[SnapshotFile]) -> None:
-        checkpoint.manifest = SnapshotManifest(
-            checkpoint.shard, checkpoint.snapshot, checkpoint.meta, self._settings.chunk_bytes, tuple(files)
+    def _complete(self, offer: Checkpoint, files: list[SnapshotFile]) -> None:
+        offer.manifest = SnapshotManifest(
+            offer.shard, offer.snapshot, offer.meta, self._settings.chunk_bytes, tuple(files)
         )
-        checkpoint.used_at = self._runtime.now()
-        for node in sorted(checkpoint.waiting_for_manifest):
-            self._send(node, checkpoint.manifest)
-        checkpoint.waiting_for_manifest.clear()
+        offer.used_at = self._runtime.now()
+        for node in sorted(offer.waiting_for_manifest):
+            self._send(node, offer.manifest)
+        offer.waiting_for_manifest.clear()
 
     # ---- helpers ---------------------------------------------------------------------------------
 
-    def _rest_s(self, checkpoint: Checkpoint, begun_at: float) -> float:
+    def _rest_s(self, offer: Checkpoint, begun_at: float) -> float:
         now = self._runtime.now()
-        return 0.0 if checkpoint.is_urgent else self._yielding.rest_s(now, now - begun_at)
+        return 0.0 if offer.is_urgent else self._yielding.rest_s(now, now - begun_at)
 
-    def _fail(self, checkpoint: Checkpoint, error: BaseException) -> None:
-        if checkpoint.is_dropped:
+    def _fail(self, offer: Checkpoint, error: BaseException) -> None:
+        if offer.is_dropped:
             return
-        log.warning(
-            "shard=%d snapshot index=%d cannot be read: %s", checkpoint.shard, checkpoint.meta.index, error
-        )
-        for node in checkpoint.waiting_for_manifest:
-            self._send(node, SnapshotGone(checkpoint.shard, checkpoint.meta.index, checkpoint.meta.term, b""))
-        self.drop(checkpoint.shard)
+        log.warning("shard=%d snapshot index=%d cannot be read: %s", offer.shard, offer.meta.index, error)
+        for node in offer.waiting_for_manifest:
+            self._send(node, SnapshotGone(offer.shard, offer.meta.index, offer.meta.term, b""))
+        self.drop(offer.shard)
 
     def _send(self, node: NodeId, message: peer.PeerMessage) -> None:
         self._transport.send(node, Lane.SNAPSHOT, peer.encode([message]))
@@ -300,8 +293,8 @@ class SnapshotSender:
     def _idlest(self) -> Checkpoint | None:
         """Return the least recently used checkpoint, if it has been idle long enough to be evicted."""
         idle_since = self._runtime.now() - self._settings.stall_s
-        idle = [checkpoint for checkpoint in self._checkpoints.values() if checkpoint.used_at < idle_since]
-        return min(idle, key=lambda checkpoint: checkpoint.used_at, default=None)
+        idle = [offer for offer in self._checkpoints.values() if offer.used_at < idle_since]
+        return min(idle, key=lambda offer: offer.used_at, default=None)
 
     def _schedule_sweep(self) -> None:
         if not self._is_sweeping:
@@ -312,12 +305,10 @@ class SnapshotSender:
         self._is_sweeping = False
         unused_since = self._runtime.now() - self._settings.keep_s
         wanted = {request.shard for _node, request in self._waiting}
-        for checkpoint in list(self._checkpoints.values()):
-            if checkpoint.used_at <= unused_since and checkpoint.shard not in wanted:
-                log.info(
-                    "shard=%d snapshot index=%d dropped: unused", checkpoint.shard, checkpoint.meta.index
-                )
-                self.drop(checkpoint.shard)
+        for offer in list(self._checkpoints.values()):
+            if offer.used_at <= unused_since and offer.shard not in wanted:
+                log.info("shard=%d snapshot index=%d dropped: unused", offer.shard, offer.meta.index)
+                self.drop(offer.shard)
         if self._checkpoints:
             self._schedule_sweep()
 

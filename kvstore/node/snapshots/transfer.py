@@ -20,7 +20,7 @@ REST_S_MAX: Final = 0.06
 """Maximum time allotted per operation. With the default chunk size a busy node still moves about 4 MiB/s."""
 CALLS_PER_S_MIN: Final = 20.0
 """Above this rate of calls a node counts as serving clients. Its own housekeeping stays below it."""
-LOOK_S: Final = 0.5
+SAMPLE_S: Final = 0.5
 
 
 class SnapshotSettings(msgspec.Struct, frozen=True):
@@ -57,8 +57,7 @@ class TransferPace:
         self._free_at = max(self._free_at, now) + count * self._seconds_per_byte
 
     def stretch(self, count: int, seconds: float) -> None:
-        """Charge `seconds` for `count` bytes already taken, if that is more than the rate charged for
-        them."""
+        """Raise the time charged for `count` bytes, which were already taken, to at least `seconds`."""
         self._free_at += max(0.0, seconds - count * self._seconds_per_byte)
 
 
@@ -70,16 +69,16 @@ class Yielding:
 
     def __init__(self, call_count: Callable[[], int] = int) -> None:
         self._call_count = call_count
-        self._looked_at = 0.0
+        self._sampled_at = 0.0
         self._counted = 0
         self._has_callers = False
 
     def rest_s(self, now: float, worked_s: float) -> float:
         """Return the pause after work that took `worked_s`, or 0 if the node is not serving clients."""
-        if now - self._looked_at >= LOOK_S:
+        if now - self._sampled_at >= SAMPLE_S:
             count = self._call_count()
-            self._has_callers = count - self._counted >= CALLS_PER_S_MIN * (now - self._looked_at)
-            self._looked_at, self._counted = now, count
+            self._has_callers = count - self._counted >= CALLS_PER_S_MIN * (now - self._sampled_at)
+            self._sampled_at, self._counted = now, count
         return min(REST_S_MAX, REST_FACTOR * worked_s) if self._has_callers else 0.0
 
 

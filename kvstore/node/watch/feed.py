@@ -58,8 +58,7 @@ class Feed:
         self._source = source
         self._watches = watches
         self._ahead: dict[Subscription, None] = {}
-        """Subscriptions that follow the live cursor but are ahead of it, because they began on another
-        node."""
+        """Subscriptions that follow the live cursor but are ahead of it, having begun on another node."""
         self._behind: dict[Subscription, None] = {}
         """Subscriptions that wait for the next replay."""
         self._is_waking = False

@@ -77,8 +77,7 @@ class Watches:
         hidden: tuple[bytes, ...] = (),
     ) -> Watcher:
         """Open a watch. `starts` has the start position in one shard, or in all shards in hash token order.
-        `newest` has a revision that each of these shards has reached. Changes of keys with a prefix in
-        `hidden` are left out."""
+        `newest` has a revision that each of these shards has reached. Keys under `hidden` are left out."""
         shards = self._shards()
         watcher = Watcher(self, interest, encoding, stream, is_single=len(starts) < len(shards))
         watcher.hidden = hidden
@@ -135,8 +134,7 @@ class Watches:
     # ---- delivery --------------------------------------------------------------------------------
 
     def flush(self) -> None:
-        """Write the buffered events of up to FLUSHED_AT_ONCE watches now, and the rest in later loop
-        turns."""
+        """Write the buffered events of up to FLUSHED_AT_ONCE watches now, and the others in later turns."""
         if self._is_flushing:
             return
         some = list(islice(self.touched, FLUSHED_AT_ONCE))

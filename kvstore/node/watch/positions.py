@@ -68,9 +68,9 @@ def unseal(text: str, shards: Sequence[ShardId], wanted: Sequence[ShardId]) -> d
     elif len(content) == len(shards):
         named = dict(zip(shards, content, strict=True))
     else:
-        raise Compacted("the position is of another number of shards: of before a restore")
+        raise Compacted("the position predates a restore: it has a different number of shards")
     if not set(shards).issuperset(named):
-        raise Compacted("the position is of a shard that is not there: of before a restore")
+        raise Compacted("the position predates a restore: its shard does not exist")
     if len(named) == len(wanted) == 1 and wanted[0] not in named:
         raise OtherShard(_unpacked(*named.values()))
     missing = [shard for shard in wanted if shard not in named]

@@ -1,8 +1,7 @@
 """One watch: the stream to its client, and its position in the change log of each watched shard.
 
-Events are buffered only in the stream. When that buffer is full, the watch leaves its feeds and later resumes
-from the change log. So a slow client only causes extra reads, and misses nothing unless the log is compacted
-in the meantime.
+When the stream's buffer is full, the watch leaves its feeds and later resumes from the change log. So a slow
+client costs only extra reads, and misses nothing unless the log is compacted in the meantime.
 """
 
 from __future__ import annotations

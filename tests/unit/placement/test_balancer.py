@@ -95,7 +95,7 @@ def test_shards_with_too_few_replicas_for_want_of_nodes_are_told() -> None:
     alone = dict.fromkeys((S0, S1, S2), (N1,))
     seen = observation(dict.fromkeys(alone, group(N1)), desired=alone, members=members()[:1])
     found = steps(seen, alone)
-    assert found.waiting == ("3 shards have fewer than 3 replicas, for there is only n1: add a node",)
+    assert found.waiting == ("3 shards have fewer than 3 replicas, with only n1 left: add a node",)
     grown = steps(replace(seen, members=members()), STAY)
     assert len(grown.desired) == 3
     assert all(len(desired) == 2 for desired in grown.desired.values())
@@ -103,7 +103,7 @@ def test_shards_with_too_few_replicas_for_want_of_nodes_are_told() -> None:
 
 def test_nothing_is_sent_to_a_node_that_does_not_answer() -> None:
     found = steps(observation(AT_REST, silent=frozenset({N4})), STAY | {S0: (N1, N2, N4)})
-    assert (found.desired, found.waiting) == ({}, ("shard 0 is to go to n4, which does not answer",))
+    assert (found.desired, found.waiting) == ({}, ("shard 0 cannot move to n4, which does not answer",))
 
 
 def test_a_move_to_a_node_that_went_silent_takes_no_place_and_is_given_up_when_that_node_is() -> None:

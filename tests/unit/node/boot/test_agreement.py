@@ -375,7 +375,7 @@ def test_the_lowest_seed_listens_before_its_first_ballot() -> None:
     for _ in range(4):
         boot.tick()
         assert not boot.has_ready()
-    assert boot.waiting_for() == ["whoever may know a living cluster of this name"]
+    assert boot.waiting_for() == ["any member of an existing cluster of this name"]
     boot.tick()
     assert boot.has_ready()
 

@@ -37,13 +37,13 @@ def test_asking_again_changes_nothing() -> None:
 @pytest.mark.parametrize(
     ("source", "target", "target_record", "refusal"),
     [
-        (N4, "n9", None, "n4 is no home of shard 3: n2, n1, n3 are"),
-        (N1, N3, None, "n3 is a home of shard 3 already, with n2, n1"),
+        (N4, "n9", None, "shard 3 is not placed on n4, but on n2, n1, n3"),
+        (N1, N3, None, "shard 3 is already placed on n3, with n2, n1"),
         (N1, "n9", None, "there is no node n9 to move to; expected one of n1, n2, n3, n4"),
         (N1, "n9", record("h9", JOINING, ""), "there is no node n9 to move to"),
         (N1, N4, record("h4", DRAINING), "n4 is draining: it gets no more replicas"),
         (N1, N4, record("h4", REMOVED), "n4 is removed: it gets no more replicas"),
-        (N1, N4, record("h3"), "n4 and n3, another home of shard 3, are both on host h3"),
+        (N1, N4, record("h3"), "n4 and n3, which also holds shard 3, are both on host h3"),
     ],
 )
 def test_what_cannot_be_is_refused(

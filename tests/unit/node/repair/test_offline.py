@@ -144,7 +144,7 @@ def test_who_was_taken_out_for_damage_never_comes_back_however_whole_it_looks(
 ) -> None:
     """What damage took from the log shows no more once the damaged segment is gone."""
     node.log(Quarantined(*KEY, reason))
-    assert node.judge().objection == "it was taken out for damage, and what that took may not show any more"
+    assert node.judge().objection == "it was taken out for damage, and the loss may not be visible"
 
 
 def _later_incarnation(node: Stopped) -> None:
@@ -184,7 +184,7 @@ def test_one_that_is_not_whole_stays_out(
         found = next(finding for finding in findings if finding.key == KEY)
         assert found.objection is not None
         assert re.fullmatch(objection, found.objection), found.objection
-        with pytest.raises(AssertionError, match="only what is whole"):
+        with pytest.raises(AssertionError, match="only intact replicas"):
             offline.lift(node.files, held, [found])
 
 
@@ -212,7 +212,7 @@ def test_only_the_data_directory_of_a_stopped_node_is_touched(node: Stopped) -> 
     ):
         pass
     with (
-        pytest.raises(DirectoryRefused, match="no data directory"),
+        pytest.raises(DirectoryRefused, match="not a node.s data directory"),
         offline.stopped_node(node.files, "/other"),
     ):
         pass
