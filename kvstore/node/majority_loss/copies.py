@@ -6,7 +6,7 @@ its only voter. One batch in the node's log then replaces the old replica by the
 exactly one of the two.
 
 The other nodes write their copies, with the rest of the log applied, to `DIR/aside` for the operator. Their
-replicas are then removed like any replica that has left its group (`moves/endings.py`).
+replicas are then removed like any replica that has left its group (`moves/orphans.py`).
 """
 
 from __future__ import annotations

@@ -79,7 +79,7 @@ def test_a_running_node_and_a_strange_directory_are_refused_in_one_line(run: Run
     assert (refused.exit_code, refused.stdout) == (1, "")
     assert "in use by another process" in refused.stderr
     assert len(refused.stderr.splitlines()) == 1
-    assert "no data directory" in run("quarantine", "lift", str(data / "wal")).stderr
+    assert "not a node's data directory" in run("quarantine", "lift", str(data / "wal")).stderr
     assert run("quarantine", "lift", str(data / "nowhere")).exit_code == 2
 
 
