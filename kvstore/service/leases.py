@@ -10,8 +10,7 @@ from typing import Final, NamedTuple
 
 from kvstore.access.grants import ADMIN
 from kvstore.errors import Conflict, Denied, IdempotencyMismatch, InvalidArgument, KvError, LeaseNotFound
-from kvstore.node.leases.keepalive import Renewed
-from kvstore.node.leases.owners import of_others, owners_of
+from kvstore.node.leases.owners import owned_by_others, owners_of
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.runtime.promises import Promise, prefetched
 from kvstore.service.backend import Backend
@@ -21,6 +20,7 @@ from kvstore.store import commands
 from kvstore.store.format.keys import HOME_SHARD
 from kvstore.store.leases import ops
 from kvstore.store.leases.apply import REVOKED
+from kvstore.store.leases.ops import Renewal
 from kvstore.store.leases.queries import LeaseAnswer, LeaseKeysPage, LeasePage, LeaseRow
 from kvstore.store.results import PRECONDITION_FAILED, require_ok
 from kvstore.types import ShardId
@@ -98,15 +98,15 @@ class Leasing:
         require_ok(result)
         return Granted(lease_id, answer.clock_ms, answer.result.replayed)
 
-    async def renew(self, context: Context, lease_id: bytes) -> Renewed:
+    async def renew(self, context: Context, lease_id: bytes) -> Renewal:
         self._locate(context, lease_id)
         await self._require_owner(context, lease_id)
         [renewed] = await self._leases.renew([lease_id], context.deadline)
-        if isinstance(renewed, Renewed):
+        if isinstance(renewed, Renewal):
             return renewed
         raise renewed or LeaseNotFound(_NO_LEASE)
 
-    async def renew_many(self, context: Context, lease_ids: Sequence[bytes]) -> list[Renewed | KvError]:
+    async def renew_many(self, context: Context, lease_ids: Sequence[bytes]) -> list[Renewal | KvError]:
         """Return one outcome for each id, in order."""
         self._guard.require_user(context)
         self._guard.check_count("the body", "batch_ops_max", len(lease_ids), "leases")
@@ -220,7 +220,9 @@ class Leasing:
         denials: dict[bytes, KvError] = {}
         if caller.name and not caller.rights.is_admin:
             user = caller.name.encode()
-            for lease_id in await of_others(self._router, self._leases.home_of, lease_ids, user, deadline):
+            for lease_id in await owned_by_others(
+                self._router, self._leases.home_of, lease_ids, user, deadline
+            ):
                 try:
                     caller.use(ADMIN)
                 except Denied as error:

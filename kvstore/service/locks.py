@@ -219,7 +219,7 @@ class Taking:
                 raise Locked(_ENTRY_EXPIRED)
             return LockResult(*require_ok(result))
         # The lock may have been granted since the wait ended. In that case the caller still gets it.
-        answer = await self._send_leave(self._deadline, keeps_grant=True)
+        answer = await self._send_leave(self._deadline, keeps_lock=True)
         left = LeaveResult(*require_ok(answer.result.results[0]))
         if failure is not None and not left.holds:
             raise failure
@@ -251,7 +251,7 @@ class Taking:
 
     def _withdraw(self) -> None:
         """Remove the entry in the background, even if it holds the lock by now."""
-        self._send_leave(self._backend.runtime.now() + WITHDRAWAL_S, keeps_grant=False)
+        self._send_leave(self._backend.runtime.now() + WITHDRAWAL_S, keeps_lock=False)
 
     def _send_enter(self) -> Promise[Answer]:
         op = ops.Enter(
@@ -265,13 +265,13 @@ class Taking:
         )
         return self._queue.write(op, self._deadline)
 
-    def _send_leave(self, deadline: float, *, keeps_grant: bool) -> Promise[Answer]:
+    def _send_leave(self, deadline: float, *, keeps_lock: bool) -> Promise[Answer]:
         op = ops.give_up(
             self._queue.key,
             self.claim,
             self._attempt,
             not_after_ms=self._not_after_ms,
-            keeps_grant=keeps_grant,
+            keeps_lock=keeps_lock,
         )
         return self._queue.write(op, deadline)
 

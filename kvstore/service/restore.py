@@ -26,7 +26,7 @@ from kvstore.store.kv.ops import Put
 from kvstore.store.leases.ops import Grant, LeaseId, Own, Owner, Renew
 from kvstore.store.ops import Key
 from kvstore.store.restore import ops
-from kvstore.store.restore.apply import EMPTYING, FILLING, WHOLE
+from kvstore.store.restore.apply import COMPLETE, EMPTYING, FILLING
 from kvstore.store.restore.queries import RestoreAnswer
 from kvstore.store.results import REFUSED, Result, require_ok
 from kvstore.types import ShardId
@@ -107,7 +107,7 @@ class _AllShards:
         before = await self._states()
         earlier = [each for each in before.values() if each.restore_id.startswith(step.id)]
         has_keys = any(each.key_count for each in before.values())
-        if has_keys and earlier and all(each.state == WHOLE for each in before.values()):
+        if has_keys and earlier and all(each.state == COMPLETE for each in before.values()):
             return RestoreProgress(earlier[0].restore_id, "open")
         # Each restore gets a new id, so that delayed ops of an aborted restore do not apply to this one.
         unfinished = [each.restore_id for each in earlier if each.state == FILLING]
@@ -126,7 +126,7 @@ class _AllShards:
             )
             raise
         # No shard is opened before all are filled, so one open shard proves that all keys have arrived.
-        if any(each.state == WHOLE for each in after.values()):
+        if any(each.state == COMPLETE for each in after.values()):
             return RestoreProgress(restore_id, "filled")
         return RestoreProgress(restore_id, "filling", merges_users=True)
 
@@ -174,7 +174,7 @@ class _AllShards:
             if key == ACCESS_KEY:
                 await self._merge_users(restore_id, _directory_in(value, f"$.rows[{index}][1]"))
         results = await self._write_all(ops.EndRestore(restore_id, True))
-        if any(ops.StateResult(*result).state != WHOLE for result in results.values()):
+        if any(ops.StateResult(*result).state != COMPLETE for result in results.values()):
             raise NotFound("this backup is not being restored: begin first")
 
     async def _merge_users(self, restore_id: bytes, backup: Directory) -> None:
@@ -193,7 +193,7 @@ class _AllShards:
         closed = {shard: each.restore_id for shard, each in states.items() if each.state in _CLOSED}
         if not closed:
             raise NotFound("no backup is being restored")
-        if any(each.state == WHOLE and each.restore_id in closed.values() for each in states.values()):
+        if any(each.state == COMPLETE and each.restore_id in closed.values() for each in states.values()):
             raise InvalidArgument(
                 "everything is restored, and some shards serve it: restore again to open the others"
             )
@@ -222,7 +222,7 @@ class _AllShards:
 def _check_free(restore_id: bytes, states: Mapping[ShardId, RestoreAnswer | ops.BeginRestoreResult]) -> None:
     """Raises: InvalidArgument, unless every shard is empty and open, or belongs to this restore."""
     for shard, each in states.items():
-        if each.restore_id == restore_id and each.state in (FILLING, WHOLE):
+        if each.restore_id == restore_id and each.state in (FILLING, COMPLETE):
             continue
         if each.state in _CLOSED:
             raise InvalidArgument("another restore is under way, or was given up: end it with --abort")

@@ -89,7 +89,7 @@ OPS = {
         b"_locks/a", OTHER, 2, ttl_ms=1_000, wait_ms=500, not_after_ms=LIMIT, value=b""
     ),
     "renew-lock": lock_commands.Renew(b"_locks/a", CLAIM),
-    "give-up": lock_commands.give_up(b"_locks/a", OTHER, 2, not_after_ms=LIMIT, keeps_grant=True),
+    "give-up": lock_commands.give_up(b"_locks/a", OTHER, 2, not_after_ms=LIMIT, keeps_lock=True),
     "release": lock_commands.release(b"_locks/a", CLAIM),
     "charge": counter_commands.Charge(2, 1 << 20, (ANN, (b"q", b"user:ann", BUCKET)), 5, is_kept=True),
     "charge-refused": counter_commands.Charge(3, 1 << 20, (ANN,)),

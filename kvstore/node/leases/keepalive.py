@@ -31,6 +31,7 @@ from kvstore.store.leases.ops import (
     EndedGeneration,
     EndedResult,
     Renew,
+    Renewal,
     RenewResult,
     ShardDone,
 )
@@ -52,24 +53,19 @@ SLICE: Final = 100
 POLL_S: Final = 0.1
 
 
-class Renewed(NamedTuple):
-    ttl_ms: int
-    left_ms: int
-
-
-class _Renewals(NamedTuple):
+class _RenewRequest(NamedTuple):
     """The lease ids of one keepalive request that have the same home shard."""
 
     ids: list[bytes]
     deadline: float
-    deliver: Callable[[list[Renewed | KvError | None]], None]
+    deliver: Callable[[list[Renewal | KvError | None]], None]
 
 
 class Leases:
     def __init__(self, router: Router, runtime: Runtime) -> None:
         self._router = router
         self._runtime = runtime
-        self._renewals: dict[ShardId, list[_Renewals]] = {}
+        self._renewals: dict[ShardId, list[_RenewRequest]] = {}
 
     def home_of(self, lease_id: bytes) -> ShardId:
         return self._router.shard_of(HOME_PREFIX + lease_id)
@@ -120,17 +116,17 @@ class Leases:
         until_ms = clock_ms + HORIZON_MS
         return {"lease": lease_id, "lease_generation": generation, "lease_until_ms": until_ms}
 
-    async def renew(self, lease_ids: Sequence[bytes], deadline: float) -> list[Renewed | KvError | None]:
+    async def renew(self, lease_ids: Sequence[bytes], deadline: float) -> list[Renewal | KvError | None]:
         """Returns for each lease its remaining time, None if it does not exist, or the error of its home
         shard."""
-        found: Promise[list[Renewed | KvError | None]] = Promise()
+        found: Promise[list[Renewal | KvError | None]] = Promise()
         scatter = Scatter([self.home_of(lease_id) for lease_id in lease_ids], found.resolve)
 
         def enqueue(shard: ShardId, positions: list[int]) -> None:
             if not self._renewals:
                 self._runtime.call_soon(self._send_renewals)
             ids, deliver = [lease_ids[each] for each in positions], partial(scatter.deliver, positions)
-            self._renewals.setdefault(shard, []).append(_Renewals(ids, deadline, deliver))
+            self._renewals.setdefault(shard, []).append(_RenewRequest(ids, deadline, deliver))
 
         scatter.start(enqueue)
         return await found
@@ -140,11 +136,11 @@ class Leases:
         for shard, parts in renewals.items():
             spawn(self._renew_on(shard, parts))
 
-    async def _renew_on(self, shard: ShardId, parts: list[_Renewals]) -> None:
+    async def _renew_on(self, shard: ShardId, parts: list[_RenewRequest]) -> None:
         """Renews the leases of all `parts`. Errors become the results of the affected leases."""
         wanted = list(dict.fromkeys(lease_id for part in parts for lease_id in part.ids))
         deadline = max(part.deadline for part in parts)
-        known: dict[bytes, Renewed | KvError | None] = {}
+        known: dict[bytes, Renewal | KvError | None] = {}
         for first in range(0, len(wanted), RENEWALS_PER_COMMAND):
             some = wanted[first : first + RENEWALS_PER_COMMAND]
             try:
@@ -159,7 +155,7 @@ class Leases:
         shard: ShardId,
         lease_ids: list[bytes],
         deadline: float,
-        known: dict[bytes, Renewed | KvError | None],
+        known: dict[bytes, Renewal | KvError | None],
     ) -> None:
         answer = await self._router.read(shard, ["leases", lease_ids], "linearizable", deadline)
         clock_ms = answer.clock_ms
@@ -172,13 +168,13 @@ class Leases:
             if is_worth_renewing(lease.ttl_ms, lease.deadline_ms, clock_ms):
                 to_renew.append(lease_id)
             else:
-                known[lease_id] = Renewed(lease.ttl_ms, lease.deadline_ms - clock_ms)
+                known[lease_id] = Renewal(lease.ttl_ms, lease.deadline_ms - clock_ms)
         if to_renew:
             command = commands.encode(None, [Renew(to_renew)])
             written = await self._router.write(shard, command, True, deadline)
             rows = RenewResult(*written.result.results[0]).renewals
             for lease_id, row in zip(to_renew, rows, strict=True):
-                known[lease_id] = None if row is None else Renewed(*row)
+                known[lease_id] = None if row is None else Renewal(*row)
 
     async def finish(self, lease_id: bytes, generation: int, kind: int, deadline: float) -> list[ShardId]:
         """Deletes the keys of an ended generation and waits for that. Returns the shards that are not done by

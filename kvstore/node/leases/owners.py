@@ -11,7 +11,7 @@ from kvstore.store.leases.ops import Own, OwnResult
 from kvstore.types import ShardId
 
 
-async def of_others(
+async def owned_by_others(
     router: Router,
     home_of: Callable[[bytes], ShardId],
     lease_ids: Sequence[bytes],

@@ -7,12 +7,12 @@ from typing import Any, NotRequired, TypedDict
 import msgspec
 
 from kvstore.errors import KvError
-from kvstore.node.leases.keepalive import Renewed
 from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.items import failure_fields
 from kvstore.ports.http.kv import ttl_ms_of
 from kvstore.ports.http.routes import ANY_USER, IDENTITY, Parameter, Routes
 from kvstore.service.leases import PAGE_ITEMS, PAGE_ITEMS_MAX
+from kvstore.store.leases.ops import Renewal
 from kvstore.wire import api
 from kvstore.wire.bodies import Duration, named_bytes
 
@@ -206,7 +206,7 @@ def _id_in_path(encoded: str) -> bytes:
     return api.percent_decoded(encoded, "the lease's id")
 
 
-def _renewed(lease_id: str, renewed: Renewed) -> Lease:
+def _renewed(lease_id: str, renewed: Renewal) -> Lease:
     return {"lease": lease_id, "ttl_ms": renewed.left_ms, "granted_ttl_ms": renewed.ttl_ms}
 
 

@@ -80,7 +80,7 @@ class Leave(BaseOp, frozen=True, tag=LEAVE):
     claim: Claim
     attempt: Count
     not_after_ms: Count | None
-    keeps_grant: bool
+    keeps_lock: bool
 
     def is_blocked(self, intents: Intents) -> bool:
         return self.name in intents.locks
@@ -92,10 +92,10 @@ class Renew(BaseOp, frozen=True, tag=RENEW):
     claim: Claim
 
 
-def give_up(name: bytes, claim: bytes, attempt: int, *, not_after_ms: int, keeps_grant: bool) -> Leave:
+def give_up(name: bytes, claim: bytes, attempt: int, *, not_after_ms: int, keeps_lock: bool) -> Leave:
     """Withdraws an attempt, and removes the claim from the queue if that was its last attempt. With
-    `keeps_grant`, a claim that has acquired the lock meanwhile keeps it."""
-    return Leave(name, claim, attempt, not_after_ms, keeps_grant)
+    `keeps_lock`, a claim that has acquired the lock meanwhile keeps it."""
+    return Leave(name, claim, attempt, not_after_ms, keeps_lock)
 
 
 def release(name: bytes, claim: bytes) -> Leave:

@@ -261,7 +261,7 @@ def _leave(batch: WriteBatch, op: Leave) -> Result:
     if known is not None and entry is not None:
         if not_after_ms is not None:
             entry.not_after_ms = max(entry.not_after_ms, not_after_ms)
-            if op.keeps_grant and known.order == queue.holder:
+            if op.keeps_lock and known.order == queue.holder:
                 entry.join(op.attempt)
                 queue.write(known.order, entry)
                 return [*queue.result_of(known.order, entry), False]

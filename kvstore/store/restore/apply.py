@@ -37,7 +37,7 @@ from kvstore.store.write_batch import WriteBatch
 OPEN: Final = 0
 """No restore has run, or the last one was aborted."""
 FILLING: Final = 1
-WHOLE: Final = 2
+COMPLETE: Final = 2
 """The restore is complete and the shard is open."""
 EMPTYING: Final = 3
 """The restore was aborted. The shard stays closed until all its keys are deleted."""
@@ -137,9 +137,9 @@ def _apply_restore(batch: WriteBatch, op: Restore) -> Result:
 @applies(EndRestore)
 def _apply_end(batch: WriteBatch, op: EndRestore) -> Result:
     restoring = batch.restoring
-    if op.is_whole:
+    if op.is_complete:
         if restoring.is_filled_by(op.restore_id):
-            restoring.write(batch, op.restore_id, WHOLE)
+            restoring.write(batch, op.restore_id, COMPLETE)
     elif restoring.is_closed and restoring.current.restore_id == op.restore_id:
         has_more = DeleteRangeResult(*apply_op(batch, [DELETE_RANGE, b"", None])).has_more
         restoring.write(batch, op.restore_id, EMPTYING if has_more else OPEN)

@@ -82,6 +82,6 @@ class EndRestore(BaseOp, frozen=True, tag=END_RESTORE):
 
     SPEC = Spec(level=1, result=StateResult, runs=Runs.ALWAYS)
     restore_id: RestoreId
-    is_whole: bool
+    is_complete: bool
     """False aborts the restore: each such op deletes some keys, and the one that empties the shard opens
     it."""

@@ -53,7 +53,7 @@ def random_timed_op(rng: random.Random, writer: Tablet) -> Op:
                 name, claim, 1, ttl_ms=2_000, wait_ms=wait_ms, not_after_ms=until_ms, value=b""
             )
         case 2:
-            return lock_commands.give_up(name, claim, 1, not_after_ms=until_ms, keeps_grant=False)
+            return lock_commands.give_up(name, claim, 1, not_after_ms=until_ms, keeps_lock=False)
         case 3:
             return rng.choice([lock_commands.release, lock_commands.Renew])(name, claim)
         case 4:

@@ -124,12 +124,12 @@ class Model:
         return self.stand(waiter)
 
     def leave(self, op: Leave) -> list[Any]:
-        _, claim, attempt, not_after, keeps_grant = astuple(op)
+        _, claim, attempt, not_after, keeps_lock = astuple(op)
         waiter, past = self.of(claim), self.past.get(claim)
         if waiter is not None:
             if not_after is not None:
                 waiter.not_after = max(waiter.not_after, not_after)
-                if keeps_grant and waiter is self.queue[0]:
+                if keeps_lock and waiter is self.queue[0]:
                     waiter.attempts.add(attempt)
                     return [*self.stand(waiter), False]
                 waiter.attempts.discard(attempt)
@@ -183,7 +183,7 @@ def _ops(clock: int) -> st.SearchStrategy[Any]:
         ),
         st.builds(
             lambda claim, attempt, until, keeps: lock_commands.give_up(
-                NAME, claim, attempt, not_after_ms=until, keeps_grant=keeps
+                NAME, claim, attempt, not_after_ms=until, keeps_lock=keeps
             ),
             claims,
             attempts,

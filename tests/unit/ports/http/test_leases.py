@@ -8,10 +8,11 @@ from typing import Any
 import pytest
 
 from kvstore.errors import NoLeader, OutcomeUnknown
-from kvstore.node.leases.keepalive import HORIZON_MS, Renewed
+from kvstore.node.leases.keepalive import HORIZON_MS
 from kvstore.runtime.promises import spawn
 from kvstore.store import commands
 from kvstore.store.leases import ops as lease_commands
+from kvstore.store.leases.ops import Renewal
 from tests.support.api_node import ApiNode, Reply
 
 
@@ -166,7 +167,7 @@ def test_keepalives_of_one_turn_travel_together(node: ApiNode) -> None:
     found = [spawn(leases.renew([b"mine"], node.runtime.now() + 5)) for _ in range(5)]
     assert not node.router.calls
     node.runtime.turn()
-    assert [each.result() for each in found] == [[Renewed(10_000, 10_000)]] * 5
+    assert [each.result() for each in found] == [[Renewal(10_000, 10_000)]] * 5
     assert len(node.router.calls) == 1
 
 

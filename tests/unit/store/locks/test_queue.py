@@ -51,9 +51,9 @@ def release(tablet: Tablet, claim: bytes) -> list[Any]:
 
 
 def give_up(
-    tablet: Tablet, claim: bytes, not_after_ms: int, *, attempt: int = 1, keeps_grant: bool = False
+    tablet: Tablet, claim: bytes, not_after_ms: int, *, attempt: int = 1, keeps_lock: bool = False
 ) -> list[Any]:
-    op = lock_commands.give_up(NAME, claim, attempt, not_after_ms=not_after_ms, keeps_grant=keeps_grant)
+    op = lock_commands.give_up(NAME, claim, attempt, not_after_ms=not_after_ms, keeps_lock=keeps_lock)
     return run(tablet, op)
 
 
@@ -334,8 +334,8 @@ def test_giving_up_keeps_what_was_granted_meanwhile_if_asked_to(tablet: Tablet) 
     waits = enter(tablet, B)
     run(tablet, waits)
     release(tablet, A)
-    assert give_up(tablet, B, waits.not_after_ms, keeps_grant=True) == [OK, True, 2, 10_000, False]
-    assert give_up(tablet, B, waits.not_after_ms, keeps_grant=False) == [OK, False, 0, 0, True]
+    assert give_up(tablet, B, waits.not_after_ms, keeps_lock=True) == [OK, True, 2, 10_000, False]
+    assert give_up(tablet, B, waits.not_after_ms, keeps_lock=False) == [OK, False, 0, 0, True]
     assert holder(tablet) is None
 
 

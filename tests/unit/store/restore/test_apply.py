@@ -12,7 +12,7 @@ from kvstore.store.commands import RequestIdentity
 from kvstore.store.kv import mvcc
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.ops import Op
-from kvstore.store.restore.apply import EMPTYING, FILLING, OPEN, WHOLE
+from kvstore.store.restore.apply import COMPLETE, EMPTYING, FILLING, OPEN
 from kvstore.store.restore.ops import BeginRestore, EndRestore, Restore
 from kvstore.store.results import CLOSED, OK
 from kvstore.store.txn import ops as txn_commands
@@ -45,7 +45,7 @@ def fill(tablet: Tablet, *ops: Op, restore_id: bytes = ID) -> list[Any]:
 def test_a_restore_fills_and_opens_a_tablet_above_the_backups_revisions(tablet: Tablet) -> None:
     begun(tablet)
     assert fill(tablet, commands.put(b"a", b"1")) == [OK, [[OK, 901, 1, True, None]]]
-    assert run(tablet, EndRestore(ID, True)) == [OK, WHOLE]
+    assert run(tablet, EndRestore(ID, True)) == [OK, COMPLETE]
     assert tablet.value(b"a") == b"1"
     with pytest.raises(Compacted):
         tablet.get(b"a", 899)
@@ -84,8 +84,8 @@ def test_late_ops_of_a_restore_find_the_shard_open_and_do_nothing(tablet: Tablet
     run(tablet, EndRestore(ID, True))
     tablet.put(b"mine", b"1")
     assert fill(tablet, commands.put(b"a", b"1")) == [CLOSED]
-    assert run(tablet, EndRestore(ID, False)) == [OK, WHOLE], "nor does giving it up empty the store"
-    assert run(tablet, BeginRestore(ID, 900))[1] == WHOLE
+    assert run(tablet, EndRestore(ID, False)) == [OK, COMPLETE], "nor does giving it up empty the store"
+    assert run(tablet, BeginRestore(ID, 900))[1] == COMPLETE
     assert (tablet.value(b"a"), tablet.value(b"mine")) == (None, b"1")
 
 
