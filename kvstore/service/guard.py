@@ -50,7 +50,7 @@ class Guard:
         """Refresh `context.caller` after a long wait, in which users and roles may have changed."""
         if not self._access.is_known:
             raise NotReady("this node has not read the cluster's users yet: try again", retry_after=1)
-        context.caller = self._access.present(context.credentials)
+        context.caller = self._access.authenticate_locally(context.credentials)
 
     # ---- sizes -----------------------------------------------------------------------------------
 

@@ -133,7 +133,7 @@ class Accounts:
         """Read from the meta shard, because this node's copy may be out of date."""
         context.caller.use(ADMIN)
         self._access.check_level()
-        await self._access.ask()
+        await self._access.refresh()
         return self._access.directory
 
     async def _change(self, context: Context, update: Callable[[Directory], Directory]) -> Directory:

@@ -107,7 +107,7 @@ class Watching:
         """After users or roles have changed, end the watches whose callers have lost access."""
         for watcher in list(self._watches.watchers):
             try:
-                caller = self._backend.access.present(watcher.credentials)
+                caller = self._backend.access.authenticate_locally(watcher.credentials)
                 watcher.hidden = _authorize(caller, watcher.interest)
             except KvError as refusal:
                 watcher.fail(refusal)

@@ -17,7 +17,7 @@ class PlainContext:
 
     def __init__(self, node: ApiNode, user: str | None = None) -> None:
         self.credentials = (as_user(user)["authorization"] if user else None, "", "10.9.9.9")
-        self.caller = node.access.present(self.credentials)
+        self.caller = node.access.authenticate_locally(self.credentials)
         self.started_s = node.runtime.now()
         self.deadline = self.started_s + 5
         self.shard = self.timeout_s = self.identity = self.epoch = None

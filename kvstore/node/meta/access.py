@@ -154,14 +154,14 @@ class Access:
                 return node
         return None
 
-    async def introduce(self, credentials: Credentials) -> Caller:
+    async def authenticate(self, credentials: Credentials) -> Caller:
         """The caller with these credentials, after a refresh of the copy if necessary.
 
         Raises: NotReady, if the meta shard does not answer."""
         found = self.caller(credentials)
         if found is None:
             try:
-                await self.ask()
+                await self.refresh()
             except KvError as error:
                 if self._as_of < 0 or self.directory.mode != OBSERVE:
                     raise NotReady(
@@ -173,7 +173,7 @@ class Access:
             assert found is not None, "a refresh leaves a copy"
         return found
 
-    def present(self, credentials: Credentials) -> Caller:
+    def authenticate_locally(self, credentials: Credentials) -> Caller:
         """The caller according to the current copy. For requests that must not wait for a refresh, and for
         checking a long-running request again."""
         found = self.caller(credentials, is_final=True)
@@ -204,7 +204,7 @@ class Access:
 
     # ---- refreshing the copy ---------------------------------------------------------------------
 
-    def ask(self) -> Promise[None]:
+    def refresh(self) -> Promise[None]:
         """Read the current record from the meta shard. Fails with KvError if the shard does not answer."""
         pending = self._pending_refresh
         if pending is None:

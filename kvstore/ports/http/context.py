@@ -118,7 +118,7 @@ class Context:
         Raises: NotReady, if the cluster was upgraded meanwhile and this node has not read its users yet."""
         if not self.access.is_known:
             raise NotReady("this node has not read the cluster's users yet: ask again", retry_after=1)
-        request.caller = self.access.present(credentials_of(request))
+        request.caller = self.access.authenticate_locally(credentials_of(request))
 
     def identity(self, request: Request) -> commands.RequestIdentity | None:
         """The write identity that the request carries, charged to its caller's share."""

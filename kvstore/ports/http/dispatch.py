@@ -156,9 +156,9 @@ class Api:
     async def _authenticate(self, exchange: Exchange) -> None:
         """Unknown credentials need a read of the meta shard. Health checks never wait for that."""
         if exchange.request.target.partition("?")[0] in self._public:
-            exchange.caller = self._access.present(exchange.credentials)
+            exchange.caller = self._access.authenticate_locally(exchange.credentials)
         else:
-            exchange.caller = await self._access.introduce(exchange.credentials)
+            exchange.caller = await self._access.authenticate(exchange.credentials)
         self._dispatch(exchange)
 
     def _dispatch(self, exchange: Exchange) -> None:
