@@ -1,10 +1,10 @@
-"""Every error of the system, drawn as a tree. Each leaf has a stable `code` and an HTTP status.
+"""The error hierarchy. Each API error has a stable `code` and an HTTP status.
 
     KvError
     ├── NotApplied              the request did not happen
     │   ├── InvalidArgument     400 invalid-argument      the caller's mistake, named in `detail`
     │   │   ├── ConfirmRequired 400 confirm-required
-    │   │   ├── CostTooHigh     400 cost-too-high         a rate limit could never let it pass
+    │   │   ├── CostTooHigh     400 cost-too-high         the cost exceeds a rate limit's capacity
     │   │   └── RevisionInFuture 400 revision-in-future
     │   ├── Unauthenticated     401 unauthenticated
     │   ├── Denied              403 denied
@@ -18,9 +18,9 @@
     │   ├── Locked              409 locked
     │   ├── NotANumber          409 not-a-number
     │   ├── OutOfRange          409 out-of-range
-    │   ├── NotUpgradable       409 not-upgradable        names the nodes that are too old or silent, or keys
-    │   ├── NodeRefused         409 node-refused          a node can not be added or spared, and why
-    │   ├── AccessRefused       409 access-refused        users or roles can not be changed so, and why
+    │   ├── NotUpgradable       409 not-upgradable        names the outdated or unreachable nodes, or keys
+    │   ├── NodeRefused         409 node-refused          a node cannot be added or removed
+    │   ├── AccessRefused       409 access-refused        this change to users or roles is not allowed
     │   ├── Compacted           410 compacted
     │   ├── Conflict            412 precondition-failed   `current_revision`
     │   ├── TooLarge            413 too-large             names the limit and the size
@@ -28,9 +28,9 @@
     │   ├── WrongRoute          421 wrong-route
     │   ├── IdempotencyMismatch 422 idempotency-mismatch
     │   ├── Overloaded          429 overloaded            retryable, `retry_after`
-    │   ├── RateLimited         429 rate-limited          `violated-policies`, and when to come again
+    │   ├── RateLimited         429 rate-limited          `violated-policies`, and when to retry
     │   ├── HeadersTooLarge     431 headers-too-large
-    │   ├── Unsupported         501 unsupported           known to the contract, not in this version
+    │   ├── Unsupported         501 unsupported           in the API, but not in this release
     │   ├── Unavailable         503 unavailable
     │   │   ├── NoLeader        503 no-leader             retryable, `retry_after`
     │   │   └── NotReady        503 not-ready
@@ -39,14 +39,14 @@
     ├── OutcomeUnknown          504 outcome-unknown       a write that may have happened
     └── Fatal                   stop the node: never an HTTP reply
 
-A write that ends in any `NotApplied` surely did not happen; one that ends in `OutcomeUnknown` may have.
+A write that ends in any `NotApplied` certainly did not happen; after `OutcomeUnknown` it may have.
 """
 
 from typing import Any, ClassVar
 
 
 class KvError(Exception):
-    """Base of all errors. `fields` are the facts of the case and travel in the problem document."""
+    """Base of all API errors. `fields` are details that are sent in the problem document."""
 
     code: ClassVar[str] = "internal"
     http_status: ClassVar[int] = 500
@@ -101,7 +101,8 @@ class LeaseNotFound(NotFound):
 
 
 class LockLost(NotFound):
-    """A lock, a place in its queue or an office is not held (any more)."""
+    """The caller does not hold, or no longer holds, a lock, a place in its queue, or an election's
+    leadership."""
 
     code, title = "lock-lost", "Lock is not held"
 
@@ -131,20 +132,20 @@ class OutOfRange(NotApplied):
 
 
 class NotUpgradable(NotApplied):
-    """Not every node can work at the next feature level. Fields `too_old` (its releases by node) and
+    """Some nodes do not support the next feature level. Fields: `too_old` (release by node),
     `unreachable`."""
 
     code, http_status, title = "not-upgradable", 409, "Not all nodes can be upgraded"
 
 
 class NodeRefused(NotApplied):
-    """The cluster can not take this node in, or can not do without it."""
+    """The cluster cannot add this node, or cannot do without it."""
 
     code, http_status, title = "node-refused", 409, "Not with this node"
 
 
 class AccessRefused(NotApplied):
-    """Users, roles or the need for names can not be changed so."""
+    """This change to users, roles or the authentication switch is not allowed."""
 
     code, http_status, title = "access-refused", 409, "Access can not be changed so"
 
@@ -218,20 +219,20 @@ class OutcomeUnknown(KvError):
 
 
 class Fatal(Exception):
-    """This node must stop: going on could lose or fake data. The message is for the operator."""
+    """This node must stop, because continuing could lose or falsify data. The message is for the operator."""
 
 
 class WalPoisoned(Fatal):
-    """A write or sync of the log failed. What the disk holds is unknown until a restart reads it."""
+    """A write or sync of the log failed. The state on disk is unknown until a restart reads it."""
 
 
 class DiskFailed(Fatal):
-    """The disk or the system does not let this process at its files: a failed write or sync, permissions, a
-    lack of means, a disk that is not mounted. Says nothing of damage: a later start may find all whole."""
+    """The process cannot use its files: a failed write or sync, missing permissions, exhausted resources, an
+    unmounted disk. This does not imply damage; a later start may find everything intact."""
 
 
 class Corrupt(Fatal):
-    """Bytes on disk are damaged where a torn write cannot explain it."""
+    """Bytes on disk are damaged in a way that a torn write cannot explain."""
 
 
 def _leaves(base: type[KvError]) -> dict[str, type[KvError]]:

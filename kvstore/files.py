@@ -1,12 +1,11 @@
-"""Every byte this project writes to a disk by itself goes through `Files`.
+"""The file system interface. All of a node's own disk writes go through `Files`.
 
-It exists so that a test or the simulator can be the disk: lose what was not synced, tear a write into
-sectors, fail, fill up, rot (`tests/support/sim_files.py`). RocksDB does its own I/O and is treated as
-something that the log can rebuild. All calls block; the loop must not make them on a hot path.
+Tests and the simulator replace it to lose unsynced data, tear writes, fail, fill up or rot
+(`tests/support/sim_files.py`). RocksDB does its own I/O, and its state can be rebuilt from the log. All calls
+block, so the event loop must not make them on a hot path.
 
-Durability, as POSIX gives it and no more: content is safe after `File.datasync`, a name (created,
-renamed or removed) after `sync_dir` of its directory. Failures are the operating system's `OSError`;
-a full disk is `errno` ENOSPC or EDQUOT, see `is_full`.
+Durability is that of POSIX: content is safe after `File.datasync`, and a name (created, renamed or removed)
+after `sync_dir` of its directory. Failures raise `OSError`; `is_full` recognises a full disk.
 """
 
 import errno
@@ -18,9 +17,9 @@ from functools import partial
 from typing import Final, NoReturn, Protocol
 
 TEMPORARY = ".tmp"
-"""Suffix of a file that `write_atomic` has not finished; a crash may leave one, nobody reads it."""
+"""Suffix of a file that `write_atomic` has not finished. A crash may leave one behind; it is never read."""
 FOUND_BY_FSCK: Final = "lost+found"
-"""Lies at the root of a file system, and is nobody's."""
+"""The directory that fsck keeps at the root of a file system. It is not part of a node's data."""
 
 _OWNER: Final = "give it to the user that runs the node (chown -R)"
 _HOLDER: Final = "stop the process that holds it"
@@ -41,7 +40,7 @@ REMEDIES: Final = {
     errno.EAGAIN: _HOLDER,
     errno.ENOLCK: _HOLDER,
 }
-"""Why files may be out of reach though nothing is wrong with what they hold, and what helps."""
+"""Advice for the operator, for each `errno` that makes files inaccessible without implying damage."""
 
 
 class Locked(OSError):
@@ -49,10 +48,10 @@ class Locked(OSError):
 
 
 class File(Protocol):
-    """An open file. Writes name their offset, so that there is no position to get wrong."""
+    """An open file. Reads and writes take an offset; there is no file position."""
 
     def write_at(self, offset: int, content: bytes) -> None:
-        """Write all of `content` or raise; what a failed write left behind is unknown."""
+        """Write all of `content` or raise. After a failure, the content of that range is unknown."""
         ...
 
     def read_at(self, offset: int, count: int) -> bytes:
@@ -60,8 +59,8 @@ class File(Protocol):
         ...
 
     def datasync(self) -> None:
-        """Return once everything written so far, and the length, survives a power cut.
-        After a failure nothing about unsynced writes is known, and a retry proves nothing."""
+        """Return once all writes so far, and the file's length, would survive a power cut. After a failure
+        the state of unsynced writes is unknown, and a successful retry proves nothing."""
         ...
 
     def close(self) -> None: ...
@@ -73,8 +72,8 @@ class Lock(Protocol):
 
 class Files(Protocol):
     def create(self, path: str, allocate_bytes: int = 0) -> File:
-        """Make a new file of `allocate_bytes` zeros whose space is reserved, content synced; the name is
-        not, see `sync_dir`. Raises FileExistsError; on any other failure no file is left."""
+        """Create a file of `allocate_bytes` zeros and reserve its space. The content is synced, but the name
+        needs `sync_dir`. Raises FileExistsError; any other failure leaves no file behind."""
         ...
 
     def open(self, path: str) -> File:
@@ -82,7 +81,7 @@ class Files(Protocol):
         ...
 
     def read(self, path: str) -> bytes:
-        """The whole content. Never changes anything, works on a read-only file."""
+        """Return the whole content. Works on a read-only file."""
         ...
 
     def write_atomic(self, path: str, content: bytes) -> None:
@@ -91,7 +90,7 @@ class Files(Protocol):
         ...
 
     def rename(self, old: str, new: str) -> None:
-        """Within one directory; replaces `new`. Not durable before `sync_dir`."""
+        """Rename within one directory, replacing `new`. Not durable before `sync_dir`."""
         ...
 
     def sync_dir(self, path: str) -> None: ...
@@ -99,7 +98,7 @@ class Files(Protocol):
     def remove(self, path: str) -> None: ...
 
     def remove_tree(self, path: str) -> None:
-        """Remove a directory and all in it; absent is fine."""
+        """Remove a directory and its contents, if it exists."""
         ...
 
     def list(self, path: str) -> list[str]:
@@ -111,7 +110,7 @@ class Files(Protocol):
     def byte_count(self, path: str) -> int: ...
 
     def mkdirs(self, path: str) -> None:
-        """Make the directory and its missing parents, durably; present is fine."""
+        """Create the directory and its parents durably, unless they exist."""
         ...
 
     def free_bytes(self, path: str) -> int:
@@ -119,12 +118,11 @@ class Files(Protocol):
         ...
 
     def check_access(self, path: str) -> None:
-        """Raise what stands in the way of reading each file below the directory `path`, or of changing what
-        directories there hold. Changes nothing."""
+        """Raise OSError unless all files below `path` are readable and all its directories are writable."""
         ...
 
     def lock(self, path: str) -> Lock:
-        """Hold `path` (made if absent) until released or the process ends. Raises Locked."""
+        """Lock the file `path`, creating it if needed, until release or process exit. Raises Locked."""
         ...
 
     def entropy(self, count: int) -> bytes:
@@ -138,20 +136,21 @@ def is_full(error: OSError) -> bool:
 
 
 def obstacle_in(text: str) -> int | None:
-    """The `errno` among `REMEDIES` that an error of a library names in the system's words."""
+    """Return the `errno` of `REMEDIES` whose system message occurs in a library's error text, if any."""
     return next((number for number in REMEDIES if os.strerror(number) in text), None)
 
 
 def explained(error: OSError) -> str:
-    """One line for people: where, what, and what helps."""
+    """Return one line for the operator with the path, the error and a remedy."""
     where = f"{error.filename}: " if error.filename else ""
     remedy = f": {REMEDIES[error.errno]}" if error.errno in REMEDIES else ""
     return f"{where}{error.strerror or error}{remedy}"
 
 
 def read_atomic(files: Files, path: str) -> bytes:
-    """What `write_atomic` wrote, durable on return: who was killed right behind its rename has left that to
-    the page cache, and what is built on it now must not outlive it."""
+    """Read a file of `write_atomic`, and make it durable first. A writer killed right after its rename leaves
+    the new name in the page cache only, and later writes must not depend on content that a power cut can
+    undo."""
     files.sync_dir(parent(path))
     return files.read(path)
 
@@ -211,7 +210,7 @@ class OsLock:
 
 
 class OsFiles:
-    """The real disk."""
+    """`Files` on the real file system."""
 
     def create(self, path: str, allocate_bytes: int = 0) -> File:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o640)
@@ -265,7 +264,7 @@ class OsFiles:
         return sorted(os.listdir(path))
 
     def exists(self, path: str) -> bool:
-        # Not `os.path.exists`: what this process may not look at is not absent.
+        # Not `os.path.exists`, which would report a path that we may not access as absent.
         try:
             os.stat(path)
         except (FileNotFoundError, NotADirectoryError):
@@ -335,7 +334,7 @@ def _allocate(descriptor: int, count: int) -> None:
 
 def _datasync(descriptor: int) -> None:
     if sys.platform == "darwin":
-        # fsync on macOS stops at the drive's volatile cache.
+        # On macOS, fsync does not flush the drive's volatile cache.
         fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
     else:
         os.fdatasync(descriptor)

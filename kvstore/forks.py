@@ -1,12 +1,12 @@
-"""State that belongs to one process, and how a forked child notices that it only has a copy.
+"""Lets an object notice that it was copied into a forked child, and reset its per-process state.
 
-A child inherits connections that its parent goes on using, a session whose sequence numbers the parent goes
-on counting, locks held by threads that the child does not have, and copies that no watch keeps current.
-Python's fork hooks are not enough to find out: uWSGI forks in C and runs none. So each object remembers its
-process and compares the pid before it uses such state.
+A child inherits connections and a session that its parent keeps using, locks held by threads that do not
+exist in the child, and cached copies that no watch updates. Python's fork hooks cannot detect every fork:
+uWSGI forks in C and runs none. So each object remembers its process and compares the pid before it uses such
+state.
 
-A server may also patch `threading` with gevent after these objects were made. A lock from before that blocks
-all greenlets, so no lock may be held while waiting for a socket, an event or the start of a thread.
+A server may also patch `threading` with gevent after these objects were created. An unpatched lock blocks all
+greenlets, so no lock may be held while waiting for a socket, an event or the start of a thread.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ _PIDS: Final = 1 << 32
 _generation = 0
 _hooks: list[Callable[[], None]] = []
 _locks: dict[int, threading.RLock] = {}
-"""By process, since an inherited lock may be held for ever."""
+"""One lock per process, because an inherited lock may stay held forever."""
 
 
 def process() -> int:
-    """A number for this process that none of its ancestors had: the pid, and the count of the forks that
-    Python has seen, because a descendant can get the pid of a process that has ended."""
+    """Return an id for this process that no ancestor had. It combines the pid with the number of forks that
+    Python has seen, because a descendant can reuse the pid of a process that has exited."""
     return _generation * _PIDS + os.getpid()
 
 
 def check_call(began_in: int) -> None:
-    """End a call that a child has inherited. Greenlets and tasks survive a fork, unlike threads."""
+    """Fail a call that began before a fork. Greenlets and tasks survive a fork, unlike threads."""
     if began_in != process():
         raise OutcomeUnknown("the call belongs to the process that this one was forked from")
 
 
 class PerProcess:
-    """An object with state of its process. Its methods call `_notice_fork` before they use that state."""
+    """Base of objects with per-process state. Methods must call `_notice_fork` before using that state."""
 
     def __init__(self) -> None:
         self._process = process()
@@ -52,12 +52,13 @@ class PerProcess:
                     self._process = current
 
     def _on_fork(self) -> None:
-        """Replace what belongs to the parent. Runs once in each child, and must not notice the fork again."""
+        """Replace the state inherited from the parent. Runs once per child, and must not call
+        `_notice_fork`."""
         raise NotImplementedError
 
 
 def in_each_child(hook: Callable[[], None]) -> None:
-    """Run the hook right after the forks that Python sees. Nothing may rely on it alone."""
+    """Run `hook` in the child after each fork that Python sees. Forks made in C do not run it."""
     _hooks.append(hook)
 
 

@@ -15,7 +15,7 @@ def describe() -> str:
 
 
 def is_optimised() -> bool | None:
-    """Whether the interpreter was built with PGO. None: its build settings do not say."""
+    """Whether the interpreter was built with PGO, or None if its build settings do not show it."""
     setting = sysconfig.get_config_var
     if setting("Py_DEBUG"):
         return False

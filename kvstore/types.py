@@ -1,4 +1,4 @@
-"""The nouns of `docs/glossary.md` as types. No behaviour beyond naming and parsing lives here."""
+"""The basic terms of `docs/glossary.md` as types, and the functions that build and parse replica ids."""
 
 from functools import lru_cache
 from typing import NewType
@@ -9,7 +9,8 @@ Token = NewType("Token", int)
 """64-bit unsigned hash of a key's hash tag."""
 
 Incarnation = NewType("Incarnation", int)
-"""Numbers the copies of one shard: founders have 1, whoever comes later a higher one than anybody had."""
+"""Distinguishes the replicas of one shard. Founding replicas have 1; each later one has a new, higher
+number."""
 
 ReplicaId = NewType("ReplicaId", str)
 """A member of a Raft group: `"<node>/<incarnation>"`, never used again once destroyed."""

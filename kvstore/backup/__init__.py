@@ -1,8 +1,9 @@
-"""The form of a backup: a directory with a file for each shard, one for leases, and a manifest.
+"""The backup format: a directory with a file for each shard, files of leases and meta records, and a
+manifest.
 
-    blocks.py       files of checksummed blocks of rows, which can be gone on with after a crash
-    manifest.py     what belongs to the backup; written last, so that only a whole backup has one
-    pace.py         how long to rest between two reads
+    blocks.py       files of checksummed blocks of rows, which can be resumed after a crash
+    manifest.py     the list of files; written last, so that only a complete backup has one
+    pace.py         how long to pause between two reads
 
-Pure: files and times are arguments.
+The package is pure: files and times are arguments.
 """

@@ -1,10 +1,10 @@
-"""Files of rows in blocks. A block is the length of its content, the CRC-32C of length and content, 4 bytes
-each, big endian, and the content: a MessagePack array of rows. The last block has none: a file without it is
-not finished.
+"""Backup files: rows in checksummed blocks.
 
-Rows of a shard are `[key, value, content type, lease, due clock]` in the order of their keys; those of the
-leases are `[id, ttl_ms]`, followed by the owner if there is one; those of the meta shard's records are
-`[key, value]`.
+A block is the length of its content and the CRC-32C of length and content (4 bytes each, big endian), then
+the content: a MessagePack array of rows. A complete file ends with a block without rows.
+
+A shard's rows are `[key, value, content type, lease, due clock]`, in key order. A lease's row is `[id,
+ttl_ms]`, followed by the owner if there is one. A meta record's row is `[key, value]`.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ Row = list[Any]
 
 END_ROWS: Final[Sequence[Row]] = ()
 BLOCK_BYTES_MAX: Final = 64 << 20
-"""Several times the largest value: a length above is damage, and not worth the memory."""
+"""Several times the largest value. A greater block length is treated as damage, and not read into memory."""
 _HEAD: Final = struct.Struct(">II")
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[list[Any]]).decode
 
 
 def pack(rows: Sequence[Row]) -> bytes:
-    """One block. Without rows it ends a file."""
+    """Encode one block. A block without rows marks the end of a file."""
     content = _encode(rows)
     return _HEAD.pack(len(content), _checksum(content)) + content
 
@@ -43,13 +43,13 @@ def _checksum(content: bytes) -> int:
 class Block(NamedTuple):
     rows: list[Row]
     packed: bytes
-    """As it stands in the file."""
+    """The block's bytes as they are in the file."""
 
 
 def read(file: IO[bytes], name: str) -> Iterator[Block]:
-    """All blocks from the file's position on, the empty last one included.
+    """Yield all blocks from the file's position on, including the empty last block.
 
-    Raises: Corrupt, where a block is not whole, or lacks, or something follows the last one."""
+    Raises: Corrupt, if a block is damaged or missing, or if bytes follow the last block."""
     at = file.tell()
     while True:
         head = file.read(_HEAD.size)
@@ -72,7 +72,7 @@ def read(file: IO[bytes], name: str) -> Iterator[Block]:
 
 
 class Sum:
-    """What a manifest says of a file: grows with each block."""
+    """The running row count, size and SHA-256 of a file, as the manifest records them."""
 
     def __init__(self) -> None:
         self.rows = 0

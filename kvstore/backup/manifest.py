@@ -1,4 +1,4 @@
-"""What belongs to a backup: JSON that people can read, of which no byte can change unnoticed."""
+"""The manifest lists the files of a backup. It is readable JSON, protected by a checksum."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from kvstore.errors import Corrupt, Unsupported
 FORMAT: Final = 1
 MANIFEST: Final = "manifest.json"
 UNFINISHED: Final = "unfinished.json"
-"""The same of a backup that is being made, with files that are not summed up yet."""
+"""The manifest of a backup in progress. Its files have no sizes or checksums yet."""
 LEASES: Final = "leases"
 RECORDS: Final = "records"
-"""Of the meta shard, as far as they belong to the store and not to its nodes: `[key, value]`."""
+"""The file with the meta shard's records, except those that describe the cluster's nodes."""
 
 
 class Part(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A file, and what must be in it."""
+    """A file of the backup, with its expected row count, size and checksum."""
 
     file: Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9-]{1,64}\Z")]
     rows: int = 0
@@ -30,18 +30,18 @@ class Part(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class ShardPart(Part, frozen=True, forbid_unknown_fields=True, kw_only=True):
     shard: int
     revision: int
-    """The shard as it was at this revision, and when its clock was `clock_ms`."""
+    """The revision at which the shard was read. `clock_ms` is the shard clock at that moment."""
     clock_ms: int
 
 
 class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     format: int
     release: str
-    """That wrote it."""
+    """The release that wrote the backup."""
     cluster: str
     cluster_id: str
     created: str
-    """When the revisions were named: ISO 8601, UTC."""
+    """When the shards' revisions were chosen: ISO 8601, UTC."""
     leases: Part
     records: Part
     shards: Annotated[list[ShardPart], msgspec.Meta(min_length=1)]
@@ -64,13 +64,13 @@ class _Format(msgspec.Struct):
 
 
 def encode(manifest: Manifest) -> bytes:
-    """The JSON, and in a line behind it its SHA-256."""
+    """Return the JSON, followed by a line with its SHA-256."""
     text = msgspec.json.format(msgspec.json.encode(manifest), indent=2)
     return text + b"\n" + hashlib.sha256(text).hexdigest().encode() + b"\n"
 
 
 def decode(content: bytes, name: str) -> Manifest:
-    """Raises: Corrupt; Unsupported, if a later release wrote it."""
+    """Raises: Corrupt; Unsupported, if the manifest has another release's format."""
     text, _, checksum = content.removesuffix(b"\n").rpartition(b"\n")
     if not content.endswith(b"\n") or hashlib.sha256(text).hexdigest().encode() != checksum:
         raise Corrupt(f"{name}: damaged: its last line is not the SHA-256 of the others")

@@ -1,1 +1,1 @@
-"""The HTTP server on aiohttp's parser, for nodes and whoever else serves HTTP here."""
+"""An HTTP server built on aiohttp's parser, used by the nodes and the gateway."""

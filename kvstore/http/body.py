@@ -1,7 +1,7 @@
-"""Bodies of messages, taken from the bytes behind their heads as these arrive (RFC 9112 6 and 7).
+"""Incremental readers of message bodies (RFC 9112 6 and 7).
 
-A body is fed what the connection read, and takes what belongs to it and not a byte more: what follows is
-the next request. `size` is what is known of its length, to be held against a limit before it is there.
+A body is fed the bytes that the connection reads, and consumes exactly its own; the rest is the next request.
+`size` is the length announced so far, so that a limit can be enforced before the bytes arrive.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Protocol
 from kvstore.errors import InvalidArgument
 
 LINE_BYTES_MAX = 8192
-"""Of a chunk's size with its extensions, and of a trailer field."""
+"""Maximum length of a chunk's size line with its extensions, and of a trailer field."""
 _SLACK_BYTES = 8192
 
 _SIZE_LINE = re.compile(rb"([0-9A-Fa-f]{1,15})(?:;[\t\x20-\x7e\x80-\xff]*)?\r\n")
@@ -29,16 +29,16 @@ class Body(Protocol):
     def taken_bytes(self) -> int: ...
 
     def feed(self, data: bytes, at: int) -> int:
-        """Take bytes from position `at` on; returns the position behind what was taken."""
+        """Consume bytes from position `at` on, and return the position after them."""
         ...
 
     def content(self) -> bytes:
-        """All that was taken since it was last asked for."""
+        """Return the content that was consumed since the last call."""
         ...
 
 
 class SizedBody:
-    """As long as Content-Length says."""
+    """A body whose length is given by Content-Length."""
 
     __slots__ = ("_missing", "_taken", "is_whole", "size")
 
@@ -65,22 +65,21 @@ class SizedBody:
 
 
 class ChunkedBody:
-    """Pieces, each behind a line with its length, and at last a trailer.
+    """A body in the chunked transfer coding.
 
-    Extensions and trailer fields are dropped: a field that comes after the body was never meant to decide
-    what is done with it (RFC 9110 6.5.1), and even less what is done with the next request.
-    """
+    Chunk extensions and trailer fields are dropped: a field after the body must not affect how this request
+    (RFC 9110 6.5.1) or the next is handled."""
 
     __slots__ = ("_awaited", "_line", "_missing", "_taken", "_wire_bytes", "is_whole", "size")
 
     def __init__(self) -> None:
         self._taken = bytearray()
         self._missing = 0
-        """Bytes of the present chunk that have not come yet."""
+        """Bytes of the current chunk that have not arrived yet."""
         self._awaited = _SIZE
-        """What the next line is."""
+        """The kind of line expected next."""
         self._line = b""
-        """The beginning of a line whose end has not come yet."""
+        """The start of an incomplete line."""
         self._wire_bytes = 0
         self.size = 0
         self.is_whole = False
@@ -105,7 +104,7 @@ class ChunkedBody:
                 self._read(line)
         self._wire_bytes += at - began_at
         if self._wire_bytes > _SLACK_BYTES + 9 * self.size:
-            # The smallest honest framing, a byte a chunk, costs six.
+            # Even one-byte chunks need only six bytes on the wire per byte of content.
             raise _malformed("its chunks have far more framing than content")
         return at
 

@@ -1,11 +1,11 @@
-"""One client connection: bytes in, requests out, answers back in the order of their requests.
+"""One client connection: parses requests, and writes the responses in the order of their requests.
 
-Every request is one object, an `Exchange`, which waits in up to two queues: `_held` while an unsafe
-request before it is unanswered (RFC 9112 9.3.2), then `_open` until it is answered and everything
-before it has been written. Reading stops when too many requests wait or the peer does not read.
+Each request is an `Exchange`, which waits in up to two queues: `_held` while an earlier unsafe request is
+unanswered (RFC 9112 9.3.2), then `_open` until its response and all earlier responses are written. Reading
+stops when too many requests wait or the peer does not read.
 
-What the peer is slow with is told to the server (`Server.slow`): it enforces the deadlines and decides
-who goes when connections are scarce.
+A connection that waits for its peer registers in `HttpServer.slow`. The server enforces the deadlines and
+chooses which connection to drop when there are too many.
 """
 
 from __future__ import annotations
@@ -50,14 +50,14 @@ _TRANSFER_ENCODING = istr("Transfer-Encoding")
 
 
 class Exchange(Request):
-    """A request and what its connection must know to answer it."""
+    """A request, plus the state that its connection needs to answer it."""
 
     __slots__ = ("closing", "is_last", "ready", "stream", "takes_chunks")
 
     def __init__(
         self, head: Head, body: bytes, connection: Connection, is_last: bool, closing: bytes
     ) -> None:
-        # Written out instead of calling the base: this runs once per request.
+        # The base constructor is inlined, because this runs once per request.
         self.method = head.method
         self.target = head.path
         self.headers = head.headers
@@ -68,17 +68,17 @@ class Exchange(Request):
         self.is_answered = False
         self.on_end_of_input = self.on_gone = None
         self.is_last = is_last
-        """The connection closes after this answer."""
+        """The connection closes after this response."""
         self.closing = closing
-        """The Connection header of the answer, if it needs one."""
+        """The response's Connection header line, or empty."""
         self.takes_chunks = head.version is HttpVersion11
         self.ready: bytes | None = None
-        """The answer, while earlier ones are not written yet."""
+        """The encoded response, while it waits for earlier responses to be written."""
         self.stream: Stream | None = None
 
 
 class UploadExchange(Exchange):
-    """One that is handed on before its body is here."""
+    """A request that is dispatched before its body has arrived."""
 
     __slots__ = ("_upload",)
 
@@ -101,13 +101,13 @@ class UploadExchange(Exchange):
         return super().respond_stream(response)
 
     def _close_if_unread(self) -> None:
-        """What is left of the body is in the way of another request."""
+        """Close after this response if the body is incomplete, because its rest precedes any next request."""
         if not self._upload.is_whole:
             self.is_last, self.closing = True, b"Connection: close\r\n"
 
 
 class _Unread:
-    """Takes the place of a head that could not be read."""
+    """A placeholder for a request head that could not be parsed."""
 
     method, path, headers, version = "POST", "", NO_HEADERS, HttpVersion11
 
@@ -160,40 +160,40 @@ class Connection(asyncio.Protocol):
         self._open: deque[Exchange] = deque()
         self._held: deque[Exchange] = deque()
         self._head_bytes = 0
-        """Of a head whose end has not come yet, and the first and last of them."""
+        """Bytes received of an incomplete head. Its first and last few bytes are kept below."""
         self._first_bytes = self._last_bytes = b""
         self._head: Head | None = None
-        """Of the request whose body is on its way."""
+        """The head of the request whose body is being received."""
         self._body: Body | None = None
         self._body_limit = ("", 0)
         self._upload: UploadExchange | None = None
-        """The request whose body is on its way, if it has been handed on already."""
+        """The request whose body is being received, if that request was already dispatched."""
         self._uploaded_bytes = 0
-        """Of it, since `since_s`."""
+        """Bytes of the current upload received since `since_s`."""
         self._is_awaited = False
-        """The peer waits to be told to send it."""
+        """The peer waits for `100 Continue` before it sends the body."""
         self._buffered_bytes = 0
         self._kept_back = b""
-        """What came behind too many pipelined requests; while it is here nothing is read."""
+        """Unparsed input beyond the pipelining limit. Reading is paused while there is any."""
         self.is_paused = False
-        """The peer does not read what we wrote."""
+        """Writing is paused, because the peer does not read what we wrote."""
         self._is_pumping = False
         self._is_refusing = False
-        """Input is dropped: a refusal is on its way, or the peer has said all it will."""
+        """Further input is discarded, because a request was refused or the last request has arrived."""
         self._is_stopping = False
         self.is_in_head = True
         self.is_lingering = False
         self.is_slow = True
-        """In `Server.slow`: it is the peer that keeps this connection waiting."""
+        """The connection is waiting for its peer, and is listed in `HttpServer.slow`."""
         self.since_s = 0.0
-        """When the present wait for the peer, or idleness, began."""
+        """When the current wait for the peer, or the idle time, began."""
         self.unread_bytes = 0
-        """What the peer had left to read when `since_s` was set, while it does not read."""
+        """While writing is paused: the size of the write buffer at `since_s`."""
         self.address = ""
         self.client_name = ""
-        """The common name of the peer's certificate, if it has shown one."""
+        """The common name of the peer's certificate, or empty."""
         self.plain_paths: frozenset[str] | None = None
-        """The peer speaks plain where TLS is wanted: all that it may ask for. None: anything."""
+        """The only paths allowed to a peer that uses plaintext on a TLS port. None allows all paths."""
 
     # --- events of the transport ------------------------------------------------------------------
 
@@ -218,11 +218,11 @@ class Connection(asyncio.Protocol):
         self._held.clear()
 
     def eof_received(self) -> bool:
-        """A peer that has closed its half still gets the answers to what it asked completely."""
+        """A peer that half-closes still gets the responses to its complete requests."""
         self._is_refusing = True
         if not (self._open or self._held) or self._upload is not None:
             return False
-        self.is_lingering = False  # all has been read: closing resets nothing
+        self.is_lingering = False  # no input is unread, so closing cannot cause a reset
         (self._held or self._open)[-1].is_last = True
         for exchange in tuple(self._open):
             if exchange.on_end_of_input is not None:
@@ -253,7 +253,7 @@ class Connection(asyncio.Protocol):
         if self._is_refusing:
             return
         if self._is_stopping and not self._is_pumping:
-            # Read all of it before anything is answered: only the last answer may say that it is the last.
+            # Parse all requests before answering any, so that only the last response announces the close.
             self._is_pumping = True
             self.data_received(data)
             self._is_pumping = False
@@ -277,7 +277,8 @@ class Connection(asyncio.Protocol):
         return request_parser(limits.target_bytes_max, limits.field_bytes_max, limits.headers_max)
 
     def _read_request(self, data: bytes, at: int) -> int:
-        """Read one request, or what is there of it, from position `at` on; returns the position behind it."""
+        """Parse one request, or the part of it in `data`, from position `at`. Return the position after
+        it."""
         found = data.find(_HEAD_END, at)
         end = found + 4 if found >= 0 else len(data)
         if self._last_bytes:
@@ -306,7 +307,7 @@ class Connection(asyncio.Protocol):
             if head.method == "CONNECT":
                 self._refuse(MethodNotAllowed("CONNECT is for proxies, and this is none"), head)
                 return end
-            # It is ignored (RFC 9110 7.8), but the parser expects another protocol from here on.
+            # We ignore the upgrade (RFC 9110 7.8), but the old parser now expects another protocol.
             self._parser = self._new_parser()
         headers = head.headers
         length = headers.get(_CONTENT_LENGTH)
@@ -330,7 +331,7 @@ class Connection(asyncio.Protocol):
         if self._head_bytes == 0:
             piece = piece.lstrip(b"\r\n")
             if not piece:
-                return  # some clients send an empty line too many behind a body (RFC 9112 2.2)
+                return  # some clients send an extra empty line after a body (RFC 9112 2.2)
         if not self.is_in_head:
             self.is_in_head = True
             if not (self._open or self._held):
@@ -340,7 +341,8 @@ class Connection(asyncio.Protocol):
         self._last_bytes = (self._last_bytes + piece)[-3:]
 
     def _begin_body(self, head: Head, body: Body, data: bytes, at: int) -> int:
-        """The head is here and the body is large, unusual or not all here: judge it before more arrives."""
+        """Start a body that is large, encoded or incomplete. Validate the head before more of the body
+        arrives."""
         if self._server.takes_uploads:
             return self._begin_upload(head, body, data, at)
         name, allowed = self._body_limit = self._server.body_limit(head.method, head.path)
@@ -358,8 +360,8 @@ class Connection(asyncio.Protocol):
         return self._continue_body(data, at)
 
     def _begin_upload(self, head: Head, body: Body, data: bytes, at: int) -> int:
-        """Hand the request on now. Whoever takes its body then also meets the expectation of a peer that
-        waits to be told to send it."""
+        """Dispatch the request before its body is complete. `100 Continue` is sent only when the handler
+        starts to read the body."""
         try:
             check_transfer_codings(head.headers, is_http_1_0=head.version is HttpVersion10)
             expects = self._expects(head, is_body_coming=at == len(data))
@@ -396,7 +398,7 @@ class Connection(asyncio.Protocol):
         return at
 
     def _judge_sender(self, received_bytes: int) -> None:
-        """A slow sender is let be while it sends a fair amount in each period."""
+        """Restart the upload's deadline each time the peer has sent `body_bytes_min`."""
         self._uploaded_bytes += received_bytes
         if self.is_slow and self._uploaded_bytes >= self._limits.body_bytes_min:
             self._peer_came()
@@ -409,7 +411,7 @@ class Connection(asyncio.Protocol):
         exchange.upload.break_off(error)
 
     def hold_upload(self) -> None:
-        """Whoever takes the body is slower than the peer."""
+        """Stop reading, because the handler consumes the body more slowly than the peer sends it."""
         if self.transport is not None:
             self.transport.pause_reading()
             self._peer_came()
@@ -425,12 +427,13 @@ class Connection(asyncio.Protocol):
         self.transport.resume_reading()
 
     def _meet_expectation(self, head: Head, is_body_coming: bool) -> None:
-        # Behind unanswered requests it is left out: the peer then sends its body unasked.
+        # Omit `100 Continue` while earlier requests are unanswered; the peer eventually sends the body
+        # anyway.
         if self._expects(head, is_body_coming) and not self._open and self.transport is not None:
             self.transport.write(_CONTINUE)
 
     def _expects(self, head: Head, is_body_coming: bool) -> bool:
-        """Whether the peer waits to be told to send its body. Raises: ExpectationFailed."""
+        """Whether the peer waits for `100 Continue` before sending its body. Raises: ExpectationFailed."""
         expects = head.headers.get("Expect")
         if expects is None or head.version is not HttpVersion11 or not is_body_coming:
             return False
@@ -439,7 +442,7 @@ class Connection(asyncio.Protocol):
         return True
 
     def _continue_body(self, data: bytes, at: int) -> int:
-        """Give the body what is its own; returns the position behind it."""
+        """Feed the current body from position `at`. Return the position after the bytes that it consumed."""
         if self._upload is not None:
             return self._continue_upload(self._upload, data, at)
         body, head = self._body, self._head
@@ -478,8 +481,7 @@ class Connection(asyncio.Protocol):
     # --- requests and answers ---------------------------------------------------------------------
 
     def _accept(self, head: Head, body: bytes, upload: Upload | None = None) -> None:
-        """A complete request, or one whose body may follow: hand it on, or hold it behind one that must be
-        answered first."""
+        """Dispatch a parsed request, or hold it until earlier requests are answered."""
         self.is_in_head = False
         if self.is_slow:
             self._peer_came()
@@ -507,8 +509,9 @@ class Connection(asyncio.Protocol):
             self._server.dispatch(exchange)
 
     def _pump(self) -> None:
-        """Start what may run now: one request at a time, or any number of safe ones side by side. None beside
-        one of HTTP/1.0: its answer may be a stream, and that ends with the connection."""
+        """Dispatch the held requests that may run now: one unsafe request, or any number of safe ones.
+        Nothing runs beside an HTTP/1.0 request, whose response may be a stream that ends by closing the
+        connection."""
         if self._is_pumping:
             return
         self._is_pumping = True
@@ -542,7 +545,8 @@ class Connection(asyncio.Protocol):
         self.finish(request)
 
     def _take_leave(self, exchange: Exchange) -> None:
-        """The server stops: say so with this answer, unless the peer has asked for more already."""
+        """While the server stops, announce the close in this response unless the peer has sent more
+        requests."""
         is_more_asked = self._body is not None or self.is_in_head or self._kept_back
         if (self._held or self._open)[-1] is exchange and not is_more_asked:
             exchange.is_last, exchange.closing = True, b"Connection: close\r\n"
@@ -561,7 +565,7 @@ class Connection(asyncio.Protocol):
         return b"".join((first, response.head, closing, length, body))
 
     def finish(self, exchange: StreamedExchange) -> None:
-        """The answer of the first open exchange has been written whole."""
+        """Move on after the response of the first open exchange has been written completely."""
         self._open.popleft()
         if exchange.is_last or (self._is_stopping and self.is_idle):
             self._close_after_answer()
@@ -578,7 +582,7 @@ class Connection(asyncio.Protocol):
             self._go_on_if_answered()
 
     def _write_ready(self) -> None:
-        """Write the answer that is first in line now, if it waited for that. `finish` goes on to the next."""
+        """Write the response that is now first in line, if it is ready. `finish` continues with the next."""
         exchange = self._open[0]
         if exchange.stream is not None:
             exchange.stream.come_first()
@@ -602,7 +606,7 @@ class Connection(asyncio.Protocol):
         return stream
 
     def inform(self, request: Request, interim: bytes) -> None:
-        """Interim answers are left out behind unanswered requests, and to HTTP/1.0."""
+        """Send an interim (1xx) response, except behind unanswered requests or to an HTTP/1.0 peer."""
         assert isinstance(request, Exchange)
         if self.transport is not None and self._open[0] is request and request.takes_chunks:
             self.transport.write(interim)
@@ -610,8 +614,8 @@ class Connection(asyncio.Protocol):
     # --- refusing, closing ------------------------------------------------------------------------
 
     def _refuse(self, error: KvError, head: Head | None = None, begun: bytes = b"") -> None:
-        """Answer a request that cannot be read to its end, after those before it; then close. Of one without
-        a head, `begun` is the piece in which that failed."""
+        """Answer an unreadable request with `error`, after the earlier requests, and then close. If its head
+        could not be parsed, `begun` has the bytes in which parsing failed."""
         self._is_refusing = True
         self._head = self._body = None
         self._account_body(0)
@@ -631,11 +635,11 @@ class Connection(asyncio.Protocol):
         self._pump()
 
     def refuse_busy(self, error: KvError) -> None:
-        """Turn the connection away before it has said anything."""
+        """Refuse a new connection before it has sent a request."""
         self._refuse(error)
 
     def expire(self) -> None:
-        """The peer took too long for a head or a body."""
+        """Handle a peer that took too long to send a head or a body."""
         if self.is_in_head and self._head_bytes == 0:
             self.abort()
             return
@@ -667,13 +671,13 @@ class Connection(asyncio.Protocol):
             self._account_body(0)
             self.is_lingering = True
             transport.resume_reading()
-        # What a stopping server's peer sends before it has heard of the end must not reset the connection.
+        # The peer of a stopping server may still be sending, which must not reset the connection.
         self.is_lingering = self.is_lingering or self._is_stopping
         if not self.is_lingering:
             transport.close()
             return
-        # Closing now with unread input would reset the connection and destroy the answer on its way
-        # (RFC 9112 9.6): close our half and drop what still comes, for a while after the answer has gone.
+        # Closing with unread input would reset the connection and destroy the response in transit (RFC 9112
+        # 9.6). So half-close, and discard input for a while after the response is sent.
         if transport.can_write_eof():
             transport.write_eof()
         transport.set_write_buffer_limits(0)
@@ -686,12 +690,12 @@ class Connection(asyncio.Protocol):
         self._server.linger(self)
 
     def stop(self) -> None:
-        """Close after the last answer. An idle peer may still ask, until `end_idle`: closing under a request
-        on its way would leave the caller without an answer."""
+        """Close after the last response. An idle peer may still send a request until `end_idle`, because
+        closing at once would lose a request in transit."""
         self._is_stopping = True
 
     def end_idle(self) -> None:
-        """Close if the peer has asked for nothing."""
+        """Close the connection if it has no request in progress."""
         if self.is_idle or (self.is_in_head and not (self._head_bytes or self._open or self._held)):
             self._close_after_answer()
 
@@ -733,7 +737,7 @@ class Connection(asyncio.Protocol):
             self._server.loop.call_soon(self._go_on)
 
     def _go_on(self) -> None:
-        """Take what was kept back, then read on."""
+        """Parse the input that was kept back, then resume reading."""
         if self.transport is None or not self._kept_back:
             return
         data, self._kept_back = self._kept_back, b""

@@ -1,7 +1,7 @@
-"""Spares the parser the heads that differ from an earlier one in their method and target only.
+"""A cache that skips the parser for heads that differ from an earlier head only in method and target.
 
-Most programs send the same header fields with every request, and parsing them is a sixth of what a get costs.
-Only a plain request line is read here, and only fields that the parser has accepted byte for byte.
+Most programs send the same header fields with every request, and parsing them is a sixth of a get's cost. The
+cache handles only simple request lines, and only fields that the parser has accepted byte for byte.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _PLAIN_LINE = re.compile(rb"(GET|PUT|POST|DELETE) (/[-A-Za-z0-9._~%/:=&?,+@]*) H
 
 
 class _PlainHead(msgspec.Struct, gc=False):
-    """What a connection reads of a `Head`."""
+    """The attributes of a `Head` that a connection uses."""
 
     method: str
     path: str
@@ -32,17 +32,16 @@ class _PlainHead(msgspec.Struct, gc=False):
 
 
 class KnownHeads:
-    """One for all connections of a server. `line_bytes_max` is the parser's limit for a target."""
+    """Shared by all connections of a server. `line_bytes_max` is the parser's limit for a target."""
 
     def __init__(self, line_bytes_max: int) -> None:
         self._bytes_max = min(HEAD_BYTES_MAX, line_bytes_max)
         self._fields: dict[bytes, Headers] = {}
 
     def parse(self, parser: Any, piece: bytes) -> Head | None:
-        """Read `piece`, which begins a head and does not go beyond its end. None: the end is yet to come.
+        """Parse `piece`, which starts a head and does not go beyond its end. Return None if it is incomplete.
 
-        Raises: what the parser raises.
-        """
+        Raises: the parser's errors."""
         line = _PLAIN_LINE.match(piece) if len(piece) <= self._bytes_max else None
         if line is None:
             return feed(parser, piece)

@@ -1,7 +1,7 @@
-"""Requests and responses as the handlers see them, with no server and no event loop behind them.
+"""Requests and responses as the handlers see them, independent of server and event loop.
 
-`server.py` makes requests from sockets; the simulator and the tests make them by hand. A handler
-calls `respond` or `respond_stream` exactly once, at any time; if the caller has gone, nothing happens.
+The server creates requests from sockets; the simulator and the tests create them directly. A handler calls
+`respond` or `respond_stream` exactly once, at any time. If the caller has disconnected, nothing happens.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ _encode_json = msgspec.json.Encoder().encode
 
 
 class Response:
-    """Status, header lines and body. `head` is complete lines, each ended by CRLF: handlers on the hot
-    path format it in one step. It must not name Content-Length, Date or Connection: the server does."""
+    """Status, header lines and body. `head` is complete lines, each ending in CRLF, so that hot handlers can
+    format it in one step. It must not contain Content-Length, Date or Connection, which the server adds."""
 
     __slots__ = ("body", "head", "status")
 
@@ -60,8 +60,8 @@ class Response:
 
 
 class RelayedResponse(Response):
-    """Another server's answer, passed on. `head` begins with the status line and holds all fields but
-    Connection and Transfer-Encoding; `is_sized` tells whether Content-Length is one of them."""
+    """A response relayed from another server. `head` begins with the status line and has all fields except
+    Connection and Transfer-Encoding. `is_sized` is true if it has Content-Length."""
 
     __slots__ = ("is_sized",)
 
@@ -75,30 +75,31 @@ class RelayedResponse(Response):
 
 
 class BodyStream(Protocol):
-    """A body sent piece by piece. Stop writing when `write` returns False, go on from `on_drain`."""
+    """A response body sent in pieces. When `write` returns False, stop writing until `on_drain` calls
+    back."""
 
     @property
     def is_open(self) -> bool:
-        """False once the caller has gone: what is written then is dropped."""
+        """False once the caller has disconnected. Later writes are dropped."""
         ...
 
     def write(self, piece: bytes) -> bool:
-        """Send a piece; False: the caller reads slower than we write, or has gone."""
+        """Send a piece. Return False if the caller reads more slowly than we write, or has disconnected."""
         ...
 
     def on_drain(self, callback: Callable[[], None]) -> None:
-        """Call back once, when writing may go on or the caller has gone."""
+        """Call back once, when writing may resume or the caller has disconnected."""
         ...
 
     def end(self) -> None: ...
 
     def cut(self) -> None:
-        """End the connection, so that the caller sees that the body is not whole."""
+        """Close the connection, so that the caller sees that the body is incomplete."""
         ...
 
 
 class Sink(Protocol):
-    """Where a request's answer goes: a connection, or a test."""
+    """The receiver of a request's response: a connection, or a test."""
 
     def answer(self, request: Request, response: Response) -> None: ...
 
@@ -110,11 +111,10 @@ class Sink(Protocol):
 class Request:
     """One request, complete with its body unless it has an `upload`.
 
-    `target` is the raw request target as sent, bytes that are not UTF-8 as surrogate escapes.
-    `address` is the caller's address without its port, `client_name` the common name of the certificate that
-    it has shown, empty without one. The dispatcher sets `id`, `route`, `shard` (None until known),
-    `started_s` and `caller`, which must not be read before.
-    """
+    `target` is the raw request target, with surrogate escapes for bytes that are not UTF-8. `address` is the
+    caller's address without the port. `client_name` is the common name of the caller's certificate, or empty.
+    `id`, `route`, `shard` (None until known), `started_s` and `caller` must not be read before the dispatcher
+    has set them."""
 
     __slots__ = (
         "address",
@@ -139,7 +139,7 @@ class Request:
 
     @property
     def upload(self) -> Upload | None:
-        """The body while it arrives: only where the server was told to hand requests on so early."""
+        """The body that is still arriving. Only a server with `takes_uploads` has such requests."""
         return None
 
     def __init__(
@@ -154,10 +154,10 @@ class Request:
         self.sink = sink
         self.is_answered = False
         self.on_gone: Callable[[], None] | None = None
-        """Called if the caller goes before it was answered whole."""
+        """Called if the caller disconnects before the response is complete."""
         self.on_end_of_input: Callable[[], None] | None = None
-        """Called if the caller closes its half of the connection: it may still read an answer, but more
-        likely its process has ended."""
+        """Called if the caller half-closes the connection. The caller may still read a response, but more
+        likely its process has exited."""
         self.caller: Caller
         self.id: bytes
         self.route: str
@@ -177,7 +177,7 @@ class Request:
         return self.sink.open_stream(self, response)
 
     def inform(self, interim: bytes) -> None:
-        """Send an interim answer (1xx): status line, fields and the empty line."""
+        """Send an interim response (1xx): status line, fields and the empty line."""
         if not self.is_answered:
             self.sink.inform(self, interim)
 

@@ -1,9 +1,8 @@
-"""The only door to aiohttp's parsers, which are not documented API.
+"""Wraps aiohttp's request parsers, which are not documented API.
 
-The server's reads heads and nothing else: `body.py` takes the bodies. One that reads bodies too does not
-say where they end, and makes the last trailer field a header of the next request (aiohttp 3.14.5). `check`
-tries it out before a node listens, so that a version which works differently is named there and not met by
-the first request.
+The server uses the parser for heads only, and `body.py` for bodies. When aiohttp (3.14.5) parses bodies too,
+it does not report where they end, and turns the last trailer field into a header of the next request. `check`
+tests the parser before a node listens, so that an incompatible version fails at start, not on a request.
 """
 
 from __future__ import annotations
@@ -38,10 +37,10 @@ __all__ = [
 Head = RawRequestMessage
 
 VERSIONS: Final = "3.14"
-"""Those that the tests have passed with."""
+"""The aiohttp versions that the tests have passed with."""
 
 _BODY_BYTES_MAX = 2**30
-"""Never reached: flow control is ours."""
+"""Never reached, because the server does its own flow control."""
 _TOKEN = frozenset(b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789!#$%&'*+-.^_`|~")
 
 
@@ -52,7 +51,7 @@ _HEADS = (
 
 
 class _NoFlowControl:
-    """What the parser would tell to read more slowly."""
+    """A stub for the protocol object that the parser would ask to pause reading."""
 
     def pause_reading(self) -> None: ...
 
@@ -64,7 +63,7 @@ _NO_LOOP: Any = None
 
 
 class _PythonParser(HttpRequestParserPy):
-    """What aiohttp falls back to where its C extension is missing, made to behave like the extension."""
+    """aiohttp's pure-Python fallback parser, adjusted to behave like its C extension."""
 
     _VERSIONS: Final = {version: version for version in (HttpVersion10, HttpVersion11)}
     _METHODS: Final = frozenset(
@@ -75,7 +74,7 @@ class _PythonParser(HttpRequestParserPy):
 
     def feed_data(self, data: bytes, *arguments: Any, **named: Any) -> Any:
         if not (self._lines or self._tail or re.match(rb"[\r\n]*(?:[!-~]|$)", data)):
-            # Such as a TLS handshake, whose sender would wait in vain for the end of a line.
+            # Reject at once: the sender of a TLS handshake, for example, would never send a line end.
             raise BadHttpMessage("Invalid method encountered")
         parsed = super().feed_data(data, *arguments, **named)
         if b"\n" in self._tail:  # aiohttp 3.14.0 would wait for a CRLF
@@ -96,7 +95,7 @@ class _PythonParser(HttpRequestParserPy):
 
 
 def check() -> None:
-    """Try the parser out. Raises: Fatal, if this version of aiohttp has one that works differently."""
+    """Test the parser. Raises: Fatal, if this version of aiohttp parses differently than expected."""
     try:
         parser = request_parser(1024, 512, 10)
         put, get = (parser.feed_data(head)[0][0][0] for head in _HEADS)
@@ -116,8 +115,8 @@ def check() -> None:
 
 
 def request_parser(target_bytes_max: int, field_bytes_max: int, headers_max: int) -> Any:
-    """`feed_data` returns a triple that begins with a list of pairs that begin with a `Head`. It must be fed
-    up to the end of a head at most: what comes next it would take for the next one."""
+    """Return a parser whose `feed_data(piece)[0]` is a list of `(Head, payload)`. Never feed it beyond the
+    end of a head: it would parse the body as the next head."""
     kind = _PythonParser if HttpRequestParser is HttpRequestParserPy else HttpRequestParser
     return kind(
         _NO_FLOW_CONTROL,
@@ -132,7 +131,7 @@ def request_parser(target_bytes_max: int, field_bytes_max: int, headers_max: int
 
 
 def parse_error(error: Exception, data: bytes, target_bytes_max: int) -> KvError:
-    """What the parser refused, in the contract's words. Never echoes the peer's bytes."""
+    """Translate a parser's exception into an API error. Never echoes the peer's bytes."""
     if isinstance(error, LineTooLong):
         if error.args[1] == target_bytes_max:
             return target_too_large(target_bytes_max)

@@ -1,4 +1,4 @@
-"""What the HTTP server says to requests that it cannot or will not read, in the contract's words."""
+"""The API errors for requests that the HTTP server cannot or will not read."""
 
 from kvstore.errors import HeadersTooLarge, InvalidArgument, KvError, TooLarge, Unsupported, UnsupportedMedia
 from kvstore.http.messages import Headers
@@ -25,7 +25,8 @@ def headers_too_large(allowed: int) -> KvError:
 
 
 def target_too_large(allowed: int) -> KvError:
-    """413 and not 414: what makes a target long here is a key or a bound, and those are answered so."""
+    """413 rather than 414: a long target is caused by a long key or range bound, and the API answers those
+    with 413."""
     return TooLarge(
         f"the request target has more than target_bytes_max = {allowed} bytes",
         limit="target_bytes_max",
@@ -40,10 +41,9 @@ def body_too_large(name: str, allowed: int, size: int) -> KvError:
 
 
 def check_codings(headers: Headers, *, is_http_1_0: bool) -> None:
-    """Refuse a body that is not sent as it is: stored so, nobody could read it.
+    """Refuse an encoded body, such as gzip: it would be stored encoded, and readers would not know.
 
-    Raises: InvalidArgument, Unsupported, UnsupportedMedia.
-    """
+    Raises: InvalidArgument, Unsupported, UnsupportedMedia."""
     check_transfer_codings(headers, is_http_1_0=is_http_1_0)
     if any(coding != "identity" for coding in _codings(headers, "Content-Encoding")):
         raise UnsupportedMedia(
@@ -53,7 +53,7 @@ def check_codings(headers: Headers, *, is_http_1_0: bool) -> None:
 
 
 def check_transfer_codings(headers: Headers, *, is_http_1_0: bool) -> None:
-    """Refuse a body whose end cannot be told. Raises: InvalidArgument, Unsupported."""
+    """Refuse a body whose end cannot be determined. Raises: InvalidArgument, Unsupported."""
     if "Transfer-Encoding" in headers:
         *others, last = _codings(headers, "Transfer-Encoding") or [""]
         if is_http_1_0:

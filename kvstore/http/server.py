@@ -1,15 +1,14 @@
-"""HTTP/1.1 on the client address: sockets in, `Request` out, `Response` back in order.
+"""An HTTP/1.1 server: accepts connections, passes each `Request` to a handler, and enforces the limits.
 
-aiohttp's C parser reads the bytes; everything above it is ours, because aiohttp's own server spends a
-task and a request object on each request, 40 to 75 µs (docs/decisions). Here there is no task, no
-future and no timer per request. One sweep enforces all deadlines, so they are exact to its period.
+Only the parser is aiohttp's, because aiohttp's own server spends 40 to 75 µs per request on a task and a
+request object (docs/decisions). This server has no task, future or timer per request. One periodic sweep
+enforces all deadlines, so they are only as exact as its period.
 
-Nothing that a peer sends or withholds holds memory or a connection without bound: see `HttpLimits`. At
-a cap on connections, whoever has had its last answer goes first, then whoever has kept us waiting longest
-for a head, a body or for reading an answer, then whoever is idle longest, and only then is a newcomer
-turned away.
+`HttpLimits` bounds the memory and the time that a peer can take up. At a connection cap, the server drops a
+connection that has had its last response; failing that, the one that has waited longest for its peer; failing
+that, the one idle longest. Only then does it refuse the new connection.
 
-Deliberately absent: compression, upgrades. TLS is the transport's matter (`kvstore/tls/transport.py`).
+Compression and protocol upgrades are deliberately absent. TLS is in `kvstore/tls/transport.py`.
 """
 
 from __future__ import annotations
@@ -42,56 +41,56 @@ class HttpLimits(msgspec.Struct, frozen=True):
     """Sizes in bytes, times in seconds."""
 
     target_bytes_max: int = 65_536
-    """A key of 4 KiB takes 12 KiB percent-encoded; far above, so that it is the key that is refused."""
+    """Far above the 12 KiB of a percent-encoded 4 KiB key, so that a long key gets the error about keys."""
     field_bytes_max: int = 16_384
     header_bytes_max: int = 98_304
-    """The target and all header fields together; the two above are never more."""
+    """The target and all header fields together. Also caps the two limits above."""
     headers_max: int = 100
     body_bytes_max: int = 8_388_608
-    """Where the handlers name no smaller limit."""
+    """The body limit, unless the server is given a `body_limit` function."""
     body_bytes_unasked: int = 16_384
-    """Bodies up to this that arrive with their header pass without asking for a limit."""
+    """A body up to this size that arrives together with its head is accepted without calling `body_limit`."""
     buffered_bytes_max: int = 268_435_456
-    """Partial bodies of all connections together; above it the slowest sender is dropped."""
+    """The partial bodies of all connections together. Above this, the slowest sender is dropped."""
     pipeline_max: int = 32
-    """Requests of one connection that may wait for their answers."""
+    """How many requests of one connection may wait for their responses."""
     connections_max: int = 4096
     connections_per_address_max: int = 2048
     header_s: float = 10.0
-    """From the connection, or the first byte of a later request, to the end of the header."""
+    """Time allowed for a head, from the connect or from the first byte of a later request."""
     body_s: float = 30.0
-    """From the end of the header to the end of the body. Of one that is taken while it arrives, at least
-    `body_bytes_min` must come in this time."""
+    """Time allowed for a body after its head. A streamed upload must deliver `body_bytes_min` per this
+    time."""
     body_bytes_min: int = 65_536
     write_s: float = 30.0
-    """A peer that does not read must take at least `write_bytes_min` in this time."""
+    """A peer with a full write buffer must read at least `write_bytes_min` in this time."""
     write_bytes_min: int = 65_536
     unread_bytes_max: int = 268_435_456
-    """Answers that peers don't read, all together; above it the slowest reader is dropped."""
+    """The unread responses of all connections together. Above this, the slowest reader is dropped."""
     idle_s: float = 75.0
     linger_s: float = 2.0
-    """How long input is dropped after a refusal, so that the peer can read why."""
+    """How long input is discarded after a refusal, so that the peer can read the error before the close."""
     sweep_s: float = 1.0
     backlog: int = 1024
     last_call_s: float = 0.25
-    """How long idle peers may still ask when the server stops."""
+    """How long idle peers may still send a request when the server stops."""
     close_wait_s: float = 0.5
-    """How long peers then have to close their end, before it is closed for them."""
+    """How long a stopping server waits for peers to close their end before it aborts the connections."""
 
 
 class TlsPort(msgspec.Struct, frozen=True):
-    """What a port with TLS takes. Plain requests are told to speak TLS, but for some."""
+    """The TLS settings of a port. Plaintext requests are refused unless a field below allows them."""
 
     context: Callable[[], ssl.SSLContext]
-    """Asked for each connection: certificates change."""
+    """Called for each connection, because certificates can be reloaded."""
     takes_plain: bool = False
     plain_paths: frozenset[str] = frozenset()
-    """Answered in plain all the same."""
+    """Paths that are served in plaintext even without `takes_plain`."""
 
 
 def _consistent(limits: HttpLimits) -> HttpLimits:
-    """A target that fills the whole header is refused as a target, and the parser tells a target from a
-    field only by which limit was passed."""
+    """Make field limit < target limit <= header limit. Then an oversized target is reported as such, and the
+    limit named in a parser error shows whether a target or a field exceeded it."""
     target = min(limits.target_bytes_max, limits.header_bytes_max)
     field = min(limits.field_bytes_max, target - 1)
     return msgspec.structs.replace(limits, target_bytes_max=target, field_bytes_max=field)
@@ -103,13 +102,12 @@ def _body_limit(limits: HttpLimits) -> Callable[[str, str], tuple[str, int]]:
 
 
 class HttpServer:
-    """Serves `handle`, which must answer each request once, now or later, and must not block.
+    """Calls `handle` for each request. `handle` must respond once, now or later, and must not block.
 
-    `body_limit(method, target)` names the limit on a request's body and its bytes. It is asked before
-    the body is read. `refusal(error, headers)` makes the answer to a request that never became one; the
-    headers are empty where none could be read. With `takes_uploads` a request whose body is not here yet is
-    handed on with its `upload`, and no limit but the handler's holds for it.
-    """
+    `body_limit(method, target)` returns the name and the size of a request's body limit, and is called before
+    the body is read. `refusal(error, headers)` builds the response to an unreadable request; the headers are
+    empty if they could not be parsed. With `takes_uploads`, a request is dispatched with an `upload` before
+    its body has arrived, and limiting that body is up to the handler."""
 
     def __init__(
         self,
@@ -126,9 +124,9 @@ class HttpServer:
         self.takes_uploads = takes_uploads
         self.loop: asyncio.AbstractEventLoop = None  # type: ignore[assignment] # set by start
         self.now_s = 0.0
-        """Loop time of the last sweep: good enough for idleness, free to read."""
+        """The loop time of the last sweep. It is cheap to read, and exact enough for idle times."""
         self.slow: dict[Connection, None] = {}
-        """Connections that keep us waiting, longest first."""
+        """Connections that are waiting for their peers, longest wait first."""
         self.status_lines: dict[int, bytes] = {}
         self.buffered_bytes = 0
         self.accepted = 0
@@ -152,16 +150,16 @@ class HttpServer:
 
     @property
     def addresses(self) -> list[tuple[str, int]]:
-        """Where the server listens."""
+        """The addresses that the server listens on."""
         return [each.getsockname()[:2] for listener in self._listeners for each in listener.sockets]
 
     async def start(
         self, host: str | None, port: int, *, is_shared: bool = False, tls: TlsPort | None = None
     ) -> None:
-        """Listen. A shared port takes other processes of the same user beside this one.
+        """Listen. With `is_shared`, other processes of the same user may listen on the port too
+        (SO_REUSEPORT).
 
-        Raises OSError if the address is taken, Fatal if aiohttp's parser is a strange one.
-        """
+        Raises OSError if the address is in use, and Fatal if aiohttp's parser is incompatible."""
         parser.check()
         self.loop = asyncio.get_running_loop()
         listener = await self.loop.create_server(
@@ -177,7 +175,7 @@ class HttpServer:
             self._sweep()
 
     def _meet(self, tls: TlsPort) -> ServerTransport:
-        """The peer's first byte tells whether it speaks TLS."""
+        """Create a connection behind a transport that detects TLS from the peer's first byte."""
         connection = Connection(self)
 
         def on_plain() -> None:
@@ -190,9 +188,9 @@ class HttpServer:
         return ServerTransport(connection, tls.context(), on_plain, on_certificate=on_certificate)
 
     async def stop(self, grace_s: float = 5.0) -> None:
-        """Stop accepting, finish what was asked, close; after `grace_s` cut what is left.
+        """Stop accepting, finish the requests in progress, and close. Abort what remains after `grace_s`.
 
-        Whoever asks in time is answered with `Connection: close`, and ends the connection himself."""
+        The last response of each connection has `Connection: close`, so that the peer closes its end."""
         self._is_stopping = True
         for listener in self._listeners:
             listener.close()
@@ -216,7 +214,7 @@ class HttpServer:
     # --- connections ------------------------------------------------------------------------------
 
     def admit(self, connection: Connection) -> None:
-        """Count a new connection in, at the cost of a slower one or of itself."""
+        """Register a new connection. At a cap, drop another connection or refuse this one."""
         address = connection.address
         self.accepted += 1
         if self._addresses[address] >= self.limits.connections_per_address_max:
@@ -239,7 +237,8 @@ class HttpServer:
         self._drop(victim)
 
     def _dismissed(self, address: str | None) -> Connection | None:
-        """Who has had its last answer: else those who were turned away would keep others out."""
+        """Return a connection that has had its last response. Otherwise refused peers could use up the
+        cap."""
         return next((each for each in self._lingering if address is None or each.address == address), None)
 
     def _slowest(self, address: str | None) -> Connection | None:
@@ -259,7 +258,7 @@ class HttpServer:
         victim.abort()
 
     def drop_slowest(self) -> None:
-        """Free the memory of the partial body that has been arriving for longest."""
+        """Drop the connection whose partial body has been arriving the longest, to free its memory."""
         victim = next((each for each in self.slow if each.has_partial_body), None)
         if victim is not None:
             self._drop(victim)
@@ -291,8 +290,7 @@ class HttpServer:
         try:
             self._handle(exchange)
         except Exception as error:
-            # A handler answers its failures itself, so this is a fault of ours: say so in the log, tell
-            # the caller, keep serving.
+            # Handlers answer their own errors, so this is a bug. Log it, answer, and keep serving.
             log.exception("handler of %s failed", exchange.method)
             if not exchange.is_answered:
                 if not isinstance(error, KvError):
@@ -300,7 +298,8 @@ class HttpServer:
                 exchange.respond(Response(*problem(error)))
 
     def status_line(self, status: int) -> bytes:
-        """The first lines of every answer with this status, made anew once per sweep for the date."""
+        """Return the first lines of a response with this status. They contain the date, so each sweep resets
+        their cache."""
         line = b"HTTP/1.1 %d %b\r\n%bX-Content-Type-Options: nosniff\r\nCache-Control: no-cache\r\n" % (
             status,
             reason_of(status).encode(),
@@ -340,7 +339,7 @@ class HttpServer:
                 connection.expire()
 
     def _judge_reader(self, connection: Connection, now_s: float) -> None:
-        """A slow reader is let be while it takes a fair amount in each period."""
+        """Keep a slow reader only if it has read `write_bytes_min` in the last period."""
         unread = connection.unread_now()
         if connection.unread_bytes - unread < self.limits.write_bytes_min:
             self.dropped += 1

@@ -1,4 +1,4 @@
-"""An answer's body sent piece by piece, in its turn behind the answers before it."""
+"""A response body that is sent in pieces, after the earlier responses of its connection."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class StreamedExchange(Protocol):
 
 
 class StreamedConnection(Protocol):
-    """What a stream needs of its connection. `transport` is None once the peer has gone."""
+    """The part of a connection that a stream uses. `transport` is None once the peer has disconnected."""
 
     transport: asyncio.Transport | None
     is_paused: bool
@@ -30,7 +30,7 @@ class StreamedConnection(Protocol):
 
 
 class Stream:
-    """A body sent in chunks, or as it is if its length is known; close-delimited to HTTP/1.0."""
+    """A streamed body: chunked, unframed if its length is known, or ended by a close for HTTP/1.0."""
 
     __slots__ = (
         "_callback",
@@ -57,7 +57,7 @@ class Stream:
         coding = b"Transfer-Encoding: chunked\r\n" if self._is_chunked else b""
         self._head = b"".join((first, response.head, coding, exchange.closing, b"\r\n"))
         self._waiting: list[bytes] | None = [response.body] if response.body else []
-        """Pieces that wait for earlier answers; None once this stream is first in line."""
+        """Pieces that wait for earlier responses; None once this stream is first in line."""
         self._is_ended = False
         self._callback: Callable[[], None] | None = None
 
@@ -94,12 +94,12 @@ class Stream:
         if transport is None:
             return
         if self._is_framed and self._waiting is None:
-            transport.close()  # what was written still goes out, and is seen to be less than promised
+            transport.close()  # flushes what was written; the framing shows the peer that it is incomplete
         else:
             transport.abort()
 
     def come_first(self) -> None:
-        """Everything before this answer is written: let it go out."""
+        """Start sending, now that all earlier responses are written."""
         transport, waiting = self._connection.transport, self._waiting
         if transport is None or waiting is None:
             return

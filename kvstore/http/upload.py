@@ -1,6 +1,6 @@
-"""A request's body taken while it arrives, by handlers that need not have it whole.
+"""A request body that a handler consumes while it arrives.
 
-The connection pushes what it reads; whoever takes it may pause, and then the peer is not read either.
+The connection pushes the pieces it reads. If the handler pauses, the connection stops reading from the peer.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Protocol
 from kvstore.errors import KvError
 
 WAITING_BYTES_MAX = 65_536
-"""What waits to be taken, before the peer is read no further; one read may come on top."""
+"""Reading from the peer pauses when more than this waits for the handler. One read may overshoot it."""
 
 
 class UploadConnection(Protocol):
@@ -21,7 +21,7 @@ class UploadConnection(Protocol):
 
 
 class Upload:
-    """`size` is the length that the peer told, None if it sends chunks."""
+    """`size` is the body's Content-Length, or None for a chunked body."""
 
     __slots__ = (
         "_connection",
@@ -39,7 +39,7 @@ class Upload:
     def __init__(self, connection: UploadConnection, size: int | None) -> None:
         self.size = size
         self.is_whole = False
-        """All of it has arrived, which is not yet that it was taken."""
+        """The whole body has arrived, though the handler may not have consumed it yet."""
         self.error: KvError | None = None
         self.waiting_bytes = 0
         self._connection = connection
@@ -50,9 +50,9 @@ class Upload:
         self._is_held = False
 
     def start(self, take: Callable[[bytes, bool], None], fail: Callable[[KvError], None]) -> None:
-        """Have `take(piece, is_last)` called with each piece; or `fail`, once, if the rest of the body
-        cannot be read. That the peer has gone is told to `Request.on_gone`. Called again, others go on
-        taking."""
+        """Call `take(piece, is_last)` for each piece, or `fail` once if the rest of the body cannot be read.
+        A disconnect is reported to `Request.on_gone` instead. Calling `start` again replaces the callbacks.
+        """
         self._take, self._fail = take, fail
         if self.error is not None:
             fail(self.error)

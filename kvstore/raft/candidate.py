@@ -1,10 +1,11 @@
-"""Elections: asking for votes, giving them, winning and losing (Raft 5.2, 5.4.1; thesis 9.6, 4.2.3).
+"""Elections: requesting, granting and counting votes (Raft 5.2, 5.4.1; thesis 9.6, 4.2.3).
 
-A replica first holds a pre-vote: it asks whether it would win in the next term, without entering it.
-Voters refuse, in a pre-vote as in a vote, while they are bound: for `election_ticks_min` after they
-heard a leader, since that leader may serve reads on a lease that they support, and for as long after a
-start, since they no longer know whom they supported before. They stay bound when their term rises: one
-stray message of a higher term would else free them while the leader still counts on its lease.
+A replica first holds a pre-vote: it asks whether it would win in the next term, without entering that term.
+
+Voters refuse both votes and pre-votes for `election_ticks_min` after they heard a leader, because that leader
+may be serving reads on a lease that they support. They refuse for as long after a start, because they no
+longer know which leader they supported. This promise outlasts a change of term: otherwise one stray message
+of a higher term would release the voters while the leader still relies on its lease.
 """
 
 from __future__ import annotations
@@ -22,15 +23,14 @@ if TYPE_CHECKING:
 
 
 def may_campaign(core: Core) -> bool:
-    """Tell whether this replica may stand for election."""
     if core.is_leader or core.is_fresh or not core.is_voter:
         return False
     if core.applied_index < core.log.base_index:
-        return False  # a snapshot is being installed: who votes there is not in force yet
+        return False  # a snapshot is being installed, and its configuration is not in effect yet
     changes = core.log.unapplied_configurations
     if changes and (changes[0] <= core.commit or len(changes) > 1):
-        return False  # a committed change is not in force yet, so its quorum would be the wrong one
-    # What an election needs written would queue behind a write that hangs.
+        return False  # a committed change is not applied yet, so the election would use the wrong quorum
+    # If a write hangs, the writes of the election would only queue behind it.
     flights = core.log.flights
     return not flights or core.ticks - flights[0].tick <= core.settings.election_ticks_max
 
@@ -48,7 +48,7 @@ def campaign(core: Core, *, is_transfer: bool) -> None:
 
 
 def campaign_as_asked(core: Core) -> None:
-    """Follow a hand-over that came before this replica could, unless the leader has given it up since."""
+    """Campaign for a pending TimeoutNow if possible. Drop it once the leader's transfer has timed out."""
     asked_tick = core.asked_to_lead_tick
     if asked_tick is None or core.ticks - asked_tick >= core.settings.election_ticks_min:
         core.asked_to_lead_tick = None
@@ -78,18 +78,18 @@ def _ask(core: Core, term: Term, *, is_pre_vote: bool, is_transfer: bool) -> Non
 
 
 def own_vote_synced(core: Core) -> None:
-    """The candidate's vote for itself is on disk: only now does it count (pitfall 9)."""
+    """Count the candidate's vote for itself, which is valid only once it is on disk (pitfall 9)."""
     if core.role is Role.CANDIDATE:
         core.votes[core.me] = True
         _judge(core)
 
 
 def learn(core: Core, message: VoteRequest | VoteReply) -> None:
-    """Take the clock and the commit index that votes carry; they are true whatever the vote.
+    """Adopt the shard clock and the commit index of a vote message, however the vote turns out.
 
-    A restarted voter may not know that a change of members is committed, campaign in the old
-    configuration, and be refused there for ever by replicas that know better but may not lead.
-    """
+    Without the commit index, a restarted voter might not know that a membership change is committed. It would
+    campaign in the old configuration and be rejected forever by replicas that know of the change but cannot
+    lead."""
     if (message.clock_term, message.clock_ms) > (core.clock_term, core.clock_ms) and not core.is_leader:
         core.clock_term, core.clock_ms = message.clock_term, message.clock_ms
     is_news = message.commit > core.commit and not core.is_leader
@@ -103,7 +103,7 @@ def on_vote_reply(core: Core, message: VoteReply) -> None:
     if message.is_pre_vote != (core.role is Role.PRE_CANDIDATE):
         return
     if message.is_pre_vote and message.is_granted and message.term != core.term + 1:
-        return  # granted in an earlier round
+        return  # granted in an earlier pre-vote
     core.votes.setdefault(message.source, message.is_granted)
     _judge(core)
 
@@ -129,7 +129,7 @@ def _is_bound(core: Core, message: VoteRequest) -> bool:
 
 
 def on_vote_request(core: Core, message: VoteRequest) -> None:
-    """Answer a vote or pre-vote. Unlike other messages it does not by itself raise the term here."""
+    """Answer a vote or pre-vote request. Unlike other messages, it does not always raise our term."""
     learn(core, message)
     core.quiet = False
     if message.term < core.term:
@@ -157,7 +157,7 @@ def _has_my_log(core: Core, message: VoteRequest) -> bool:
 
 
 def _answer(core: Core, message: VoteRequest, *, is_granted: bool) -> None:
-    # A granted pre-vote speaks of the term it was asked about; every other answer of the voter's own.
+    # A granted pre-vote carries the requested term; every other reply carries the voter's own term.
     term = message.term if is_granted else core.term
     core.send_after_sync(
         VoteReply(

@@ -1,7 +1,7 @@
-"""What a replica does with the messages of a leader.
+"""How a replica handles the messages of a leader.
 
-Every answer is a promise about the disk, so it leaves only after the sync (`Core.send_after_sync`).
-Terms were compared in `Core.step`: a message that arrives here is of this replica's term.
+Every reply vouches for state on disk, so it is sent only after the sync (`Core.send_after_sync`).
+`Core.step` has compared the terms: a message that reaches a handler has this replica's term.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 def note_leader(core: Core, source: ReplicaId) -> None:
-    """A leader of this term spoke: follow it, and grant nobody a vote for an election timeout."""
+    """Follow `source`, the leader of this term, and grant no vote for an election timeout."""
     if core.leader != source or core.role is not Role.FOLLOWER:
         if core.role is Role.LEADER or core.leader not in (None, source):
             raise Corrupt(f"two leaders in term {core.term}: {core.leader} and {source}")
@@ -41,7 +41,7 @@ def note_leader(core: Core, source: ReplicaId) -> None:
 
 
 def hear_leader(core: Core, source: ReplicaId, term: Term) -> bool:
-    """Take the word of a node for all shards it leads; see `Core.hear_leader`."""
+    """Handle a node-level heartbeat; see `Core.hear_leader`."""
     if term != core.term or source != core.leader or core.role is not Role.FOLLOWER:
         return False
     core.elapsed = 0
@@ -50,7 +50,7 @@ def hear_leader(core: Core, source: ReplicaId, term: Term) -> bool:
 
 
 def answer_older_leader(core: Core, message: Message) -> None:
-    """Show a leader that was replaced the newer term; without it, it could never reach this replica again."""
+    """Send the newer term to a deposed leader, whose messages would otherwise be ignored here forever."""
     if isinstance(message, AppendRequest | Heartbeat | SnapshotOffer):
         core.send_after_sync(HeartbeatReply(source=core.me, target=message.source, term=core.term, round=0))
 
@@ -63,7 +63,7 @@ def on_append(core: Core, message: AppendRequest) -> None:
     if entries and not (
         entries[0].index == prev_index + 1 and entries[-1].index == prev_index + len(entries)
     ):
-        return  # not what any core sends
+        return  # malformed: no correct leader sends this
     if prev_index == log.last_index and message.prev_term == log.last_term:
         if entries:
             log.append(entries)
@@ -71,7 +71,7 @@ def on_append(core: Core, message: AppendRequest) -> None:
     elif prev_index <= core.commit and log.term_at(prev_index) not in (message.prev_term, None):
         raise Corrupt(f"leader {message.source} contradicts the committed entry {prev_index}")
     elif prev_index < core.commit:
-        # What is committed here is the same there, so that the logs match at least up to it.
+        # The leader has every committed entry, so the logs match at least up to our commit index.
         _merge(core, entries[core.commit - prev_index :])
     elif log.matches(prev_index, message.prev_term):
         _merge(core, entries)
@@ -88,7 +88,7 @@ def on_append(core: Core, message: AppendRequest) -> None:
 
 
 def _merge(core: Core, entries: tuple[Entry, ...]) -> None:
-    """Add what is new. Entries that are already here stay: the message may be an old one (Raft 5.3)."""
+    """Append the new entries. Truncate only on a conflict, because the message may be stale (Raft 5.3)."""
     log = core.log
     for position, entry in enumerate(entries):
         term_here = log.term_at(entry.index)
@@ -104,7 +104,7 @@ def _merge(core: Core, entries: tuple[Entry, ...]) -> None:
 
 
 def _accept(core: Core, leader: ReplicaId, match: LogIndex, round_number: int) -> None:
-    """Tell the leader up to where the log here is the same as its own."""
+    """Acknowledge that this log matches the leader's up to `match`."""
     core.send_after_sync(
         AppendReply(
             source=core.me,
@@ -120,7 +120,7 @@ def _accept(core: Core, leader: ReplicaId, match: LogIndex, round_number: int) -
 
 
 def _reject(core: Core, message: AppendRequest) -> None:
-    """Say where the logs may part, stepping over all entries of terms that the leader cannot have there."""
+    """Reject an append, with a hint that skips all entries whose terms are too high to match the leader's."""
     hint_index, hint_term = core.log.last_at_or_below_term(message.prev_index, message.prev_term)
     core.send_after_sync(
         AppendReply(
@@ -150,7 +150,7 @@ def on_heartbeat(core: Core, message: Heartbeat) -> None:
 
 
 def on_snapshot_offer(core: Core, message: SnapshotOffer) -> None:
-    """Ask the host to fetch the snapshot (`Core.offered`), unless it would bring nothing."""
+    """Ask the host to fetch the snapshot (`Core.offered`), unless this log already covers it."""
     note_leader(core, message.source)
     meta = message.snapshot
     if meta.index > core.commit and core.log.matches(meta.index, meta.term):
@@ -163,17 +163,17 @@ def on_snapshot_offer(core: Core, message: SnapshotOffer) -> None:
 
 
 def install(core: Core, meta: SnapshotMeta) -> bool:
-    """Start the log after a snapshot, as one step; see `Core.install`."""
+    """Restart the log after a snapshot, in one step; see `Core.install`."""
     if core.is_leader or meta.index <= core.commit:
         return False
     core.offered = None
     if core.log.matches(meta.index, meta.term):
-        # Everything up to there is here: it only was not known to be committed (pitfall 15).
+        # The log has all entries of the snapshot; only the commit index was behind (pitfall 15).
         core.commit_to(meta.index)
         acknowledge_to_leader(core, meta.index)
         return False
     if meta.term > core.term:
-        core.become_follower(meta.term, None)  # made after its sender had moved on
+        core.become_follower(meta.term, None)  # the sender made the snapshot in a later term
     elif core.role is not Role.FOLLOWER:
         core.become_follower(core.term, None)
     core.log.reset(meta.index, meta.term, core.commit)
@@ -186,17 +186,18 @@ def install(core: Core, meta: SnapshotMeta) -> bool:
 
 
 def acknowledge_to_leader(core: Core, index: LogIndex) -> None:
-    """Say, unasked, that the log here is the leader's up to `index`."""
+    """Send an unsolicited acknowledgement that this log matches the leader's up to `index`."""
     if core.leader is not None and core.leader != core.me:
         _accept(core, core.leader, index, 0)
 
 
 def on_timeout_now(core: Core, message: TimeoutNow) -> None:
-    """The leader hands over: campaign at once, without a pre-vote, which its living voters would refuse."""
+    """Campaign at once for a leadership transfer. Skip the pre-vote, which the voters would refuse."""
     if message.commit > core.commit and core.log.matches(message.commit, message.commit_term):
         core.commit_to(message.commit)
     if not core.is_fresh and not core.is_leader:
-        # What forbids it often is only that a committed change is not applied yet, say the leader's removal.
+        # Remember the request: often the campaign only has to wait until a committed change is applied, such
+        # as the leader's removal.
         core.asked_to_lead_tick = core.ticks
         candidate.campaign_as_asked(core)
 

@@ -1,10 +1,10 @@
-"""Every property we claim of one core and of a group; tests and the simulator check them after each step.
+"""The invariants of one core and of a group. Tests and the simulator check them after each step.
 
-`check(core, previous)` compares one core with what it was a step ago. `check_cluster(cores, history)`
-compares cores with each other and with everything the group has ever shown: who led which term, which
-entry stands at (index, term), what was committed. Both cost about as much as what has changed.
+`check(core, previous)` compares one core with its state one step earlier. `check_cluster(cores, history)`
+compares cores with each other and with the group's history: the leader of each term, the entry at each
+(index, term), and the committed entries. The cost of both is about proportional to the changes.
 
-Named after the Raft paper, figure 3, where a name exists. A violation is a bug here, never an input.
+Names follow figure 3 of the Raft paper where possible. A violation is always a bug in this package.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from kvstore.types import LogIndex, ReplicaId, Term
 
 
 class InvariantViolated(AssertionError):
-    """A claim does not hold; the message names the claim, the replica and the numbers."""
+    """The message names the invariant, the replica and its state."""
 
 
 class View(NamedTuple):
-    """What of a core the next check compares with."""
+    """The state of a core that the next check compares with."""
 
     term: Term
     vote: ReplicaId | None
@@ -66,7 +66,7 @@ def check(core: Core, previous: View | None = None) -> View:
         _check_leader(core)
     if previous is not None:
         _check_step(core, previous)
-    # Who joins knows no configuration until it has applied one.
+    # A joining replica has no configuration until it has applied one.
     is_known = core.configuration != Configuration()
     if is_known and (previous is None or previous.configuration != core.configuration):
         membership.validate(core.configuration)
@@ -92,7 +92,7 @@ def _check_cursors(core: Core) -> None:
     is_installing = core.applied_index < log.base_index
     _claim(core.commit <= log.last_index, core, "nothing is committed that the log does not hold")
     _claim(core.applied_index <= core.emitted <= core.commit, core, "only committed entries are applied")
-    _claim(log.base_index <= core.emitted, core, "the log is cut only below what was given to apply")
+    _claim(log.base_index <= core.emitted, core, "only entries handed out to apply are compacted")
     _claim(log.taken <= log.last_index, core, "no more is taken than there is")
     if is_installing:
         _claim(
@@ -108,18 +108,18 @@ def _check_cursors(core: Core) -> None:
     _claim(
         all(flight.last_index <= log.last_index for flight in log.flights),
         core,
-        "a write under way counts for no entry that was voided since",
+        "a write in flight covers no entry that was truncated since",
     )
 
 
 def _check_log(core: Core, previous: View | None) -> None:
-    """Indexes without a gap, terms that never fall; only what is new is looked at."""
+    """Check that indexes have no gaps and terms never decrease. Skips the entries checked before."""
     log = core.log
     start = log.base_index
     if previous is not None and previous.truncations == log.truncations:
         start = max(start, LogIndex(previous.last_index - 1))
     index, term = start, log.term_at(start)
-    _claim(term is not None, core, "the term at the cut is known")
+    _claim(term is not None, core, "the term at the base is known")
     for entry in log.between(start, log.last_index):
         index = LogIndex(index + 1)
         _claim(entry.index == index, core, f"entry {entry.index} stands at its index")
@@ -133,13 +133,11 @@ def _check_log(core: Core, previous: View | None) -> None:
 
 def _check_role(core: Core) -> None:
     _claim(core.is_leader == (core.role is Role.LEADER), core, "the leader knows its role")
-    _claim(
-        (core.leader == core.me) == core.is_leader, core, "nobody takes itself for the leader but the leader"
-    )
+    _claim((core.leader == core.me) == core.is_leader, core, "only the leader names itself as leader")
     if core.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
-        _claim(core.leader is None, core, "a candidate follows nobody")
+        _claim(core.leader is None, core, "a candidate has no leader")
     if core.role in (Role.CANDIDATE, Role.LEADER):
-        _claim(core.vote == core.me, core, "who stands for election voted for itself")
+        _claim(core.vote == core.me, core, "a candidate or leader voted for itself")
     if core.is_fresh:
         _claim(core.role is Role.FOLLOWER, core, "a fresh replica does not campaign")
     if not core.is_leader:
@@ -158,7 +156,9 @@ def _check_leader(core: Core) -> None:
     _claim(core.own_progress.match <= log.synced, core, "a leader counts itself only up to its own disk")
     _claim(core.confirmed_round <= core.round, core, "no round is confirmed before it is opened")
     _claim(
-        core.transfer_target is None or core.transfer_target in core.configuration.voters, core, "heirs vote"
+        core.transfer_target is None or core.transfer_target in core.configuration.voters,
+        core,
+        "the transferee is a voter",
     )
     uncommitted = sum(len(entry.payload) for entry in log.between(core.commit, log.last_index))
     _claim(core.uncommitted_bytes == uncommitted, core, f"uncommitted bytes are {uncommitted}")
@@ -167,7 +167,7 @@ def _check_leader(core: Core) -> None:
         _claim(
             peer.match < peer.next <= log.last_index + 1 or peer is core.own_progress, core, "match < next"
         )
-        _claim(peer.match <= log.last_index, core, "nobody matches beyond the leader's log")
+        _claim(peer.match <= log.last_index, core, "no peer matches beyond the leader's log")
         _claim(peer.round <= core.round, core, "no answer is to a round that was not opened")
         _claim(peer.inflight_bytes == sum(size for _, size in peer.inflight), core, "window bytes add up")
         _claim(len(peer.inflight) <= core.settings.inflight_messages_max, core, "the window is kept")
@@ -181,7 +181,7 @@ def _check_step(core: Core, previous: View) -> None:
     _claim(core.term >= previous.term, core, f"terms only grow, was {previous.term}")
     _claim(core.commit >= previous.commit, core, f"commit only grows, was {previous.commit}")
     _claim(core.applied_index >= previous.applied, core, f"applied only grows, was {previous.applied}")
-    _claim(log.base_index >= previous.base_index, core, f"the cut only rises, was {previous.base_index}")
+    _claim(log.base_index >= previous.base_index, core, f"the base only rises, was {previous.base_index}")
     if core.term != previous.term:
         return
     _claim(previous.vote in (None, core.vote), core, f"one vote per term, was {previous.vote}")
@@ -209,14 +209,14 @@ class _Seen(NamedTuple):
 
 
 class ClusterHistory:
-    """What one group has shown so far, over all restarts of its members."""
+    """The leaders and entries seen in one group so far, across all restarts of its members."""
 
     def __init__(self) -> None:
         self.leaders: dict[Term, ReplicaId] = {}
         self.entries: dict[tuple[LogIndex, Term], tuple[Term | None, Entry]] = {}
-        """(index, term) → (term of the entry before it, entry)."""
+        """(index, term) → (term of the previous entry, entry)."""
         self.committed: dict[LogIndex, tuple[Term, Entry]] = {}
-        """index → (term in which it was first known to be committed, entry)."""
+        """index → (term in which the entry was first seen committed, entry)."""
         self._seen: dict[ReplicaId, _Seen] = {}
 
     def check(self, core: Core) -> None:
@@ -234,8 +234,8 @@ class ClusterHistory:
         self._seen[core.me] = _Seen(core, log.truncations, log.last_index, core.commit)
 
     def _check_log_matching(self, core: Core, start: LogIndex) -> None:
-        """Two logs with the same (index, term) are equal up to there: by induction, if such an entry has
-        one content and one predecessor wherever it appears."""
+        """Two logs with the same (index, term) are equal up to that entry. This follows by induction if the
+        entry has the same content and the same predecessor in every log."""
         log = core.log
         term_before = log.term_at(start)
         for entry in log.between(start, log.last_index):
@@ -249,7 +249,8 @@ class ClusterHistory:
         self.leaders[core.term] = core.me
         log = core.log
         for index, (commit_term, known) in self.committed.items():
-            # A candidate may win late, when a later term has committed more: it is bound by what came before.
+            # A candidate may win after a later term has committed more. It needs only the earlier terms'
+            # commits.
             if commit_term < core.term and index > log.base_index:
                 holds = index <= log.last_index and log.entry(index) == known
                 _claim(holds, core, f"Leader Completeness at {index}, committed in term {commit_term}")

@@ -1,13 +1,12 @@
-"""The log of one replica above its cut: entries in memory, and how far each of them has come.
+"""The in-memory log of one replica, and how much of it is on disk.
 
     base < ... applied ... <= synced <= taken <= last
 
-`base` is the last entry that was cut off; only its index and term are known. Entries up to `taken` were
-handed to the host in a Ready; those up to `synced` are known to be on disk *in the log as it is now*.
+`base` is the last compacted entry; only its index and term are kept. Entries up to `taken` were handed to the
+host in a Ready. Entries up to `synced` are known to be on disk *in the log as it is now*.
 
-Who drives it: the core and its role modules. It never touches a disk: recovery gives it the whole live
-log once, and `Flight` records what each Ready will have made durable when its sync is reported.
-Terms never decrease along a log, which is what the binary searches below rest on.
+This module never touches a disk: recovery supplies the whole live log once, and a `Flight` records what each
+Ready makes durable. The binary searches rely on terms never decreasing along a log.
 """
 
 from bisect import bisect_right
@@ -19,7 +18,8 @@ from kvstore.raft.messages import CONFIGURATION, Entry, SnapshotMeta
 from kvstore.types import LogIndex, ReplicaId, Term
 
 ENTRY_OVERHEAD_BYTES = 24
-"""What an entry costs beside its payload; keeps a flood of empty entries within the byte limits."""
+"""Counted for each entry on top of its payload, so that the byte limits also bound a flood of empty
+entries."""
 
 
 def _term_of(entry: Entry) -> Term:
@@ -31,7 +31,7 @@ def entry_bytes(entry: Entry) -> int:
 
 
 class Flight:
-    """Writes on their way to the disk: what is durable once Ready `number` is synced."""
+    """A write in flight: the state that is durable once Ready `number` is synced."""
 
     __slots__ = ("commit", "installed", "last_index", "number", "term", "tick", "vote")
 
@@ -82,24 +82,23 @@ class RaftLog:
         self.taken = self.last_index
         self.flights: deque[Flight] = deque()
         self.bytes_held = sum(map(entry_bytes, entries))
-        """Of all entries above the cut."""
+        """The size of all entries in memory."""
         self.pending_truncate: LogIndex | None = None
         self.truncations = 0
-        """Counts how often a suffix was voided: invariant checks read it to notice rewritten history."""
+        """How often a suffix was discarded. The invariant checks use this to notice rewritten history."""
         self.unapplied_configurations: deque[LogIndex] = deque(
             entry.index for entry in entries if entry.kind == CONFIGURATION and entry.index > applied
         )
 
     @classmethod
     def restore(cls, snapshot: SnapshotMeta, entries: Sequence[Entry], applied: LogIndex) -> "RaftLog":
-        """Build the log from what a restart read. Everything given counts as synced.
+        """Build the log from the state read at a restart. All given entries count as synced.
 
-        `snapshot` is any point whose term is known and up to which the machine holds the state; entries
-        below it are kept for lagging peers if they reach it without a gap.
+        `snapshot` is any index whose term is known and whose state the state machine has. Entries below it
+        are kept for lagging peers if they reach it without a gap.
 
         Raises:
-            Corrupt: there is a gap, terms fall, or the log contradicts the snapshot or `applied`.
-        """
+            Corrupt: there is a gap, terms decrease, or the log contradicts the snapshot or `applied`."""
         for before, after in zip(entries, entries[1:], strict=False):
             if after.index != before.index + 1 or after.term < before.term:
                 raise Corrupt(f"log breaks between entries {before.index} and {after.index}")
@@ -125,13 +124,13 @@ class RaftLog:
             return cls(LogIndex(0), Term(0), entries, applied)
         if first.index > applied:
             raise Corrupt(f"entries {snapshot.index + 1}..{first.index - 1} are missing")
-        # The term before the first entry is unknown, so the first entry itself becomes the cut.
+        # The term before the first entry is unknown, so the first entry itself becomes the base.
         return cls(first.index, first.term, entries[1:], applied)
 
     # --- reading
 
     def term_at(self, index: int) -> Term | None:
-        """Return the term of the entry, or None if it is cut off or beyond the end."""
+        """Return the term of the entry, or None if the entry is compacted or beyond the end."""
         offset = index - self.base_index
         if offset == 0:
             return self.base_term
@@ -143,12 +142,12 @@ class RaftLog:
         return self.term_at(index) == term
 
     def entry(self, index: int) -> Entry:
-        """Return one entry; it must be above the cut."""
+        """Return the entry at `index`, which must be above the base."""
         assert index > self.base_index, f"entry {index} is cut off"
         return self._entries[index - self.base_index - 1]
 
     def between(self, after: int, upto: int) -> tuple[Entry, ...]:
-        """Return the entries in (after, upto]; `after` must not be below the cut."""
+        """Return the entries in (after, upto]; `after` must not be below the base."""
         base = self.base_index
         assert base <= after, f"entries from {after + 1} are cut off"
         return tuple(self._entries[after - base : upto - base])
@@ -173,9 +172,8 @@ class RaftLog:
     def last_at_or_below_term(self, index: int, term: Term) -> tuple[LogIndex, Term]:
         """Return the highest position at or below `index` whose term is at most `term`.
 
-        Both ends of a rejected append use it to step over whole terms at once (thesis 3.5). The cut is
-        the lowest answer: what lies below it is committed and matches.
-        """
+        After a rejected append, both leader and follower use this to skip whole terms (thesis 3.5). The
+        result is never below the base, because compacted entries are committed and so match."""
         high = min(index, self.last_index) - self.base_index
         if high <= 0:
             return self.base_index, self.base_term
@@ -186,7 +184,7 @@ class RaftLog:
         return entry.index, entry.term
 
     def cut_to_keep(self, bytes_max: int) -> LogIndex:
-        """Return the lowest cut that leaves at most `bytes_max` in memory."""
+        """Return the lowest index to compact at that leaves at most `bytes_max` in memory."""
         surplus = self.bytes_held - bytes_max
         index = self.base_index
         for entry in self._entries:
@@ -197,7 +195,7 @@ class RaftLog:
         return index
 
     def is_up_to_date(self, last_index: LogIndex, last_term: Term) -> bool:
-        """Tell whether a log with that end holds at least what this one holds (Raft 5.4.1)."""
+        """Whether a log that ends at the given entry is at least as up-to-date as this log (Raft 5.4.1)."""
         return last_term > self.last_term or (last_term == self.last_term and last_index >= self.last_index)
 
     # --- writing
@@ -216,11 +214,10 @@ class RaftLog:
                 self.unapplied_configurations.append(entry.index)
 
     def truncate(self, index: LogIndex) -> None:
-        """Void all entries above `index`.
+        """Discard all entries above `index`.
 
-        Completions still under way must not count for what replaces them, not even if a later leader
-        brings back an equal entry: what is on disk would in between be without it.
-        """
+        Writes in flight must not count for the entries that replace them, even if a later leader brings back
+        an equal entry: the truncation removes it from the disk in between."""
         assert self.base_index <= index < self.last_index, f"cannot cut {self.last_index} back to {index}"
         term = self.term_at(index)
         assert term is not None
@@ -238,11 +235,10 @@ class RaftLog:
         self.truncations += 1
 
     def reset(self, index: LogIndex, term: Term, commit: LogIndex) -> None:
-        """Forget everything: the log now starts after a snapshot at `index` that is about to be written.
+        """Discard all entries: the log now starts after a snapshot at `index` that is about to be written.
 
-        Only what is committed is common to the old log and the snapshot, so nothing above `commit` may
-        stay acknowledged until the installation itself is synced.
-        """
+        The old log and the snapshot share only the committed entries, so nothing above `commit` counts as
+        synced until the installation itself is synced."""
         self._drop(0, len(self._entries))
         self.base_index = self.last_index = self.taken = index
         self.base_term = self.last_term = term
@@ -254,7 +250,7 @@ class RaftLog:
         self.truncations += 1
 
     def compact(self, index: LogIndex) -> None:
-        """Drop entries up to `index`, of which only the term is kept; must not be above what is applied."""
+        """Drop the entries up to `index`, which must be applied. The term at `index` is kept."""
         if index <= self.base_index:
             return
         term = self.term_at(index)
@@ -279,7 +275,7 @@ class RaftLog:
     # --- durability
 
     def take(self) -> tuple[Entry, ...]:
-        """Return the entries that no Ready has carried yet, and count them as carried."""
+        """Return the entries that no Ready has carried yet, and mark them as taken."""
         if self.taken == self.last_index:
             return ()
         entries = tuple(self._entries[self.taken - self.base_index :])
@@ -287,7 +283,7 @@ class RaftLog:
         return entries
 
     def landed(self, number: int) -> list[Flight]:
-        """Ready `number` and all before it are synced: advance `synced`, return what has landed."""
+        """Advance `synced` now that the Readys up to `number` are synced, and return their flights."""
         flights = self.flights
         landed = []
         while flights and flights[0].number <= number:

@@ -1,11 +1,11 @@
-"""How a group changes its members: learners freely, voters by joint consensus only (thesis 4.3).
+"""Membership changes: learners change in one step, voters only by joint consensus (thesis 4.3).
 
-A change of voters takes two entries. The first puts the group in a joint configuration, in which old and
-new voters must both agree; once it is applied the leader appends the second, which leaves it. Two
-majorities that could decide apart from each other never exist, whatever is added or removed at once.
-Adding or removing learners touches no majority, so one entry is enough.
+A change of voters takes two entries. The first enters a joint configuration, in which the old and the new
+voters must both agree. Once it is applied, the leader appends the second, which leaves the joint
+configuration. So two disjoint majorities never exist, however many voters change at once. Adding or removing
+learners affects no majority, so one entry is enough.
 
-Pure functions on `Configuration`; when a change may be proposed is `leader.py`'s business.
+These are pure functions on `Configuration`; `leader.py` decides when a change may be proposed.
 """
 
 import msgspec
@@ -19,16 +19,16 @@ _decoder = msgspec.msgpack.Decoder(Configuration)
 
 
 class Change(msgspec.Struct, frozen=True, kw_only=True):
-    """What to make of whom; members that are not named stay what they are."""
+    """A membership change. Members that it does not name keep their roles."""
 
     voters: tuple[ReplicaId, ...] = ()
-    """Add, or promote."""
+    """Replicas to add as voters, or to promote."""
     learners: tuple[ReplicaId, ...] = ()
-    """Add, or demote."""
+    """Replicas to add as learners, or to demote."""
     removed: tuple[ReplicaId, ...] = ()
     newest: Incarnation = Incarnation(0)
-    """The highest incarnation that is given to a new member, 0 if none is: it stays known when its member has
-    gone."""
+    """The highest incarnation among the new members, or 0. The configuration remembers it even after that
+    member has left."""
 
 
 def encode(configuration: Configuration) -> bytes:
@@ -37,11 +37,7 @@ def encode(configuration: Configuration) -> bytes:
 
 
 def decode(payload: bytes) -> Configuration:
-    """Read the payload of a CONFIGURATION entry.
-
-    Raises:
-        msgspec.DecodeError: the payload is not one.
-    """
+    """Decode the payload of a CONFIGURATION entry. Raises `msgspec.DecodeError` if it is malformed."""
     return _decoder.decode(payload)
 
 
@@ -49,8 +45,8 @@ def next_configuration(current: Configuration, change: Change) -> Configuration:
     """Return the configuration that starts `change`: joint if the voters change.
 
     Raises:
-        InvalidArgument: the group is joint, no voter would be left, a replica is named twice, one to be
-            removed is no member, or nothing would change.
+        InvalidArgument: the group is joint, no voter would be left, a replica is named twice, a replica to
+            be removed is not a member, or nothing would change.
     """
     if current.is_joint:
         raise InvalidArgument("the group is still in a joint configuration")
@@ -68,7 +64,7 @@ def next_configuration(current: Configuration, change: Change) -> Configuration:
     if voters == set(current.voters):
         following = Configuration(voters=current.voters, learners=tuple(sorted(learners)), newest=newest)
     else:
-        # Who still votes in the outgoing half cannot be a learner before that half is gone.
+        # A voter of the outgoing half becomes a learner only when the joint configuration is left.
         waiting = learners & set(current.voters)
         following = Configuration(
             voters=tuple(sorted(voters)),
@@ -84,18 +80,15 @@ def next_configuration(current: Configuration, change: Change) -> Configuration:
 
 
 def left_joint(current: Configuration) -> Configuration:
-    """Return what follows a joint configuration; it must be one."""
+    """Return the configuration that follows `current`, which must be joint."""
     assert current.is_joint, "only a joint configuration can be left"
     learners = {*current.learners, *current.learners_next}
     return Configuration(voters=current.voters, learners=tuple(sorted(learners)), newest=current.newest)
 
 
 def validate(configuration: Configuration) -> None:
-    """Check what every configuration must be.
-
-    Raises:
-        InvalidArgument: it has no voter, is unsorted, or somebody has two contradicting parts in it.
-    """
+    """Raise `InvalidArgument` if the configuration has no voter, is unsorted, or gives a member two
+    conflicting roles."""
     parts = (
         configuration.voters,
         configuration.outgoing,

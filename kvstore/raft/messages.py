@@ -1,7 +1,6 @@
-"""What enters and leaves a Raft core: entries, configurations, peer messages, and `Ready`.
+"""The inputs and outputs of a Raft core: entries, configurations, peer messages, and `Ready`.
 
-All are frozen and array-like, so that msgspec can put them on the wire and validate them on arrival.
-Times are counts of ticks; nothing here knows a clock, a socket or a disk.
+Messages are frozen and array-like, so that msgspec can put them on the wire and validate them on arrival.
 """
 
 import msgspec
@@ -11,13 +10,13 @@ from kvstore.types import Incarnation, LogIndex, ReplicaId, Term
 NORMAL = 0
 """An entry whose payload the state machine applies."""
 EMPTY = 1
-"""A new leader's first entry (Raft 8): lets it commit what older terms left behind."""
+"""A new leader's no-op entry (Raft 8), which also commits the entries left by older terms."""
 CONFIGURATION = 2
-"""An entry whose payload is an encoded `Configuration`, in force once applied."""
+"""An entry whose payload is an encoded `Configuration`. It takes effect when it is applied."""
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Holds no containers, hence `gc=False`: a node keeps a million of these."""
+    """A log entry. `gc=False` because a node keeps a million entries, and they hold no containers."""
 
     index: LogIndex
     term: Term
@@ -26,8 +25,8 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class HardState(msgspec.Struct, frozen=True, array_like=True):
-    """What must survive a crash besides the log. `commit` is a lower bound that spares recovery a wait:
-    it may be older than what was committed, never newer than the log written with it."""
+    """The state that must survive a crash, besides the log. `commit` is a lower bound that speeds up
+    recovery: it may lag behind the real commit index, but never exceeds the log written with it."""
 
     term: Term = Term(0)
     vote: ReplicaId | None = None
@@ -35,9 +34,8 @@ class HardState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Configuration(msgspec.Struct, frozen=True, array_like=True):
-    """Who votes. While `outgoing` is not empty the group is in a joint configuration (thesis 4.3):
-    elections and commits need a majority of `voters` and one of `outgoing`. All tuples are sorted.
-    """
+    """The members of a group. While `outgoing` is not empty the configuration is joint (thesis 4.3):
+    elections and commits need a majority of `voters` and a majority of `outgoing`. All tuples are sorted."""
 
     voters: tuple[ReplicaId, ...] = ()
     outgoing: tuple[ReplicaId, ...] = ()
@@ -45,14 +43,14 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
     learners_next: tuple[ReplicaId, ...] = ()
     """Voters of `outgoing` that become learners when the joint configuration is left."""
     newest: Incarnation = Incarnation(0)
-    """The highest incarnation that was ever given (`membership.Change`): who comes next gets a higher one."""
+    """The highest incarnation ever assigned in this group. The next new member gets a higher one."""
 
     @property
     def is_joint(self) -> bool:
         return bool(self.outgoing)
 
     def fields(self) -> tuple[object, ...]:
-        """What is written to disk. `newest` is left out while it says nothing: earlier releases know none."""
+        """Return the fields to write to disk. `newest` is omitted while 0, because older releases lack it."""
         known = (self.voters, self.outgoing, self.learners, self.learners_next)
         return (*known, self.newest) if self.newest else known
 
@@ -61,7 +59,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True):
-    """The state a snapshot stands for: everything up to (`index`, `term`), and who votes there."""
+    """Describes a snapshot: the last entry that it covers, and the configuration at that entry."""
 
     index: LogIndex
     term: Term
@@ -77,15 +75,15 @@ class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=1):
     last_term: Term
     is_pre_vote: bool
     is_transfer: bool
-    """The leader asked for this election (TimeoutNow): voters need not wait for its silence."""
+    """The leader asked for this election (TimeoutNow), so voters need not wait out its lease."""
     clock_ms: int = 0
     """The shard clock as the sender knows it."""
     commit: LogIndex = LogIndex(0)
     commit_term: Term = Term(0)
-    """The sender's last committed entry. Whoever holds that entry learns that it is committed, and so
-    perhaps that another configuration decides this election."""
+    """The sender's last committed entry. A receiver that has this entry learns that it is committed, which
+    may change the configuration that decides the election."""
     clock_term: Term = Term(0)
-    """The term of the leader whose clock `clock_ms` goes by."""
+    """The term of the leader that `clock_ms` came from."""
 
 
 class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -98,7 +96,7 @@ class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
     commit: LogIndex = LogIndex(0)
     commit_term: Term = Term(0)
     clock_term: Term = Term(0)
-    """As in `VoteRequest`."""
+    """The last four fields are as in `VoteRequest`."""
 
 
 class AppendRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -122,7 +120,7 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=4):
     is_rejected: bool
     hint_index: LogIndex
     hint_term: Term
-    """Rejected: the leader should next probe at or below `hint_index`, whose term here is `hint_term`."""
+    """Rejected: the leader should probe next at or below `hint_index`, where the follower has `hint_term`."""
     round: int
 
 
@@ -132,12 +130,12 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=5):
     term: Term
     commit: LogIndex
     round: int
-    """Counts confirmation rounds of this leader's term. An answer that carries round r proves that
-    the follower still followed (shard, term) after r was issued (thesis 6.4). Rounds start at 1 in each
-    term; 0 only tells the commit index and wants no answer."""
+    """The leader's newest confirmation round. A reply with round r proves that the follower still followed
+    this term after r was opened (thesis 6.4). Rounds start at 1 in each term. A heartbeat with round 0 only
+    delivers the commit index and gets no reply."""
     is_behind: bool = False
-    """More is committed than the target has acknowledged; `commit` names only the latter. Being level with
-    it does not make the target fresh."""
+    """The leader has committed more than the target has acknowledged, and `commit` is capped at the
+    acknowledged index. So the target is not up to date even after it has applied `commit`."""
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, tag=6):
@@ -148,8 +146,8 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
 
 class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """The target needs entries the leader no longer has. Its host fetches the snapshot and calls
-    `Core.install`; the leader repeats the offer while it hears nothing."""
+    """Sent when the target needs entries that the leader has compacted. The target's host fetches the
+    snapshot and calls `Core.install`. The leader repeats the offer until it is acknowledged."""
 
     source: ReplicaId
     target: ReplicaId
@@ -159,14 +157,14 @@ class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True, tag=7):
 
 
 class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    """Leadership transfer (thesis 3.10): campaign at once."""
+    """Leadership transfer (thesis 3.10): the target is to campaign at once."""
 
     source: ReplicaId
     target: ReplicaId
     term: Term
     commit: LogIndex = LogIndex(0)
-    """What the leader has committed, and the term of that entry: who learns of a change of members only in
-    its election has to give that up."""
+    """The leader's commit index, and below it the term of that entry. A target that learned of a committed
+    membership change only during its election would have to abandon the election."""
     commit_term: Term = Term(0)
 
 
@@ -183,9 +181,9 @@ Message = (
 
 
 class Ready(msgspec.Struct, frozen=True):
-    """Everything the host must now do for one replica. The durability order is in the shape:
+    """Everything the host must now do for one replica. The fields give the durability order:
 
-    1. send `messages_now`, in any relation to the disk;
+    1. send `messages_now`, without waiting for the disk;
     2. write, as one atomic batch: `installed`, `truncate_after`, `entries`, `hard_state`; sync it;
        then call `Core.persisted(number)` and send `messages_after_sync`. Without anything to write
        (`has_writes`), the messages wait for the writes of all earlier Readys of this replica only;
@@ -199,26 +197,27 @@ class Ready(msgspec.Struct, frozen=True):
     number: int
     hard_state: HardState | None
     installed: SnapshotMeta | None
-    """A snapshot that `Core.install` accepted: the log now starts after it."""
+    """A snapshot that `Core.install` accepted. The log now starts after the snapshot."""
     truncate_after: LogIndex | None
-    """Stored entries above this index conflict and are void here; written before `entries`. Another replica
-    may keep and commit them: what became of a proposal is known once its index is applied."""
+    """Stored entries above this index conflict with the leader's and are discarded before `entries` is
+    written. Another replica may still commit them, so a proposal's outcome is known only when its index is
+    applied."""
     entries: tuple[Entry, ...]
     messages_now: tuple[Message, ...]
-    """No promise inside: AppendRequest, Heartbeat, SnapshotOffer, TimeoutNow."""
+    """Messages that vouch for nothing on disk: AppendRequest, Heartbeat, SnapshotOffer, TimeoutNow."""
     messages_after_sync: tuple[Message, ...]
-    """Promises: VoteRequest, VoteReply, AppendReply, HeartbeatReply."""
+    """Messages that vouch for state on disk: VoteRequest, VoteReply, AppendReply, HeartbeatReply."""
     committed: tuple[Entry, ...]
     reads: tuple[tuple[int, LogIndex], ...]
-    """(context, index): serve the read once `index` is applied; leadership was confirmed."""
+    """(context, index) of each confirmed read. Serve the read once `index` is applied."""
     reads_lost: tuple[int, ...]
-    """Contexts whose confirmation will never come: this replica no longer leads that term."""
+    """Contexts of reads that will never be confirmed, because this replica no longer leads that term."""
     snapshots_wanted: tuple[ReplicaId, ...]
     """Peers that need a snapshot: make one and call `Core.offer_snapshot(target, meta)`."""
 
     @property
     def has_writes(self) -> bool:
-        """Something of this Ready must reach the disk; only then is `Core.persisted` needed."""
+        """Whether this Ready has anything to write. Only then must the host call `Core.persisted`."""
         return bool(
             self.entries
             or self.hard_state is not None

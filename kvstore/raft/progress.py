@@ -1,11 +1,11 @@
-"""What a leader knows of one member of its group, and how much it may send to it.
+"""The leader's view of one member's log, and the flow control for that member.
 
-    PROBE      where the logs part is unknown: one AppendRequest at a time, then wait
-    REPLICATE  the logs match up to `match`: send ahead, within a window of messages and bytes
-    SNAPSHOT   the entries it needs are cut off: wait until it has installed a snapshot
+    PROBE      the point where the logs diverge is unknown: send one AppendRequest at a time
+    REPLICATE  the logs match up to `match`: pipeline, within a window of messages and bytes
+    SNAPSHOT   the member needs compacted entries: wait until it has installed a snapshot
 
-A leader starts every member in PROBE. An accepted append leads to REPLICATE, a refused one back to PROBE.
-The leader's own progress has `match` = its synced index; its own unsynced entries never count.
+A leader starts every member in PROBE. An accepted append leads to REPLICATE, a rejected one back to PROBE.
+In the leader's own progress, `match` is its synced index: its unsynced entries never count.
 """
 
 from collections import deque
@@ -44,27 +44,27 @@ class Progress:
         self.replica = replica
         self.state = ProgressState.PROBE
         self.match = LogIndex(0)
-        """Highest index known to be equal and synced there."""
+        """The highest index that is known to match the leader's log and to be on the member's disk."""
         self.next = next_index
-        """First index to send next."""
+        """The first index of the next append."""
         self.is_probe_sent = False
         self.is_poked = False
-        """Send an append even without entries: the answer tells whether something was lost."""
+        """Send an append even without entries, to learn from the reply whether an earlier append was lost."""
         self.is_active = True
-        """Heard since the last check of the quorum; a new member gets one period of grace."""
+        """The member replied since the last quorum check. A new member gets one period of grace."""
         self.round = 0
-        """Highest confirmation round it has answered in this term."""
+        """The highest confirmation round that the member has answered in this term."""
         self.round_floor = 0
-        """Answers to older rounds are ignored: they are from before its quarantine."""
+        """Replies to rounds below this are ignored, because they predate the member's quarantine."""
         self.commit_sent = 0
-        """Commit index it will know if nothing sent was lost."""
+        """The commit index that the member will know if no message is lost."""
         self.inflight: deque[tuple[int, int]] = deque()
         """(last index, bytes) of each unanswered AppendRequest with entries."""
         self.inflight_bytes = 0
         self.snapshot: SnapshotMeta | None = None
         """The snapshot on offer; None in SNAPSHOT state until the host has made one."""
         self.offer_ticks = 0
-        """Ticks since the snapshot was last asked for or offered."""
+        """Ticks since the snapshot was last requested from the host or offered to the member."""
         self.silent_ticks = 0
 
     def _leave_state(self) -> None:
@@ -90,7 +90,7 @@ class Progress:
         self.state = ProgressState.SNAPSHOT
 
     def sent(self, last_index: int, bytes_count: int) -> None:
-        """Note an optimistic append; REPLICATE only."""
+        """Record an append and advance `next` optimistically. Only for the REPLICATE state."""
         self.next = last_index + 1
         self.inflight.append((last_index, bytes_count))
         self.inflight_bytes += bytes_count
@@ -105,7 +105,7 @@ class Progress:
             self.inflight_bytes -= inflight.popleft()[1]
 
     def forget(self, last_index: int, round_floor: int) -> None:
-        """Its disk is not what it was: nothing it ever acknowledged counts any more."""
+        """Discard all acknowledgements of a member whose disk is damaged."""
         self.match = LogIndex(0)
         self.become_probe(last_index + 1)
         self.round = 0

@@ -1,10 +1,10 @@
 """Majority arithmetic, in single and joint configurations (thesis 4.3).
 
-A joint configuration decides by a majority of each half. The outgoing half of a configuration that is
-not joint is empty: it holds nothing back and objects to nobody.
+A joint configuration decides by a majority of each half. In a configuration that is not joint the outgoing
+half is empty, and an empty half agrees to everything.
 
-The general functions take mappings and are what tests compare with. The leader's hot path uses
-`agreed`, which avoids sorting for the group sizes that occur.
+The general functions take mappings and are the reference for tests. The leader's hot path uses `agreed`,
+which avoids sorting for the usual group sizes.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -14,7 +14,7 @@ from kvstore.raft.messages import Configuration
 from kvstore.types import ReplicaId
 
 UNBOUNDED = 1 << 63
-"""What an empty half agrees on: more than any index or round."""
+"""The value that an empty half agrees on: higher than any index or round."""
 
 
 class Outcome(Enum):
@@ -24,7 +24,6 @@ class Outcome(Enum):
 
 
 def majority(count: int) -> int:
-    """Return the smallest number of `count` voters that meets every other majority."""
     return count // 2 + 1
 
 
@@ -70,7 +69,7 @@ def _half_outcome(voters: Collection[ReplicaId], votes: Mapping[ReplicaId, bool]
 
 
 def vote_outcome(configuration: Configuration, votes: Mapping[ReplicaId, bool]) -> Outcome:
-    """Judge an election by the votes seen so far; those of non-voters do not count."""
+    """Evaluate an election from the votes received so far. Votes of non-voters do not count."""
     halves = (
         _half_outcome(configuration.voters, votes),
         _half_outcome(configuration.outgoing, votes),
@@ -81,5 +80,5 @@ def vote_outcome(configuration: Configuration, votes: Mapping[ReplicaId, bool]) 
 
 
 def has_quorum(configuration: Configuration, present: Collection[ReplicaId]) -> bool:
-    """Tell whether those present are a majority of each half."""
+    """Whether `present` contains a majority of each half."""
     return vote_outcome(configuration, dict.fromkeys(present, True)) is Outcome.WON

@@ -1,11 +1,14 @@
-"""Why a core takes no proposal. Both prove that nothing was appended, so a caller may try elsewhere."""
+"""The errors with which a core refuses a proposal. Nothing was appended, so the caller may retry
+elsewhere."""
 
 from kvstore.errors import NoLeader, Overloaded
 
 
 class NotLeader(NoLeader):
-    """This replica does not lead, or is handing its leadership over. Field `leader`: whom to ask, or None."""
+    """This replica does not lead, or is transferring leadership. Field `leader`: the known leader, or
+    None."""
 
 
 class ProposalDropped(Overloaded):
-    """The leader takes nothing of this kind now: too much is uncommitted, or a change is in flight."""
+    """The leader cannot accept the proposal now: too much is uncommitted, or a membership change is in
+    flight."""

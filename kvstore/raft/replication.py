@@ -1,8 +1,8 @@
-"""What a leader sends to its followers, built once per Ready.
+"""The leader's messages to its followers, built once per Ready.
 
-Building late is what makes batches: everything proposed since the last Ready leaves as one AppendRequest
-per peer, and all reads that arrived share one confirmation round. A message that goes out anyway carries
-the commit index and the round; only if none goes out are they sent alone.
+Building them late creates batches: everything proposed since the last Ready goes out as one AppendRequest per
+peer, and all new reads share one confirmation round. Appends carry the commit index and the round; a
+heartbeat carries them only if there is no append to send.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ if TYPE_CHECKING:
     from kvstore.raft.core import Core
 
 SNAPSHOT_PATIENCE_FACTOR = 10
-"""A peer that is silent for this many longest election timeouts no longer holds its snapshot."""
+"""A snapshot is no longer kept for a peer that has been silent for this many maximum election timeouts."""
 
 
 def flush(core: Core) -> None:
-    """Put into `messages_now` what each peer should get."""
+    """Add the due appends and heartbeats of all peers to `messages_now`."""
     core.flush_wanted = core.notice_wanted = False
     asks_round = core.is_heartbeat_due
     core.is_heartbeat_due = False
@@ -44,13 +44,13 @@ def flush(core: Core) -> None:
 
 
 def commit_notices(core: Core) -> list[Message]:
-    """What tells the commit to those who have all of it and were not told."""
+    """Return heartbeats for the peers that have all committed entries but were not sent the commit index."""
     core.notice_wanted = False
     return [_heartbeat(core, peer, 0) for peer in core.peers if peer.commit_sent < core.commit <= peer.match]
 
 
 def _heartbeat(core: Core, peer: Progress, round_number: int) -> Heartbeat:
-    # What the peer has not acknowledged it may not have, so it must not take it for committed.
+    # Cap the commit index at the peer's match: above it, the peer's entries may differ from ours.
     is_behind = core.commit > peer.match
     commit = peer.match if is_behind else core.commit
     if commit > peer.commit_sent:
@@ -66,7 +66,8 @@ def _heartbeat(core: Core, peer: Progress, round_number: int) -> Heartbeat:
 
 
 def _replicate(core: Core, peer: Progress) -> bool:
-    """Send the entries the peer lacks, as far as its state and window allow. True: something went out."""
+    """Send the entries that the peer lacks, as its state and window allow. Return whether anything was
+    sent."""
     log = core.log
     settings = core.settings
     is_probing = peer.state is ProgressState.PROBE
@@ -120,7 +121,7 @@ def _replicate(core: Core, peer: Progress) -> bool:
 
 
 def want_snapshot(core: Core, peer: Progress) -> None:
-    """Ask the host for a snapshot, unless nobody is there to take it."""
+    """Request a snapshot for the peer from the host, unless the peer is inactive."""
     if peer.is_active:
         peer.become_snapshot()
         core.snapshots_wanted.append(peer.replica)
@@ -133,7 +134,7 @@ def offer_snapshot(core: Core, target: ReplicaId, meta: SnapshotMeta) -> None:
     if peer is None or peer.state is not ProgressState.SNAPSHOT:
         return
     if meta.index < core.log.base_index:
-        # The log was cut above it meanwhile: installing it would not reach the log again.
+        # The log was compacted past this snapshot meanwhile, so the peer could not catch up from it.
         core.snapshots_wanted.append(target)
         return
     core.quiet = False
@@ -149,7 +150,7 @@ def _send_offer(core: Core, peer: Progress, meta: SnapshotMeta) -> None:
 
 
 def watch_snapshots(core: Core, ticks_passed: int) -> None:
-    """Repeat offers and requests that led to nothing; give up on peers that are silent for long."""
+    """Repeat unanswered snapshot offers and requests, and give up on peers that have long been silent."""
     for peer in core.peers:
         peer.silent_ticks += ticks_passed
         if peer.state is not ProgressState.SNAPSHOT:

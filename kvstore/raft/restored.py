@@ -1,4 +1,4 @@
-"""What a replica starts from: everything in it is durable."""
+"""The durable state that a replica starts from."""
 
 from collections.abc import Sequence
 
@@ -8,7 +8,7 @@ from kvstore.raft.messages import Configuration, Entry, HardState, SnapshotMeta
 from kvstore.types import LogIndex, Term
 
 NO_SNAPSHOT = SnapshotMeta(LogIndex(0), Term(0), Configuration())
-"""Where the log of a new group starts."""
+"""The start of a new group's log."""
 
 
 class Restored(msgspec.Struct, frozen=True):
@@ -16,7 +16,7 @@ class Restored(msgspec.Struct, frozen=True):
     entries: Sequence[Entry]
     """The live log, ascending without a gap."""
     snapshot: SnapshotMeta
-    """An index whose term is known and up to which the machine holds the state; `NO_SNAPSHOT` at first."""
+    """An index whose term is known and whose state the state machine has; `NO_SNAPSHOT` in a new group."""
     applied: LogIndex
     configuration: Configuration
-    """In force at `applied`."""
+    """The configuration in effect at `applied`."""

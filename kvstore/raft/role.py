@@ -6,6 +6,6 @@ from enum import Enum
 class Role(Enum):
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"
-    """Asks whether it could win, without disturbing anybody's term (thesis 9.6)."""
+    """Asks whether it could win an election, without raising any replica's term (thesis 9.6)."""
     CANDIDATE = "candidate"
     LEADER = "leader"

@@ -1,8 +1,8 @@
-"""Confirmation rounds: how a leader learns that it still led at some moment (thesis 6.4).
+"""Confirmation rounds: how a leader learns that it was still the leader at some moment (thesis 6.4).
 
-Every message of a leader carries the number of the newest round, every answer repeats it. An answer to
-round r proves that its sender followed this (shard, term) after r was opened, so a quorum of answers to r
-confirms every read that came before r, and dates the leader's lease at the moment r was opened.
+Appends and heartbeats carry the number of the newest round, and replies echo it. A reply to round r proves
+that its sender followed this (shard, term) after r was opened. So a quorum of replies to r confirms every
+read that arrived before r, and the leader lease runs from the moment r was opened.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def open_round(core: Core) -> None:
 
 
 def announce_round(core: Core) -> None:
-    """Open a new round and have every peer hear of it in the next Ready."""
+    """Open a new round and send it to every peer in the next Ready."""
     core.heartbeat_elapsed = 0
     core.is_heartbeat_due = True
     core.flush_wanted = True
@@ -42,9 +42,9 @@ def confirm_rounds(core: Core) -> None:
 
 
 def index_with(core: Core, peer: ReplicaId, term: Term) -> LogIndex | None:
-    """Confirm without a round: this leader and one peer that were both in its term are a quorum."""
+    """Return a read index without a round, if this leader and `peer`, seen in its term, form a quorum."""
     if peer not in core.partners or term != core.term or core.commit < core.term_start:
         return None
     progress = core.progress[peer]
-    # A peer that was forgotten counts again once it has answered a later round.
+    # After `Core.forget`, a peer counts again only once it has answered a later round.
     return core.commit if progress.round >= progress.round_floor else None

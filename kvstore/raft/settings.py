@@ -1,4 +1,4 @@
-"""The numbers of one Raft group. All replicas of a cluster must run with the same tick settings."""
+"""The timeouts and bounds of a Raft group. All replicas of a cluster must use the same tick settings."""
 
 import msgspec
 
@@ -6,11 +6,10 @@ MIB = 1 << 20
 
 
 class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """Times are ticks; the host ticks every core each 50 ms.
+    """Times are in ticks; the replica host ticks every core every 50 ms.
 
-    Safety rests on one of them: a leader lease must be shorter than `election_ticks_min - 1` ticks,
-    because a follower that just heard its leader may count a tick at once.
-    """
+    For safety, a leader lease must be shorter than `election_ticks_min - 1` ticks, because a follower that
+    has just heard its leader may count a tick at once."""
 
     election_ticks_min: int = 20
     """No vote is granted for this long after a leader was heard, or after a start."""
@@ -18,24 +17,24 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Each follower campaigns after a random silence of min to max ticks."""
     heartbeat_ticks: int = 2
     append_bytes_max: int = MIB
-    """Of one AppendRequest, unless a single entry is larger."""
+    """Maximum size of one AppendRequest, unless a single entry is larger."""
     inflight_messages_max: int = 64
-    """Unacknowledged AppendRequests with entries, per peer."""
+    """Maximum number of unacknowledged AppendRequests with entries, per peer."""
     inflight_bytes_max: int = 4 * MIB
-    """Soft bound of their bytes: the message that passes it is the last one."""
+    """Soft bound on the unacknowledged bytes per peer: the last message may exceed it."""
     uncommitted_bytes_max: int = 32 * MIB
-    """Proposals are dropped above it; empty and configuration entries always pass."""
+    """Proposals that would exceed this are dropped. Empty and configuration entries are always accepted."""
     entry_bytes_max: int = 8 * MIB
-    """Of one proposed payload."""
+    """Maximum size of one proposed payload."""
     committed_bytes_max: int = 4 * MIB
-    """Soft bound of what one Ready gives to apply, so that a replay does not stall the loop."""
+    """Soft bound on the committed entries in one Ready, so that a replay does not stall the event loop."""
 
     commit_write_entries: int = 64
-    """The commit index on disk is only a lower bound, and is written once in so many entries."""
+    """The commit index on disk is only a lower bound, and is updated once per this many entries."""
 
     @property
     def rest_ticks(self) -> int:
-        """For how many ticks in a row a core that rests may be given none."""
+        """How many ticks in a row the host may withhold from an idle core (see `Core.rest`)."""
         return self.election_ticks_min // 2
 
     def __post_init__(self) -> None:

@@ -1,1 +1,1 @@
-"""TLS of servers: certificates from files that may change, and a port that takes TLS and plain bytes."""
+"""TLS: certificates that are reloaded from files, and a server port that accepts both TLS and plaintext."""

@@ -1,6 +1,6 @@
-"""Certificates and keys from files, read again when these change, and who a certificate says it is.
+"""Loads certificates and keys from files, reloads them when the files change, and extracts their names.
 
-Everything here blocks for a moment: it belongs into a thread once a node serves.
+Loading blocks briefly, so a running node must do it in a thread.
 """
 
 from __future__ import annotations
@@ -16,57 +16,60 @@ from kvstore.tls.dates import Dates, Described, authority_periods, chain_periods
 log = logging.getLogger(__name__)
 
 _NO_CHECK_TIME: Final = 0x200000
-"""X509_V_FLAG_NO_CHECK_TIME, which Python has no name for."""
+"""OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which Python does not export."""
 _FIRST_CERTIFICATE_END: Final = "-----END CERTIFICATE-----"
 
 
 class CertificateError(Exception):
-    """A file can't be used. The text names it and says why."""
+    """A certificate, key or CA file is unusable. The message names the file and the reason."""
 
 
 class Files(NamedTuple):
     """Paths of PEM files."""
 
     certificate: str
-    """With those between it and the authority behind it, if there are any."""
+    """The certificate, followed by any intermediate CA certificates."""
     key: str
     ca: str | None = None
-    """Whose certificates the other side may show."""
+    """The CAs that are trusted to sign the other side's certificate."""
 
 
 class Shown(NamedTuple):
-    """What this side shows, and whom it believes."""
+    """A loaded certificate: its TLS contexts for both directions, its validity and its URIs."""
 
     accepting: ssl.SSLContext
     dialling: ssl.SSLContext
-    """Judges the authority and the dates of a server's certificate, not its name."""
+    """For outgoing connections. Verifies the CA and the dates of the server's certificate, but not its
+    name."""
     begins_at: float
     ends_at: float
-    """Seconds since 1970, between which the certificate and its intermediate authorities are all valid."""
+    """The Unix times between which the certificate and all its intermediate CAs are valid."""
     uris: tuple[str, ...]
     dates: Dates
 
 
 class Certificate:
-    """One certificate in use. `refresh` takes over changed files, if they are any good."""
+    """The certificate in use. `refresh` switches to changed files if they are usable."""
 
     def __init__(self, files: Files, *, is_mutual: bool = False, uri: str | None = None) -> None:
-        """`is_mutual`: who connects must show a certificate. `uri`: a name that this one must carry.
+        """`is_mutual` requires clients to present a certificate. `uri` is a name that the certificate must
+        carry.
 
         Raises:
-            CertificateError: it can't be used.
-        """
+            CertificateError: the files are unusable."""
         self._files = files
         self._is_mutual = is_mutual
         self._uri = uri
         self._seen = _contents(files)
         self.shown = self._load()
         self._next: Shown | None = None
-        """What the files hold, while it is not valid and the one in use is."""
+        """A reloaded certificate that is not in use because it is outside its validity period."""
 
     def refresh(self, now: float, *, is_asked: bool = False) -> None:
-        """`now` is wall-clock time. A change that cannot be used is logged once, and again if a
-        refresh `is_asked` for. A certificate that is not valid yet is taken over as soon as it is."""
+        """Reload the files if they changed, or if an operator asked for it (`is_asked`). `now` is Unix time.
+
+        Unusable files are logged once per reload. A certificate that is not valid yet is used as soon as it
+        is."""
         seen = _contents(self._files)
         is_new = is_asked or seen != self._seen
         if is_new:
@@ -87,11 +90,11 @@ class Certificate:
             log.error("the new certificate is not used, the old one stays: %s", loaded.dates.warning(now))
 
     def accepting(self) -> ssl.SSLContext:
-        """For the next connection that comes in."""
+        """Return the context for the next incoming connection."""
         return self.shown.accepting
 
     def warning(self, now: float) -> str:
-        """What an operator should know of its dates and those of its authorities; empty if nothing."""
+        """Return a warning about the validity of the certificate or its CAs, or an empty string."""
         return self.shown.dates.warning(now)
 
     def _load(self) -> Shown:
@@ -121,18 +124,18 @@ class Certificate:
 
 
 def node_uri(cluster: str, node: str) -> str:
-    """The name by which a node's certificate says whose it is."""
+    """Return the URI that identifies a node in its certificate."""
     return f"kvstore://{cluster}/{node}"
 
 
 def uris_of(certificate: dict[str, Any] | None) -> tuple[str, ...]:
-    """Of what `getpeercert` returns."""
+    """Return the URIs among the subject alternative names of a `getpeercert` result."""
     names = (certificate or {}).get("subjectAltName", ())
     return tuple(name for kind, name in names if kind == "URI")
 
 
 def common_name_of(certificate: dict[str, Any] | None) -> str:
-    """Of what `getpeercert` returns; empty if there is none."""
+    """Return the common name of a `getpeercert` result, or an empty string."""
     parts = [part for parts in (certificate or {}).get("subject", ()) for part in parts]
     return next((str(value) for name, value in parts if name == "commonName"), "")
 
@@ -140,11 +143,10 @@ def common_name_of(certificate: dict[str, Any] | None) -> str:
 def client_context(
     ca: str | None = None, certificate: str | None = None, key: str | None = None
 ) -> ssl.SSLContext:
-    """For a client, which also judges the server's name. Without `ca` the system's authorities count.
+    """Return a client context that also verifies the server's name. Without `ca` it trusts the system's CAs.
 
     Raises:
-        CertificateError: a file can't be used.
-    """
+        CertificateError: a file is unusable."""
     context = ssl.create_default_context() if ca is None else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     if ca is None:
@@ -157,10 +159,10 @@ def client_context(
 
 
 def client_dates(ca: str | None = None, certificate: str | None = None, key: str | None = None) -> Dates:
-    """Of the files of a `client_context`. Raises: CertificateError."""
+    """Return the validity periods of the files of a `client_context`. Raises: CertificateError."""
     chain, periods = list[Described](), []
     if certificate is not None:
-        # Only the other side judges a client's certificate. One that cannot be described here has no dates.
+        # Verifying a client's certificate is the server's job. If we cannot parse it, it just has no dates.
         with suppress(CertificateError):
             chain = _chain(_described(certificate, key or certificate, is_server=False), certificate)
         periods = chain_periods(certificate, chain)
@@ -174,7 +176,7 @@ def load_chain(context: ssl.SSLContext, certificate: str, key: str) -> None:
     for path in (certificate, key):
         _read(path)
     try:
-        # Without a password OpenSSL would ask the terminal for that of an encrypted key.
+        # Without a password argument, OpenSSL would prompt on the terminal for an encrypted key.
         context.load_cert_chain(certificate, key, password="")
     except (ssl.SSLError, ValueError) as error:
         reason = getattr(error, "reason", None)
@@ -186,7 +188,7 @@ def load_chain(context: ssl.SSLContext, certificate: str, key: str) -> None:
 
 
 def load_authorities(context: ssl.SSLContext, ca: str) -> None:
-    """Trust each certificate in `ca`, also an intermediate authority without its root, as curl and Go do.
+    """Trust each certificate in `ca`, even an intermediate CA without its root, as curl and Go do.
 
     Raises: CertificateError."""
     _read(ca)
@@ -198,7 +200,7 @@ def load_authorities(context: ssl.SSLContext, ca: str) -> None:
 
 
 def _contents(files: Files) -> list[bytes] | None:
-    """None if one cannot be read."""
+    """Return the contents of the files, or None if any is unreadable."""
     try:
         return [_read(path) for path in files if path is not None]
     except CertificateError:
@@ -223,8 +225,8 @@ def _authorities(file: str) -> list[Described]:
 
 
 def _described(certificate: str, key: str, *, is_server: bool) -> dict[str, Any]:
-    """The first certificate of the file, as `getpeercert` describes what the other side of a connection has
-    shown. Python describes no others but authorities, so both sides of a connection are played here."""
+    """Return the file's first certificate in the form of `getpeercert`. Python parses only CA certificates
+    and those of peers, so this runs a handshake with itself in memory."""
     server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
     for context in (server, client):

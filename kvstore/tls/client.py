@@ -1,4 +1,4 @@
-"""A client's side of TLS: how it connects, and what its failures mean."""
+"""The client side of TLS: wrapping a socket, and interpreting its errors."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ class ClientTls:
         self.context = context
 
     def wrap(self, connected: socket.socket, host: str) -> ssl.SSLSocket:
-        """Shake hands within the socket's time limit. Raises OSError."""
+        """Run the handshake within the socket's timeout. Raises OSError."""
         if (
             ssl.SSLSocket.__module__.startswith("gevent")
             and self.context.sslsocket_class is not ssl.SSLSocket
         ):
-            # The context is older than gevent's patch, so its own sockets would block all greenlets.
+            # The context was created before gevent's patch, so its own sockets would block all greenlets.
             patched: Any = ssl.SSLSocket
             made: ssl.SSLSocket = patched(connected, server_hostname=host, _context=self.context)
             return made
@@ -27,14 +27,14 @@ class ClientTls:
 
     @staticmethod
     def readable(error: Exception) -> OSError:
-        """The same, in words for people."""
+        """Convert `error` to an OSError with a readable message."""
         if isinstance(error, ssl.SSLError):
             return OSError(told_of_tls(error))
         return error if isinstance(error, OSError) else OSError(str(error))
 
     @staticmethod
     def is_refusal(error: Exception | None) -> bool:
-        """Whether the other side refuses this one's certificate. By TLS 1.3 that comes when a request has
-        been sent, but nobody has read it."""
+        """Whether the server rejected our certificate. In TLS 1.3 this error arrives after a request was
+        sent, but the server has not read that request."""
         reason = error.reason or "" if isinstance(error, ssl.SSLError) else ""
         return "_ALERT_" in reason and ("CERTIFICATE" in reason or "UNKNOWN_CA" in reason)

@@ -1,4 +1,4 @@
-"""When certificates begin and end, and what an operator should know of that."""
+"""The validity periods of certificates, and the warnings about them for operators."""
 
 from __future__ import annotations
 
@@ -7,22 +7,22 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 WARNING_S: Final = 14 * 86_400.0
-"""How long before its end a certificate is worth a warning."""
+"""Warn this long before a certificate expires."""
 EXPIRED: Final = "has expired"
 NOT_YET_VALID: Final = "is not valid yet"
 
 Described = Mapping[str, Any]
-"""A certificate as `getpeercert` describes it."""
+"""A certificate in the form that `getpeercert` returns."""
 
 
 class Period(NamedTuple):
-    """Of one certificate, in seconds since 1970. `name` is for messages."""
+    """The validity of one certificate, in Unix time. `name` identifies the certificate in messages."""
 
     name: str
     begins_at: float
     ends_at: float
     is_needed: bool = True
-    """False for an authority that may be a leftover in its file: it counts only until it ends."""
+    """False for a CA that may just be left over in its file. Such a CA is ignored once it has expired."""
 
     def warning(self, now: float) -> str:
         if self.is_needed and now < self.begins_at:
@@ -34,16 +34,16 @@ class Period(NamedTuple):
 
 
 class Dates(NamedTuple):
-    """Of all certificates that one side of a connection depends on."""
+    """The validity periods of all certificates that one side of a connection depends on."""
 
     periods: tuple[Period, ...]
 
     def warning(self, now: float) -> str:
-        """Empty if there is nothing to say."""
+        """Return the warnings of all certificates in one line, or an empty string."""
         return "; ".join(filter(None, (each.warning(now) for each in self._in_force(now))))
 
     def seconds_left(self, now: float) -> float:
-        """Until the first of them ends; negative once it has."""
+        """Return the time until the first certificate expires; negative if it has expired."""
         return min((each.ends_at - now for each in self._in_force(now)), default=float("inf"))
 
     def _in_force(self, now: float) -> list[Period]:
@@ -51,14 +51,15 @@ class Dates(NamedTuple):
 
 
 def chain_periods(file: str, chain: Sequence[Described]) -> list[Period]:
-    """Of a certificate and the intermediate authorities that follow it in `file`."""
+    """Return the periods of a certificate and of the intermediate CAs that follow it in `file`."""
     return [_period(_authority(each, file) if number else file, each) for number, each in enumerate(chain)]
 
 
 def authority_periods(
     file: str, authorities: Sequence[Described], chain: Sequence[Described]
 ) -> list[Period]:
-    """Of the authorities in `file`. Needed are those above `chain`, or else the one that ends last."""
+    """Return the periods of the CAs in `file`. The direct and indirect issuers of `chain` count as needed; if
+    the file has none of them, the CA that expires last does."""
     issuers = {each["issuer"] for each in chain}
     while above := {each["issuer"] for each in authorities if each["subject"] in issuers} - issuers:
         issuers |= above

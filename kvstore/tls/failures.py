@@ -1,4 +1,4 @@
-"""What OpenSSL's errors mean, in a few words for people."""
+"""Classifies OpenSSL's errors and turns them into readable messages."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import ssl
 
 
 def told_of_tls(error: ssl.SSLError) -> str:
-    """Which side refuses what."""
+    """Describe a failed handshake in a short phrase, in which "it" is the other side."""
     reason = error.reason or str(error)
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"its certificate is refused: {error.verify_message or reason}"
@@ -21,12 +21,12 @@ def told_of_tls(error: ssl.SSLError) -> str:
 
 
 def speaks_plain(error: BaseException) -> bool:
-    """Whether the other side has answered a TLS handshake with something else."""
+    """Whether the other side answered a TLS handshake with something that is not TLS."""
     return isinstance(error, ssl.SSLError) and error.reason in ("WRONG_VERSION_NUMBER", "HTTP_REQUEST")
 
 
 def is_broken_connection(context: dict[str, object]) -> bool:
-    """Whether an event loop's exception handler is only told that the socket under its own TLS has closed.
-    uvloop reports that as a RuntimeError if there was still something to write."""
+    """Whether the `context` passed to an event loop's exception handler only reports that the socket under a
+    TLS connection closed. uvloop raises a RuntimeError for that if data was still unwritten."""
     is_tls = type(context.get("protocol")).__name__ == "SSLProtocol"
     return is_tls and isinstance(context.get("exception"), RuntimeError)

@@ -1,8 +1,8 @@
-"""A server's side of a connection that may speak TLS: the first byte tells.
+"""The server side of a connection that is either TLS or plaintext, depending on its first byte.
 
-It stands between the transport of the socket and the protocol of the server, which finds here what it finds
-in a plain transport: one call for whatever came at once, halves that close apart, and no task or timer.
-The event loops' own TLS can do neither the last two nor look at the first byte.
+`ServerTransport` sits between the socket's transport and the server's protocol, and behaves like a plain
+transport: one call for all data that arrived together, half-close, and no task or timer. The event loops' own
+TLS cannot look at the first byte or half-close, and needs a task or timer per connection.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from enum import Enum
 from typing import Any, Final, cast
 
 HANDSHAKE: Final = 0x16
-"""First byte of a TLS connection, and of no HTTP request."""
+"""The first byte of every TLS connection. No HTTP request starts with it."""
 RECORD_BYTES_MAX: Final = 16_384
 
 
 class _Ending(Enum):
-    """What the server wants done once all it has written may leave."""
+    """A close that the server requested before the handshake was done, to be carried out after it."""
 
     NONE = 0
     HALF = 1
@@ -28,9 +28,10 @@ class _Ending(Enum):
 
 
 class ServerTransport(asyncio.Transport, asyncio.Protocol):
-    """The protocol is told of the connection when it comes, so that its bounds and deadlines hold for the
-    handshake too. `on_plain` is called before the first plain bytes are handed on, `on_failure` when there
-    is no agreement on TLS, `on_certificate` with one that the peer has shown and that is good."""
+    """The protocol gets `connection_made` at once, so that its limits and deadlines cover the handshake too.
+
+    `on_plain` is called before the first plaintext is delivered, `on_failure` when the handshake fails, and
+    `on_certificate` with the peer's certificate once that is verified."""
 
     def __init__(
         self,
@@ -50,11 +51,11 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
         self._tls: ssl.SSLObject | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._is_agreed = False
-        """On TLS or on plain bytes: what is written may leave."""
+        """The handshake is done or the peer uses plaintext, so writes can be sent."""
         self._unsent: list[bytes] = []
         self._ending = _Ending.NONE
         self._is_deaf = False
-        """Nothing that still comes is of interest."""
+        """All further input is discarded."""
         self._stays_half_open = False
 
     # --- from the socket --------------------------------------------------------------------------
@@ -123,7 +124,8 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
         return True
 
     def _decrypted(self, tls: ssl.SSLObject) -> tuple[bytes, bool]:
-        """What has come whole, and whether the peer will say no more."""
+        """Return the plaintext of all complete TLS records, and whether the peer has closed its TLS
+        stream."""
         pieces: list[bytes] = []
         try:
             while self._incoming.pending or tls.pending():
@@ -136,7 +138,7 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
         return pieces[0] if len(pieces) == 1 else b"".join(pieces), False
 
     def _agree(self) -> None:
-        """Send what was held back."""
+        """Mark the connection as established, and carry out the writes and the close that waited for it."""
         self._is_agreed = True
         unsent, self._unsent = self._unsent, []
         for data in unsent:
@@ -148,16 +150,16 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
 
     def _fail(self, error: ssl.SSLError) -> None:
         self._is_deaf = True
-        self._flush()  # it tells the peer why
+        self._flush()  # sends the TLS alert with the reason
         if not self._is_agreed:
             peer = self._socket.get_extra_info("peername")
             self._on_failure(peer[0] if isinstance(peer, tuple) else "", error)
-            # Closing with a request on its way would reset the connection, and the peer would not read why.
+            # Closing with unread input would reset the connection before the peer has read the alert.
             self._close_half()
             return
         self._socket.close()
 
-    # uvloop raises on a socket that has closed, and tells of the closing only in its next turn.
+    # uvloop raises on a write to a closed socket, but reports the close only in its next iteration.
 
     def _flush(self) -> None:
         if self._outgoing.pending and not self._socket.is_closing():
@@ -188,8 +190,8 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
         return True
 
     def write_eof(self) -> None:
-        """Say that no more will come. What the peer still says is dropped where it speaks TLS: who closes
-        this half first has had enough."""
+        """Close the sending half. With TLS, further input is discarded too: a server that half-closes first
+        needs no more requests."""
         if not self._is_agreed:
             self._ending = _Ending.HALF
             return
@@ -207,7 +209,7 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
         if self._tls is None or not self._is_agreed:
             return
         self._is_deaf = True
-        with suppress(ssl.SSLError):  # it would wait for the peer's goodbye
+        with suppress(ssl.SSLError):  # raised because the peer's close_notify has not arrived
             self._tls.unwrap()
         self._flush()
 
@@ -242,5 +244,5 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
         self._protocol = cast("asyncio.Protocol", protocol)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """`ssl_object` is None where the peer speaks plain."""
+        """`ssl_object` is None on a plaintext connection."""
         return self._tls if name == "ssl_object" else self._socket.get_extra_info(name, default)

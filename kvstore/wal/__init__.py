@@ -1,22 +1,21 @@
-"""The write-ahead log: one for all replicas of a node.
+"""The write-ahead log, shared by all replicas of a node.
 
     wal.py            the log: open, append, reclaim
-    record.py         what a record can say, and its bytes
-    batch.py          the unit of validity: one write, one sync
+    record.py         the record types and their encoding
+    batch.py          the unit of atomicity: one write, one sync
     segment.py        one file: header, then batches
-    segment_files.py  making, retiring and reserving these files
-    index.py          what of the log is alive, and where it lies
-    reclaim.py        which segments may go, and what is copied first
+    segment_files.py  creating, retiring and reserving segment files
+    index.py          which records are live, and where they are
+    reclaim.py        which segments can be dropped, and what is copied first
     recovery.py       reading the log at start: torn writes, damage
-    replay.py         what the records mean, and whom damage hurt
-    dump.py           the log for human eyes, offline
+    replay.py         rebuilding the replicas from the records, and finding the damaged ones
+    dump.py           an offline, readable listing of the log
 
-The host of the node's replicas hands over the records of one pass of its loop as one batch. What it got
-acknowledged is found again after any crash; what was damaged on the disk is reported, never left out in
-silence. The bytes are described in `docs/data_on_disk.md`.
+The replica host writes the records of one pass of its loop as one batch. An acknowledged batch survives any
+crash, and damage on the disk is reported, never skipped silently. The format is in `docs/data_on_disk.md`.
 
-Left out: checks of old segments between starts (rot is found at the next start or relocation), and any
-defence against a disk that acknowledges a sync and then drops it.
+Not covered: scrubbing of old segments (bit rot is found at the next start or relocation), and a disk that
+acknowledges a sync and then drops the data.
 """
 
 from kvstore.wal.record import (

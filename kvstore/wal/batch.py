@@ -1,15 +1,15 @@
-"""The unit of validity: one batch is one write and one sync, and counts as a whole or not at all.
+"""The unit of atomicity: one batch is one write and one sync, and counts completely or not at all.
 
-    head:    magic, nonce of the segment, checksum, checksum of the batch before, counts, sequence
+    head:    magic, nonce of the segment, checksum, checksum of the previous batch, counts, sequence
     table:   one row per record, see `record.ROW`
     payload: the records' payloads, in the order of their rows, each with its checksum in its row
     padding: zeros to the next multiple of 512, so that a torn sector belongs to one batch only
 
-The head's checksum covers head and table, and the table holds the checksums of the payloads. So damage in a
-payload leaves the table readable, which names the replica that is hurt; and a batch that names the
-checksum of the one before it proves what that one was. Because a batch is written only after the one
-before it was synced, any batch found later in the log proves that this one was once whole on disk: that is
-the sync mark which tells rot from a torn write (pitfall 12).
+The head's checksum covers head and table, and the table holds the checksums of the payloads. So after damage
+to a payload, the table still shows which replica is affected. The checksum of the previous batch chains the
+batches together. Because a batch is written only after the previous batch was synced, any batch found later
+in the log proves that this one was once intact on disk. That distinguishes bit rot from a torn write (pitfall
+12).
 """
 
 import struct
@@ -27,9 +27,9 @@ MAGIC = b"KVbt"
 _START = struct.Struct("<4sQ")
 _CHECKSUM = struct.Struct("<I")
 _REST = struct.Struct("<IIIQ")
-"""Checksum of the batch before, record count, payload bytes in all, sequence."""
+"""Checksum of the previous batch, record count, total payload bytes, sequence."""
 _HEAD = struct.Struct("<4sQIIIIQ")
-"""All three."""
+"""`_START`, `_CHECKSUM` and `_REST` together."""
 _CHECKSUM_AT = _START.size
 _REST_AT = _CHECKSUM_AT + _CHECKSUM.size
 _TABLE_AT = _REST_AT + _REST.size
@@ -40,11 +40,11 @@ Row = tuple[int, int, int, int, int, int, int, int]
 
 
 class Batch(msgspec.Struct, frozen=True, gc=False):
-    """A batch whose head and table are whole; its payloads may not be."""
+    """A batch whose head and table are intact. Its payloads may still be damaged."""
 
     offset: int
     end: int
-    """Where the next batch starts: a multiple of the sector."""
+    """The offset of the next batch, a multiple of the sector size."""
     sequence: int
     checksum: int
     previous_checksum: int
@@ -58,7 +58,7 @@ def row(coded: Coded, number: int) -> bytes:
 
 
 def byte_count(rows: int, payload_bytes: int) -> int:
-    """How much room a batch takes in the file."""
+    """Return the size of a batch in the file, padding included."""
     exact = _TABLE_AT + rows * ROW.size + payload_bytes
     return exact + -exact % SECTOR_BYTES
 
@@ -77,8 +77,8 @@ def encode(
 
 
 def parse(content: bytes, offset: int, nonce: int | None) -> Batch | None:
-    """The batch at `offset`, None if there is none of this segment or its head or table is damaged.
-    Without a nonce the batch's own is believed."""
+    """Return the batch at `offset`, or None if no batch with `nonce` starts there or its head or table is
+    damaged. If `nonce` is None, any nonce is accepted."""
     table_at = offset + _TABLE_AT
     if table_at > len(content):
         return None
@@ -99,8 +99,8 @@ def parse(content: bytes, offset: int, nonce: int | None) -> Batch | None:
 
 
 def starts(content: bytes, offset: int, nonce: int) -> Iterator[int]:
-    """Where batches of this segment were begun, at or after `offset`. Nobody who has a say in payloads knows
-    the nonce, so each is the work of the log, be it whole or not."""
+    """Yield the offsets from `offset` on at which a batch of this segment starts, intact or not. Clients do
+    not know the nonce, so a payload cannot imitate the start of a batch."""
     needle = _START.pack(MAGIC, nonce)
     while (offset := content.find(needle, offset)) >= 0:
         if offset % SECTOR_BYTES == 0:
@@ -109,7 +109,7 @@ def starts(content: bytes, offset: int, nonce: int) -> Iterator[int]:
 
 
 def find(content: bytes, offset: int, nonce: int) -> Batch | None:
-    """The first batch at or after `offset` that can be read, whatever lies between."""
+    """Return the first readable batch at or after `offset`, skipping any damage."""
     for start in starts(content, offset, nonce):
         if (batch := parse(content, start, nonce)) is not None:
             return batch
@@ -117,7 +117,7 @@ def find(content: bytes, offset: int, nonce: int) -> Batch | None:
 
 
 def payloads(content: bytes, batch: Batch) -> list[bytes | None]:
-    """One per row, None where the checksum is wrong."""
+    """Return the payload of each row, or None for a payload whose checksum is wrong."""
     found: list[bytes | None] = []
     at = batch.payload_at
     for row in batch.rows:

@@ -1,7 +1,7 @@
-"""The log for human eyes: every segment, batch and record in order, with what is wrong with it.
+"""A readable listing of the log: every segment, batch and record in order, with any damage.
 
-Works on the files of a node that is stopped, or on a copy; never changes anything. What a restart would
-make of damage is for `recovery.py` to say.
+Works on the files of a stopped node, or on a copy, and changes nothing. It does not show how a restart would
+handle the damage; `recovery.py` decides that.
 """
 
 from collections.abc import Iterator
@@ -26,10 +26,9 @@ from kvstore.wal.segment import HEADER_BYTES, name_of, number_of, parse_header
 
 
 def dump(directory: str, files: Files | None = None) -> Iterator[dict[str, Any]]:
-    """Describe the log in `directory`: dicts whose `is` says segment, batch, record or damage.
+    """Describe the log in `directory`. Each dict's `is` field is segment, batch, record or damage.
 
-    Raises: OSError, if there is no such directory; Corrupt, if the log's version is not known.
-    """
+    Raises: OSError, if there is no such directory; Corrupt, if the log's version is unknown."""
     files = files or OsFiles()
     numbers = sorted(n for n in map(number_of, files.list(directory)) if n is not None)
     for number in numbers:

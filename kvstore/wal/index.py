@@ -1,9 +1,8 @@
-"""What of the log is alive, and in which segment it lies.
+"""Tracks which records of the log are live, and in which segments they are.
 
-One `ReplicaIndex` per replica: the number of its last record, the range of its entries, where they lie
-in pieces of at most `PIECE_BYTES` of log, and its newest record of each lasting type. `Index.note` is
-called with each record once it is synced, and by recovery with each record it reads, so that both end in
-the same state.
+One `ReplicaIndex` per replica has the number of its last record, the range of its entries, their locations in
+pieces of at most `PIECE_BYTES`, and its newest record of each `Lasting` type. `Index.note` is called for each
+record once it is synced, and by recovery for each record it reads, so that both reach the same state.
 """
 
 from collections.abc import Iterable, Mapping
@@ -31,13 +30,13 @@ from kvstore.wal.record import (
 )
 
 PIECE_BYTES: Final = 256 * 1024
-"""To relocate an entry, the piece that holds it is read."""
+"""Maximum span of a `Piece` in its segment. Relocating an entry reads the whole piece that contains it."""
 
 Lasting = HardStateRecord | SnapshotInstalled | ShardCreated | ShardDestroyed | Quarantined
 
 
 class Place(msgspec.Struct, frozen=True, gc=False):
-    """The batch that holds a record."""
+    """The location of one batch in the log."""
 
     segment: int
     offset: int
@@ -47,7 +46,8 @@ class Place(msgspec.Struct, frozen=True, gc=False):
 
 @dataclass(slots=True)
 class Piece:
-    """Entries first..last lie in batches within offset..end of the segment; the newest there counts."""
+    """Entries first..last are in the batches within offset..end of the segment. If an index occurs there more
+    than once, its last occurrence counts."""
 
     first: int
     last: int
@@ -55,11 +55,11 @@ class Piece:
     offset: int
     end: int
     sequence: int
-    """Of the first of these batches."""
+    """The sequence of the piece's first batch."""
     entry_bytes: int
-    """About what these entries take when they are written again."""
+    """The approximate size of the entries if they are written again."""
     is_closed: bool = False
-    """Later entries are no continuation of these."""
+    """Later entries must start a new piece."""
 
 
 class Newest(NamedTuple):
@@ -81,7 +81,7 @@ class ReplicaIndex:
         return [piece for piece in self.pieces if piece.segment == segment and piece.last >= self.first]
 
     def add(self, first: int, last: int, entry_bytes: int, place: Place) -> None:
-        """Entries follow the last one."""
+        """Record entries that were appended to the replica's log."""
         self.last = last
         tail = self.pieces[-1] if self.pieces else None
         if (
@@ -97,7 +97,7 @@ class ReplicaIndex:
             self.pieces.append(_piece(first, last, place, entry_bytes))
 
     def fill(self, first: int, last: int, entry_bytes: int, place: Place) -> None:
-        """These entries now lie at `place`, and nowhere else."""
+        """Record that entries first..last were relocated to `place`, and forget their old location."""
         kept: list[Piece] = []
         for piece in self.pieces:
             if piece.last < first or piece.first > last:
@@ -120,7 +120,7 @@ class ReplicaIndex:
                 piece.last, piece.is_closed = index, True
 
     def reset(self, index: int) -> None:
-        """The log is empty and starts after `index`."""
+        """Empty the replica's log, which now starts after `index`."""
         self.pieces.clear()
         self.first, self.last = index + 1, index
 
@@ -173,15 +173,14 @@ class Index:
                 replica.drop_below(index)
 
     def is_superseded(self, key: Key) -> bool:
-        """A later incarnation of the shard exists, which alone proves that this one is gone."""
+        """Whether a later incarnation of the shard exists, which proves that replica `key` was destroyed."""
         return any(shard == key[0] and incarnation > key[1] for shard, incarnation in self.replicas)
 
     def number_records(self, records: Iterable[Record]) -> list[int]:
-        """The number of each record, were they written now as one batch.
+        """Return the number that each record would get if the records were written now as one batch.
 
-        A record that its replica's log can't take is a mistake of the caller and fails an assertion:
-        a gap or an overlap written to disk would be found only at the next start.
-        """
+        A record that does not fit its replica's log is a bug in the caller and fails an assertion. Once on
+        disk, a gap or an overlap would be found only at the next start."""
         staged: dict[Key, tuple[int, int]] = {}
         numbers: list[int] = []
         for record in records:
@@ -202,7 +201,7 @@ class Index:
         return numbers
 
     def _may_begin(self, record: Record, key: Key) -> bool:
-        """A replica begins with its creation, or with a mark that it should be here but is not."""
+        """A replica's first record is its creation, or a quarantine marker if its data is missing."""
         return isinstance(record, (ShardCreated, Quarantined)) and not self.is_superseded(key)
 
 

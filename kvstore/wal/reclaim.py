@@ -1,9 +1,9 @@
-"""Which segments may go, and what must be written again before they do.
+"""Decides which segments can be dropped, and which records must be copied first.
 
-The oldest segment goes when nothing in it is needed. What little is (a straggler's last entries, the
-newest hard state of a quiet replica) is copied to the end of the log first; the copy is synced, then the
-segment goes, and the inventory in the same batch as the copy says which segments are garbage
-(pitfall 14). A segment with much that is needed stays, and `Wal.holders` names whose host should flush.
+The oldest segment is dropped when little in it is live. The live records (a straggler's last entries, the
+newest hard state of a quiet replica) are first copied to the end of the log and synced. The inventory in the
+same batch declares which segments are garbage (pitfall 14). A segment with much live data stays, and
+`Wal.holders` lists the replicas that should flush their tablets.
 """
 
 from collections.abc import Collection, Sequence
@@ -27,10 +27,10 @@ from kvstore.wal.record import (
 )
 
 LIVE_SHARE: Final = 16
-"""A segment is copied from if at most one part in so many of it is alive: more would be mere churn."""
+"""A segment is relocated only if at most 1/LIVE_SHARE of it is live. Copying more would be wasted I/O."""
 
 READ_BYTES_MAX: Final = 4 << 20
-"""What one call reads at most, so that an append behind it waits some 20 ms; the next call goes on."""
+"""One `Wal.reclaim` call reads at most this much, so that an append queued behind it waits about 20 ms."""
 
 
 def holders(index: Index, segment: int) -> tuple[Key, ...]:
@@ -39,8 +39,8 @@ def holders(index: Index, segment: int) -> tuple[Key, ...]:
 
 
 def is_worth_copying(index: Index, segment: int, capacity: int, idle: Collection[Key] = ()) -> bool:
-    """Whether the segment holds little that is needed. What quarantined and `idle` replicas hold does not
-    count: they will never flush, and must not keep the log of the others from being cut."""
+    """Whether little enough of the segment is live. Entries of quarantined and `idle` replicas do not count:
+    these replicas never flush, and must not block the reclaiming of the shared log."""
     live_bytes = 0
     for key, replica in index.replicas.items():
         if Quarantined not in replica.newest and key not in idle:
@@ -49,8 +49,8 @@ def is_worth_copying(index: Index, segment: int, capacity: int, idle: Collection
 
 
 def lasting_records(index: Index, segment: int) -> list[Record]:
-    """Copies of the newest lasting records of this segment, and of all clocks. Forgets replicas that need
-    no mark any more."""
+    """Return copies of all clocks and of the live `Lasting` records in this segment. Also drops destroyed
+    replicas from the index once a later incarnation makes their tombstone unnecessary."""
     records: list[Record] = []
     if index.clocks:
         records.append(ClockRecord(tuple(sorted(index.clocks.items()))))
@@ -72,11 +72,9 @@ def _copy(newest: Newest) -> Record:
 def live_entries(
     files: Files, path: str, index: Index, segment: int, budget_bytes: int
 ) -> tuple[list[Record], int, bool]:
-    """Copies of the entries of this segment that are needed, how much of `budget_bytes` is left, and
-    whether these are all.
+    """Return copies of the segment's live entries, the rest of `budget_bytes`, and whether all were copied.
 
-    Raises: Corrupt, if what was once synced reads wrong now.
-    """
+    Raises: Corrupt, if synced entries have become unreadable."""
     copies: list[Record] = []
     for key, replica in sorted(index.replicas.items()):
         for piece in replica.live_pieces(segment):
@@ -89,10 +87,9 @@ def live_entries(
 
 
 def read_piece(files: Files, path: str, piece: Piece, key: Key, first: int) -> Sequence[Entry]:
-    """Entries first..piece.last of the replica, from the segment at `path`.
+    """Read the replica's entries first..piece.last from the segment at `path`.
 
-    Raises: Corrupt, if they are not there any more.
-    """
+    Raises: Corrupt, if the entries have become unreadable."""
     file = files.open(path)
     try:
         content = file.read_at(piece.offset, piece.end - piece.offset)
@@ -102,8 +99,8 @@ def read_piece(files: Files, path: str, piece: Piece, key: Key, first: int) -> S
 
 
 def _entries_of(content: bytes, piece: Piece, key: Key, first: int) -> Sequence[Entry]:
-    """Where the piece holds several entries of one index, the last counts. Damage that hurt others, and
-    was judged by recovery, is passed over."""
+    """Extract the replica's entries; if an index occurs more than once, its last occurrence counts. Damaged
+    records of other replicas are skipped, because recovery has dealt with them."""
     found: dict[int, Entry] = {}
     nonce = nonce_of(content, 0)
     batch = find(content, 0, nonce)

@@ -1,10 +1,10 @@
-"""What one record of the log can say, and its bytes.
+"""The record types of the log, and their encoding.
 
-A record belongs to one replica, but for `ClockRecord` and `Inventory`, which speak for the node. Its row
-(fixed width, one table per batch) carries type, replica, number, term, index and the payload's length and
-checksum; the payload is msgpack. `number` counts the records ever written for that replica: a gap in it
-shows that a damaged part of the log held something of this replica. The format is in
-`docs/data_on_disk.md`; a type code once given is never used for anything else.
+A record belongs to one replica, except for `ClockRecord` and `Inventory`, which belong to the node. Its
+fixed-width row in the batch's table has type, replica, number, term, index and the payload's length and
+checksum; the payload is msgpack. `number` counts the records ever written for the replica, so a gap shows
+that a damaged part of the log held records of this replica. The format is in `docs/data_on_disk.md`. Type
+codes are never reused.
 """
 
 import struct
@@ -44,12 +44,12 @@ ROW = struct.Struct("<B3xIIIQQQI")
 """kind, shard, incarnation, payload bytes, number, term, index, CRC32C of the payload."""
 
 Key = tuple[ShardId, Incarnation]
-"""Which replica of this node a record belongs to."""
+"""Identifies a replica on this node."""
 
 
 class Entries(msgspec.Struct, frozen=True):
-    """Raft entries with successive indexes. They follow the last index of the replica's log: to overwrite,
-    a `Truncate` goes first."""
+    """Raft entries with consecutive indexes, directly after the last index of the replica's log. To overwrite
+    entries, write a `Truncate` first."""
 
     shard: ShardId
     incarnation: Incarnation
@@ -65,7 +65,7 @@ class HardStateRecord(msgspec.Struct, frozen=True):
 
 
 class Truncate(msgspec.Struct, frozen=True):
-    """Entries above `index` are void."""
+    """Discards the entries above `index`."""
 
     shard: ShardId
     incarnation: Incarnation
@@ -73,16 +73,17 @@ class Truncate(msgspec.Struct, frozen=True):
 
 
 class SnapshotInstalled(msgspec.Struct, frozen=True):
-    """The commit point of a snapshot install: the tablet is `directory`, the log is empty and starts after
-    `meta.index`. Not for a log that holds (meta.index, meta.term): its entries above may be acknowledged
-    (pitfall 15; Raft figure 13, step 6)."""
+    """The commit point of a snapshot install: the tablet is `directory`, and the log is empty and starts
+    after `meta.index`. Must not be written for a log that contains (meta.index, meta.term), because the
+    entries after that one may be acknowledged (pitfall 15; Raft figure 13, step 6)."""
 
     shard: ShardId
     incarnation: Incarnation
     directory: str
     meta: SnapshotMeta
     origin: int = 0
-    """0, or this is a copy of an earlier record and changes nothing: the batch it was copied from."""
+    """0 in the original record. A relocated copy does not reset the log, and has its source batch's
+    sequence."""
 
 
 class ShardCreated(msgspec.Struct, frozen=True):
@@ -108,18 +109,19 @@ class Quarantined(msgspec.Struct, frozen=True):
 
 
 class Relocated(msgspec.Struct, frozen=True):
-    """Copies of live entries out of a segment that is about to go. They fill a range, whatever
-    was appended since, and never truncate (pitfall 27)."""
+    """Copies of live entries from a segment that is about to be dropped. They fill in their range and never
+    truncate entries that were appended since (pitfall 27)."""
 
     shard: ShardId
     incarnation: Incarnation
     origin: int
-    """Sequence of the batch that held the first of them: what was void after that stays void."""
+    """The sequence of the batch that held the first entry. Truncations after that batch apply to the
+    copies."""
     entries: tuple[Entry, ...]
 
 
 class ClockRecord(msgspec.Struct, frozen=True):
-    """Shard clocks in ms, so that a restart of every node lengthens a TTL by little."""
+    """Shard clocks in ms, saved so that a restart of all nodes extends TTLs only slightly."""
 
     clocks: tuple[tuple[ShardId, int], ...]
 
@@ -128,20 +130,20 @@ class InventoryLine(msgspec.Struct, frozen=True, array_like=True):
     shard: ShardId
     incarnation: Incarnation
     number: int
-    """Of the replica's last record before this batch."""
+    """The number of the replica's last record before this batch."""
     first: LogIndex
-    """Entries below it may be missing: the replica's host said that it needs them no more."""
+    """Entries below this index may be missing, because the replica host has released them."""
     last: LogIndex
     is_destroyed: bool
 
 
 class Inventory(msgspec.Struct, frozen=True, array_like=True):
-    """Everything that must be found in the log, as of just before this batch. Heads every segment."""
+    """Lists what the log must contain just before this batch. Every segment starts with an inventory."""
 
     oldest_segment: int
     """Segments with lower numbers are garbage."""
     has_lost_track: bool
-    """Damage may once have swallowed every trace of some replica."""
+    """Damage may at some time have erased all records of a replica."""
     replicas: tuple[InventoryLine, ...]
 
 
@@ -209,10 +211,9 @@ def entry_count(payload: bytes) -> int:
 def decode(
     kind: int, shard_number: int, incarnation_number: int, term: int, index: int, payload: bytes
 ) -> Record:
-    """The record that `encode` was given.
+    """The inverse of `encode`.
 
-    Raises: Corrupt, if the checksum was right but the content makes no sense to this version.
-    """
+    Raises: Corrupt, if this release cannot decode the record although its checksum was right."""
     shard, incarnation = ShardId(shard_number), Incarnation(incarnation_number)
     try:
         match kind:

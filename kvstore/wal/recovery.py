@@ -1,19 +1,18 @@
-"""Reading the log at start: what each replica held, and what damage took.
+"""Reads the log at start, to find each replica's state and any damage.
 
-Records are replayed in the order they were written. Three kinds of bad bytes are told apart (pitfall 12):
+Records are replayed in the order they were written. There are three kinds of bad bytes (pitfall 12):
 
-- At the end of the last segment, with no batch begun after them: the write that a crash tore. It was never
-  acknowledged, so it is cut. Rot of exactly the last batch looks the same; no log can tell.
-- Anywhere else: damage. If the batch's table is whole it names the replicas that are hurt. If not, record
-  numbers decide: a replica whose next record, or whose line in the next inventory, follows on without a gap
-  lost nothing. Whoever can't be cleared is hurt.
-- In a segment's header only: noted, nobody is hurt.
+- At the end of the last segment, with no later batch: a write torn by a crash. It was never acknowledged, so
+  it is discarded. Bit rot in exactly the last batch looks the same; no log can distinguish the two.
+- In a segment's header only: reported, but no replica is affected.
+- Anywhere else: damage. If the batch's table is intact, it shows the affected replicas. Otherwise record
+  numbers decide: a replica lost nothing if its next record, or its line in the next inventory, follows
+  without a gap. Every other replica counts as damaged.
 
-What can't be read at all, for want of permission or because the disk answers with an error, is no bad byte:
-the start fails, and another may find it whole.
+A read error (permissions, I/O) is not treated as damage: the start fails, and a later start may succeed.
 
-A hurt replica is quarantined and says why; its entries end before the damage. This module reads segments
-and finds their bad places, `replay.py` works out what the records mean. Neither changes a file.
+A damaged replica is quarantined with a reason, and its entries end before the damage. This module reads the
+segments and locates the damage; `replay.py` interprets the records. Neither changes a file.
 """
 
 import errno
@@ -29,7 +28,7 @@ from kvstore.wal.replay import Recovered, Replay
 from kvstore.wal.segment import HEADER_BYTES, Header, name_of, number_of, parse_header
 
 INVENTORY_BYTES_MAX: Final = 1 << 20
-"""How far to look for a segment's inventory; longer ones only cost time."""
+"""How much of a segment is read to find its inventory. Missing a longer inventory only slows recovery."""
 PIECE_BYTES: Final = 4096
 
 
@@ -37,21 +36,22 @@ class Tail(NamedTuple):
     """Where the log ends."""
 
     header: Header | None
-    """Of the segment to go on in. None: there is none, or nothing more should be written to it."""
+    """The header of the segment to append to. None if a new segment must be started."""
     segment: int
     """Number of the last segment, 0 if there is none."""
     offset: int
     next_sequence: int
     checksum: int | None
-    """Of the last batch, None if that is not known."""
+    """The checksum of the last batch, or None if unknown."""
     last_batch: tuple[int, bytes] | None
-    """Offset and bytes of the last batch if it lies in the last segment. It may never have been synced."""
+    """Offset and bytes of the last batch, if it is in the last segment. This batch may never have been
+    synced."""
 
 
 def recover(files: Files, directory: str, identity: bytes) -> tuple[Recovered, Index, Tail, list[int]]:
-    """Read the whole log. Changes nothing. Returns also the numbers of its segments.
+    """Read the whole log without changing it. The last result is the list of segment numbers.
 
-    Raises: Corrupt, if the log belongs to someone else or to a newer version. OSError, if it can't be read.
+    Raises: Corrupt, if the log belongs to another identity or a newer release. OSError, if it is unreadable.
     """
     names = files.list(directory) if files.exists(directory) else []
     numbers = sorted(n for n in map(number_of, names) if n is not None)
@@ -83,8 +83,8 @@ def recover(files: Files, directory: str, identity: bytes) -> tuple[Recovered, I
 
 
 def _floors(files: Files, directory: str, numbers: list[int]) -> dict[Key, LogIndex]:
-    """What each replica still needs, as the newest segment's inventory says; nothing if that can't be read,
-    or if the segment has no batch yet."""
+    """Return the first index that each replica still needs, from the first inventory of the last segment or,
+    failing that, of the previous segment. Empty if neither inventory is readable."""
     for number in numbers[-1:-3:-1]:
         file = files.open(join(directory, name_of(number)))
         try:
@@ -96,7 +96,7 @@ def _floors(files: Files, directory: str, numbers: list[int]) -> dict[Key, LogIn
         header = parse_header(content, number)
         batch = None if header is None else parse(content, HEADER_BYTES, header.nonce)
         whole = [None] if batch is None else payloads(content, batch)
-        # One bad payload can mean a torn batch, and that is void, inventory and all.
+        # One bad payload can mean a torn batch, which is discarded together with its inventory.
         if batch is not None and whole[0] is not None and None not in whole and batch.rows[0][0] == INVENTORY:
             record = record_of(batch.rows[0], whole[0])
             assert isinstance(record, Inventory)
@@ -105,7 +105,7 @@ def _floors(files: Files, directory: str, numbers: list[int]) -> dict[Key, LogIn
 
 
 def _read(files: Files, path: str) -> bytes:
-    """The file's content. What the disk fails to read in one go is tried again in small pieces."""
+    """Return the file's content. After an I/O error, retry in small pieces."""
     try:
         return files.read(path)
     except OSError as error:
@@ -127,7 +127,7 @@ def _text(identity: bytes | None) -> str:
 
 
 def _first_sequence(files: Files, directory: str, number: int) -> int | None:
-    """Of the given segment; None if that can't be read."""
+    """Return the first sequence of segment `number`, or None if it is unreadable."""
     path = join(directory, name_of(number))
     file = files.open(path)
     try:
@@ -143,7 +143,7 @@ def _first_sequence(files: Files, directory: str, number: int) -> int | None:
 def _read_segment(
     replay: Replay, content: bytes, header: Header, checksum: int | None, until: int | None, is_last: bool
 ) -> Tail:
-    """Replay one segment. `until` is the first sequence of the next one."""
+    """Replay one segment. `until` is the first sequence of the next segment."""
     name = name_of(header.number)
     expected, offset = header.first_sequence, HEADER_BYTES
     newest: Batch | None = None
@@ -172,9 +172,9 @@ def _read_segment(
 
 
 def _check_end(replay: Replay, content: bytes, tail: Tail, header: Header) -> Tail:
-    """Judge what follows the last batch of the last segment."""
+    """Classify the bytes after the last batch of the last segment: a torn write, or damage."""
     if len(content) < header.capacity:
-        # Made and synced at its full length: no crash shortens it.
+        # A segment is created and synced at its full length, so a crash cannot shorten it.
         replay.damaged(
             f"{name_of(header.number)}: {header.capacity - len(content)} bytes at its end are gone"
         )
@@ -189,12 +189,12 @@ def _check_end(replay: Replay, content: bytes, tail: Tail, header: Header) -> Ta
 
 
 def _beyond(sequence: int, lost_bytes: int) -> int:
-    """A sequence that no batch in a lost stretch of the log can have used."""
+    """Return a sequence above any that the batches in `lost_bytes` of log can have used."""
     return sequence + lost_bytes // HEADER_BYTES + 1
 
 
 def _later(content: bytes, offset: int, nonce: int, above: int) -> Batch | None:
-    """The next batch at or after `offset` whose sequence is higher: proof that `above` was once synced."""
+    """Find the next batch from `offset` with a sequence over `above`. It proves that `above` was synced."""
     batch = find(content, offset, nonce)
     while batch is not None and batch.sequence <= above:
         batch = find(content, batch.offset + 1, nonce)
@@ -202,7 +202,7 @@ def _later(content: bytes, offset: int, nonce: int, above: int) -> Batch | None:
 
 
 def _is_begun(content: bytes, offset: int, nonce: int) -> bool:
-    """Whether a batch was begun at or after `offset`, which proves that those before were synced."""
+    """Whether a batch starts at or after `offset`, which proves that the earlier batches were synced."""
     return next(starts(content, offset, nonce), None) is not None
 
 

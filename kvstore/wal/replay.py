@@ -1,8 +1,7 @@
-"""What the records of a log mean, taken in the order they were written.
+"""Rebuilds each replica's state from the log's records, in the order they were written.
 
-Keeps per replica the entries that are alive, and works out whom damage hurt: record numbers without a
-gap across the damage, or an inventory that agrees, clear a replica; the rest is quarantined
-(see `recovery.py`).
+Also determines which replicas lost records to damage. A replica is cleared if its record numbers have no gap
+across the damage, or if a later inventory agrees with them. The others are quarantined (see `recovery.py`).
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -38,16 +37,16 @@ from kvstore.wal.record import (
 class RecoveredReplica:
     hard_state: HardState = field(default_factory=HardState)
     entries: list[Entry] = field(default_factory=list)
-    """Contiguous, from the first that its host still needs; of a quarantined replica, up to the damage."""
+    """Contiguous entries from the first one still needed. In a damaged replica they end before the damage."""
     installed: SnapshotInstalled | None = None
     created: ShardCreated | None = None
     quarantined: str | None = None
-    """Why it must neither vote nor acknowledge. On disk by the time the log is open."""
+    """Why the replica must neither vote nor acknowledge. The marker is on disk when `Wal.open` returns."""
     destroyed: bool = False
     first: LogIndex = LogIndex(1)
-    """What lies below this index, the log has not: the tablet must hold it."""
+    """The log has no entries below this index; the tablet must have applied them."""
     damage: str | None = None
-    """What the log lacks of it, as far as it still shows; it may be quarantined for another reason."""
+    """The replica's loss that is still visible in the log, if any. `quarantined` may give another reason."""
 
 
 @dataclass(slots=True)
@@ -55,38 +54,38 @@ class Recovered:
     replicas: dict[Key, RecoveredReplica] = field(default_factory=dict)
     clocks: dict[ShardId, int] = field(default_factory=dict)
     torn_bytes: int = 0
-    """Length of the unacknowledged batch that was cut, as far as it can be told."""
+    """The length of the discarded torn batch, as far as it can be determined."""
     damage: list[str] = field(default_factory=list)
-    """Each damaged place, for the operator. Replicas that it hurt are quarantined."""
+    """A description of each damaged place, for the operator. The affected replicas are quarantined."""
     has_lost_track: bool = False
-    """Damage, now or earlier, may have swallowed every trace of some replica: a replica that this log does
-    not know must not be taken for one that never was."""
+    """Damage, now or earlier, may have erased all records of a replica. So a replica that is missing from
+    this log may still have existed on this node."""
     is_new: bool = False
-    """There was no log. Wrong for a node that was a member before."""
+    """No log was found. This is an error on a node that was a member before."""
     oldest_segment: int = 0
-    """Segments with lower numbers are garbage that a crash left."""
+    """Segments with lower numbers are garbage left by a crash."""
 
 
 @dataclass(slots=True)
 class Held:
-    """Entries of one replica while the log is read."""
+    """The entries and the health of one replica during the replay."""
 
     index: ReplicaIndex
     floor: int = 0
-    """Entries below are checked like all others but not kept."""
+    """Entries below this index are checked but not kept."""
     entries: list[Entry] = field(default_factory=list)
     """A contiguous run that ends at the replica's last index; may be empty."""
     filled: dict[int, Entry] = field(default_factory=dict)
-    """Relocated entries below that run."""
+    """Relocated entries that precede `entries`."""
     voids: list[tuple[int, int]] = field(default_factory=list)
-    """(sequence, index): entries above index from batches before sequence are void."""
+    """(sequence, index) of each truncation: it discards the entries above index from earlier batches."""
     hurt: str | None = None
     unsure: str | None = None
-    """Damage that the replica has not been cleared of yet."""
+    """Describes damage that may have hit this replica, until a later record or inventory clears it."""
 
     def extend(self, row: Row, payload: bytes, place: Place) -> bool:
-        """The short way for nearly all records of a log: entries that follow, of a replica in good health.
-        False: it is not that simple."""
+        """Fast path for nearly all records: entries that continue the log of an undamaged replica. Return
+        False if the record needs the general path."""
         _, _, _, payload_bytes, number, _, first, _ = row
         index = self.index
         if (
@@ -107,7 +106,7 @@ class Held:
         return True
 
     def take(self, record: ReplicaRecord, last: int, place: Place) -> str | None:
-        """Apply one record to the entries; the answer says why it can't be right."""
+        """Apply one record to the entries. Return the problem if the record contradicts them."""
         match record:
             case Entries(_, _, entries):
                 if entries[0].index != last + 1:
@@ -137,7 +136,7 @@ class Held:
         return None
 
     def alive(self, record: Relocated) -> Relocated | None:
-        """The record without the entries that became void after the batch it copies from."""
+        """Return the record without the entries that were truncated after its source batch was written."""
         limit = min((index for sequence, index in self.voids if sequence > record.origin), default=None)
         if limit is None or limit >= record.entries[-1].index:
             return record
@@ -157,7 +156,7 @@ class Held:
             del self.filled[each]
 
     def from_first(self, first: int) -> list[Entry]:
-        """All entries from `first` on that follow each other."""
+        """Return the contiguous entries from `first` on."""
         run: list[Entry] = []
         base = self.entries[0].index if self.entries else None
         while (base is None or first < base) and first in self.filled:
@@ -169,8 +168,8 @@ class Held:
 
 
 class Replay:
-    """`floors`: first index that each replica needs, from an inventory that is still to come. Entries below
-    are checked like all others but not kept, which is most of the work and memory of a long log."""
+    """`floors` has the first index that each replica needs, read ahead from a later inventory. Entries below
+    it are checked but not kept, which saves most of the time and memory for a long log."""
 
     def __init__(self, floors: Mapping[Key, LogIndex] | None = None) -> None:
         self.index = Index()
@@ -180,11 +179,11 @@ class Replay:
         self._held: dict[Key, Held] = {}
         self._is_first_batch = True
         self._is_blind = False
-        """Since the last damage no inventory has said which replicas there are."""
+        """No inventory has listed the replicas since the last damage."""
         self._oldest_segment = 0
 
     def damaged(self, what: str) -> None:
-        """Some records are lost here, and nothing says whose."""
+        """Record that the log has lost records here, and that any replica may be affected."""
         self.damage.append(what)
         self._is_first_batch = False
         self._is_blind = True
@@ -195,7 +194,7 @@ class Replay:
     def replay(
         self, batch: Batch, payloads: list[bytes | None], place: Place, *, is_whole: bool = False
     ) -> None:
-        """Take one batch; a payload that could not be read is None. `is_whole`: surely none is."""
+        """Replay one batch. Unreadable payloads are None; `is_intact` promises that there are none."""
         if not is_whole and None in payloads:
             self._hurt_by_rows(batch, payloads, place)
         held_of: Callable[[tuple[int, int]], Held | None] = self._held.get  # type: ignore[assignment]
@@ -266,7 +265,7 @@ class Replay:
             self._held[key] = Held(replica)
 
     def _compare(self, inventory: Inventory) -> None:
-        """Check what has been read against what must be there."""
+        """Check the replayed state against an inventory."""
         listed: set[Key] = set()
         for line in inventory.replicas:
             key = (line.shard, line.incarnation)

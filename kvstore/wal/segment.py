@@ -2,17 +2,17 @@
 
     wal-<number>.log   part of the log; the numbers have no gaps
     spare-<number>.log space for the next segment, content meaningless
-    reserve.log        the same, kept for the log's own needs when the disk is full
-    *.new              a segment being made, never part of the log
+    reserve.log        space kept for the log's own writes when the disk is full
+    *.new              a segment being created, never part of the log
 
-A segment gets its name only after its header is synced, and only after the last batch of the segment
-before it was synced. So a named segment with a broken header is damage, never an unfinished step, and
-its `first_sequence` says where the segment before it ends.
+A segment gets its name only after its header and the last batch of the previous segment are synced. So a
+named segment with a broken header is damage, never an interrupted step, and `first_sequence` shows where the
+previous segment ends.
 
-Space is reserved with fallocate, and zeros are written ahead of the batches, 1 MiB at a time, by the
-write that gets there. Without that each fdatasync also commits the conversion of unwritten extents to
-the file system's journal: measured here (ext4, virtio) 512-byte batches cost 128 µs, with zeros ahead
-81 µs, the same as in a file zeroed whole beforehand, which would cost a start 64 MiB of writing.
+Space is reserved with fallocate, and zeros are written ahead of the batches, 1 MiB at a time. Otherwise each
+fdatasync would also commit the conversion of unwritten extents to the file system's journal. On ext4 with
+virtio, a 512-byte batch took 128 µs without the zeros and 81 µs with them. Zeroing the whole file beforehand
+is no faster, and would add 64 MiB of writes to a start.
 """
 
 import re
@@ -38,7 +38,7 @@ _HEADER = struct.Struct("<8sHHH2xQQQQ")
 _CHECKSUM = struct.Struct("<I")
 _CHECKSUM_AT: Final = HEADER_BYTES - _CHECKSUM.size
 _WRITTEN_BEFORE: Final = 1
-"""Flag: every block of the file has been written, so zeros ahead would buy nothing."""
+"""Flag: every block of the file has been written before, so writing zeros ahead would gain nothing."""
 
 _NAME = re.compile(r"wal-(\d{16})\.log")
 _SPARE = re.compile(r"spare-(\d{16})\.log")
@@ -64,11 +64,12 @@ def is_spare(name: str) -> bool:
 class Header(msgspec.Struct, frozen=True):
     number: int
     nonce: int
-    """Random, in every batch of the segment: bytes of an older life of the file can't pass for it."""
+    """A random number repeated in every batch, so that old batches in a reused file are not mistaken for
+    new."""
     first_sequence: int
     capacity: int
     identity: bytes | None
-    """None: the header was rebuilt from the first batch."""
+    """None if the header was damaged and rebuilt from the first batch."""
     is_written_before: bool
     is_damaged: bool = False
 
@@ -92,11 +93,10 @@ def encode_header(header: Header) -> bytes:
 
 
 def parse_header(content: bytes, number: int) -> Header | None:
-    """The header of segment `number`; rebuilt if only its own sector is damaged; None if neither header
-    nor first batch can be read.
+    """Return the header of segment `number`. A damaged header is rebuilt from the first batch; if that batch
+    is unreadable too, return None.
 
-    Raises: Corrupt, for a version this program does not know.
-    """
+    Raises: Corrupt, for an unknown format version."""
     header = _parse_own(content)
     if header is not None and header.number == number:
         return header
@@ -130,7 +130,7 @@ class Segment:
         self._file = file
         self.header = header
         self.offset = offset
-        """Where the next batch goes."""
+        """The offset of the next batch."""
         self._zero_ahead_bytes = zero_ahead_bytes
         self._zeroed_to = header.capacity if header.is_written_before else offset
 

@@ -1,7 +1,7 @@
-"""The files of a log's directory: making segments, letting old ones go, keeping space aside.
+"""Manages the files in the log's directory: creates segments, retires old ones, and reserves space.
 
-Every step is safe to be cut short by a crash: a segment gets its name last, and a name goes, durably,
-before the next one can. Whether a file that is not a named segment exists never matters.
+A crash may interrupt any step: a new segment gets its name last, and one segment's removal is durable before
+the next begins. Files other than named segments never affect correctness.
 """
 
 from collections.abc import Sequence
@@ -26,10 +26,10 @@ from kvstore.wal.segment import (
 class WalSettings(msgspec.Struct, frozen=True):
     segment_bytes: int = 64 << 20
     reserve_bytes: int = 8 << 20
-    """Space kept aside so that recovery and reclaiming can write on a full disk."""
+    """Space reserved so that recovery and reclaiming can write on a full disk."""
     zero_ahead_bytes: int = 1 << 20
     inventory_every_bytes: int = 1 << 20
-    """Damage further back in the log can be pinned to shards even if these were quiet since."""
+    """Log bytes between two inventories. An inventory clears idle replicas of damage that precedes it."""
 
 
 class SegmentFiles:
@@ -41,13 +41,13 @@ class SegmentFiles:
         self._spare: str | None = None
         self.has_reserve = False
         self.segments: list[tuple[int, int]] = []
-        """(number, capacity), oldest first; the last is the one being written."""
+        """(number, capacity) of each segment, oldest first. The last segment is being written."""
 
     def path(self, number: int) -> str:
         return join(self._directory, name_of(number))
 
     def adopt(self, numbers: Sequence[int], oldest: int) -> None:
-        """Take over what is there, and remove what a crash left behind."""
+        """Take over the existing files, and remove the leftovers of a crash."""
         for name in self._files.list(self._directory):
             if name.endswith(UNFINISHED) or (is_spare(name) and self._spare is not None):
                 self._files.remove(join(self._directory, name))
@@ -55,17 +55,16 @@ class SegmentFiles:
                 self._spare = name
         self.has_reserve = self._files.exists(join(self._directory, RESERVE_NAME))
         self.segments = [(number, self._files.byte_count(self.path(number))) for number in numbers]
-        # A name may have been given or taken just before the crash.
+        # A rename or removal just before the crash may not be durable yet.
         self._files.sync_dir(self._directory)
         while self.segments and self.segments[0][0] < oldest:
             self.retire()
 
     def make(self, number: int, first_sequence: int, needed: int, *, is_own: bool) -> Segment:
-        """A new last segment with room for at least `needed` bytes. `is_own`: the log's own need, which may
-        take the reserve.
+        """Create the next segment, of at least `needed` bytes. The log's own writes (`is_own`) may use the
+        reserve.
 
-        Raises: DiskFull, and everything is as before. OSError.
-        """
+        Raises: DiskFull, with nothing changed. OSError."""
         name, file, is_written_before = self._space(number, needed, is_own)
         path = join(self._directory, name)
         try:
@@ -78,7 +77,7 @@ class SegmentFiles:
             file.close()
             if not is_full(error):
                 raise
-            # Possible where the file system copies on write. The file has no name as a segment yet.
+            # Possible on a copy-on-write file system. The file is not named as a segment yet.
             self._files.remove(path)
             self._forget(name)
             raise DiskFull("no space for a new segment of the log") from error
@@ -89,7 +88,8 @@ class SegmentFiles:
         return Segment(file, header, HEADER_BYTES, self._settings.zero_ahead_bytes)
 
     def _space(self, number: int, needed: int, is_own: bool) -> tuple[str, File, bool]:
-        """A file to become a segment: its name, and whether all of it was written before."""
+        """Find or create a file for a segment. Return its name, the file, and whether it was written
+        before."""
         if self._spare is not None and self._is_big_enough(self._spare, needed):
             return self._spare, self._files.open(join(self._directory, self._spare)), True
         name = name_of(number) + UNFINISHED
@@ -113,8 +113,8 @@ class SegmentFiles:
             self.has_reserve = False
 
     def retire(self) -> None:
-        """Let the oldest segment go; its space becomes the reserve or a spare if one is missing. The name
-        is gone durably on return, so that the names left never have a gap."""
+        """Drop the oldest segment. Its file becomes the reserve or the spare, if either is missing. The
+        change is durable on return, so that the segment numbers never have a gap."""
         number, _ = self.segments.pop(0)
         if not self.has_reserve:
             self._files.rename(self.path(number), join(self._directory, RESERVE_NAME))
@@ -133,7 +133,7 @@ class SegmentFiles:
             self._files.sync_dir(self._directory)
 
     def fill_reserve(self) -> None:
-        """Keep space aside again, unless the disk is full."""
+        """Recreate the reserve file if it is missing, unless the disk is full."""
         if self.has_reserve:
             return
         path = join(self._directory, RESERVE_NAME)

@@ -1,10 +1,10 @@
 """The log of a node: one sequence of batches for all its replicas, one write and one sync per batch.
 
-Driven by one thread, which calls `append` and `reclaim`; nothing here may be called from two at once. A
-batch is acknowledged by `append` returning. The first write or sync that fails poisons the log for good:
-what the kernel kept of it is unknown, and asking again proves nothing (pitfall 11); only a restart, which
-reads the disk again, helps. A full disk is noticed before anything is written, when a new segment's space
-can't be reserved, and poisons nothing (pitfall 13).
+Not thread-safe: only one thread at a time may call `append` or `reclaim`. A batch is acknowledged when
+`append` returns. The first failed write or sync poisons the log permanently: what the kernel kept is unknown,
+and a second sync proves nothing (pitfall 11). Only a restart, which reads the disk again, recovers from that.
+A full disk does not poison the log, because it is noticed before any write, when a new segment's space cannot
+be reserved (pitfall 13).
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -29,7 +29,7 @@ from kvstore.wal.segment_files import SegmentFiles, WalSettings
 
 
 class Wal:
-    """Made by `open`. The public attributes may be read from any thread."""
+    """Create with `open`. The public attributes may be read from any thread."""
 
     def __init__(self, files: Files, segments: SegmentFiles, settings: WalSettings, index: Index, tail: Tail):
         self._files = files
@@ -43,10 +43,11 @@ class Wal:
         self._since_inventory = 0
         self._poisoned: str | None = None
         self.sync_count = 0
-        """Batches written and synced, hence acknowledged."""
+        """The number of batches written and synced."""
         self.bytes_written = 0
         self.holders: tuple[Key, ...] = ()
-        """Replicas whose entries kept `reclaim` from dropping the oldest segment: flush these."""
+        """Replicas whose entries kept `reclaim` from dropping the oldest segment. Their tablets need a
+        flush."""
 
     @classmethod
     def open(
@@ -57,14 +58,13 @@ class Wal:
         identity: bytes,
         check: Callable[[Recovered], None] = lambda recovered: None,
     ) -> tuple["Wal", Recovered]:
-        """Read the log, or begin one, and be ready to append.
+        """Recover the log, or create one, and prepare it for appending.
 
-        `identity` says whose log this is. `check` is shown what was read before anything is written; what it
-        raises leaves all as it was. Replicas that damage hurt are quarantined on disk by the time this
+        `identity` names the log's owner. `check` is called with the recovered state before anything is
+        written; if it raises, the files are unchanged. Damaged replicas are quarantined on disk when this
         returns.
 
-        Raises: Corrupt, if the log belongs to another identity. DiskFull, WalPoisoned, OSError.
-        """
+        Raises: Corrupt, if the log belongs to another identity. DiskFull, WalPoisoned, OSError."""
         recovered, index, tail, numbers = recover(files, directory, identity)
         check(recovered)
         files.mkdirs(directory)
@@ -92,20 +92,20 @@ class Wal:
     def append(self, records: Sequence[Record]) -> None:
         """Make the records durable as one batch: after a crash all of them are there, or none.
 
-        Raises: WalPoisoned, now and for ever, once a write or sync has failed; whether this batch will be
-        found after a restart is unknown. DiskFull, if there is no room: nothing was written, and a later
-        call may succeed.
-        """
+        Raises: WalPoisoned, on this and every later call, once a write or sync has failed; the batch may or
+        may not survive a restart. DiskFull, if there is no room: nothing was written, and a later call may
+        succeed."""
         if records:
             self._write(records)
 
     def reclaim(self, needed: Mapping[Key, LogIndex], idle: Collection[Key] = ()) -> bool:
-        """Give up entries below the first index that each replica still needs, and drop segments that
-        nobody needs. A replica that is not named keeps all it has. `idle` ones will not need less before a
-        restart: what they have is copied, however much. True: there is more to do than one call may read.
+        """Release each replica's entries below its index in `needed`, and drop the segments that this frees.
 
-        Raises: as `append`; Corrupt, if something old that is needed can't be read any more.
-        """
+        A replica that is not in `needed` keeps all its entries. `idle` replicas will release nothing before a
+        restart, so their entries are copied regardless of size. Return True if the read budget ran out and
+        another call is needed.
+
+        Raises: as `append`; Corrupt, if live entries have become unreadable."""
         self._refuse_if_poisoned()
         self._index.drop_below(needed)
         budget = reclaim.READ_BYTES_MAX
@@ -119,25 +119,24 @@ class Wal:
         return budget <= 0
 
     def drop_spare(self) -> None:
-        """Give back the space that is kept for the next segment. Raises: WalPoisoned."""
+        """Free the space that is kept for the next segment. Raises: WalPoisoned."""
         self._refuse_if_poisoned()
         with self._poisoned_by_failure():
             self._segments.drop_spare()
 
     def lose_track(self) -> None:
-        """Say from now on that replicas may once have been here of which this log has no trace."""
+        """Record permanently that this node may have had replicas of which the log has no records."""
         self._index.has_lost_track = True
         self._write([], is_own=True, wants_inventory=True)
 
     def forget_marks(self, keys: Collection[Key]) -> None:
-        """Take back the quarantine of these replicas, which the caller has found whole.
+        """Lift the quarantine of these replicas, which the caller has verified to be intact.
 
-        A mark can't be taken back by a record, for earlier versions know none that does. So all that is
-        alive is copied to new segments, the marks are not, and the old segments go, the oldest first. A crash
-        on the way leaves a whole log, in which a replica is marked as long as one of its marks is left.
+        Older releases know no record that lifts a quarantine. So all live records except the `Quarantined`
+        markers are copied to new segments, and the old segments are dropped, oldest first. A crash in between
+        leaves a valid log, in which a replica stays quarantined while any of its markers remains.
 
-        Raises: as `reclaim`.
-        """
+        Raises: as `reclaim`."""
         last, _ = self._segments.segments[-1]
         for key in keys:
             self._index.replicas[key].newest.pop(Quarantined, None)
@@ -148,8 +147,8 @@ class Wal:
             self._segments.fill_reserve()
 
     def _drop_oldest(self, budget: int) -> int:
-        """Copy what is alive in the oldest segment, and let it go if `budget` bytes of reading were enough
-        for all of it. What is left of the budget."""
+        """Copy the live records of the oldest segment, reading about `budget` bytes at most, and drop the
+        segment if all were copied. Return the remaining budget."""
         number, _ = self._segments.segments[0]
         path = self._segments.path(number)
         entries, budget, is_all = reclaim.live_entries(self._files, path, self._index, number, budget)
@@ -172,8 +171,8 @@ class Wal:
     def _take_over(self, tail: Tail, numbers: Sequence[int], oldest: int) -> None:
         self._segments.adopt(numbers, oldest)
         if tail.last_batch is not None:
-            # A process that died before its sync, or whose sync failed, leaves a last batch that is whole in
-            # the page cache and maybe nowhere else. From now on it counts as durable, so make it so.
+            # After a crash before the sync, or a failed sync, the last batch may exist only in the page
+            # cache. It counts as durable from now on, so write and sync it again.
             offset, content = tail.last_batch
             file = self._files.open(self._segments.path(tail.segment))
             file.write_at(offset, content)
@@ -193,7 +192,8 @@ class Wal:
         wants_inventory: bool = False,
         oldest: int | None = None,
     ) -> None:
-        """`is_own`: the log's own need, which may use the reserve. `oldest`: the oldest segment from now."""
+        """`is_own` marks the log's own writes, which may use the reserve. `oldest` is the oldest segment to
+        keep."""
         self._refuse_if_poisoned()
         numbers = self._index.number_records(records)
         coded = [encode(record) for record in records]
@@ -210,7 +210,8 @@ class Wal:
             self._index.note(record, number, len(each[5]), place)
 
     def _needs_inventory(self) -> bool:
-        """Every segment begins with one, also if a crash left it empty."""
+        """Whether an inventory is due. Every segment starts with one, even a segment left empty by a
+        crash."""
         segment = self._active
         is_late = self._since_inventory >= self._settings.inventory_every_bytes
         return is_late or (segment is not None and segment.offset == HEADER_BYTES)
@@ -266,7 +267,7 @@ def _byte_count(coded: list[Coded]) -> int:
 
 
 def _quarantines(index: Index, recovered: Recovered) -> list[Record]:
-    """A mark for each replica that damage hurt and that has none yet."""
+    """Return a quarantine marker for each damaged replica that has none yet."""
     return [
         Quarantined(*key, replica.quarantined)
         for key, replica in recovered.replicas.items()

@@ -1,1 +1,1 @@
-"""Encodings: what bytes mean between nodes and between clients and nodes. Pure, no I/O."""
+"""The encodings used between nodes, and between clients and nodes. Pure, no I/O."""

@@ -1,8 +1,8 @@
-"""The client API's encodings: targets, queries, conditions, identities, cursors, problems.
+"""Parsing and encoding for the HTTP API: targets, queries, conditions, write identities, cursors, problems.
 
-Everything that arrives here was written by a stranger. Each function returns a value of the promised
-shape or raises a `KvError` that names the part and what was expected; nothing else ever escapes. Pure:
-the same functions serve the node's handlers, the simulator and the fuzz tests.
+All input is untrusted. Each function either returns a valid value, or raises a `KvError` that names the bad
+part and what was expected; it raises nothing else. The functions are pure, so that the handlers, the
+simulator and the fuzz tests can share them.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Query = NewType("Query", dict[str, bytes])
 """Decoded parameters of a query string. Values are bytes, because keys and prefixes may be any bytes."""
 
 TIMEOUT_MS_MAX = 600_000
-"""A caller may wait this long: a request in progress holds a connection that nobody else can have."""
+"""The longest timeout that a caller may ask for, because a request in progress occupies a connection."""
 INT64_MAX = 2**63 - 1
 INT64_MIN = -(2**63)
 
@@ -44,7 +44,7 @@ _REVISION = re.compile(r"[0-9]{1,19}", re.ASCII)
 _MEDIA_TYPE = re.compile(r"[A-Za-z0-9!#$&^_.+-]+/[A-Za-z0-9!#$&^_.+-]+(?:[ \t]*;[\x20-\x7e\t]*)?", re.ASCII)
 _WEIGHT = re.compile(r"q[ \t]*=[ \t]*(0(?:\.[0-9]{0,3})?|1(?:\.0{0,3})?)", re.ASCII)
 
-# Every request is searched for these. With a plain string a look-up takes three times as long.
+# These headers are looked up in every request, which is three times as fast with `istr` as with `str`.
 _ACCEPT = istr("Accept")
 _CONTENT_TYPE = istr("Content-Type")
 _IDEMPOTENCY_KEY = istr("Idempotency-Key")
@@ -59,19 +59,19 @@ MSGPACK_TYPES = frozenset({"application/msgpack", "application/x-msgpack", "appl
 
 
 class HeaderLookup(Protocol):
-    """Case-insensitive headers; `get` returns the first line of a name."""
+    """Case-insensitive headers. `get` returns the first value of a repeated header."""
 
     def get(self, name: str, /) -> str | None: ...
 
 
 class HeaderLines(HeaderLookup, Protocol):
-    """Those that `getall` returns every line of."""
+    """Headers that can also return all values of a repeated header."""
 
     def getall(self, name: str, default: tuple[()], /) -> Sequence[str]: ...
 
 
 def all_lines(headers: HeaderLines, name: str) -> str:
-    """A field that is a list: senders and proxies may part it into lines (RFC 9110 5.3). Empty if absent."""
+    """Join a list-valued header that may be split into several lines (RFC 9110 5.3). Empty if absent."""
     return ", ".join(headers.getall(name, ()))
 
 
@@ -90,7 +90,7 @@ def split_target(target: str) -> tuple[str, str]:
 
 
 def origin_form(target: str) -> str:
-    """A target as its own server is sent it: one for a proxy loses its scheme and host (RFC 9112 3.2)."""
+    """Strip the scheme and host from a target in absolute form, as sent to proxies (RFC 9112 3.2)."""
     if target.startswith("/"):
         return target
     match = _ABSOLUTE.match(target)
@@ -101,12 +101,12 @@ def origin_form(target: str) -> str:
 
 
 def plain_path(path: str) -> str:
-    """The same path without escapes that it does not need: `%6B` is `k` (RFC 3986 6.2.2.2)."""
+    """Decode the escapes of unreserved characters: `%6B` becomes `k` (RFC 3986 6.2.2.2)."""
     return _NEEDLESS_ESCAPE.sub(lambda match: chr(int(match[1], 16)), path)
 
 
 def percent_decoded(text: str, where: str) -> bytes:
-    """The bytes that `text` stands for; `+` is a plus. `where` names the part in errors."""
+    """Percent-decode `text`, leaving `+` as it is. `where` names the part of the request in errors."""
     raw = text.encode("utf-8", "surrogateescape")
     if b"%" not in raw:
         return raw
@@ -147,8 +147,8 @@ def too_large(where: str, limit: str, allowed: int, size: int) -> TooLarge:
 
 
 def parse_query(query: str, known: Collection[str], repeatable: Collection[str] = ()) -> Query:
-    """Decode a query string. Unknown and repeated parameters are refused by name. Of `repeatable` ones it has
-    the last value, and `values_of` all."""
+    """Decode a query string, and refuse unknown or repeated parameters. For a `repeatable` parameter the
+    result has the last value; `values_of` returns all values."""
     values: dict[str, bytes] = {}
     if query:
         for name, value in _parameters(query):
@@ -234,7 +234,7 @@ def etags(value: str, where: str) -> list[tuple[bool, str]] | None:
 
 
 def revision_of_if_match(value: str) -> int | None:
-    """The one revision a write may name in If-Match; None stands for `*`, any that exists."""
+    """Return the single revision in a write's If-Match, or None for `*` (the key must exist)."""
     tags = etags(value, "If-Match")
     if tags is None:
         return None
@@ -279,7 +279,7 @@ def revision_to_wait_on(headers: HeaderLines) -> int | None:
 
 
 def request_id_of(headers: HeaderLookup) -> str | None:
-    """The caller's own id for the request, if it may safely be echoed and logged."""
+    """Return the caller's KV-Request-Id, if it is safe to echo and log."""
     value = headers.get(_KV_REQUEST_ID)
     if value is not None and REQUEST_ID.fullmatch(value):
         return value
@@ -299,7 +299,7 @@ def epoch_of(headers: HeaderLookup) -> int | None:
 
 
 def content_type_of(headers: HeaderLookup, bytes_max: int) -> str | None:
-    """The media type to store with a value, checked so that it can be given back as a header."""
+    """Return the media type to store with a value, validated so that it can be sent back as a header."""
     value = headers.get(_CONTENT_TYPE)
     if not value:
         return None
@@ -322,12 +322,12 @@ def wants_msgpack(headers: HeaderLines) -> bool:
 
 
 def wants(headers: HeaderLines, offered: str, usual: str) -> bool:
-    """Whether Accept names the media type `offered`, and does not weigh `usual` more."""
+    """Whether Accept lists the media type `offered` with at least the weight of the default type `usual`."""
     return _prefers(all_lines(headers, _ACCEPT), {offered}, usual)
 
 
 def _prefers(accept: str, offered: Collection[str], usual: str) -> bool:
-    """RFC 9110 12.5.1. A range like `*/*` speaks for what is usual."""
+    """RFC 9110 12.5.1. A wildcard like `*/*` counts only for the default type `usual`."""
     weights: dict[str, float] = {}
     for part in accept.lower().split(","):
         media, *parameters = (each.strip() for each in part.split(";"))
@@ -339,11 +339,10 @@ def _prefers(accept: str, offered: Collection[str], usual: str) -> bool:
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """What makes a retried write the same write (architecture, Exactly once).
+    """Identifies a write, so that its retries are applied exactly once (architecture, Exactly once).
 
-    `session` is the client's own name or, for an Idempotency-Key, a hash of the key's scope; the first
-    byte tells the two apart, so that neither can be made to collide with the other.
-    """
+    `session` is the client's KV-Session or, for an Idempotency-Key, a hash of the key, method and target. Its
+    first byte distinguishes the two kinds, so that a client cannot make them collide."""
 
     session: bytes
     sequence: int
@@ -384,13 +383,13 @@ def identity_of(headers: HeaderLookup, method: str, target: str, body: bytes) ->
 
 
 def attempt_of(headers: HeaderLookup) -> int:
-    """Which attempt of a write this is, as far as its sender says."""
+    """Return the attempt number that the client gives in KV-Attempt; 1 if absent."""
     value = headers.get("KV-Attempt")
     return 1 if value is None else integer(value, "KV-Attempt", 1, INT64_MAX)
 
 
 def _session_bytes(session: str) -> bytes:
-    """A 128-bit hexadecimal name, as our client sends, is stored in its 16 bytes."""
+    """Encode a session name. A 128-bit hexadecimal name, as our client sends, is packed into 16 bytes."""
     if _HEX_SESSION.fullmatch(session):
         return b"x" + bytes.fromhex(session)
     return b"s" + session.encode()
@@ -402,7 +401,7 @@ def _identity_of_key(key: str, method: str, target: str, body: bytes, since_ms: 
         raise InvalidArgument(
             'Idempotency-Key must be a quoted string of 1 to 255 visible characters, like "a1b2"'
         )
-    # Whose it is says the caller, see `node.api.context`.
+    # The user is not part of this hash; the service layer scopes the session to the user.
     scope = "\0".join(("", match[1], method, origin_form(target))).encode("utf-8", "surrogateescape")
     return Identity(
         b"k" + hashlib.blake2b(scope, digest_size=16).digest(),
@@ -414,7 +413,7 @@ def _identity_of_key(key: str, method: str, target: str, body: bytes, since_ms: 
 
 
 def digest(size: int, *parts: bytes) -> bytes:
-    """A hash of parts, each with its length, so that no other parts have the same."""
+    """Hash `parts`, each prefixed with its length so that different splits give different hashes."""
     state = hashlib.blake2b(digest_size=size)
     for part in parts:
         state.update(len(part).to_bytes(4, "big"))
@@ -426,7 +425,7 @@ def digest(size: int, *parts: bytes) -> bytes:
 
 
 def seal(kind: str, content: list[Any]) -> str:
-    """An opaque string that `unseal` of the same kind takes apart again."""
+    """Encode `content` as an opaque, checksummed string, which `unseal` with the same `kind` decodes."""
     packed = msgspec.msgpack.encode([kind, *content])
     return _to_text(packed + binascii.crc32(packed).to_bytes(4, "big"))
 
@@ -436,7 +435,7 @@ def _to_text(framed: bytes) -> str:
 
 
 def unseal(kind: str, text: str) -> list[Any]:
-    """Contents of a sealed string. Raises `InvalidArgument` for anything that `seal` did not make."""
+    """Decode a string from `seal`. Raises `InvalidArgument` for any other string."""
     try:
         raw = text.encode("ascii")
         if raw.translate(None, _URL_SAFE):
@@ -464,7 +463,7 @@ _FROM_URL_SAFE = bytes.maketrans(b"-_", b"+/")
 
 
 def plain(value: Any) -> Any:
-    """A field of an error as JSON can carry it: bytes as text where they are text."""
+    """Convert an error's field to a JSON value. Bytes become text if they are UTF-8, and else base64."""
     if isinstance(value, bytes):
         return text_or_base64(value)
     if isinstance(value, Mapping):
@@ -481,7 +480,7 @@ def plain(value: Any) -> Any:
 
 
 def _well_formed(text: str) -> str:
-    """Text that can be encoded: what came as stray bytes of a target becomes question marks."""
+    """Replace lone surrogates, which come from a target's non-UTF-8 bytes, with question marks."""
     return text.encode("utf-8", "replace").decode()
 
 
@@ -493,7 +492,7 @@ def text_or_base64(value: bytes) -> str:
 
 
 def problem_document(error: KvError) -> dict[str, Any]:
-    """The RFC 9457 members of an error; fields of the case never shadow the standard ones."""
+    """Return an error's RFC 9457 problem document. The error's own fields never replace standard members."""
     document: dict[str, Any] = {
         "type": f"urn:kvstore:problem:{error.code}",
         "title": error.title,
@@ -511,7 +510,7 @@ def problem_document(error: KvError) -> dict[str, Any]:
 
 
 def problem(error: KvError) -> tuple[int, bytes, bytes]:
-    """Status, header lines and body of the answer to a failed request."""
+    """Return the status, header lines and body of the response to a failed request."""
     head = b"Content-Type: application/problem+json\r\n"
     if error.retryable and error.http_status in (429, 503):
         after_s = error.fields.get("retry_after", 1)

@@ -150,7 +150,7 @@ def decoded(decoder: Any, body: bytes, expected: str) -> Any:
 
 
 def _from_json(decoder: Any, text: bytes | str) -> Any:
-    """JSON has one type of number, and programs that keep all numbers as floats write 5 as `5.0`."""
+    """Decode JSON, accepting `5.0` for an integer: some languages write all numbers as floats."""
     try:
         return decoder.decode(text)
     except msgspec.ValidationError as error:
@@ -160,8 +160,7 @@ def _from_json(decoder: Any, text: bytes | str) -> Any:
 
 
 def json_number(text: str) -> int | float:
-    """A number that JSON writes with a point or an exponent: an integer, if it is one that a float holds
-    exactly."""
+    """Parse a JSON number with a point or an exponent. Integral values below 2**53 become an `int`."""
     number = float(text)
     if math.isinf(number):
         raise ValueError("a number is out of range")
@@ -172,7 +171,7 @@ _with_integers = msgspec.json.Decoder(float_hook=json_number)
 
 
 def _line_of(error: Exception, decoder: Any, body: bytes) -> str:
-    """msgspec names the byte of a mistake, but people who wrote the JSON in a file look for its line."""
+    """Turn the byte offset in a msgspec error into a line number, for JSON that was written by hand."""
     place = re.search(r"\(byte (\d+)\)$", str(error))
     if place is None or not isinstance(decoder, msgspec.json.Decoder) or b"\n" not in body or b"\0" in body:
         return ""
@@ -181,7 +180,7 @@ def _line_of(error: Exception, decoder: Any, body: bytes) -> str:
 
 
 def _named_in(error: msgspec.ValidationError) -> dict[str, str]:
-    """The field that msgspec's text names: `unknown field `x` - at `$.a[0]``."""
+    """Extract the field's path from a msgspec error such as "unknown field `x` - at `$.a[0]`"."""
     text = str(error)
     place, name = _PLACE.search(text), _FIELD.search(text)
     parts = (place and place[1], name and name[1])

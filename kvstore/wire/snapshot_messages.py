@@ -17,7 +17,7 @@ Crc = Annotated[int, Meta(ge=0, le=0xFFFF_FFFF)]
 
 
 class SnapshotFile(msgspec.Struct, frozen=True, array_like=True):
-    """One file of a checkpoint. A directory is flat, so a name never contains a separator."""
+    """One file of a checkpoint. Checkpoints have no subdirectories, so the name contains no separator."""
 
     name: Name
     bytes: Annotated[int, Meta(ge=0)]
@@ -55,10 +55,10 @@ class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=16):
 
 
 class SnapshotGone(msgspec.Struct, frozen=True, array_like=True, tag=17):
-    """The sender no longer has what was asked for; wait for the leader's next offer."""
+    """The sender no longer has the requested snapshot. The receiver waits for the leader's next offer."""
 
     shard: ShardId
     index: LogIndex
     term: Term
-    """Of the snapshot that is gone, as the request named it; 0, 0 when it was named by its id."""
+    """Index and term as in the request; both 0 if the request named the snapshot by its id."""
     snapshot: bytes

@@ -44,7 +44,7 @@ class BytesTest(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
 
 
 class LeaseTest(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
-    """The empty text stands for no lease."""
+    """An empty string means "no lease"."""
 
     eq: str | None = None
     ne: str | None = None
