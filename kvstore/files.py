@@ -66,7 +66,7 @@ class File(Protocol):
     def close(self) -> None: ...
 
 
-class Lock(Protocol):
+class FileLock(Protocol):
     def release(self) -> None: ...
 
 
@@ -121,7 +121,7 @@ class Files(Protocol):
         """Raise OSError unless all files below `path` are readable and all its directories are writable."""
         ...
 
-    def lock(self, path: str) -> Lock:
+    def lock(self, path: str) -> FileLock:
         """Lock the file `path`, creating it if needed, until release or process exit. Raises Locked."""
         ...
 
@@ -296,7 +296,7 @@ class OsFiles:
             for name in files:
                 _demand(join(directory, name), os.R_OK)
 
-    def lock(self, path: str) -> Lock:
+    def lock(self, path: str) -> FileLock:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

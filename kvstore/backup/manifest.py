@@ -18,7 +18,7 @@ RECORDS: Final = "records"
 """The file with the meta shard's records, except those that describe the cluster's nodes."""
 
 
-class Part(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class BackupFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A file of the backup, with its expected row count, size and checksum."""
 
     file: Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9-]{1,64}\Z")]
@@ -27,7 +27,7 @@ class Part(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     sha256: str = ""
 
 
-class ShardPart(Part, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class ShardFile(BackupFile, frozen=True, forbid_unknown_fields=True, kw_only=True):
     shard: int
     revision: int
     """The revision at which the shard was read. `clock_ms` is the shard clock at that moment."""
@@ -42,12 +42,12 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     cluster_id: str
     created: str
     """When the shards' revisions were chosen: ISO 8601, UTC."""
-    leases: Part
-    records: Part
-    shards: Annotated[list[ShardPart], msgspec.Meta(min_length=1)]
+    leases: BackupFile
+    records: BackupFile
+    shards: Annotated[list[ShardFile], msgspec.Meta(min_length=1)]
 
     @property
-    def parts(self) -> list[Part]:
+    def parts(self) -> list[BackupFile]:
         return [self.leases, self.records, *self.shards]
 
     @property

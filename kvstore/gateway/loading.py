@@ -14,7 +14,7 @@ import msgspec
 from kvstore.config import ConfigError
 from kvstore.gateway.reading import parse
 from kvstore.gateway.settings import Settings
-from kvstore.tls.certificates import Certificate, CertificateError, Files, client_context, client_dates
+from kvstore.tls.certificates import Certificate, CertificateError, PemFiles, client_context, client_dates
 from kvstore.tls.dates import Dates
 
 log = logging.getLogger(__name__)
@@ -73,7 +73,7 @@ def _certificate(settings: Settings) -> Certificate | None:
     if tls is None:
         return None
     try:
-        return Certificate(Files(_resolved(settings, tls.certificate), _resolved(settings, tls.key)))
+        return Certificate(PemFiles(_resolved(settings, tls.certificate), _resolved(settings, tls.key)))
     except CertificateError as error:
         raise ConfigError(settings.file, "tls", str(error)) from None
 

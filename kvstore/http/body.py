@@ -23,7 +23,7 @@ _SIZE, _CHUNK_END, _TRAILER = range(3)
 
 class Body(Protocol):
     size: int
-    is_whole: bool
+    is_complete: bool
 
     @property
     def taken_bytes(self) -> int: ...
@@ -40,19 +40,19 @@ class Body(Protocol):
 class SizedBody:
     """A body whose length is given by Content-Length."""
 
-    __slots__ = ("_missing", "_taken", "is_whole", "size")
+    __slots__ = ("_missing", "_taken", "is_complete", "size")
 
     def __init__(self, size: int) -> None:
         self._taken = bytearray()
         self._missing = size
         self.size = size
-        self.is_whole = size == 0
+        self.is_complete = size == 0
 
     def feed(self, data: bytes, at: int) -> int:
         piece = data[at : at + self._missing]
         self._taken += piece
         self._missing -= len(piece)
-        self.is_whole = self._missing == 0
+        self.is_complete = self._missing == 0
         return at + len(piece)
 
     @property
@@ -70,7 +70,7 @@ class ChunkedBody:
     Chunk extensions and trailer fields are dropped: a field after the body must not affect how this request
     (RFC 9110 6.5.1) or the next is handled."""
 
-    __slots__ = ("_awaited", "_line", "_missing", "_taken", "_wire_bytes", "is_whole", "size")
+    __slots__ = ("_awaited", "_line", "_missing", "_taken", "_wire_bytes", "is_complete", "size")
 
     def __init__(self) -> None:
         self._taken = bytearray()
@@ -82,12 +82,12 @@ class ChunkedBody:
         """The start of an incomplete line."""
         self._wire_bytes = 0
         self.size = 0
-        self.is_whole = False
+        self.is_complete = False
 
     def feed(self, data: bytes, at: int) -> int:
         """As `Body.feed`. Raises: InvalidArgument."""
         began_at = at
-        while at < len(data) and not self.is_whole:
+        while at < len(data) and not self.is_complete:
             if self._missing:
                 piece = data[at : at + self._missing]
                 self._taken += piece
@@ -121,7 +121,7 @@ class ChunkedBody:
                 raise _malformed("a chunk is longer than its size says")
             self._awaited = _SIZE
         elif line == b"\r\n":
-            self.is_whole = True
+            self.is_complete = True
         elif not _FIELD_LINE.fullmatch(line):
             raise _malformed("its trailer has a line that is no field")
 

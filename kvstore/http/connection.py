@@ -102,7 +102,7 @@ class UploadExchange(Exchange):
 
     def _close_if_unread(self) -> None:
         """Close after this response if the body is incomplete, because its rest precedes any next request."""
-        if not self._upload.is_whole:
+        if not self._upload.is_complete:
             self.is_last, self.closing = True, b"Connection: close\r\n"
 
 
@@ -126,7 +126,7 @@ class Connection(asyncio.Protocol):
         "_head",
         "_head_bytes",
         "_held",
-        "_is_awaited",
+        "_expects_continue",
         "_is_pumping",
         "_is_refusing",
         "_is_stopping",
@@ -170,7 +170,7 @@ class Connection(asyncio.Protocol):
         """The request whose body is being received, if that request was already dispatched."""
         self._uploaded_bytes = 0
         """Bytes of the current upload received since `since_s`."""
-        self._is_awaited = False
+        self._expects_continue = False
         """The peer waits for `100 Continue` before it sends the body."""
         self._buffered_bytes = 0
         self._kept_back = b""
@@ -244,7 +244,7 @@ class Connection(asyncio.Protocol):
         if self._body is not None or (self.is_in_head and is_answered):
             self._wait_for_peer()
         else:
-            self._peer_came()
+            self._stop_waiting_for_peer()
         if self._open and self._open[0].stream is not None:
             self._open[0].stream.wake()
         self._pump()
@@ -369,12 +369,12 @@ class Connection(asyncio.Protocol):
         except KvError as error:
             self._refuse(error, head)
             return len(data)
-        if body.is_whole:
+        if body.is_complete:
             self._accept(head, body.content())
             return at
         upload = Upload(self, body.size if isinstance(body, SizedBody) else None)
         upload.push(body.content(), False)
-        self._head, self._body, self._is_awaited = head, body, expects
+        self._head, self._body, self._expects_continue = head, body, expects
         self._account_body(upload.waiting_bytes)
         self._accept(head, b"", upload)
         return at
@@ -387,41 +387,41 @@ class Connection(asyncio.Protocol):
         except KvError as error:
             self._break_upload(exchange, error)
             return len(data)
-        if body.is_whole:
+        if body.is_complete:
             self._head = self._body = self._upload = None
             self._is_refusing = exchange.is_last
-            self._peer_came()
+            self._stop_waiting_for_peer()
         else:
-            self._judge_sender(len(data))
-        upload.push(body.content(), body.is_whole)
-        self._account_body(0 if body.is_whole else upload.waiting_bytes)
+            self._note_upload_progress(len(data))
+        upload.push(body.content(), body.is_complete)
+        self._account_body(0 if body.is_complete else upload.waiting_bytes)
         return at
 
-    def _judge_sender(self, received_bytes: int) -> None:
+    def _note_upload_progress(self, received_bytes: int) -> None:
         """Restart the upload's deadline each time the peer has sent `body_bytes_min`."""
         self._uploaded_bytes += received_bytes
         if self.is_slow and self._uploaded_bytes >= self._limits.body_bytes_min:
-            self._peer_came()
+            self._stop_waiting_for_peer()
             self._wait_for_peer()
 
     def _break_upload(self, exchange: UploadExchange, error: KvError) -> None:
         self._server.refused += 1
         self._is_refusing = True
-        self._peer_came()
+        self._stop_waiting_for_peer()
         exchange.upload.break_off(error)
 
     def hold_upload(self) -> None:
         """Stop reading, because the handler consumes the body more slowly than the peer sends it."""
         if self.transport is not None:
             self.transport.pause_reading()
-            self._peer_came()
+            self._stop_waiting_for_peer()
 
     def continue_upload(self) -> None:
         if self.transport is None or self._upload is None:
             return
-        if self._is_awaited and self._open and self._open[0] is self._upload:
+        if self._expects_continue and self._open and self._open[0] is self._upload:
             self.transport.write(_CONTINUE)
-        self._is_awaited = False
+        self._expects_continue = False
         self._account_body(self._upload.upload.waiting_bytes)
         self._wait_for_peer()
         self.transport.resume_reading()
@@ -456,7 +456,7 @@ class Connection(asyncio.Protocol):
         except KvError as error:
             self._refuse(error, head)
             return len(data)
-        if body.is_whole:
+        if body.is_complete:
             self._head = self._body = None
             self._account_body(0)
             self._accept(head, body.content())
@@ -484,7 +484,7 @@ class Connection(asyncio.Protocol):
         """Dispatch a parsed request, or hold it until earlier requests are answered."""
         self.is_in_head = False
         if self.is_slow:
-            self._peer_came()
+            self._stop_waiting_for_peer()
         version = head.version
         is_last = head.should_close
         closing = b""
@@ -535,7 +535,7 @@ class Connection(asyncio.Protocol):
             return
         assert isinstance(request, Exchange)
         if self._is_stopping and not request.is_last:
-            self._take_leave(request)
+            self._announce_close(request)
         encoded = self._encoded(request.method, response, request.closing)
         running = self._open
         if running[0] is not request:
@@ -544,7 +544,7 @@ class Connection(asyncio.Protocol):
         transport.write(encoded)
         self.finish(request)
 
-    def _take_leave(self, exchange: Exchange) -> None:
+    def _announce_close(self, exchange: Exchange) -> None:
         """While the server stops, announce the close in this response unless the peer has sent more
         requests."""
         is_more_asked = self._body is not None or self.is_in_head or self._kept_back
@@ -579,7 +579,7 @@ class Connection(asyncio.Protocol):
         else:
             self.since_s = self._server.now_s
         if self._kept_back:
-            self._go_on_if_answered()
+            self._resume_input_if_room()
 
     def _write_ready(self) -> None:
         """Write the response that is now first in line, if it is ready. `finish` continues with the next."""
@@ -599,7 +599,7 @@ class Connection(asyncio.Protocol):
     def open_stream(self, request: Request, response: Response) -> Stream:
         assert isinstance(request, Exchange)
         if self._is_stopping and not request.is_last:
-            self._take_leave(request)
+            self._announce_close(request)
         request.stream = stream = Stream(self, request, response)
         if self._open and self._open[0] is request:
             stream.come_first()
@@ -619,7 +619,7 @@ class Connection(asyncio.Protocol):
         self._is_refusing = True
         self._head = self._body = None
         self._account_body(0)
-        self._peer_came()
+        self._stop_waiting_for_peer()
         self._server.refused += 1
         log.debug("refused a request of %s: %s", self.address, error.detail)
         if head is None:
@@ -685,7 +685,7 @@ class Connection(asyncio.Protocol):
             self._linger()
 
     def _linger(self) -> None:
-        self._peer_came()
+        self._stop_waiting_for_peer()
         self.since_s = self._server.loop.time()
         self._server.linger(self)
 
@@ -719,7 +719,7 @@ class Connection(asyncio.Protocol):
         self.is_slow = True
         self._server.slow[self] = None
 
-    def _peer_came(self) -> None:
+    def _stop_waiting_for_peer(self) -> None:
         if self.is_slow and not self.is_paused:
             self.is_slow = False
             self._server.slow.pop(self, None)
@@ -730,13 +730,13 @@ class Connection(asyncio.Protocol):
             return
         self._kept_back = data
         self.transport.pause_reading()
-        self._go_on_if_answered()
+        self._resume_input_if_room()
 
-    def _go_on_if_answered(self) -> None:
+    def _resume_input_if_room(self) -> None:
         if len(self._open) + len(self._held) <= self._limits.pipeline_max // 2:
-            self._server.loop.call_soon(self._go_on)
+            self._server.loop.call_soon(self._resume_input)
 
-    def _go_on(self) -> None:
+    def _resume_input(self) -> None:
         """Parse the input that was kept back, then resume reading."""
         if self.transport is None or not self._kept_back:
             return

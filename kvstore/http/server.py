@@ -163,7 +163,7 @@ class HttpServer:
         parser.check()
         self.loop = asyncio.get_running_loop()
         listener = await self.loop.create_server(
-            lambda: Connection(self) if tls is None else self._meet(tls),
+            lambda: Connection(self) if tls is None else self._tls_connection(tls),
             host,
             port,
             backlog=self.limits.backlog,
@@ -174,7 +174,7 @@ class HttpServer:
         if self._sweeper is None:
             self._sweep()
 
-    def _meet(self, tls: TlsPort) -> ServerTransport:
+    def _tls_connection(self, tls: TlsPort) -> ServerTransport:
         """Create a connection behind a transport that detects TLS from the peer's first byte."""
         connection = Connection(self)
 
@@ -196,7 +196,7 @@ class HttpServer:
             listener.close()
         for connection in tuple(self._connections):
             connection.stop()
-        self._look_who_is_left()
+        self._signal_stop_progress()
         last_call_s = min(self.limits.last_call_s, grace_s)
         await _wait_for(self._all_served, last_call_s)
         for connection in tuple(self._connections):
@@ -228,7 +228,7 @@ class HttpServer:
             connection.stop()
 
     def _make_room(self, address: str | None, newcomer: Connection) -> None:
-        victim = self._dismissed(address) or self._slowest(address) or self._idlest(address)
+        victim = self._oldest_lingering(address) or self._slowest(address) or self._idlest(address)
         if victim is None:
             newcomer.refuse_busy(
                 Unavailable("this node has as many connections as it may", limit="connections_max")
@@ -236,7 +236,7 @@ class HttpServer:
             return
         self._drop(victim)
 
-    def _dismissed(self, address: str | None) -> Connection | None:
+    def _oldest_lingering(self, address: str | None) -> Connection | None:
         """Return a connection that has had its last response. Otherwise refused peers could use up the
         cap."""
         return next((each for each in self._lingering if address is None or each.address == address), None)
@@ -266,7 +266,7 @@ class HttpServer:
     def linger(self, connection: Connection) -> None:
         self._lingering[connection] = None
         if self._is_stopping:
-            self._look_who_is_left()
+            self._signal_stop_progress()
 
     def forget(self, connection: Connection) -> None:
         if self._connections.pop(connection, self) is None:
@@ -276,9 +276,9 @@ class HttpServer:
         self.slow.pop(connection, None)
         self._lingering.pop(connection, None)
         if self._is_stopping:
-            self._look_who_is_left()
+            self._signal_stop_progress()
 
-    def _look_who_is_left(self) -> None:
+    def _signal_stop_progress(self) -> None:
         if len(self._connections) == len(self._lingering):
             self._all_served.set()
         if not self._connections:
@@ -333,12 +333,12 @@ class HttpServer:
                     unread_bytes -= connection.unread_now()
                     self._drop(connection)
                 elif waited_s > limits.write_s:
-                    self._judge_reader(connection, now_s)
+                    self._check_read_rate(connection, now_s)
             elif waited_s > (limits.header_s if connection.is_in_head else limits.body_s):
                 self.dropped += 1
                 connection.expire()
 
-    def _judge_reader(self, connection: Connection, now_s: float) -> None:
+    def _check_read_rate(self, connection: Connection, now_s: float) -> None:
         """Keep a slow reader only if it has read `write_bytes_min` in the last period."""
         unread = connection.unread_now()
         if connection.unread_bytes - unread < self.limits.write_bytes_min:

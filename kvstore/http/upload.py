@@ -31,14 +31,14 @@ class Upload:
         "_pieces",
         "_take",
         "error",
-        "is_whole",
+        "is_complete",
         "size",
         "waiting_bytes",
     )
 
     def __init__(self, connection: UploadConnection, size: int | None) -> None:
         self.size = size
-        self.is_whole = False
+        self.is_complete = False
         """The whole body has arrived, though the handler may not have consumed it yet."""
         self.error: KvError | None = None
         self.waiting_bytes = 0
@@ -66,14 +66,14 @@ class Upload:
         self._is_paused = False
         if self._pieces:
             self._hand_on()
-        if not self._is_paused and not self.is_whole:
+        if not self._is_paused and not self.is_complete:
             self._is_held = False
             self._connection.continue_upload()
 
     # --- for the connection -----------------------------------------------------------------------
 
     def push(self, piece: bytes, is_last: bool) -> None:
-        self.is_whole = is_last
+        self.is_complete = is_last
         if piece or is_last:
             self._pieces.append(piece)
             self.waiting_bytes += len(piece)
@@ -96,4 +96,4 @@ class Upload:
         piece = pieces[0] if len(pieces) == 1 else b"".join(pieces)
         pieces.clear()
         self.waiting_bytes = 0
-        take(piece, self.is_whole)
+        take(piece, self.is_complete)

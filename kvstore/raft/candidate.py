@@ -44,7 +44,7 @@ def campaign(core: Core, *, is_transfer: bool) -> None:
     core.become_pre_candidate()
     core.votes[core.me] = True
     _ask(core, Term(core.term + 1), is_pre_vote=True, is_transfer=False)
-    _judge(core)
+    _tally_votes(core)
 
 
 def campaign_as_asked(core: Core) -> None:
@@ -81,7 +81,7 @@ def own_vote_synced(core: Core) -> None:
     """Count the candidate's vote for itself, which is valid only once it is on disk (pitfall 9)."""
     if core.role is Role.CANDIDATE:
         core.votes[core.me] = True
-        _judge(core)
+        _tally_votes(core)
 
 
 def learn(core: Core, message: VoteRequest | VoteReply) -> None:
@@ -105,14 +105,14 @@ def on_vote_reply(core: Core, message: VoteReply) -> None:
     if message.is_pre_vote and message.is_granted and message.term != core.term + 1:
         return  # granted in an earlier pre-vote
     core.votes.setdefault(message.source, message.is_granted)
-    _judge(core)
+    _tally_votes(core)
 
 
-def _judge(core: Core) -> None:
+def _tally_votes(core: Core) -> None:
     outcome = quorum.vote_outcome(core.configuration, core.votes)
-    if outcome is quorum.Outcome.LOST:
+    if outcome is quorum.VoteOutcome.LOST:
         core.become_follower(core.term, None)
-    elif outcome is quorum.Outcome.WON:
+    elif outcome is quorum.VoteOutcome.WON:
         if core.role is Role.PRE_CANDIDATE:
             core.become_candidate()
             _ask(core, core.term, is_pre_vote=False, is_transfer=False)
@@ -139,12 +139,12 @@ def on_vote_request(core: Core, message: VoteRequest) -> None:
             _answer(core, message, is_granted=False)
     elif message.is_pre_vote:
         is_ahead = message.term > core.term
-        _answer(core, message, is_granted=is_ahead and _has_my_log(core, message))
+        _answer(core, message, is_granted=is_ahead and _is_log_up_to_date(core, message))
     else:
         if message.term > core.term:
             core.become_follower(message.term, None)
         is_free = core.vote == message.source or (core.vote is None and core.leader is None)
-        if is_free and _has_my_log(core, message):
+        if is_free and _is_log_up_to_date(core, message):
             core.vote = message.source
             core.elapsed = 0
             _answer(core, message, is_granted=True)
@@ -152,7 +152,7 @@ def on_vote_request(core: Core, message: VoteRequest) -> None:
             _answer(core, message, is_granted=False)
 
 
-def _has_my_log(core: Core, message: VoteRequest) -> bool:
+def _is_log_up_to_date(core: Core, message: VoteRequest) -> bool:
     return core.log.is_up_to_date(message.last_index, message.last_term)
 
 

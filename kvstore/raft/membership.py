@@ -53,9 +53,9 @@ def next_configuration(current: Configuration, change: Change) -> Configuration:
     named = [*change.voters, *change.learners, *change.removed]
     if len(set(named)) != len(named):
         raise InvalidArgument("a replica is named twice in one change")
-    strangers = set(change.removed) - set(current.members())
-    if strangers:
-        raise InvalidArgument(f"not a member: {', '.join(sorted(strangers))}")
+    unknown = set(change.removed) - set(current.members())
+    if unknown:
+        raise InvalidArgument(f"not a member: {', '.join(sorted(unknown))}")
     voters = (set(current.voters) | set(change.voters)) - set(change.learners) - set(change.removed)
     learners = (set(current.learners) | set(change.learners)) - set(change.voters) - set(change.removed)
     if not voters:

@@ -17,7 +17,7 @@ UNBOUNDED = 1 << 63
 """The value that an empty half agrees on: higher than any index or round."""
 
 
-class Outcome(Enum):
+class VoteOutcome(Enum):
     PENDING = "pending"
     WON = "won"
     LOST = "lost"
@@ -52,9 +52,9 @@ def joint_agreed(configuration: Configuration, reached: Mapping[ReplicaId, int])
     )
 
 
-def _half_outcome(voters: Collection[ReplicaId], votes: Mapping[ReplicaId, bool]) -> Outcome:
+def _half_outcome(voters: Collection[ReplicaId], votes: Mapping[ReplicaId, bool]) -> VoteOutcome:
     if not voters:
-        return Outcome.WON
+        return VoteOutcome.WON
     granted = refused = 0
     for voter in voters:
         vote = votes.get(voter)
@@ -64,21 +64,21 @@ def _half_outcome(voters: Collection[ReplicaId], votes: Mapping[ReplicaId, bool]
             refused += 1
     needed = majority(len(voters))
     if granted >= needed:
-        return Outcome.WON
-    return Outcome.LOST if len(voters) - refused < needed else Outcome.PENDING
+        return VoteOutcome.WON
+    return VoteOutcome.LOST if len(voters) - refused < needed else VoteOutcome.PENDING
 
 
-def vote_outcome(configuration: Configuration, votes: Mapping[ReplicaId, bool]) -> Outcome:
+def vote_outcome(configuration: Configuration, votes: Mapping[ReplicaId, bool]) -> VoteOutcome:
     """Evaluate an election from the votes received so far. Votes of non-voters do not count."""
     halves = (
         _half_outcome(configuration.voters, votes),
         _half_outcome(configuration.outgoing, votes),
     )
-    if Outcome.LOST in halves:
-        return Outcome.LOST
-    return Outcome.PENDING if Outcome.PENDING in halves else Outcome.WON
+    if VoteOutcome.LOST in halves:
+        return VoteOutcome.LOST
+    return VoteOutcome.PENDING if VoteOutcome.PENDING in halves else VoteOutcome.WON
 
 
 def has_quorum(configuration: Configuration, present: Collection[ReplicaId]) -> bool:
     """Whether `present` contains a majority of each half."""
-    return vote_outcome(configuration, dict.fromkeys(present, True)) is Outcome.WON
+    return vote_outcome(configuration, dict.fromkeys(present, True)) is VoteOutcome.WON

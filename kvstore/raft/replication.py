@@ -17,7 +17,7 @@ from kvstore.types import LogIndex, ReplicaId
 if TYPE_CHECKING:
     from kvstore.raft.core import Core
 
-SNAPSHOT_PATIENCE_FACTOR = 10
+SNAPSHOT_TIMEOUT_FACTOR = 10
 """A snapshot is no longer kept for a peer that has been silent for this many maximum election timeouts."""
 
 
@@ -155,7 +155,7 @@ def watch_snapshots(core: Core, ticks_passed: int) -> None:
         peer.silent_ticks += ticks_passed
         if peer.state is not ProgressState.SNAPSHOT:
             continue
-        if peer.silent_ticks > SNAPSHOT_PATIENCE_FACTOR * core.settings.election_ticks_max:
+        if peer.silent_ticks > SNAPSHOT_TIMEOUT_FACTOR * core.settings.election_ticks_max:
             peer.become_probe(core.log.base_index + 1)
             continue
         peer.offer_ticks += ticks_passed

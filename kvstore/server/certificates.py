@@ -11,7 +11,7 @@ from kvstore.config import Config
 from kvstore.config.settings import PeerTlsFiles, TlsFiles
 from kvstore.errors import Fatal
 from kvstore.runtime.protocols import Runtime
-from kvstore.tls.certificates import Certificate, CertificateError, Files, node_uri
+from kvstore.tls.certificates import Certificate, CertificateError, PemFiles, node_uri
 from kvstore.types import NodeId
 
 log = logging.getLogger(__name__)
@@ -79,10 +79,10 @@ class NodeCertificates:
 def load(config: Config, me: NodeId, wall_clock: Callable[[], float]) -> NodeCertificates:
     """Load the certificates that the configuration names. Raises `Fatal` if a file is unusable."""
 
-    def files_of(written: TlsFiles | PeerTlsFiles) -> Files:
+    def files_of(written: TlsFiles | PeerTlsFiles) -> PemFiles:
         paths = (written.certificate, written.key, written.ca)
         found = [path and join(dirname(config.file), path.replace("{node}", me)) for path in paths]
-        return Files(found[0] or "", found[1] or "", found[2])
+        return PemFiles(found[0] or "", found[1] or "", found[2])
 
     client = peer = None
     section = "client"

@@ -24,7 +24,7 @@ class CertificateError(Exception):
     """A certificate, key or CA file is unusable. The message names the file and the reason."""
 
 
-class Files(NamedTuple):
+class PemFiles(NamedTuple):
     """Paths of PEM files."""
 
     certificate: str
@@ -34,7 +34,7 @@ class Files(NamedTuple):
     """The CAs that are trusted to sign the other side's certificate."""
 
 
-class Shown(NamedTuple):
+class LoadedCertificate(NamedTuple):
     """A loaded certificate: its TLS contexts for both directions, its validity and its URIs."""
 
     accepting: ssl.SSLContext
@@ -51,7 +51,7 @@ class Shown(NamedTuple):
 class Certificate:
     """The certificate in use. `refresh` switches to changed files if they are usable."""
 
-    def __init__(self, files: Files, *, is_mutual: bool = False, uri: str | None = None) -> None:
+    def __init__(self, files: PemFiles, *, is_mutual: bool = False, uri: str | None = None) -> None:
         """`is_mutual` requires clients to present a certificate. `uri` is a name that the certificate must
         carry.
 
@@ -62,7 +62,7 @@ class Certificate:
         self._uri = uri
         self._seen = _contents(files)
         self.shown = self._load()
-        self._next: Shown | None = None
+        self._next: LoadedCertificate | None = None
         """A reloaded certificate that is not in use because it is outside its validity period."""
 
     def refresh(self, now: float, *, is_asked: bool = False) -> None:
@@ -97,7 +97,7 @@ class Certificate:
         """Return a warning about the validity of the certificate or its CAs, or an empty string."""
         return self.shown.dates.warning(now)
 
-    def _load(self) -> Shown:
+    def _load(self) -> LoadedCertificate:
         files = self._files
         accepting = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         dialling = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -120,7 +120,7 @@ class Certificate:
         begins_at, ends_at = max(each.begins_at for each in periods), min(each.ends_at for each in periods)
         if files.ca is not None:
             periods = authority_periods(files.ca, _authorities(files.ca), chain) + periods
-        return Shown(accepting, dialling, begins_at, ends_at, uris, Dates(tuple(periods)))
+        return LoadedCertificate(accepting, dialling, begins_at, ends_at, uris, Dates(tuple(periods)))
 
 
 def node_uri(cluster: str, node: str) -> str:
@@ -199,7 +199,7 @@ def load_authorities(context: ssl.SSLContext, ca: str) -> None:
         raise CertificateError(f"{ca}: expected PEM certificates of authorities") from error
 
 
-def _contents(files: Files) -> list[bytes] | None:
+def _contents(files: PemFiles) -> list[bytes] | None:
     """Return the contents of the files, or None if any is unreadable."""
     try:
         return [_read(path) for path in files if path is not None]
@@ -232,13 +232,13 @@ def _described(certificate: str, key: str, *, is_server: bool) -> dict[str, Any]
     for context in (server, client):
         load_chain(context, certificate, key)
         context.verify_mode = ssl.CERT_NONE
-    judge = client if is_server else server
+    verifier = client if is_server else server
     first, _, _ = _read(certificate).decode("latin-1").partition(_FIRST_CERTIFICATE_END)
-    judge.load_verify_locations(
+    verifier.load_verify_locations(
         cadata=first[first.index("-----BEGIN CERTIFICATE-----") :] + _FIRST_CERTIFICATE_END
     )
-    judge.verify_mode = ssl.CERT_REQUIRED
-    judge.verify_flags = ssl.VerifyFlags(ssl.VERIFY_X509_PARTIAL_CHAIN | _NO_CHECK_TIME)
+    verifier.verify_mode = ssl.CERT_REQUIRED
+    verifier.verify_flags = ssl.VerifyFlags(ssl.VERIFY_X509_PARTIAL_CHAIN | _NO_CHECK_TIME)
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     asking = client.wrap_bio(to_client, to_server)
     answering = server.wrap_bio(to_server, to_client, server_side=True)
@@ -247,6 +247,9 @@ def _described(certificate: str, key: str, *, is_server: bool) -> dict[str, Any]
             with suppress(ssl.SSLWantReadError):
                 side.do_handshake()
     except ssl.SSLError as error:
-        told, role = getattr(error, "verify_message", "") or error.reason, "server" if is_server else "client"
-        raise CertificateError(f"{certificate} is no certificate for a {role}: {told}") from error
+        reason, role = (
+            getattr(error, "verify_message", "") or error.reason,
+            "server" if is_server else "client",
+        )
+        raise CertificateError(f"{certificate} is no certificate for a {role}: {reason}") from error
     return (asking if is_server else answering).getpeercert() or {}

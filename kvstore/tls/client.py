@@ -6,7 +6,7 @@ import socket
 import ssl
 from typing import Any
 
-from kvstore.tls.failures import told_of_tls
+from kvstore.tls.failures import describe_tls_error
 
 
 class ClientTls:
@@ -29,7 +29,7 @@ class ClientTls:
     def readable(error: Exception) -> OSError:
         """Convert `error` to an OSError with a readable message."""
         if isinstance(error, ssl.SSLError):
-            return OSError(told_of_tls(error))
+            return OSError(describe_tls_error(error))
         return error if isinstance(error, OSError) else OSError(str(error))
 
     @staticmethod

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ssl
 
 
-def told_of_tls(error: ssl.SSLError) -> str:
+def describe_tls_error(error: ssl.SSLError) -> str:
     """Describe a failed handshake in a short phrase, in which "it" is the other side."""
     reason = error.reason or str(error)
     if isinstance(error, ssl.SSLCertVerificationError):

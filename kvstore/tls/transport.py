@@ -19,12 +19,12 @@ HANDSHAKE: Final = 0x16
 RECORD_BYTES_MAX: Final = 16_384
 
 
-class _Ending(Enum):
+class _PendingClose(Enum):
     """A close that the server requested before the handshake was done, to be carried out after it."""
 
     NONE = 0
     HALF = 1
-    WHOLE = 2
+    FULL = 2
 
 
 class ServerTransport(asyncio.Transport, asyncio.Protocol):
@@ -50,11 +50,11 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
         self._socket: asyncio.Transport = cast("asyncio.Transport", None)  # set by connection_made
         self._tls: ssl.SSLObject | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._is_agreed = False
+        self._is_established = False
         """The handshake is done or the peer uses plaintext, so writes can be sent."""
         self._unsent: list[bytes] = []
-        self._ending = _Ending.NONE
-        self._is_deaf = False
+        self._pending_close = _PendingClose.NONE
+        self._ignores_input = False
         """All further input is discarded."""
         self._stays_half_open = False
 
@@ -75,16 +75,16 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
         self._protocol.resume_writing()
 
     def data_received(self, data: bytes) -> None:
-        if self._is_deaf:
+        if self._ignores_input:
             return
         if self._tls is None:
-            if self._is_agreed or data[0] != HANDSHAKE:
+            if self._is_established or data[0] != HANDSHAKE:
                 self._take_plain(data)
                 return
             self._tls = self._context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self._incoming.write(data)
         try:
-            if not self._is_agreed and not self._shake_hands(self._tls):
+            if not self._is_established and not self._handshake(self._tls):
                 return
             content, is_over = self._decrypted(self._tls)
         except ssl.SSLError as error:
@@ -94,23 +94,23 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
         if content:
             self._protocol.data_received(content)
         if is_over:
-            self._is_deaf = True
+            self._ignores_input = True
             self._stays_half_open = bool(self._protocol.eof_received())
             if not self._stays_half_open:
                 self.close()
 
     def eof_received(self) -> bool:
-        if self._tls is None or (self._is_agreed and not self._is_deaf):
+        if self._tls is None or (self._is_established and not self._ignores_input):
             return bool(self._protocol.eof_received())
         return self._stays_half_open
 
     def _take_plain(self, data: bytes) -> None:
-        if not self._is_agreed:
+        if not self._is_established:
             self._on_plain()
-            self._agree()
+            self._establish()
         self._protocol.data_received(data)
 
-    def _shake_hands(self, tls: ssl.SSLObject) -> bool:
+    def _handshake(self, tls: ssl.SSLObject) -> bool:
         try:
             tls.do_handshake()
         except ssl.SSLWantReadError:
@@ -120,7 +120,7 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
         certificate = tls.getpeercert()
         if certificate:
             self._on_certificate(certificate)
-        self._agree()
+        self._establish()
         return True
 
     def _decrypted(self, tls: ssl.SSLObject) -> tuple[bytes, bool]:
@@ -137,21 +137,21 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
             pass
         return pieces[0] if len(pieces) == 1 else b"".join(pieces), False
 
-    def _agree(self) -> None:
+    def _establish(self) -> None:
         """Mark the connection as established, and carry out the writes and the close that waited for it."""
-        self._is_agreed = True
+        self._is_established = True
         unsent, self._unsent = self._unsent, []
         for data in unsent:
             self.write(data)
-        if self._ending is _Ending.HALF:
+        if self._pending_close is _PendingClose.HALF:
             self.write_eof()
-        elif self._ending is _Ending.WHOLE:
+        elif self._pending_close is _PendingClose.FULL:
             self.close()
 
     def _fail(self, error: ssl.SSLError) -> None:
-        self._is_deaf = True
+        self._ignores_input = True
         self._flush()  # sends the TLS alert with the reason
-        if not self._is_agreed:
+        if not self._is_established:
             peer = self._socket.get_extra_info("peername")
             self._on_failure(peer[0] if isinstance(peer, tuple) else "", error)
             # Closing with unread input would reset the connection before the peer has read the alert.
@@ -172,7 +172,7 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
     # --- from the server --------------------------------------------------------------------------
 
     def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
-        if not self._is_agreed:
+        if not self._is_established:
             self._unsent.append(bytes(data))
         elif self._tls is None:
             self._socket.write(data)
@@ -192,23 +192,23 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
     def write_eof(self) -> None:
         """Close the sending half. With TLS, further input is discarded too: a server that half-closes first
         needs no more requests."""
-        if not self._is_agreed:
-            self._ending = _Ending.HALF
+        if not self._is_established:
+            self._pending_close = _PendingClose.HALF
             return
-        self._say_goodbye()
+        self._send_close_notify()
         self._close_half()
 
     def close(self) -> None:
-        if not self._is_agreed and self._unsent:
-            self._ending = _Ending.WHOLE
+        if not self._is_established and self._unsent:
+            self._pending_close = _PendingClose.FULL
             return
-        self._say_goodbye()
+        self._send_close_notify()
         self._socket.close()
 
-    def _say_goodbye(self) -> None:
-        if self._tls is None or not self._is_agreed:
+    def _send_close_notify(self) -> None:
+        if self._tls is None or not self._is_established:
             return
-        self._is_deaf = True
+        self._ignores_input = True
         with suppress(ssl.SSLError):  # raised because the peer's close_notify has not arrived
             self._tls.unwrap()
         self._flush()

@@ -35,7 +35,7 @@ PIECE_BYTES: Final = 256 * 1024
 Lasting = HardStateRecord | SnapshotInstalled | ShardCreated | ShardDestroyed | Quarantined
 
 
-class Place(msgspec.Struct, frozen=True, gc=False):
+class BatchLocation(msgspec.Struct, frozen=True, gc=False):
     """The location of one batch in the log."""
 
     segment: int
@@ -80,7 +80,7 @@ class ReplicaIndex:
     def live_pieces(self, segment: int) -> list[Piece]:
         return [piece for piece in self.pieces if piece.segment == segment and piece.last >= self.first]
 
-    def add(self, first: int, last: int, entry_bytes: int, place: Place) -> None:
+    def add(self, first: int, last: int, entry_bytes: int, place: BatchLocation) -> None:
         """Record entries that were appended to the replica's log."""
         self.last = last
         tail = self.pieces[-1] if self.pieces else None
@@ -96,7 +96,7 @@ class ReplicaIndex:
         else:
             self.pieces.append(_piece(first, last, place, entry_bytes))
 
-    def fill(self, first: int, last: int, entry_bytes: int, place: Place) -> None:
+    def fill(self, first: int, last: int, entry_bytes: int, place: BatchLocation) -> None:
         """Record that entries first..last were relocated to `place`, and forget their old location."""
         kept: list[Piece] = []
         for piece in self.pieces:
@@ -130,7 +130,7 @@ class ReplicaIndex:
             self.pieces = [piece for piece in self.pieces if piece.last >= self.first]
 
 
-def _piece(first: int, last: int, place: Place, entry_bytes: int) -> Piece:
+def _piece(first: int, last: int, place: BatchLocation, entry_bytes: int) -> Piece:
     return Piece(first, last, place.segment, place.offset, place.end, place.sequence, entry_bytes)
 
 
@@ -150,7 +150,7 @@ class Index:
             found = self.replicas[key] = ReplicaIndex()
         return found
 
-    def note(self, record: Record, number: int, payload_bytes: int, place: Place) -> None:
+    def note(self, record: Record, number: int, payload_bytes: int, place: BatchLocation) -> None:
         if isinstance(record, ClockRecord):
             for shard, clock in record.clocks:
                 self.clocks[shard] = max(clock, self.clocks.get(shard, 0))
@@ -218,7 +218,7 @@ def _last_after(record: ReplicaRecord, last: int) -> int:
     return last
 
 
-def _note(replica: ReplicaIndex, record: ReplicaRecord, payload_bytes: int, place: Place) -> None:
+def _note(replica: ReplicaIndex, record: ReplicaRecord, payload_bytes: int, place: BatchLocation) -> None:
     match record:
         case Entries(_, _, entries):
             replica.add(entries[0].index, entries[-1].index, payload_bytes, place)

@@ -22,14 +22,14 @@ from kvstore.errors import Corrupt
 from kvstore.files import Files, join
 from kvstore.types import LogIndex
 from kvstore.wal.batch import MAGIC, Batch, find, nonce_of, parse, payloads, record_of, starts
-from kvstore.wal.index import Index, Place
+from kvstore.wal.index import BatchLocation, Index
 from kvstore.wal.record import INVENTORY, Inventory, Key
 from kvstore.wal.replay import Recovered, Replay
 from kvstore.wal.segment import HEADER_BYTES, Header, name_of, number_of, parse_header
 
 INVENTORY_BYTES_MAX: Final = 1 << 20
 """How much of a segment is read to find its inventory. Missing a longer inventory only slows recovery."""
-PIECE_BYTES: Final = 4096
+RETRY_READ_BYTES: Final = 4096
 
 
 class Tail(NamedTuple):
@@ -95,10 +95,15 @@ def _floors(files: Files, directory: str, numbers: list[int]) -> dict[Key, LogIn
             file.close()
         header = parse_header(content, number)
         batch = None if header is None else parse(content, HEADER_BYTES, header.nonce)
-        whole = [None] if batch is None else payloads(content, batch)
+        contents = [None] if batch is None else payloads(content, batch)
         # One bad payload can mean a torn batch, which is discarded together with its inventory.
-        if batch is not None and whole[0] is not None and None not in whole and batch.rows[0][0] == INVENTORY:
-            record = record_of(batch.rows[0], whole[0])
+        if (
+            batch is not None
+            and contents[0] is not None
+            and None not in contents
+            and batch.rows[0][0] == INVENTORY
+        ):
+            record = record_of(batch.rows[0], contents[0])
             assert isinstance(record, Inventory)
             return {(line.shard, line.incarnation): line.first for line in record.replicas}
     return {}
@@ -113,8 +118,8 @@ def _read(files: Files, path: str) -> bytes:
             raise
     file, parts, offset = files.open(path), [], 0
     try:
-        for offset in range(0, files.byte_count(path), PIECE_BYTES):
-            parts.append(file.read_at(offset, PIECE_BYTES))
+        for offset in range(0, files.byte_count(path), RETRY_READ_BYTES):
+            parts.append(file.read_at(offset, RETRY_READ_BYTES))
     except OSError as error:
         raise OSError(error.errno, f"{error.strerror} at {offset}", path) from error
     finally:
@@ -156,12 +161,12 @@ def _read_segment(
             replay.damaged(_lost(name, offset, expected, batch.sequence))
         elif checksum is not None and batch.previous_checksum != checksum:
             replay.damaged(f"{name} at {offset}: batch {expected} does not follow the batch before it")
-        whole = payloads(content, batch)
-        is_whole = None not in whole
-        if not is_whole and is_last and not _is_begun(content, batch.end, header.nonce):
+        contents = payloads(content, batch)
+        is_intact = None not in contents
+        if not is_intact and is_last and not _is_begun(content, batch.end, header.nonce):
             break
-        place = Place(header.number, batch.offset, batch.end, batch.sequence)
-        replay.replay(batch, whole, place, is_whole=is_whole)
+        place = BatchLocation(header.number, batch.offset, batch.end, batch.sequence)
+        replay.replay(batch, contents, place, is_intact=is_intact)
         newest, offset, expected, checksum = batch, batch.end, batch.sequence + 1, batch.checksum
     if until is not None and expected != until:
         replay.damaged(_lost(name, offset, expected, until))

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from kvstore.raft.messages import Entry, HardState
 from kvstore.types import Incarnation, LogIndex, ShardId
 from kvstore.wal.batch import Batch, Row, record_of
-from kvstore.wal.index import Index, Place, ReplicaIndex
+from kvstore.wal.index import BatchLocation, Index, ReplicaIndex
 from kvstore.wal.record import (
     CLOCK,
     ENTRIES,
@@ -67,7 +67,7 @@ class Recovered:
 
 
 @dataclass(slots=True)
-class Held:
+class ReplayedReplica:
     """The entries and the health of one replica during the replay."""
 
     index: ReplicaIndex
@@ -77,13 +77,13 @@ class Held:
     """A contiguous run that ends at the replica's last index; may be empty."""
     filled: dict[int, Entry] = field(default_factory=dict)
     """Relocated entries that precede `entries`."""
-    voids: list[tuple[int, int]] = field(default_factory=list)
+    truncations: list[tuple[int, int]] = field(default_factory=list)
     """(sequence, index) of each truncation: it discards the entries above index from earlier batches."""
-    hurt: str | None = None
-    unsure: str | None = None
+    damage: str | None = None
+    suspected_damage: str | None = None
     """Describes damage that may have hit this replica, until a later record or inventory clears it."""
 
-    def extend(self, row: Row, payload: bytes, place: Place) -> bool:
+    def extend(self, row: Row, payload: bytes, place: BatchLocation) -> bool:
         """Fast path for nearly all records: entries that continue the log of an undamaged replica. Return
         False if the record needs the general path."""
         _, _, _, payload_bytes, number, _, first, _ = row
@@ -91,8 +91,8 @@ class Held:
         if (
             number != index.number + 1
             or first != index.last + 1
-            or self.hurt is not None
-            or self.unsure is not None
+            or self.damage is not None
+            or self.suspected_damage is not None
             or index.is_destroyed
         ):
             return False
@@ -105,7 +105,7 @@ class Held:
         index.add(first, first + len(entries) - 1, payload_bytes, place)
         return True
 
-    def take(self, record: ReplicaRecord, last: int, place: Place) -> str | None:
+    def take(self, record: ReplicaRecord, last: int, place: BatchLocation) -> str | None:
         """Apply one record to the entries. Return the problem if the record contradicts them."""
         match record:
             case Entries(_, _, entries):
@@ -113,11 +113,11 @@ class Held:
                     return f"entries from {entries[0].index} on follow index {last}"
                 self.entries.extend(entries)
             case Truncate(_, _, index):
-                self.voids.append((place.sequence, index))
+                self.truncations.append((place.sequence, index))
                 self.keep_up_to(index)
             case SnapshotInstalled(_, _, _, _, origin):
                 if not origin:
-                    self.voids.append((place.sequence, 0))
+                    self.truncations.append((place.sequence, 0))
                     self.keep_up_to(0)
             case Relocated(_, _, _, entries):
                 return self._fill(entries)
@@ -137,7 +137,7 @@ class Held:
 
     def alive(self, record: Relocated) -> Relocated | None:
         """Return the record without the entries that were truncated after its source batch was written."""
-        limit = min((index for sequence, index in self.voids if sequence > record.origin), default=None)
+        limit = min((index for sequence, index in self.truncations if sequence > record.origin), default=None)
         if limit is None or limit >= record.entries[-1].index:
             return record
         entries = tuple(entry for entry in record.entries if entry.index <= limit)
@@ -176,9 +176,9 @@ class Replay:
         self._floors = floors or {}
         self.damage: list[str] = []
         self.torn_bytes = 0
-        self._held: dict[Key, Held] = {}
+        self._replayed: dict[Key, ReplayedReplica] = {}
         self._is_first_batch = True
-        self._is_blind = False
+        self._may_miss_replicas = False
         """No inventory has listed the replicas since the last damage."""
         self._oldest_segment = 0
 
@@ -186,24 +186,24 @@ class Replay:
         """Record that the log has lost records here, and that any replica may be affected."""
         self.damage.append(what)
         self._is_first_batch = False
-        self._is_blind = True
+        self._may_miss_replicas = True
         for key, replica in self.index.replicas.items():
             if not replica.is_destroyed:
-                self._held[key].unsure = what
+                self._replayed[key].suspected_damage = what
 
     def replay(
-        self, batch: Batch, payloads: list[bytes | None], place: Place, *, is_whole: bool = False
+        self, batch: Batch, payloads: list[bytes | None], place: BatchLocation, *, is_intact: bool = False
     ) -> None:
         """Replay one batch. Unreadable payloads are None; `is_intact` promises that there are none."""
-        if not is_whole and None in payloads:
-            self._hurt_by_rows(batch, payloads, place)
-        held_of: Callable[[tuple[int, int]], Held | None] = self._held.get  # type: ignore[assignment]
+        if not is_intact and None in payloads:
+            self._mark_damaged_by_rows(batch, payloads, place)
+        replayed_of: Callable[[tuple[int, int]], ReplayedReplica | None] = self._replayed.get  # type: ignore[assignment]
         for row, payload in zip(batch.rows, payloads, strict=True):
             if payload is None:
                 continue
             if row[0] == ENTRIES:
-                held = held_of(row[1:3])
-                if held is not None and held.extend(row, payload, place):
+                replayed = replayed_of(row[1:3])
+                if replayed is not None and replayed.extend(row, payload, place):
                     continue
             record = record_of(row, payload)
             if isinstance(record, Inventory):
@@ -214,7 +214,7 @@ class Replay:
                 self._apply(record, row, place)
         self._is_first_batch = False
 
-    def _hurt_by_rows(self, batch: Batch, payloads: list[bytes | None], place: Place) -> None:
+    def _mark_damaged_by_rows(self, batch: Batch, payloads: list[bytes | None], place: BatchLocation) -> None:
         for (kind, shard, incarnation, _, number, _, _, _), payload in zip(batch.rows, payloads, strict=True):
             if payload is not None:
                 continue
@@ -227,42 +227,46 @@ class Replay:
                 what = f"{where}: {KIND_NAMES.get(kind, kind)} record of shard {shard} is damaged"
                 self.damage.append(what)
                 key = (ShardId(shard), Incarnation(incarnation))
-                self._hurt(key, what)
+                self._mark_damaged(key, what)
                 self.index.replica(key).number = number
 
-    def _hurt(self, key: Key, why: str) -> None:
-        held = self._hold(key)
-        if held.hurt is None:
-            held.hurt = why
+    def _mark_damaged(self, key: Key, why: str) -> None:
+        replayed = self._replica_of(key)
+        if replayed.damage is None:
+            replayed.damage = why
 
-    def _hold(self, key: Key) -> Held:
-        held = self._held.get(key)
-        if held is None:
-            held = self._held[key] = Held(self.index.replica(key), self._floors.get(key, 0))
-        return held
+    def _replica_of(self, key: Key) -> ReplayedReplica:
+        replayed = self._replayed.get(key)
+        if replayed is None:
+            replayed = self._replayed[key] = ReplayedReplica(
+                self.index.replica(key), self._floors.get(key, 0)
+            )
+        return replayed
 
-    def _apply(self, record: ReplicaRecord, row: Row, place: Place) -> None:
+    def _apply(self, record: ReplicaRecord, row: Row, place: BatchLocation) -> None:
         key, number = (record.shard, record.incarnation), row[4]
-        held = self._hold(key)
-        replica = held.index
+        replayed = self._replica_of(key)
+        replica = replayed.index
         if number == replica.number + 1:
-            held.unsure = None
-        elif held.hurt is None:
-            held.hurt = held.unsure or f"records {replica.number + 1} to {number - 1} are missing"
+            replayed.suspected_damage = None
+        elif replayed.damage is None:
+            replayed.damage = (
+                replayed.suspected_damage or f"records {replica.number + 1} to {number - 1} are missing"
+            )
         if isinstance(record, Relocated):
-            alive = held.alive(record)
+            alive = replayed.alive(record)
             if alive is None:
                 replica.number = number
                 return
             record = alive
-        if held.hurt is None:
-            held.hurt = held.take(record, replica.last, place)
-        if held.hurt is None or not isinstance(record, (Entries, Truncate, Relocated)):
+        if replayed.damage is None:
+            replayed.damage = replayed.take(record, replica.last, place)
+        if replayed.damage is None or not isinstance(record, (Entries, Truncate, Relocated)):
             self.index.note(record, number, row[3], place)
         else:
             replica.number = number
         if replica.is_destroyed:
-            self._held[key] = Held(replica)
+            self._replayed[key] = ReplayedReplica(replica)
 
     def _compare(self, inventory: Inventory) -> None:
         """Check the replayed state against an inventory."""
@@ -275,34 +279,36 @@ class Replay:
             else:
                 replica = self.index.replicas[key] = ReplicaIndex(line.number, line.first, line.last)
                 replica.is_destroyed = line.is_destroyed
-                self._hold(key)
+                self._replica_of(key)
                 if not self._is_first_batch and not line.is_destroyed:
-                    self._hurt(key, "every record of it is lost")
+                    self._mark_damaged(key, "every record of it is lost")
         for key, replica in self.index.replicas.items():
             if key not in listed and not replica.is_destroyed:
-                self._hurt(key, "its destruction, or what followed it, is lost")
-        self._is_blind = False
+                self._mark_damaged(key, "its destruction, or what followed it, is lost")
+        self._may_miss_replicas = False
         self._oldest_segment = inventory.oldest_segment
         self.index.has_lost_track |= inventory.has_lost_track
 
     def _compare_line(self, key: Key, line: InventoryLine) -> None:
-        replica, held = self.index.replicas[key], self._held[key]
+        replica, replayed = self.index.replicas[key], self._replayed[key]
         if replica.is_destroyed:
             return
         if replica.number != line.number:
-            self._hurt(key, held.unsure or f"records {replica.number + 1} to {line.number} are missing")
+            self._mark_damaged(
+                key, replayed.suspected_damage or f"records {replica.number + 1} to {line.number} are missing"
+            )
             replica.number = line.number
-        held.unsure = None
-        if held.hurt is None:
+        replayed.suspected_damage = None
+        if replayed.damage is None:
             replica.drop_below(line.first)
-            held.keep_from(replica.first)
+            replayed.keep_from(replica.first)
 
     def check_oldest(self, segments: Sequence[int]) -> None:
         if segments and segments[0] > self._oldest_segment > 0:
             self.damaged(f"segments {self._oldest_segment} to {segments[0] - 1} are missing")
 
     def finish(self) -> Recovered:
-        self.index.has_lost_track |= self._is_blind
+        self.index.has_lost_track |= self._may_miss_replicas
         replicas = {key: self._finish(key, replica) for key, replica in self.index.replicas.items()}
         return Recovered(
             replicas,
@@ -317,25 +323,25 @@ class Replay:
     def _finish(self, key: Key, replica: ReplicaIndex) -> RecoveredReplica:
         if replica.is_destroyed:
             return RecoveredReplica(destroyed=True)
-        held, newest = self._held[key], {kind: each.record for kind, each in replica.newest.items()}
-        entries = held.from_first(replica.first)
+        replayed, newest = self._replayed[key], {kind: each.record for kind, each in replica.newest.items()}
+        entries = replayed.from_first(replica.first)
         hard, created = newest.get(HardStateRecord), newest.get(ShardCreated)
         installed, quarantined = newest.get(SnapshotInstalled), newest.get(Quarantined)
         assert hard is None or isinstance(hard, HardStateRecord)
         assert created is None or isinstance(created, ShardCreated)
         assert installed is None or isinstance(installed, SnapshotInstalled)
-        if held.hurt is None:
-            held.hurt = held.unsure
-        if held.hurt is None and replica.first + len(entries) != replica.last + 1:
-            held.hurt = f"entries from {replica.first + len(entries)} on are missing"
-        if held.hurt is None and created is None:
-            held.hurt = "its creation is missing"
+        if replayed.damage is None:
+            replayed.damage = replayed.suspected_damage
+        if replayed.damage is None and replica.first + len(entries) != replica.last + 1:
+            replayed.damage = f"entries from {replica.first + len(entries)} on are missing"
+        if replayed.damage is None and created is None:
+            replayed.damage = "its creation is missing"
         return RecoveredReplica(
             HardState() if hard is None else HardState(hard.term, hard.vote, hard.commit),
             entries,
             installed,
             created,
-            quarantined.reason if isinstance(quarantined, Quarantined) else held.hurt,
+            quarantined.reason if isinstance(quarantined, Quarantined) else replayed.damage,
             first=LogIndex(replica.first),
-            damage=held.hurt,
+            damage=replayed.damage,
         )

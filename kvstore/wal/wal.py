@@ -14,7 +14,7 @@ from kvstore.errors import WalPoisoned
 from kvstore.files import Files
 from kvstore.types import LogIndex
 from kvstore.wal import batch, reclaim
-from kvstore.wal.index import Index, Place
+from kvstore.wal.index import BatchLocation, Index
 from kvstore.wal.record import (
     Coded,
     Key,
@@ -219,7 +219,7 @@ class Wal:
     def _has_room(self, count: int) -> bool:
         return self._active is not None and self._active.has_room(count)
 
-    def _write_batch(self, coded: list[Coded], numbers: list[int]) -> Place:
+    def _write_batch(self, coded: list[Coded], numbers: list[int]) -> BatchLocation:
         segment = self._active
         assert segment is not None, "no segment to write to"
         rows = list(map(batch.row, coded, numbers))
@@ -230,7 +230,7 @@ class Wal:
             segment.append(content)
         except OSError as error:
             raise self._poison(error) from error
-        place = Place(segment.header.number, offset, segment.offset, self._sequence)
+        place = BatchLocation(segment.header.number, offset, segment.offset, self._sequence)
         self._sequence += 1
         self._checksum = checksum
         self._since_inventory += len(content)

@@ -338,7 +338,7 @@ def _prefers(accept: str, offered: Collection[str], usual: str) -> bool:
     return wanted > 0 and wanted >= weights.get(usual, weights.get(kind, weights.get("*/*", 0.0)))
 
 
-class Identity(msgspec.Struct, frozen=True):
+class WriteIdentity(msgspec.Struct, frozen=True):
     """Identifies a write, so that its retries are applied exactly once (architecture, Exactly once).
 
     `session` is the client's KV-Session or, for an Idempotency-Key, a hash of the key, method and target. Its
@@ -351,7 +351,7 @@ class Identity(msgspec.Struct, frozen=True):
     body_hash: bytes | None = None
 
 
-def identity_of(headers: HeaderLookup, method: str, target: str, body: bytes) -> Identity | None:
+def identity_of(headers: HeaderLookup, method: str, target: str, body: bytes) -> WriteIdentity | None:
     """The identity a write carries: `KV-Session` + `KV-Sequence`, or `Idempotency-Key`, or None."""
     session = headers.get(_KV_SESSION)
     key = headers.get(_IDEMPOTENCY_KEY)
@@ -379,7 +379,7 @@ def identity_of(headers: HeaderLookup, method: str, target: str, body: bytes) ->
         raise InvalidArgument(
             "KV-Acked-Below must not be above KV-Sequence: that write is not acknowledged yet"
         )
-    return Identity(_session_bytes(session), sequence, acked_below, since_ms)
+    return WriteIdentity(_session_bytes(session), sequence, acked_below, since_ms)
 
 
 def attempt_of(headers: HeaderLookup) -> int:
@@ -395,7 +395,7 @@ def _session_bytes(session: str) -> bytes:
     return b"s" + session.encode()
 
 
-def _identity_of_key(key: str, method: str, target: str, body: bytes, since_ms: int | None) -> Identity:
+def _identity_of_key(key: str, method: str, target: str, body: bytes, since_ms: int | None) -> WriteIdentity:
     match = KEY_HEADER.fullmatch(key)
     if match is None:
         raise InvalidArgument(
@@ -403,7 +403,7 @@ def _identity_of_key(key: str, method: str, target: str, body: bytes, since_ms: 
         )
     # The user is not part of this hash; the service layer scopes the session to the user.
     scope = "\0".join(("", match[1], method, origin_form(target))).encode("utf-8", "surrogateescape")
-    return Identity(
+    return WriteIdentity(
         b"k" + hashlib.blake2b(scope, digest_size=16).digest(),
         0,
         0,

@@ -97,7 +97,7 @@ SAMPLES: list[peer.PeerMessage] = [
     peer.MembershipQuestion(SHARD, A),
     peer.CopiesRequest(15),
     peer.CopiesReply(
-        15, (peer.Copy(SHARD, A, (A, B), (), Incarnation(3), TERM, INDEX, 41, False, 900, False),)
+        15, (peer.ReplicaCopy(SHARD, A, (A, B), (), Incarnation(3), TERM, INDEX, 41, False, 900, False),)
     ),
     peer.TakeCopy(16, SHARD, B, 1 << 50),
     peer.CopyTaken(16, "the disk is full"),
@@ -125,13 +125,13 @@ GROWN: list[peer.PeerMessage] = [
     replace(
         _by_kind[peer.NodeHeartbeat], level=1, hashes=(peer.ReplicaHashes(SHARD, A, ((128, 0xC0FFEE),)),)
     ),
-    replace(_by_kind[peer.StatusRequest], pledge=2),
+    replace(_by_kind[peer.StatusRequest], min_level=2),
     replace(_by_kind[peer.NodeHeartbeatReply], held_us=25),
     replace(
         _by_kind[peer.StatusReply],
         level=1,
         supported=2,
-        pledged=2,
+        min_level=2,
         release="0.3.0",
         troubles=(("disk_space", "nearly full"),),
         fetches=(peer.SnapshotFetch(SHARD, 70_000, 1 << 20, 900),),

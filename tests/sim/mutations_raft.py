@@ -349,7 +349,7 @@ def joint_quorum_of_new_half() -> Iterator[None]:
         rebuild(core)
         core.outgoing_progress = ()
 
-    def new_half(configuration: Any, votes: Any) -> quorum.Outcome:
+    def new_half(configuration: Any, votes: Any) -> quorum.VoteOutcome:
         return outcome(type(configuration)(voters=configuration.voters), votes)
 
     with (

@@ -20,7 +20,7 @@ import shutil
 from collections.abc import Sequence
 from typing import Any
 
-from kvstore.files import File, Lock, OsFiles, join
+from kvstore.files import File, FileLock, OsFiles, join
 from kvstore.store.engine.rocks import RocksEngine, RocksEngines
 from tests.support.sim_files import SimFiles
 
@@ -105,7 +105,7 @@ class SplitFiles(SimFiles):
         else:
             super().check_access(path)
 
-    def lock(self, path: str) -> Lock:
+    def lock(self, path: str) -> FileLock:
         assert not self.is_real(path), "nothing locks a tablet by `Files`"
         return super().lock(path)
 

@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from kvstore.cli.security import authority
-from kvstore.tls.certificates import Files
+from kvstore.tls.certificates import PemFiles
 
 
 class Certificates:
@@ -20,17 +20,17 @@ class Certificates:
         self.ca = str(directory / "ca.crt")
         Path(self.ca).write_bytes(self._made.certificate)
 
-    def node(self, name: str, days: int = 30, begins: int = 0, hosts: tuple[str, ...] = ()) -> Files:
+    def node(self, name: str, days: int = 30, begins: int = 0, hosts: tuple[str, ...] = ()) -> PemFiles:
         """Valid for `days`, which begin `begins` days from now."""
         return self._write(name, days, ("127.0.0.1", "localhost", *hosts), begins)
 
-    def client(self, name: str) -> Files:
+    def client(self, name: str) -> PemFiles:
         return self._write(name, 30, ())
 
-    def _write(self, name: str, days: int, hosts: tuple[str, ...], begins: int = 0) -> Files:
+    def _write(self, name: str, days: int, hosts: tuple[str, ...], begins: int = 0) -> PemFiles:
         begins_at = datetime.now(UTC) + timedelta(days=begins)
         made = authority.issue(self._made.certificate, self._made.key, name, days, hosts, begins_at)
-        files = Files(str(self.directory / f"{name}.crt"), str(self.directory / f"{name}.key"), self.ca)
+        files = PemFiles(str(self.directory / f"{name}.crt"), str(self.directory / f"{name}.key"), self.ca)
         Path(files.certificate).write_bytes(made.certificate)
         Path(files.key).write_bytes(made.key)
         return files
@@ -56,11 +56,11 @@ def signed(name, issuer=None, *, days=30, is_authority=False, for_client=False):
     return builder.sign(issuer[1] if issuer else key, hashes.SHA256()), key
 
 
-def written(directory: Path, chain, authorities) -> Files:
+def written(directory: Path, chain, authorities) -> PemFiles:
     """What `signed` has made, as own.crt, own.key and ca.crt."""
     pem = serialization.Encoding.PEM
     for name, made in (("own.crt", chain), ("ca.crt", authorities)):
         (directory / name).write_bytes(b"".join(each.public_bytes(pem) for each, _ in made))
     key = chain[0][1].private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     (directory / "own.key").write_bytes(key)
-    return Files(*(str(directory / name) for name in ("own.crt", "own.key", "ca.crt")))
+    return PemFiles(*(str(directory / name) for name in ("own.crt", "own.key", "ca.crt")))

@@ -16,7 +16,7 @@ from functools import cache
 from random import Random
 from typing import Any
 
-from kvstore.files import TEMPORARY, File, Lock, Locked, join, parent
+from kvstore.files import TEMPORARY, File, FileLock, Locked, join, parent
 
 SECTOR_BYTES = 512
 
@@ -373,7 +373,7 @@ class SimFiles:
                 for name in self._directories[each].names:
                     self._reach(join(each, name))
 
-    def lock(self, path: str) -> Lock:
+    def lock(self, path: str) -> FileLock:
         if path in self.locked:
             raise Locked(errno.EAGAIN, "held by another process", path)
         if not self.exists(path):

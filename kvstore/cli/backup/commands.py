@@ -21,9 +21,9 @@ from kvstore.backup.manifest import (
     MANIFEST,
     RECORDS,
     UNFINISHED,
+    BackupFile,
     Manifest,
-    Part,
-    ShardPart,
+    ShardFile,
 )
 from kvstore.backup.pace import Pace
 from kvstore.cli import exit_codes
@@ -49,7 +49,7 @@ KEEPALIVE_S = 30.0
 """Interval between keepalives: a quarter of the time for which a shard retains a backup's revision."""
 RATE_MIN = 1e-6
 
-_Part = TypeVar("_Part", bound=Part)
+_Part = TypeVar("_Part", bound=BackupFile)
 _Read = TypeVar("_Read")
 _DIRECTORY = LocalDirectory(is_written=False)
 
@@ -133,21 +133,28 @@ class _Copier:
         self._directory = directory
         self._pace = pace
         self._progress = progress
-        self._unread = deque[ShardPart]()
+        self._unread = deque[ShardFile]()
         self._keepalive_at = 0.0
 
     def begin(self, cluster: dict[str, Any]) -> Manifest:
         """Asks the cluster for a consistent revision of every shard, and writes the unfinished manifest."""
         cut = self._driver.call(api_calls.fetch("POST", "/v1/backup"), None)
         shards = [
-            ShardPart(
+            ShardFile(
                 f"shard-{row['id']}", shard=row["id"], revision=row["revision"], clock_ms=row["clock_ms"]
             )
             for row in cut["shards"]
         ]
         now = datetime.now(UTC).isoformat(timespec="seconds")
         unfinished = Manifest(
-            FORMAT, __version__, cluster["name"], cluster["id"], now, Part(LEASES), Part(RECORDS), shards
+            FORMAT,
+            __version__,
+            cluster["name"],
+            cluster["id"],
+            now,
+            BackupFile(LEASES),
+            BackupFile(RECORDS),
+            shards,
         )
         backup_files.write_unfinished(self._directory, unfinished)
         self._keepalive_at = time.monotonic() + KEEPALIVE_S
@@ -179,7 +186,7 @@ class _Copier:
     def _keep_alive(self) -> None:
         self._keepalive_at = time.monotonic() + KEEPALIVE_S
 
-        def renew(part: ShardPart) -> None:
+        def renew(part: ShardFile) -> None:
             target = codec.query(f"/v1/backup/{part.shard}/keepalive", revision=part.revision)
             # An earlier run may have finished this shard. Otherwise copying it raises Compacted later.
             with suppress(Compacted):
@@ -189,7 +196,7 @@ class _Copier:
         with ThreadPoolExecutor(IN_FLIGHT_MAX, "kvctl-keepalive") as threads:
             list(threads.map(renew, self._unread))
 
-    def _copy_current(self, part: Part, pages: Iterator[list[Any]]) -> Part:
+    def _copy_current(self, part: BackupFile, pages: Iterator[list[Any]]) -> BackupFile:
         """Copies data that cannot be read at a revision. An unfinished file is therefore started over."""
         with closing(PartFile(self._directory / part.file)) as file:
             if not file.is_finished:
@@ -210,7 +217,7 @@ class _Copier:
             if cursor is None:
                 return
 
-    def _copy_shard(self, part: ShardPart) -> ShardPart:
+    def _copy_shard(self, part: ShardFile) -> ShardFile:
         with closing(PartFile(self._directory / part.file)) as file:
             self._progress.add(file.sum.rows, file.sum.bytes)
             after = None if file.last is None else file.last[0]

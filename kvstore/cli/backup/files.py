@@ -10,7 +10,7 @@ from pathlib import Path
 
 from kvstore.backup import blocks, manifest
 from kvstore.backup.blocks import END_ROWS, Row, Sum
-from kvstore.backup.manifest import MANIFEST, UNFINISHED, Manifest, Part
+from kvstore.backup.manifest import MANIFEST, UNFINISHED, BackupFile, Manifest
 from kvstore.errors import Corrupt
 from kvstore.files import TEMPORARY, OsFiles
 
@@ -101,7 +101,7 @@ def drop_unfinished(directory: Path, unfinished: Manifest) -> None:
     (directory / UNFINISHED).unlink(missing_ok=True)
 
 
-def rows_of(directory: Path, part: Part, on_block: Callable[[int, int], None]) -> Iterator[list[Row]]:
+def rows_of(directory: Path, part: BackupFile, on_block: Callable[[int, int], None]) -> Iterator[list[Row]]:
     """Yields the rows of a file block by block, and calls `on_block(row count, bytes)` for each block.
 
     Raises Corrupt if the file does not match the manifest, possibly only after the last block."""

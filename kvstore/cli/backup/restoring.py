@@ -16,7 +16,7 @@ import msgspec
 
 from kvstore.access import directory as directories
 from kvstore.access.directory import EMPTY, Directory
-from kvstore.backup.manifest import Manifest, Part, encode
+from kvstore.backup.manifest import BackupFile, Manifest, encode
 from kvstore.cli import exit_codes
 from kvstore.cli.backup import files as backup_files
 from kvstore.cli.backup.requests import IN_FLIGHT_MAX, records, restore_step
@@ -132,7 +132,7 @@ class Restorer:
         )
         return _digest(wanted) == _digest(islice(found, self._manifest.keys + 1))
 
-    def _rows(self, part: Part) -> Iterator[list[Any]]:
+    def _rows(self, part: BackupFile) -> Iterator[list[Any]]:
         return chain.from_iterable(backup_files.rows_of(self._directory, part, _no_progress))
 
 

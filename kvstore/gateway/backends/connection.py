@@ -40,7 +40,7 @@ class _UntilClose:
     """A response body that is delimited by the close of the connection."""
 
     size = 0
-    is_whole = False
+    is_complete = False
     taken_bytes = 0
 
     def __init__(self) -> None:
@@ -255,7 +255,7 @@ class BackendConnection(asyncio.Protocol):
             body = _UntilClose() if head.length is None else SizedBody(head.length)
         self._body = body
         end = body.feed(data, head.end)
-        if not body.is_whole:
+        if not body.is_complete:
             self._restart_timeout()
             receiver.on_answer(head, body.content(), False)
             return
@@ -266,11 +266,11 @@ class BackendConnection(asyncio.Protocol):
         body = self._body
         assert body is not None
         end = body.feed(data, 0)
-        if body.is_whole:
+        if body.is_complete:
             self._finish(is_reusable=end == len(data))
         else:
             self._restart_timeout()
-        receiver.on_piece(body.content(), body.is_whole)
+        receiver.on_piece(body.content(), body.is_complete)
 
     def _finish(self, *, is_reusable: bool) -> None:
         self._receiver = self._body = None

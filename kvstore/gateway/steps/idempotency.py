@@ -40,7 +40,7 @@ class Idempotency:
         if len(given) > 1 or not _KEY.fullmatch(given[0]):
             raise InvalidArgument("Idempotency-Key must be given once, as 1 to 255 characters without blanks")
         upload = call.request.upload
-        if upload is not None and (not upload.is_whole or upload.waiting_bytes):
+        if upload is not None and (not upload.is_complete or upload.waiting_bytes):
             raise TooLarge("the body is too large for a request with Idempotency-Key")
         principal = call.principal
         assert principal is not None, "only routes with authentication save responses"

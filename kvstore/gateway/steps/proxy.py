@@ -187,7 +187,7 @@ class _Relay:
             return self._head is not None and self._head.length is None  # a stream that has nothing to send
         upload = self._call.request.upload
         # Servers close the connection if a request body is too large or too slow.
-        return failure.is_sent and upload is not None and not upload.is_whole
+        return failure.is_sent and upload is not None and not upload.is_complete
 
     def _described(self, reason: str) -> str:
         return f"request {self._call.id} for backend {self._proxy.backend.name}: {reason}"
@@ -201,7 +201,7 @@ class _Relay:
         self._connection = connection
         call, body = self._call, self._call.body
         upload = call.request.upload
-        is_complete = upload is None or (upload.is_whole and not upload.waiting_bytes)
+        is_complete = upload is None or (upload.is_complete and not upload.waiting_bytes)
         line = f"{call.method} {call.path}{call.query} HTTP/1.1\r\n".encode("utf-8", "surrogateescape")
         framing = b"\r\n"
         if is_complete:

@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Meta
 
 from kvstore.errors import Corrupt, Fatal
-from kvstore.files import Files, Lock, Locked, join, read_atomic
+from kvstore.files import FileLock, Files, Locked, join, read_atomic
 from kvstore.node.boot.sealed import seal, unseal
 from kvstore.node.features import SUPPORTED, release_for
 from kvstore.types import NodeId
@@ -144,7 +144,7 @@ def refuse_removed(identity: DirectoryIdentity, path: str) -> None:
 class DataDirectory:
     """A locked data directory and its identity. All methods block."""
 
-    def __init__(self, files: Files, path: str, identity: DirectoryIdentity, lock: Lock) -> None:
+    def __init__(self, files: Files, path: str, identity: DirectoryIdentity, lock: FileLock) -> None:
         self.path = path
         self.identity = identity
         self._files = files

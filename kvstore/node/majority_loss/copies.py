@@ -81,10 +81,10 @@ class Copies:
             }
         )
 
-    def ask(self, nodes: Sequence[NodeId]) -> Promise[dict[NodeId, tuple[peer.Copy, ...]]]:
+    def ask(self, nodes: Sequence[NodeId]) -> Promise[dict[NodeId, tuple[peer.ReplicaCopy, ...]]]:
         """Asks the nodes which copies they have. Nodes that do not answer within `ANSWER_S` are left out."""
-        promise: Promise[dict[NodeId, tuple[peer.Copy, ...]]] = Promise()
-        found: dict[NodeId, tuple[peer.Copy, ...]] = {}
+        promise: Promise[dict[NodeId, tuple[peer.ReplicaCopy, ...]]] = Promise()
+        found: dict[NodeId, tuple[peer.ReplicaCopy, ...]] = {}
         able = [node for node in nodes if node == self._host.me or self._transport.is_connected(node)]
 
         def finish() -> None:
@@ -152,10 +152,10 @@ class Copies:
         if self._hosting.is_open:
             self._host.send_control(node, peer.CopiesReply(request.id, copies))
 
-    def _copy(self, replica: Replica) -> peer.Copy:
+    def _copy(self, replica: Replica) -> peer.ReplicaCopy:
         core, machine, now = replica.core, replica.machine, self._host.runtime.now()
         silent_s = 0.0 if core.is_leader else now - replica.heard_at
-        return peer.Copy(
+        return peer.ReplicaCopy(
             replica.shard,
             replica.me,
             core.configuration.voters,

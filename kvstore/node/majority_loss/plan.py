@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from kvstore.raft.quorum import majority
 from kvstore.types import Incarnation, NodeId, ReplicaId, ShardId, incarnation_of, node_of, replica_id
-from kvstore.wire.peer import Copy
+from kvstore.wire.peer import ReplicaCopy
 
 UNKNOWN_MAX: Final = 1000
 """The heir's incarnation skips this many numbers, which the lost replicas may have issued unseen."""
@@ -21,9 +21,9 @@ class Loss(NamedTuple):
     """A shard that can no longer elect a leader."""
 
     shard: ShardId
-    copy: Copy | None
+    copy: ReplicaCopy | None
     """The copy that the shard continues from; None if no copy is left."""
-    others: tuple[Copy, ...]
+    others: tuple[ReplicaCopy, ...]
     """The copies to set aside."""
 
     @property
@@ -34,9 +34,9 @@ class Loss(NamedTuple):
         return replica_id(node_of(self.copy.replica), Incarnation(max(known) + UNKNOWN_MAX))
 
 
-def losses(shards: Iterable[ShardId], copies: Mapping[NodeId, Sequence[Copy]]) -> list[Loss]:
+def losses(shards: Iterable[ShardId], copies: Mapping[NodeId, Sequence[ReplicaCopy]]) -> list[Loss]:
     """`copies` must cover every node that will ever run again."""
-    held: dict[ShardId, list[Copy]] = {}
+    held: dict[ShardId, list[ReplicaCopy]] = {}
     for each in (copy for node in sorted(copies) for copy in copies[node]):
         held.setdefault(each.shard, []).append(each)
     found = []
@@ -52,7 +52,7 @@ def losses(shards: Iterable[ShardId], copies: Mapping[NodeId, Sequence[Copy]]) -
     return found
 
 
-def _age(copy: Copy) -> tuple[int, int, bool]:
+def _age(copy: ReplicaCopy) -> tuple[int, int, bool]:
     return copy.last_term, copy.last_index, copy.replica in copy.voters
 
 

@@ -46,7 +46,7 @@ from kvstore.store.results import Result, require_ok
 from kvstore.store.txn.apply import COMMITTED
 from kvstore.store.txn.ops import Ask, TxnResult, TxnStatus
 from kvstore.types import META_SHARD, NodeId, ShardId, node_of
-from kvstore.wire.peer import Copy
+from kvstore.wire.peer import ReplicaCopy
 
 log = logging.getLogger(__name__)
 
@@ -124,7 +124,9 @@ class Recovery:
         if self._host.me in dead:
             raise NodeRefused(f"{self._host.me} answers this request: it is not dead")
 
-    def _check_answers(self, dead: Collection[NodeId], copies: Mapping[NodeId, Sequence[Copy]]) -> None:
+    def _check_answers(
+        self, dead: Collection[NodeId], copies: Mapping[NodeId, Sequence[ReplicaCopy]]
+    ) -> None:
         up = sorted({*dead} & copies.keys())
         if up:
             raise NodeRefused(f"{', '.join(up)} answers: switch it off for good, or do not name it dead")

@@ -81,7 +81,7 @@ class Upgrade:
         while True:
             statuses = await self._status.ask_all(level)
             self._check(statuses, level)
-            open_nodes = [node for node, status in statuses.items() if status.pledged < level]
+            open_nodes = [node for node, status in statuses.items() if status.min_level < level]
             if not open_nodes:
                 break
             if runtime.now() + ASK_AGAIN_S > deadline:

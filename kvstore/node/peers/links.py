@@ -34,8 +34,8 @@ from kvstore.node.peers.handshake import Handshake
 from kvstore.node.peers.in_links import InLink, InLinks, runs_twice
 from kvstore.runtime.aio import boottime
 from kvstore.runtime.protocols import Lane
-from kvstore.tls.certificates import Shown, common_name_of, node_uri, uris_of
-from kvstore.tls.failures import speaks_plain, told_of_tls
+from kvstore.tls.certificates import LoadedCertificate, common_name_of, node_uri, uris_of
+from kvstore.tls.failures import describe_tls_error, speaks_plain
 from kvstore.tls.transport import ServerTransport
 from kvstore.types import NodeId
 from kvstore.wire import peer
@@ -71,7 +71,7 @@ class LinkSettings(msgspec.Struct, frozen=True):
 
 
 class LinkTls(NamedTuple):
-    shown: Callable[[], Shown]
+    shown: Callable[[], LoadedCertificate]
     """Returns this node's current certificate. It is called for each link, because certificates change."""
     cluster: str
     takes_plain: bool
@@ -254,7 +254,7 @@ class PeerLinks:
 
     def _on_tls_failure(self, address: str, error: ssl.SSLError) -> None:
         self.counters.refusals += 1
-        self._warn(NodeId(address), told_of_tls(error))
+        self._warn(NodeId(address), describe_tls_error(error))
 
     async def run(self) -> None:
         """Dial every peer and dial again whenever a link breaks, until cancelled."""
@@ -549,7 +549,7 @@ async def _close(ws: aiohttp.ClientWebSocketResponse) -> None:
 def _describe(error: BaseException) -> str:
     cause = getattr(error, "os_error", None) or error.__cause__
     if isinstance(cause, ssl.SSLError):
-        return told_of_tls(cause)
+        return describe_tls_error(cause)
     if isinstance(error, aiohttp.ClientConnectorError):
         return error.strerror or str(error.os_error) or type(error.os_error).__name__
     return str(error) or type(error).__name__

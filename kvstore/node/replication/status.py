@@ -126,8 +126,8 @@ class Status:
         def answer() -> None:
             self._host.post(node, Lane.CONTROL, self.mine(request.id))
 
-        if request.pledge > self._min_level():
-            self._on_min_level(request.pledge, answer)
+        if request.min_level > self._min_level():
+            self._on_min_level(request.min_level, answer)
         else:
             answer()
 

@@ -99,7 +99,7 @@ class Context:
         return request.started_s + api.timeout_s(request.headers, self.deadline_s)
 
     @staticmethod
-    def identity_given(request: Request) -> api.Identity | None:
+    def identity_given(request: Request) -> api.WriteIdentity | None:
         """Sessions and keys are those of the user that the request names, whether names are needed or not: a
         write that is repeated while that changes is still the same."""
         headers = request.headers

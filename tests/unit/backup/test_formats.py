@@ -9,14 +9,14 @@ import msgspec
 import pytest
 
 from kvstore.backup import blocks, manifest
-from kvstore.backup.manifest import Manifest, Part, ShardPart
+from kvstore.backup.manifest import BackupFile, Manifest, ShardFile
 from kvstore.backup.pace import REST_S_MAX, Pace
 from kvstore.errors import Corrupt, Unsupported
 
 ROWS = [[b"a", b"1", "text/plain", b"lease", 7], [b"b", b"\x00\xff", None, None, None]]
 WHOLE = Manifest(
-    1, "0.2.0", "demo", "c1", "2026-01-02T03:04:05+00:00", Part("leases"), Part("records"),
-    [ShardPart("shard-0", 2, 90, "ab", shard=0, revision=9, clock_ms=5)],
+    1, "0.2.0", "demo", "c1", "2026-01-02T03:04:05+00:00", BackupFile("leases"), BackupFile("records"),
+    [ShardFile("shard-0", 2, 90, "ab", shard=0, revision=9, clock_ms=5)],
 )  # fmt: skip
 
 

@@ -18,9 +18,9 @@ def fed(body: Body, pieces: tuple[bytes, ...]) -> tuple[bytes, bytes]:
     """The content, and what was left for the next request."""
     rest = b""
     for piece in pieces:
-        taken = 0 if body.is_whole else body.feed(piece, 0)
+        taken = 0 if body.is_complete else body.feed(piece, 0)
         rest += piece[taken:]
-    assert body.is_whole
+    assert body.is_complete
     return body.content(), rest
 
 

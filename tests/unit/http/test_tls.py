@@ -13,7 +13,7 @@ import uvloop
 
 from kvstore.http.messages import Request, Response
 from kvstore.http.server import TlsPort
-from kvstore.tls.certificates import Certificate, Files, client_context
+from kvstore.tls.certificates import Certificate, PemFiles, client_context
 from tests.support.certificates import Certificates
 from tests.support.http_socket import (
     get,
@@ -32,12 +32,12 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
 
 
 @pytest.fixture(scope="module")
-def files(made: Certificates) -> Files:
+def files(made: Certificates) -> PemFiles:
     return made.node("n1")
 
 
 @pytest.fixture
-def port(files: Files) -> TlsPort:
+def port(files: PemFiles) -> TlsPort:
     return TlsPort(Certificate(files).accepting, plain_paths=frozenset({"/livez"}))
 
 
@@ -98,7 +98,7 @@ async def test_health_is_told_in_plain_too(port: TlsPort) -> None:
         writer.close()
 
 
-async def test_both_are_taken_where_that_is_allowed(files: Files, made: Certificates) -> None:
+async def test_both_are_taken_where_that_is_allowed(files: PemFiles, made: Certificates) -> None:
     both = TlsPort(Certificate(files).accepting, takes_plain=True)
     async with serving(tls=both) as running:
         for reader, writer in (await running.connect(), await connect(running.port, client_context(made.ca))):

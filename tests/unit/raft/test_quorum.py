@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from kvstore.raft.messages import Configuration
 from kvstore.raft.quorum import (
     UNBOUNDED,
-    Outcome,
+    VoteOutcome,
     agreed,
     has_quorum,
     joint_agreed,
@@ -54,7 +54,7 @@ def test_voter_that_was_never_heard_counts_as_zero() -> None:
     assert joint_agreed(joint([1, 2, 3], []), {rid(1): 9}) == 0
 
 
-def _brute_outcome(voters: list[int], votes: dict[int, bool]) -> Outcome:
+def _brute_outcome(voters: list[int], votes: dict[int, bool]) -> VoteOutcome:
     """Won in every completion of the missing votes, lost in every one, or pending."""
     missing = [voter for voter in voters if voter not in votes]
     results = set()
@@ -62,8 +62,8 @@ def _brute_outcome(voters: list[int], votes: dict[int, bool]) -> Outcome:
         full = votes | dict(zip(missing, completion, strict=True))
         results.add(sum(full[voter] for voter in voters) >= majority(len(voters)))
     if not voters or results == {True}:
-        return Outcome.WON
-    return Outcome.LOST if results == {False} else Outcome.PENDING
+        return VoteOutcome.WON
+    return VoteOutcome.LOST if results == {False} else VoteOutcome.PENDING
 
 
 @given(
@@ -77,11 +77,11 @@ def test_vote_is_decided_when_no_missing_vote_can_change_it(
 ) -> None:
     halves = {_brute_outcome(voters, votes), _brute_outcome(outgoing, votes)}
     expected = (
-        Outcome.LOST
-        if Outcome.LOST in halves
-        else Outcome.PENDING
-        if Outcome.PENDING in halves
-        else Outcome.WON
+        VoteOutcome.LOST
+        if VoteOutcome.LOST in halves
+        else VoteOutcome.PENDING
+        if VoteOutcome.PENDING in halves
+        else VoteOutcome.WON
     )
     by_id = {rid(number): vote for number, vote in votes.items()}
     assert vote_outcome(joint(voters, outgoing), by_id) is expected
@@ -89,7 +89,7 @@ def test_vote_is_decided_when_no_missing_vote_can_change_it(
 
 def test_votes_of_strangers_do_not_count() -> None:
     votes = {rid(1): True, rid(8): True, rid(9): True}
-    assert vote_outcome(joint([1, 2, 3], []), votes) is Outcome.PENDING
+    assert vote_outcome(joint([1, 2, 3], []), votes) is VoteOutcome.PENDING
 
 
 def test_quorum_needs_a_majority_of_each_half() -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.tls.certificates import Certificate, CertificateError, Files, client_context
+from kvstore.tls.certificates import Certificate, CertificateError, PemFiles, client_context
 from tests.support.certificates import Certificates, signed, written
 
 DAY_S = 86_400
@@ -103,7 +103,7 @@ def test_an_encrypted_key_is_refused_without_asking_the_terminal(made: Certifica
     )
     Path(files.key).write_bytes(locked)
     with pytest.raises(CertificateError, match="without a password"):
-        Certificate(Files(files.certificate, files.key))
+        Certificate(PemFiles(files.certificate, files.key))
 
 
 def test_a_new_certificate_is_taken_once_it_is_valid(made: Certificates, caplog) -> None:

@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore.types import LogIndex
-from kvstore.wal.index import PIECE_BYTES, Index, Place, ReplicaIndex
+from kvstore.wal.index import PIECE_BYTES, BatchLocation, Index, ReplicaIndex
 from kvstore.wal.record import (
     ClockRecord,
     HardStateRecord,
@@ -31,7 +31,7 @@ class _Noted(Index):
         for record, number in zip(records, self.number_records(records), strict=True):
             self.sequence += 1
             offset = self.sequence * 512
-            self.note(record, number, 100, Place(self.segment, offset, offset + 512, self.sequence))
+            self.note(record, number, 100, BatchLocation(self.segment, offset, offset + 512, self.sequence))
 
 
 def _started() -> tuple[_Noted, ReplicaIndex]:

@@ -7,7 +7,7 @@ import pytest
 from kvstore.types import LogIndex
 from kvstore.wal import batch
 from kvstore.wal.batch import parse, payloads
-from kvstore.wal.index import Place
+from kvstore.wal.index import BatchLocation
 from kvstore.wal.record import (
     ClockRecord,
     Inventory,
@@ -41,7 +41,7 @@ class _Log:
         bodies = payloads(content, found)
         if rotten is not None:
             bodies[rotten] = None
-        place = Place(1, self.sequence * 512, self.sequence * 512 + len(content), self.sequence)
+        place = BatchLocation(1, self.sequence * 512, self.sequence * 512 + len(content), self.sequence)
         self.replay.replay(found, bodies, place)
 
     def shard(self, shard: int) -> RecoveredReplica:

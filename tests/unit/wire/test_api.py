@@ -162,7 +162,9 @@ def test_identity_raises_nothing_but_invalid_argument(headers: dict[str, str]) -
 
 
 def test_identity_of_a_key_covers_its_scope_and_its_body() -> None:
-    def identity(key: str = "k", method: str = "PUT", target: str = "/x", body: bytes = b"1") -> api.Identity:
+    def identity(
+        key: str = "k", method: str = "PUT", target: str = "/x", body: bytes = b"1"
+    ) -> api.WriteIdentity:
         found = api.identity_of(header("Idempotency-Key", key), method, target, body)
         assert found is not None
         return found
@@ -177,7 +179,7 @@ def test_identity_of_a_key_covers_its_scope_and_its_body() -> None:
 
 def test_hexadecimal_session_is_stored_in_its_bytes() -> None:
     found = api.identity_of({"KV-Session": "0f" * 16, "KV-Sequence": "7"}, "PUT", "/x", b"")
-    assert found == api.Identity(b"x" + b"\x0f" * 16, 7)
+    assert found == api.WriteIdentity(b"x" + b"\x0f" * 16, 7)
 
 
 @pytest.mark.parametrize(

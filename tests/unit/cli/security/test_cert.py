@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.tls.certificates import Certificate, Files
+from kvstore.tls.certificates import Certificate, PemFiles
 from tests.support.kvctl import run_kvctl
 
 
@@ -20,7 +20,7 @@ def certs(tmp_path: Path) -> str:
 def test_a_nodes_certificate_carries_cluster_id_and_hosts(certs: str) -> None:
     hosts = ("--host", "10.0.0.1", "--host", "n1.example.com")
     assert run_kvctl("cert", "node", "n1", *hosts, "--dir", certs).exit_code == 0
-    files = Files(f"{certs}/n1.crt", f"{certs}/n1.key", f"{certs}/ca.crt")
+    files = PemFiles(f"{certs}/n1.crt", f"{certs}/n1.key", f"{certs}/ca.crt")
     Certificate(files, uri="kvstore://orders/n1")
     shown = run_kvctl("cert", "show", f"{certs}/n1.crt", "-o", "json")
     facts = json.loads(shown.stdout)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvstore.node.majority_loss.plan import UNKNOWN_MAX, desired_nodes_without, losses
 from kvstore.types import Incarnation, LogIndex, NodeId, ReplicaId, ShardId, Term, node_of
-from kvstore.wire.peer import Copy
+from kvstore.wire.peer import ReplicaCopy
 
 N1, N2, N3, N4 = (NodeId(f"n{number}") for number in range(1, 5))
 SHARD = ShardId(3)
@@ -12,10 +12,10 @@ SHARD = ShardId(3)
 
 def copy(
     replica: str, voters: str, last: tuple[int, int] = (1, 10), outgoing: str = "", newest: int = 1
-) -> Copy:
+) -> ReplicaCopy:
     members, former = (tuple(ReplicaId(each) for each in text.split()) for text in (voters, outgoing))
     term, index = last
-    return Copy(
+    return ReplicaCopy(
         SHARD,
         ReplicaId(replica),
         members,
@@ -30,8 +30,8 @@ def copy(
     )
 
 
-def held(*copies: Copy) -> dict[NodeId, list[Copy]]:
-    found: dict[NodeId, list[Copy]] = {N1: []}
+def held(*copies: ReplicaCopy) -> dict[NodeId, list[ReplicaCopy]]:
+    found: dict[NodeId, list[ReplicaCopy]] = {N1: []}
     for each in copies:
         found.setdefault(node_of(each.replica), []).append(each)
     return found

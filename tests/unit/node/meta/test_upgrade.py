@@ -149,7 +149,7 @@ def test_who_has_pledged_cannot_go_back_while_the_level_is_still_being_raised(ol
     for name in (N2, N3, NodeId("n4")):
         renew(old, name)
     old.network.sift = lambda source, target, message: (
-        None if isinstance(message, peer.StatusReply) and message.pledged and source == N3 else message
+        None if isinstance(message, peer.StatusReply) and message.min_level and source == N3 else message
     )
     status, problem = upgrade(old)
     assert (status, problem["unreachable"]) == (409, ["n3"])

@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.node.peers.links import LinkTls
 from kvstore.runtime.protocols import Lane
-from kvstore.tls.certificates import Certificate, Files
+from kvstore.tls.certificates import Certificate, PemFiles
 from kvstore.types import NodeId
 from tests.support.certificates import Certificates
 from tests.unit.node.peers.test_links import N1, N2, Node, running, until
@@ -18,7 +18,7 @@ def made(tmp_path: Path) -> Certificates:
     return Certificates(tmp_path / "certs")
 
 
-def speaking(node: NodeId, files: Files, *, takes_plain: bool = False) -> Node:
+def speaking(node: NodeId, files: PemFiles, *, takes_plain: bool = False) -> Node:
     made = Node(node)
     certificate = Certificate(files, is_mutual=True)
     made.links._tls = LinkTls(lambda: certificate.shown, "demo", takes_plain)
