@@ -101,8 +101,7 @@ class LeaseNotFound(NotFound):
 
 
 class LockLost(NotFound):
-    """The caller does not hold, or no longer holds, a lock, a place in its queue, or an election's
-    leadership."""
+    """The caller does not (or no longer) hold a lock, a place in its queue, or a leadership."""
 
     code, title = "lock-lost", "Lock is not held"
 
@@ -132,7 +131,7 @@ class OutOfRange(NotApplied):
 
 
 class NotUpgradable(NotApplied):
-    """Some nodes do not support the next feature level. Fields: `too_old` (release by node),
+    """Some nodes may not support the next feature level. Fields: `too_old` (release by node),
     `unreachable`."""
 
     code, http_status, title = "not-upgradable", 409, "Not all nodes can be upgraded"

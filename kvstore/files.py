@@ -85,8 +85,7 @@ class Files(Protocol):
         ...
 
     def write_atomic(self, path: str, content: bytes) -> None:
-        """Replace the file's content in one step that is durable on return: a crash leaves the old
-        content or the new."""
+        """Replace the file's content atomically and durably: a crash leaves the old content or the new."""
         ...
 
     def rename(self, old: str, new: str) -> None:

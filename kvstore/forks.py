@@ -52,8 +52,7 @@ class PerProcess:
                     self._process = current
 
     def _on_fork(self) -> None:
-        """Replace the state inherited from the parent. Runs once per child, and must not call
-        `_notice_fork`."""
+        """Replace the state inherited from the parent. Runs once per child; must not call `_notice_fork`."""
         raise NotImplementedError
 
 

@@ -9,8 +9,7 @@ Token = NewType("Token", int)
 """64-bit unsigned hash of a key's hash tag."""
 
 Incarnation = NewType("Incarnation", int)
-"""Distinguishes the replicas of one shard. Founding replicas have 1; each later one has a new, higher
-number."""
+"""Numbers the replicas of one shard. Founding replicas have 1; each later one gets a higher number."""
 
 ReplicaId = NewType("ReplicaId", str)
 """A member of a Raft group: `"<node>/<incarnation>"`, never used again once destroyed."""

@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 USUAL_FACTOR: Final = 2.0
-"""A read that is this many times slower than the fastest read is assumed to have competed with other
-requests."""
+"""A read this many times slower than the fastest read has probably competed with other requests."""
 REST_FACTOR: Final = 4.0
 REST_S_MAX: Final = 1.0
 ROW_REST_S_MAX: Final = 0.002

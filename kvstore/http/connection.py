@@ -277,8 +277,7 @@ class Connection(asyncio.Protocol):
         return request_parser(limits.target_bytes_max, limits.field_bytes_max, limits.headers_max)
 
     def _read_request(self, data: bytes, at: int) -> int:
-        """Parse one request, or the part of it in `data`, from position `at`. Return the position after
-        it."""
+        """Parse one request, or its available part, from position `at`. Return the position after it."""
         found = data.find(_HEAD_END, at)
         end = found + 4 if found >= 0 else len(data)
         if self._last_bytes:
@@ -341,8 +340,7 @@ class Connection(asyncio.Protocol):
         self._last_bytes = (self._last_bytes + piece)[-3:]
 
     def _begin_body(self, head: Head, body: Body, data: bytes, at: int) -> int:
-        """Start a body that is large, encoded or incomplete. Validate the head before more of the body
-        arrives."""
+        """Validate the head of a large, encoded or incomplete body, then start to read that body."""
         if self._server.takes_uploads:
             return self._begin_upload(head, body, data, at)
         name, allowed = self._body_limit = self._server.body_limit(head.method, head.path)
@@ -360,8 +358,7 @@ class Connection(asyncio.Protocol):
         return self._continue_body(data, at)
 
     def _begin_upload(self, head: Head, body: Body, data: bytes, at: int) -> int:
-        """Dispatch the request before its body is complete. `100 Continue` is sent only when the handler
-        starts to read the body."""
+        """Dispatch the request before its body. `100 Continue` is sent when the handler starts reading."""
         try:
             check_transfer_codings(head.headers, is_http_1_0=head.version is HttpVersion10)
             expects = self._expects(head, is_body_coming=at == len(data))
@@ -545,8 +542,7 @@ class Connection(asyncio.Protocol):
         self.finish(request)
 
     def _announce_close(self, exchange: Exchange) -> None:
-        """While the server stops, announce the close in this response unless the peer has sent more
-        requests."""
+        """While the server stops, announce the close in this response unless more requests are pending."""
         is_more_asked = self._body is not None or self.is_in_head or self._kept_back
         if (self._held or self._open)[-1] is exchange and not is_more_asked:
             exchange.is_last, exchange.closing = True, b"Connection: close\r\n"

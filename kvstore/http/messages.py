@@ -75,8 +75,7 @@ class RelayedResponse(Response):
 
 
 class BodyStream(Protocol):
-    """A response body sent in pieces. When `write` returns False, stop writing until `on_drain` calls
-    back."""
+    """A response body sent in pieces. When `write` returns False, wait for `on_drain`."""
 
     @property
     def is_open(self) -> bool:
@@ -170,8 +169,7 @@ class Request:
         self.sink.answer(self, response)
 
     def respond_stream(self, response: Response) -> BodyStream:
-        """Send status and headers now and the body through the returned stream; `response.body` is
-        its first piece."""
+        """Send status, headers and `response.body` now, and return a stream for the rest of the body."""
         assert not self.is_answered, "a request is answered once"
         self.is_answered = True
         return self.sink.open_stream(self, response)

@@ -59,8 +59,7 @@ class HttpLimits(msgspec.Struct, frozen=True):
     header_s: float = 10.0
     """Time allowed for a head, from the connect or from the first byte of a later request."""
     body_s: float = 30.0
-    """Time allowed for a body after its head. A streamed upload must deliver `body_bytes_min` per this
-    time."""
+    """Time allowed for a body. A streamed upload need only deliver `body_bytes_min` in each such period."""
     body_bytes_min: int = 65_536
     write_s: float = 30.0
     """A peer with a full write buffer must read at least `write_bytes_min` in this time."""
@@ -237,8 +236,7 @@ class HttpServer:
         self._drop(victim)
 
     def _oldest_lingering(self, address: str | None) -> Connection | None:
-        """Return a connection that has had its last response. Otherwise refused peers could use up the
-        cap."""
+        """Find a connection that has had its last response, so that refused peers cannot use up the cap."""
         return next((each for each in self._lingering if address is None or each.address == address), None)
 
     def _slowest(self, address: str | None) -> Connection | None:
@@ -298,8 +296,7 @@ class HttpServer:
                 exchange.respond(Response(*problem(error)))
 
     def status_line(self, status: int) -> bytes:
-        """Return the first lines of a response with this status. They contain the date, so each sweep resets
-        their cache."""
+        """Build and cache a response's first lines. They contain the date, so each sweep clears the cache."""
         line = b"HTTP/1.1 %d %b\r\n%bX-Content-Type-Options: nosniff\r\nCache-Control: no-cache\r\n" % (
             status,
             reason_of(status).encode(),

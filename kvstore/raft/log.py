@@ -18,8 +18,7 @@ from kvstore.raft.messages import CONFIGURATION, Entry, SnapshotMeta
 from kvstore.types import LogIndex, ReplicaId, Term
 
 ENTRY_OVERHEAD_BYTES = 24
-"""Counted for each entry on top of its payload, so that the byte limits also bound a flood of empty
-entries."""
+"""Added to each entry's payload size, so that the byte limits also bound a flood of empty entries."""
 
 
 def _term_of(entry: Entry) -> Term:

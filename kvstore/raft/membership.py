@@ -27,8 +27,7 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
     """Replicas to add as learners, or to demote."""
     removed: tuple[ReplicaId, ...] = ()
     newest: Incarnation = Incarnation(0)
-    """The highest incarnation among the new members, or 0. The configuration remembers it even after that
-    member has left."""
+    """The highest incarnation among the new members, or 0. Raises `Configuration.newest` permanently."""
 
 
 def encode(configuration: Configuration) -> bytes:
@@ -87,8 +86,7 @@ def left_joint(current: Configuration) -> Configuration:
 
 
 def validate(configuration: Configuration) -> None:
-    """Raise `InvalidArgument` if the configuration has no voter, is unsorted, or gives a member two
-    conflicting roles."""
+    """Raise `InvalidArgument` if there is no voter, a tuple is unsorted, or a member's roles conflict."""
     parts = (
         configuration.voters,
         configuration.outgoing,

@@ -32,8 +32,7 @@ class WaitingReads:
         self.parked = []
 
     def confirm(self, round_number: int) -> list[tuple[int, LogIndex]]:
-        """Remove and return (context, index) of every read that waits for `round_number` or an earlier
-        round."""
+        """Remove and return (context, index) of the reads that wait for a round up to `round_number`."""
         issued = self._issued
         confirmed: list[tuple[int, LogIndex]] = []
         while issued and issued[0][0] <= round_number:

@@ -66,8 +66,7 @@ def _heartbeat(core: Core, peer: Progress, round_number: int) -> Heartbeat:
 
 
 def _replicate(core: Core, peer: Progress) -> bool:
-    """Send the entries that the peer lacks, as its state and window allow. Return whether anything was
-    sent."""
+    """Send the peer its missing entries, as its state and window allow. Return True if anything was sent."""
     log = core.log
     settings = core.settings
     is_probing = peer.state is ProgressState.PROBE

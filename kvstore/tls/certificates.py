@@ -39,8 +39,7 @@ class LoadedCertificate(NamedTuple):
 
     accepting: ssl.SSLContext
     dialling: ssl.SSLContext
-    """For outgoing connections. Verifies the CA and the dates of the server's certificate, but not its
-    name."""
+    """For outgoing connections. Verifies the CA and dates of the server's certificate, but not its name."""
     begins_at: float
     ends_at: float
     """The Unix times between which the certificate and all its intermediate CAs are valid."""

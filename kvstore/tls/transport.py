@@ -124,8 +124,7 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
         return True
 
     def _decrypted(self, tls: ssl.SSLObject) -> tuple[bytes, bool]:
-        """Return the plaintext of all complete TLS records, and whether the peer has closed its TLS
-        stream."""
+        """Return the plaintext of all complete TLS records, and whether the peer has ended its stream."""
         pieces: list[bytes] = []
         try:
             while self._incoming.pending or tls.pending():
@@ -190,8 +189,7 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
         return True
 
     def write_eof(self) -> None:
-        """Close the sending half. With TLS, further input is discarded too: a server that half-closes first
-        needs no more requests."""
+        """Close the sending half. With TLS, also discard further input, which the server no longer needs."""
         if not self._is_established:
             self._pending_close = _PendingClose.HALF
             return

@@ -82,8 +82,7 @@ class SnapshotInstalled(msgspec.Struct, frozen=True):
     directory: str
     meta: SnapshotMeta
     origin: int = 0
-    """0 in the original record. A relocated copy does not reset the log, and has its source batch's
-    sequence."""
+    """0 in the original. In a relocated copy, which does not reset the log, the source batch's sequence."""
 
 
 class ShardCreated(msgspec.Struct, frozen=True):
@@ -115,8 +114,7 @@ class Relocated(msgspec.Struct, frozen=True):
     shard: ShardId
     incarnation: Incarnation
     origin: int
-    """The sequence of the batch that held the first entry. Truncations after that batch apply to the
-    copies."""
+    """The sequence of the batch that held the first entry. Later truncations also apply to the copies."""
     entries: tuple[Entry, ...]
 
 

@@ -44,8 +44,7 @@ class Tail(NamedTuple):
     checksum: int | None
     """The checksum of the last batch, or None if unknown."""
     last_batch: tuple[int, bytes] | None
-    """Offset and bytes of the last batch, if it is in the last segment. This batch may never have been
-    synced."""
+    """Offset and bytes of the last batch, if it is in the last segment. The batch may be unsynced."""
 
 
 def recover(files: Files, directory: str, identity: bytes) -> tuple[Recovered, Index, Tail, list[int]]:

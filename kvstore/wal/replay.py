@@ -80,7 +80,7 @@ class ReplayedReplica:
     truncations: list[tuple[int, int]] = field(default_factory=list)
     """(sequence, index) of each truncation: it discards the entries above index from earlier batches."""
     damage: str | None = None
-    suspected_damage: str | None = None
+    suspicion: str | None = None
     """Describes damage that may have hit this replica, until a later record or inventory clears it."""
 
     def extend(self, row: Row, payload: bytes, place: BatchLocation) -> bool:
@@ -92,7 +92,7 @@ class ReplayedReplica:
             number != index.number + 1
             or first != index.last + 1
             or self.damage is not None
-            or self.suspected_damage is not None
+            or self.suspicion is not None
             or index.is_destroyed
         ):
             return False
@@ -189,7 +189,7 @@ class Replay:
         self._may_miss_replicas = True
         for key, replica in self.index.replicas.items():
             if not replica.is_destroyed:
-                self._replayed[key].suspected_damage = what
+                self._replayed[key].suspicion = what
 
     def replay(
         self, batch: Batch, payloads: list[bytes | None], place: BatchLocation, *, is_intact: bool = False
@@ -248,10 +248,10 @@ class Replay:
         replayed = self._replica_of(key)
         replica = replayed.index
         if number == replica.number + 1:
-            replayed.suspected_damage = None
+            replayed.suspicion = None
         elif replayed.damage is None:
             replayed.damage = (
-                replayed.suspected_damage or f"records {replica.number + 1} to {number - 1} are missing"
+                replayed.suspicion or f"records {replica.number + 1} to {number - 1} are missing"
             )
         if isinstance(record, Relocated):
             alive = replayed.alive(record)
@@ -295,10 +295,10 @@ class Replay:
             return
         if replica.number != line.number:
             self._mark_damaged(
-                key, replayed.suspected_damage or f"records {replica.number + 1} to {line.number} are missing"
+                key, replayed.suspicion or f"records {replica.number + 1} to {line.number} are missing"
             )
             replica.number = line.number
-        replayed.suspected_damage = None
+        replayed.suspicion = None
         if replayed.damage is None:
             replica.drop_below(line.first)
             replayed.keep_from(replica.first)
@@ -331,7 +331,7 @@ class Replay:
         assert created is None or isinstance(created, ShardCreated)
         assert installed is None or isinstance(installed, SnapshotInstalled)
         if replayed.damage is None:
-            replayed.damage = replayed.suspected_damage
+            replayed.damage = replayed.suspicion
         if replayed.damage is None and replica.first + len(entries) != replica.last + 1:
             replayed.damage = f"entries from {replica.first + len(entries)} on are missing"
         if replayed.damage is None and created is None:

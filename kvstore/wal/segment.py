@@ -64,8 +64,7 @@ def is_spare(name: str) -> bool:
 class Header(msgspec.Struct, frozen=True):
     number: int
     nonce: int
-    """A random number repeated in every batch, so that old batches in a reused file are not mistaken for
-    new."""
+    """A random number repeated in every batch, so that old batches in a reused file are not accepted."""
     first_sequence: int
     capacity: int
     identity: bytes | None

@@ -88,8 +88,7 @@ class SegmentFiles:
         return Segment(file, header, HEADER_BYTES, self._settings.zero_ahead_bytes)
 
     def _space(self, number: int, needed: int, is_own: bool) -> tuple[str, File, bool]:
-        """Find or create a file for a segment. Return its name, the file, and whether it was written
-        before."""
+        """Find or create a segment's file. Return its name, the file, and whether it was written before."""
         if self._spare is not None and self._is_big_enough(self._spare, needed):
             return self._spare, self._files.open(join(self._directory, self._spare)), True
         name = name_of(number) + UNFINISHED

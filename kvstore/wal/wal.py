@@ -46,8 +46,7 @@ class Wal:
         """The number of batches written and synced."""
         self.bytes_written = 0
         self.holders: tuple[Key, ...] = ()
-        """Replicas whose entries kept `reclaim` from dropping the oldest segment. Their tablets need a
-        flush."""
+        """Replicas whose entries kept `reclaim` from dropping the oldest segment, and that should flush."""
 
     @classmethod
     def open(
@@ -192,8 +191,7 @@ class Wal:
         wants_inventory: bool = False,
         oldest: int | None = None,
     ) -> None:
-        """`is_own` marks the log's own writes, which may use the reserve. `oldest` is the oldest segment to
-        keep."""
+        """The log's own writes (`is_own`) may use the reserve. `oldest` is the oldest segment to keep."""
         self._refuse_if_poisoned()
         numbers = self._index.number_records(records)
         coded = [encode(record) for record in records]
@@ -210,8 +208,7 @@ class Wal:
             self._index.note(record, number, len(each[5]), place)
 
     def _needs_inventory(self) -> bool:
-        """Whether an inventory is due. Every segment starts with one, even a segment left empty by a
-        crash."""
+        """Whether an inventory is due. Every segment starts with one, even if a crash left it empty."""
         segment = self._active
         is_late = self._since_inventory >= self._settings.inventory_every_bytes
         return is_late or (segment is not None and segment.offset == HEADER_BYTES)

@@ -19,8 +19,7 @@ PROPOSED = 1
 MEMBER = 2
 """The cluster exists, and this node is part of it."""
 REMOVED = 3
-"""The node was removed from the cluster. Its directory keeps this stage, so it is never mistaken for
-empty."""
+"""The node was removed from the cluster. Its directory keeps this stage, so it never counts as empty."""
 
 STAGE_NAMES = ("empty", "proposed", "member", "removed")
 
@@ -28,8 +27,7 @@ Id16 = Annotated[bytes, Meta(min_length=16, max_length=16)]
 
 
 class Ballot(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """Orders the attempts to agree. The nonce distinguishes attempts before and after a coordinator's
-    restart."""
+    """Orders the attempts to agree. The nonce separates those before and after a coordinator's restart."""
 
     round: Annotated[int, Meta(ge=0)] = 0
     nonce: Annotated[bytes, Meta(max_length=16)] = b""
