@@ -42,7 +42,8 @@ async def backup(exchange: Exchange) -> None:
 )
 async def backup_page(exchange: Exchange, encoded_shard: str) -> None:
     """Read a page of one shard's keys at a revision. In JSON, bytes are base64."""
-    shard, query, backups = shard_in_path(exchange, encoded_shard), exchange.query, exchange.service.backups
+    shard = exchange.shard = shard_in_path(exchange, encoded_shard)
+    query, backups = exchange.query, exchange.service.backups
     if shard == META_SHARD:
         exchange.reply(await backups.records(exchange, query.get("after", b"")))
     else:
@@ -58,7 +59,7 @@ async def backup_page(exchange: Exchange, encoded_shard: str) -> None:
 )
 async def backup_keepalive(exchange: Exchange, encoded_shard: str) -> None:
     """Keep a revision of the shard readable for two more minutes."""
-    shard = shard_in_path(exchange, encoded_shard)
+    shard = exchange.shard = shard_in_path(exchange, encoded_shard)
     await exchange.service.backups.keep_alive(exchange, shard, _revision(exchange.query))
     exchange.reply(Pinned(ttl_ms=PIN_MS))
 

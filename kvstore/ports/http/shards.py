@@ -56,7 +56,7 @@ async def shard(exchange: Exchange, encoded_shard: str) -> None:
 )
 async def transfer(exchange: Exchange, encoded_shard: str) -> None:
     """Make another replica the leader of the shard."""
-    shard_id = shard_in_path(exchange, encoded_shard)
+    shard_id = exchange.shard = shard_in_path(exchange, encoded_shard)
     body = exchange.body(Transfer, 'an object with "to", the node that shall lead')
     row = await exchange.service.admin.transfer(exchange, shard_id, body.to)
     exchange.reply(row, 200 if row.leader == row.to else 202)
@@ -71,7 +71,7 @@ async def transfer(exchange: Exchange, encoded_shard: str) -> None:
 )
 async def rebuild(exchange: Exchange, encoded_shard: str) -> None:
     """Replace a quarantined or lost replica by a new copy on the same node."""
-    shard_id = shard_in_path(exchange, encoded_shard)
+    shard_id = exchange.shard = shard_in_path(exchange, encoded_shard)
     body = exchange.body(Rebuild, 'an object with "node", whose replica is lost')
     row = await exchange.service.admin.rebuild(exchange, shard_id, body.node)
     exchange.reply(row, 202 if row.role == "learner" else 200)
@@ -86,7 +86,7 @@ async def rebuild(exchange: Exchange, encoded_shard: str) -> None:
 )
 async def shard_move(exchange: Exchange, encoded_shard: str) -> None:
     """Move a replica to another node. The move continues in the background."""
-    shard_id = shard_in_path(exchange, encoded_shard)
+    shard_id = exchange.shard = shard_in_path(exchange, encoded_shard)
     body = exchange.body(MoveReplica, 'an object with "from" and "to", two nodes')
     row = await exchange.service.admin.move(exchange, shard_id, body.source, body.to)
     exchange.reply(row, 200 if row.is_done else 202)
