@@ -29,3 +29,10 @@ def test_a_body_of_another_shape_is_refused(node: ApiNode, body: object) -> None
     node.problem(node.ask_json("POST", "/v1/shards/1/move", body), 400, "invalid-argument")
     node.problem(node.ask_json("POST", "/v1/shards/9/move", {"from": "n1", "to": "n4"}), 404, "not-found")
     assert node.view.moves == []
+
+
+def test_the_body_is_not_described_by_the_schema_of_a_move_in_progress(node: ApiNode) -> None:
+    document = node.ask("GET", "/v1/openapi.json").content
+    content = document["paths"]["/v1/shards/{id}/move"]["post"]["requestBody"]["content"]
+    schema = document["components"]["schemas"][content["application/json"]["schema"]["$ref"].split("/")[-1]]
+    assert schema["required"] == ["from", "to"] == list(schema["properties"])
