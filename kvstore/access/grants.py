@@ -81,8 +81,7 @@ class Rights:
             )
             self._reserved_writes = (*caches, *(_ANSWERS for _ in scopes["gateway"]))
         self._documents = frozenset(b"_caches/%b" % name for name in scopes["cache"])
-        """The keys that define the granted caches. They may be read; unlike prefixes, they must match
-        exactly."""
+        """The readable keys that hold the definitions of the granted caches. These are not prefixes."""
         self._features = frozenset(kind for kind in PLAIN if scopes[kind])
         self._caches = frozenset(scopes["cache"])
 
@@ -121,7 +120,7 @@ class Rights:
         return self.is_admin or name.encode() in self._caches
 
     def may(self, feature: str) -> bool:
-        """`feature` is one of `PLAIN`."""
+        """Whether the rights include a grant without a scope, which must be one of `PLAIN`."""
         return self.is_admin or feature in self._features
 
 

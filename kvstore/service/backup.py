@@ -26,7 +26,7 @@ from kvstore.types import META_SHARD, ShardId
 PAGE_ITEMS: Final = 500
 PAGE_BYTES: Final = 1 << 20
 SLICE_ITEMS: Final = 125
-"""Keys per read. A read blocks the node's loop, and this many take about a millisecond."""
+"""Keys per read. A read blocks the node's event loop, for about a millisecond at this size."""
 PIN_MS: Final = 120_000
 """How long a backup's revisions stay readable without a keepalive."""
 

@@ -46,7 +46,7 @@ REBUILD_POLL_S: Final = 0.1
 
 
 class ClusterControl:
-    """Callers are authorized, and shard ids are checked, in `admin.py`."""
+    """These methods trust their arguments: `admin.py` has checked the grants and the shard ids."""
 
     def __init__(self, node: Node, view: NodeView) -> None:
         self._node = node
@@ -154,7 +154,7 @@ class ClusterControl:
         needed = majority(len(led.voters))
         if len(live) < needed:
             raise Unavailable(
-                f"{len(live)} of {len(led.voters)} voters of shard {led.shard} live; {needed} are needed",
+                f"{len(live)} of {len(led.voters)} voters of shard {led.shard} are up; {needed} are needed",
                 retry_after=1,
             )
 

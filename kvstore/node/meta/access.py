@@ -73,8 +73,7 @@ class Access:
 
     @property
     def is_known(self) -> bool:
-        """Whether this node knows if authentication is on. A new node does not, until it has its first
-        copy."""
+        """False while a new node has no copy yet, and so cannot tell whether authentication is on."""
         return self.is_open or self._as_of >= 0
 
     def follow(self) -> None:
@@ -261,7 +260,9 @@ class Access:
         await sleep(self._runtime, IN_FORCE_S)
 
     def check_peers(self) -> None:
-        """Peers bypass authorization. Raises: AccessRefused, if some node accepts unauthenticated peers."""
+        """Requests between nodes bypass authorization, so turning it on requires authenticated peers.
+
+        Raises: AccessRefused, if some node accepts unauthenticated peers."""
         cluster_map = self._map
         unguarded = [node for node in cluster_map.running() if not cluster_map.nodes[node].guards_peers]
         if unguarded:
@@ -272,7 +273,7 @@ class Access:
             )
 
     def check_level(self) -> None:
-        """Raises: Unsupported."""
+        """Raises: Unsupported, if the cluster's feature level has no users and roles yet."""
         if ACCESS_KEY in self._features.meta_keys:
             raise Unsupported(
                 f"users and roles need a later feature level than the cluster's, {self._features.level}: "

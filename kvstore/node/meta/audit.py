@@ -19,7 +19,7 @@ log = logging.getLogger("kvstore.audit")
 
 QUIET_S: Final = 10.0
 GROUPS_MAX: Final = 1_000
-"""Most groups that are counted separately. All further refusals share one group."""
+"""The maximum number of groups. Refusals that would need a further group are counted together."""
 NO_CREDENTIALS: Final = "a name"
 """Reported in place of the missing grant for an unauthenticated request. Scripts read this value."""
 

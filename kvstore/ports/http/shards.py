@@ -93,7 +93,7 @@ async def shard_move(exchange: Exchange, encoded_shard: str) -> None:
 
 
 def shard_in_path(exchange: Exchange, encoded: str) -> ShardId:
-    """Parse a shard's number, or `meta`. An unknown shard is refused before the body and the query are."""
+    """Parse a shard's number, or `meta`. An unknown shard is a 404 even if the body is invalid too."""
     text = api.path_text(encoded, "the shard")
     if text == "meta":
         return META_SHARD
