@@ -401,7 +401,7 @@ def _identity_of_key(key: str, method: str, target: str, body: bytes, since_ms: 
         raise InvalidArgument(
             'Idempotency-Key must be a quoted string of 1 to 255 visible characters, like "a1b2"'
         )
-    # The user is not part of this hash; the service layer scopes the session to the user.
+    # The user is not part of this hash; the HTTP port scopes the session to the user afterwards.
     scope = "\0".join(("", match[1], method, origin_form(target))).encode("utf-8", "surrogateescape")
     return WriteIdentity(
         b"k" + hashlib.blake2b(scope, digest_size=16).digest(),
