@@ -13,9 +13,7 @@ from typing import Any, ClassVar, Protocol
 import msgspec
 from multidict import CIMultiDict, CIMultiDictProxy
 
-from kvstore.access.caller import Caller
 from kvstore.http.upload import Upload
-from kvstore.types import ShardId
 
 Headers = CIMultiDictProxy[str]
 
@@ -112,24 +110,18 @@ class Request:
 
     `target` is the raw request target, with surrogate escapes for bytes that are not UTF-8. `address` is the
     caller's address without the port. `client_name` is the common name of the caller's certificate, or empty.
-    `id`, `route`, `shard` (None until known), `started_s` and `caller` must not be read before the dispatcher
-    has set them."""
+    """
 
     __slots__ = (
         "address",
         "body",
-        "caller",
         "client_name",
         "headers",
-        "id",
         "is_answered",
         "method",
         "on_end_of_input",
         "on_gone",
-        "route",
-        "shard",
         "sink",
-        "started_s",
         "target",
     )
 
@@ -157,11 +149,6 @@ class Request:
         self.on_end_of_input: Callable[[], None] | None = None
         """Called if the caller half-closes the connection. The caller may still read a response, but more
         likely its process has exited."""
-        self.caller: Caller
-        self.id: bytes
-        self.route: str
-        self.shard: ShardId | None
-        self.started_s: float
 
     def respond(self, response: Response) -> None:
         assert not self.is_answered, "a request is answered once"

@@ -123,13 +123,6 @@ def percent_decoded(text: str, where: str) -> bytes:
     return b"".join(pieces)
 
 
-def path_key(encoded: str, bytes_max: int) -> bytes:
-    """The key named in a path. Raises `InvalidArgument` if it is empty, `TooLarge` above the limit."""
-    key = percent_decoded(encoded, "the key")
-    check_key(key, bytes_max, "the key")
-    return key
-
-
 def path_text(encoded: str, what: str) -> str:
     """Decode a name in a path. Bytes that are not UTF-8 are replaced, so such a name matches nothing."""
     return percent_decoded(encoded, what).decode("utf-8", "replace")

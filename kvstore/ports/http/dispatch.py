@@ -17,7 +17,6 @@ from kvstore.ports.http import (
     cluster,
     kv,
     leases,
-    legacy,
     locks,
     monitoring,
     openapi,
@@ -91,7 +90,7 @@ class Api:
             errors=(),
         )
         own = (route for subject in _SUBJECTS for route in subject.routes)
-        self.routes = (*own, *legacy.routes(self), *more_routes, described)
+        self.routes = (*own, *more_routes, described)
         self._public = frozenset(route.path for route in self.routes if route.grant == PUBLIC)
         self.inner_targets = tuple(
             {route.path.partition("{")[0]: 0 for route in self.routes if route.is_nestable}

@@ -10,7 +10,6 @@ import msgspec
 
 from kvstore import units
 from kvstore.http.messages import reason_of
-from kvstore.ports.http.legacy_schemas import legacy_schemas
 from kvstore.ports.http.routes import ANY_USER, JOIN, PER_OPERATION, PUBLIC, Route
 from kvstore.wire import api
 
@@ -81,7 +80,7 @@ def document(routes: Iterable[Route], version: str) -> bytes:
         "token": {"type": "http", "scheme": "bearer"},
         "password": {"type": "http", "scheme": "basic", "description": "The token as password."},
     }
-    components = {"schemas": legacy_schemas() | bodies.derive_schemas(), "securitySchemes": schemes}
+    components = {"schemas": bodies.derive_schemas(), "securitySchemes": schemes}
     return msgspec.json.encode(
         {
             "openapi": "3.1.0",

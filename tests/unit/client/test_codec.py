@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from kvstore.client import codec
 from kvstore.client.exchange import Reply
 from kvstore.errors import BY_CODE, InvalidArgument, KvError, NotApplied, OutcomeUnknown, Unavailable
-from kvstore.wire.api import path_key, split_target
+from kvstore.wire.api import percent_decoded, split_target
 
 
 def reply(content: object, status: int = 200, **headers: str) -> Reply:
@@ -22,7 +22,7 @@ def reply(content: object, status: int = 200, **headers: str) -> Reply:
 @given(st.binary(min_size=1, max_size=40))
 def test_every_key_arrives_at_the_server_as_it_was(key: bytes) -> None:
     path, query = split_target(codec.key_path(key))
-    assert path_key(path.removeprefix("/v1/kv/"), 4096) == key
+    assert percent_decoded(path.removeprefix("/v1/kv/"), "the key") == key
     assert query == ""
     assert path.isascii()
 

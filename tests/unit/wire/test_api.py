@@ -70,12 +70,12 @@ def test_splitting_a_target_raises_nothing_but_invalid_argument(target: str) -> 
 
 
 def test_key_of_a_path_is_bounded() -> None:
-    assert api.path_key("%00" * 4, 4) == b"\0\0\0\0"
+    api.check_key(api.percent_decoded("%00" * 4, "the key"), 4, "the key")
     with pytest.raises(TooLarge) as caught:
-        api.path_key("a" * 5, 4)
+        api.check_key(b"a" * 5, 4, "the key")
     assert caught.value.fields == {"limit": "key_bytes_max", "max": 4, "size": 5}
     with pytest.raises(InvalidArgument):
-        api.path_key("", 4)
+        api.check_key(b"", 4, "the key")
 
 
 # --- queries -------------------------------------------------------------------------------------
