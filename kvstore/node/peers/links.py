@@ -27,9 +27,9 @@ from typing import Any, NamedTuple
 import aiohttp
 import msgspec
 from aiohttp import web
-from aiohttp.http import HttpProcessingError
 
 from kvstore.errors import Fatal
+from kvstore.http.parser import HttpProcessingError
 from kvstore.node.peers.handshake import Handshake
 from kvstore.node.peers.in_links import InLink, InLinks, runs_twice
 from kvstore.runtime.aio import boottime

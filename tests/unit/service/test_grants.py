@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
 
+import kvstore
 from kvstore.config import Limits
 from kvstore.errors import Denied, InvalidArgument, KvError, TooLarge, Unauthenticated
 from kvstore.node.watch import Interest
@@ -275,3 +278,11 @@ def test_an_invalid_argument_is_refused(name: str) -> None:
     node = ApiNode()
     assert isinstance(called(node, None, INVALID[name]), InvalidArgument)
     assert not wrote(node)
+
+
+def test_no_port_checks_a_grant_or_reaches_past_the_service() -> None:
+    root = Path(kvstore.__file__).parent
+    forbidden = re.compile(r"caller\.(read|write|lock|cache|use|rights)|router\.(read|write|wait|dispatch)")
+    files = [*root.glob("ports/**/*.py"), *root.glob("extensions/*/http.py")]
+    assert len(files) > 15
+    assert [path.name for path in files if forbidden.search(path.read_text())] == []
