@@ -104,8 +104,7 @@ class Pattern:
         path = "".join(f"/{each}" for each in self._segments)
         example, start = f"{self.method or _ANY} {path}", f"{path}/"
         earlier = [each for each in earlier if start.startswith(each.prefix)]
-        # Try this pattern's path with more and more segments, up to one more than the longest earlier pattern
-        # has.
+        # Try this pattern's path with extra segments, up to one more than the longest earlier pattern has.
         depth = max((len(each._segments) for each in earlier), default=0) + 1 if self.is_open_ended else 0
         return all(
             any(each.covers(example + f"/{_ANY}" * more) for each in earlier) for more in range(depth + 1)

@@ -36,8 +36,7 @@ class RecentPuts:
         """The puts of the previous epoch."""
 
     def record(self, session: bytes, sequence: int, since: int | None) -> PutStatus:
-        """Records a put that was first sent in the epoch `since`. None means that the put cannot be older
-        than this term."""
+        """Records a put that was first sent in the epoch `since`. With None, the put's age is not checked."""
         if since is not None and not max(self._first_epoch, self.epoch - 1) <= since <= self.epoch:
             return PutStatus.TOO_OLD
         identity = session, sequence

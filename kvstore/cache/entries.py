@@ -72,8 +72,7 @@ class Entries:
         except KeyError:  # another thread has just removed it
             pass
         finally:
-            # Release without knowing the result of `acquire`: a signal handler may raise before that result
-            # is seen.
+            # Release even if `acquire` seemed to fail: a signal handler may raise just after it returns.
             if lock is not None:
                 try:  # noqa: SIM105 - `suppress` takes as long as a hit
                     lock.release()
@@ -88,8 +87,7 @@ class Entries:
         return entry.value if entry is not None and is_there else default
 
     def put(self, key: Hashable, value: Any, weight: int = 1, ttl_s: float | None = None) -> None:
-        """An entry heavier than the capacity is not stored. It removes the key's old entry, and evicts no
-        other."""
+        """An entry heavier than the capacity only removes the key's old entry, and is not stored."""
         now_s = self._clock_s()
         for expired in self._expiry.expired(now_s, EXPIRED_PER_PUT):
             self._remove(expired)

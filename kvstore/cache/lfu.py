@@ -22,8 +22,7 @@ class Lfu:
 
     def __init__(self) -> None:
         self._groups: dict[int, OrderedDict[Hashable, CacheEntry]] = {}
-        """The keys by their use count when they were grouped; it may have grown since. Empty groups are
-        removed."""
+        """The keys by the use count that they had when they were grouped. Empty groups are removed."""
         self._uses: dict[Hashable, int] = {}
         """The group of each key."""
 

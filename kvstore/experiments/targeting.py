@@ -27,8 +27,7 @@ class Target:
         ]
 
     def covers(self, user: str, attributes: Mapping[str, Any]) -> bool:
-        """Whether the user meets all conditions. Conditions on the attribute "user" test the `user`
-        argument."""
+        """Whether the user meets all conditions. The attribute named "user" is the `user` argument."""
         for name, meets, is_met_by_absence in self._checks:
             found = user if name == "user" else attributes.get(name)
             if not (is_met_by_absence if found is None else meets(found)):
@@ -37,8 +36,7 @@ class Target:
 
 
 def _one_of(wanted: Sequence[Any]) -> Meets:
-    # A dict, because the garbage collector skips a dict of plain values. It took 150 ms to scan sets with a
-    # million values.
+    # The garbage collector skips a dict of plain values, but took 150 ms for sets with a million values.
     values = dict.fromkeys(wanted)
     return lambda found: isinstance(found, str | int | float) and found in values
 

@@ -62,8 +62,7 @@ def _shares(definition: Definition) -> list[int]:
 
 
 def _remedy(definition: Definition) -> str:
-    """Suggests the nearest traffic share that works. Changing the hash or the weights would reassign
-    users."""
+    """Suggests the nearest traffic share that works. A new hash or new weights would reassign users."""
     percents = sorted(range(_PERCENT, BUCKETS + 1, _PERCENT), key=lambda each: abs(each - definition.traffic))
     for traffic in percents:
         shares = _shares(definition._replace(traffic=traffic))
@@ -94,8 +93,7 @@ def _can_be_met(conditions: dict[str, Any]) -> bool:
     if "starts_with" in conditions:
         needs_text.add(True)
     if "contains" in conditions and needs_text:
-        # Comparisons and `starts_with` never match a list, so the value must be text, which contains only
-        # text.
+        # Comparisons and `starts_with` never match a list. So the value is text, and contains only text.
         if not isinstance(conditions["contains"], str):
             return False
         needs_text.add(True)

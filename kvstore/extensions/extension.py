@@ -37,8 +37,7 @@ class Extension(NamedTuple, Generic[S]):
     """Builds the extension's operations. Like those in `kvstore.service`, they know no protocol, take a
     `Context`, and check grants and sizes."""
     routes: Sequence[Route] = ()
-    """Each handler takes the service before the exchange. A route replaces the automatic route of the same
-    name."""
+    """Handlers take the service before the exchange. A route replaces an automatic one of the same name."""
     route_name_prefix: str = ""
     """The start of the automatic routes' names."""
     metrics: Sequence[Metric] = ()

@@ -99,9 +99,12 @@ def end_ms(state: bytes) -> int:
 def spent_permille(state: bytes, now_ms: int) -> int:
     """The part of its capacity that a counter has spent, from 0 to 1000."""
     limit = unpack_limit(state)
+    return 1000 * (limit.capacity - unspent(state, now_ms, limit)) // limit.capacity
+
+
+def unspent(state: bytes | None, now_ms: int, limit: Limit) -> int:
     verdict, _ = evaluate(state, now_ms, limit)
-    free = verdict.remaining + 1 if verdict.allowed else 0
-    return 1000 * (limit.capacity - free) // limit.capacity
+    return verdict.remaining + 1 if verdict.allowed else 0
 
 
 # --- sliding log: a start time, then for each admitted unit its offset from the start (ms), ascending ---
@@ -184,7 +187,7 @@ def _end_of_log(state: bytes, limit: Limit) -> int:
     return int(start_ms) + int.from_bytes(state[-TIME_BYTES:], "big") + limit.period_ms
 
 
-# --- sliding counter: start of the current window, its count, the count of the previous window ---
+# --- sliding counter: start of the current window, its count, the count of the previous window -----
 
 _WINDOWS: Final = struct.Struct(">QQQ")
 
@@ -262,7 +265,7 @@ def _end_of_window(state: bytes, limit: Limit) -> int:
     return int(_WINDOW.unpack_from(state, HEAD_BYTES)[0]) + limit.period_ms
 
 
-# --- buckets: the time at which the debt is zero again, in ms x rate (GCRA) ---
+# --- buckets: the time at which the debt is zero again, in ms x rate (GCRA) ------------------------
 
 REST_BYTES: Final = 12
 """The time is multiplied by the rate, so that no rate from one a day to ten million a second is rounded."""
@@ -300,7 +303,7 @@ def _end_of_bucket(state: bytes, limit: Limit) -> int:
     return -(-int.from_bytes(state[HEAD_BYTES:], "big") // limit.rate)
 
 
-# --- a change of the limit ---
+# --- a change of the limit -------------------------------------------------------------------------
 
 
 def _converted(state: bytes, now_ms: int, stored: Limit, limit: Limit) -> bytes:

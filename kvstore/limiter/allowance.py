@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from kvstore.limiter.algorithms import Charge, evaluate, evaluate_all
+from kvstore.limiter.algorithms import Charge, evaluate_all, unspent
 from kvstore.limiter.limit import Algorithm, Limit
 
 LIFE_MS_MAX: Final = 1000
@@ -53,7 +53,7 @@ def allot(
     bound = outstanding_limit(limit, prefetch)
     if bound is None:
         return Allotment(0, 0, state, outstanding)
-    count = min(wanted, _free(state, now_ms, limit) // 2, _free(outstanding, now_ms, bound))
+    count = min(wanted, unspent(state, now_ms, limit) // 2, unspent(outstanding, now_ms, bound))
     if count < 1:
         return Allotment(0, 0, state, outstanding)
     _, evaluated = evaluate_all([Charge(state, limit, count), Charge(outstanding, bound, count)], now_ms)
@@ -62,11 +62,6 @@ def allot(
     if limit.algorithm is Algorithm.FIXED_WINDOW:
         life = min(life, verdict.reset_ms)
     return Allotment(count, life, charged, taken)
-
-
-def _free(state: bytes | None, now_ms: int, limit: Limit) -> int:
-    verdict, _ = evaluate(state, now_ms, limit)
-    return verdict.remaining + 1 if verdict.allowed else 0
 
 
 class Allowance:

@@ -98,8 +98,7 @@ class Counters:
             self._remove(subject)
 
     def _resize(self, subject: str, state: bytes | None, charged: bytes, now_ms: int) -> bool:
-        """Stores a state that needs a different amount of memory. False if another thread changed the state
-        first."""
+        """Stores a state of another size. Returns False if another thread changed the state first."""
         with self._lock:
             if self._states.get(subject) is not state:
                 return False

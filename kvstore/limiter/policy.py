@@ -24,8 +24,7 @@ OnOutage = Literal["open", "closed", "local"]
 Network = IPv4Network | IPv6Network
 
 LOG_RATE_MAX: Final = 10_000
-"""The highest rate of a sliding log, whose state grows with the rate: it stores the time of each
-admission."""
+"""The highest rate of a sliding log, because its state stores the time of each admission."""
 LOG_COST_MAX: Final = 100
 BURST_MS_MIN: Final = 50
 """A bucket must hold at least this many milliseconds of its rate, because a node evaluates all requests that
@@ -73,8 +72,7 @@ def parse_policies(document: Any) -> dict[str, Policy]:
 
 
 def parse_new_policy(document: Any, at: str = "") -> Policy:
-    """Parses a policy that is about to be stored. Unlike `parse_policy`, rejects patterns that can never
-    match."""
+    """Like `parse_policy`, but also rejects patterns that can never match. Use it before storing."""
     policy = parse_policy(document, at)
     for problem in problems_of(policy.endpoints):
         raise InvalidArgument(f"{at}endpoints: {problem}", field=f"{at}endpoints")

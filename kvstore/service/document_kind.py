@@ -25,8 +25,7 @@ class DocumentKind(NamedTuple, Generic[T]):
     """Builds a `T` from the name, content and revision of a stored document. May run in a thread. Raises
     InvalidArgument if the document is unreadable."""
     keeps_last_readable: bool = False
-    """If a new version is unreadable, the previous version stays active. Otherwise the document is
-    dropped."""
+    """Whether the previous version stays active if a new one is unreadable, instead of being dropped."""
     loads_at_once: bool = False
     """`load` is always quick, so it is called on the event loop as soon as a document arrives."""
     count_max: Callable[[Limits], int] = lambda limits: 1000

@@ -46,8 +46,7 @@ class Documents(Generic[T]):
         self._guard = backend.guard
         self._router = backend.router
         self._writing: list[tuple[bytes, int]] = []
-        """The name and size of each put in progress, so that concurrent puts cannot all take the last
-        room."""
+        """The name and size of each put in progress. They count against the bounds like stored ones."""
 
     def check_level(self) -> None:
         self._guard.check_reserved(self.kind.prefix, self.kind.plural)
@@ -101,11 +100,10 @@ class Documents(Generic[T]):
             await check(name.decode(), content, deadline)
         await copy.until_listed(deadline, or_has=name)
         self._check_room(name, len(value))
+        op = commands.put(key, value, content_type="application/json")
         self._writing.append((name, len(value)))
         try:
-            changed = await self._write(
-                context, Put, commands.put(key, value, content_type="application/json")
-            )
+            changed = await self._write(context, Put, op)
             copy.put(name, document := Document(value, changed.revision))
         finally:
             self._writing.remove((name, len(value)))
@@ -142,17 +140,15 @@ class Documents(Generic[T]):
         return content, value
 
     def _check_room(self, name: bytes, size: int) -> None:
-        """Even if the documents already exceed a bound, each can be replaced by a version that is no
-        larger."""
+        """If the documents already exceed a bound, each can still be replaced by one that is no larger."""
         sizes = {each: len(found.value) for each, found in self.copy.stored.items()} | dict(self._writing)
         plural, count_max = self.kind.plural, self.kind.count_max(self._backend.limits)
         if name not in sizes and len(sizes) >= count_max:
             detail = f"there are {len(sizes)} {plural} already, {plural}_max is {count_max}"
             raise TooLarge(detail, limit=f"{plural}_max", max=count_max, size=len(sizes) + 1)
         if (growth := size - sizes.get(name, 0)) > 0:
-            self._guard.check_bytes(
-                f"the list of all {plural}", "documents_bytes_max", sum(sizes.values()) + growth
-            )
+            total = sum(sizes.values()) + growth
+            self._guard.check_bytes(f"the list of all {plural}", "documents_bytes_max", total)
 
     async def _write(self, context: Context, kind: type[Put | Delete], op: commands.Op) -> Changed:
         assert context.shard is not None, "`_key_of` has set it"

@@ -15,8 +15,10 @@ from kvstore.wire.bodies import is_msgpack
 
 def check_objects(headers: HeaderLookup, body: bytes, count_max: int) -> None:
     """Raises: TooLarge."""
+    if len(body) <= count_max:
+        return
     has_more = _has_more_packed if is_msgpack(headers) else _has_more_json
-    if len(body) > count_max and has_more(body, count_max):
+    if has_more(body, count_max):
         raise TooLarge(
             f"the body has more than {count_max} lists and objects, which is body_objects_max",
             limit="body_objects_max",

@@ -52,9 +52,9 @@ class BatchRun:
     def start(self) -> None:
         self._scatter.start(partial(self._send, self._request))
 
-    def _send(self, like: CacheRequest, shard: ShardId, positions: list[int]) -> None:
-        ops = tuple([like.ops[position] for position in positions])
-        request = CacheRequest(like.cache, like.revision, ops, like.identity)
+    def _send(self, batch: CacheRequest, shard: ShardId, positions: list[int]) -> None:
+        ops = tuple([batch.ops[position] for position in positions])
+        request = CacheRequest(batch.cache, batch.revision, ops, batch.identity)
         self._pools.send(shard, request, self._deadline, partial(self._on_answer, positions))
 
     def _on_answer(

@@ -1,4 +1,4 @@
-"""The operations on caches. A get is as hot as the get of a key, so these use callbacks."""
+"""The operations on caches. Those on entries are a hot path, so they use callbacks instead of coroutines."""
 
 from __future__ import annotations
 
@@ -56,11 +56,10 @@ class Caches:
         """Get, put or delete one entry."""
         if type(op) is CachedPut or not 0 < len(op.key) <= self._key_bytes_max:
             self._check_op(op, "the ")
-        pool = self._known_pool(context, name)
-        if pool is None:
-            self._with_pool(context, name, partial(self._run, context, name, op, done), done)
-        else:
+        if pool := self._known_pool(context, name):
             self._run(context, name, op, done, pool)
+        else:
+            self._with_pool(context, name, partial(self._run, context, name, op, done), done)
 
     def run_batch_then(
         self, context: Context, name: str, ops: Sequence[EntryOp], done: Done[BatchOutcomes]
@@ -77,11 +76,10 @@ class Caches:
                 refused[position] = error
         self._guard.check_bytes("the batch", "batch_bytes_max", byte_count)
         start = partial(self._run_batch, context, name, ops, refused, done)
-        pool = self._known_pool(context, name)
-        if pool is None:
-            self._with_pool(context, name, start, done)
-        else:
+        if pool := self._known_pool(context, name):
             start(pool)
+        else:
+            self._with_pool(context, name, start, done)
 
     def check_count(self, count: int) -> None:
         """A port may call this before it converts the ops of a batch, so that a refusal is quick."""

@@ -106,16 +106,15 @@ async def evaluate_all(experiments: Experiments, exchange: Exchange) -> None:
     await experiments.documents.until_ready(exchange.deadline)
     try:
         found = await experiments.evaluate_all(exchange, *_user_of(exchange))
-    except (_BadRequest, TooLarge) as error:
-        _refuse(
-            exchange, 400, *(("INVALID_CONTEXT", error.detail) if isinstance(error, TooLarge) else error.args)
-        )
+    except _BadRequest as error:
+        _refuse(exchange, 400, *error.args)
         return
+    except TooLarge as error:
+        _refuse(exchange, 400, "INVALID_CONTEXT", error.detail)
+        return
+    slices = Slices(experiments.documents.copy.turns, exchange.deadline)
     # The ETag is a hash of the answer, because the same experiments give other variants to other users.
-    slices, digest = (
-        Slices(experiments.documents.copy.turns, exchange.deadline),
-        hashlib.blake2b(digest_size=16),
-    )
+    digest = hashlib.blake2b(digest_size=16)
     for part in _parts(found):
         await slices.pause()
         digest.update(part)

@@ -140,8 +140,7 @@ async def limit_reset(limits: RateLimits, exchange: Exchange) -> None:
     errors=(404, 422, 429, 507, *_ERRORS),
 )
 async def limit_allowance(limits: RateLimits, exchange: Exchange) -> None:
-    """Take admissions in advance, to spend them in a process, and return unused ones. They are charged at
-    once."""
+    """Take and charge admissions in advance, to spend them in a process, and return unused ones."""
     body = _body(exchange, Allowance, 'an object with "policy", "wanted" and the fields of a caller')
     taken = await limits.take_allowance(exchange, body)
     if taken is None:
@@ -179,13 +178,14 @@ def _answer_one(exchange: Exchange, outcome: Outcome, enforces: bool) -> None:
 
 def _fields(outcome: Outcome, verdicts: list[PolicyVerdict]) -> dict[str, Any]:
     """Return the `VerdictFields` of one check."""
-    tightest, clocks, limits = tightest_of(verdicts), outcome.at_ms, []
+    tightest, clocks, limits, delay_ms = tightest_of(verdicts), outcome.at_ms, [], 0
     for policy, limit, verdict in verdicts:
         shown: dict[str, Any] = {"policy": policy, "limit": limit.rate, "remaining": verdict.remaining}
         if limit.only_counts:
             shown |= {"limit": None, "remaining": None, "count": limit.rate - verdict.remaining}
         shown |= {"reset_ms": verdict.reset_ms, "period_ms": limit.period_ms, "revision": limit.revision}
         limits.append(shown)
+        delay_ms = max(delay_ms, verdict.delay_ms)
     if len(clocks) > 1:
         evaluated = compress(outcome.check.counters, outcome.verdicts)
         for shown, counter in zip(limits, evaluated, strict=True):
@@ -197,6 +197,6 @@ def _fields(outcome: Outcome, verdicts: list[PolicyVerdict]) -> dict[str, Any]:
         "policy": None if tightest is None else tightest.policy,
         "retry_after_ms": 0 if tightest is None else tightest.verdict.retry_after_ms,
         "at_ms": next(iter(clocks.values()), None),
-        "delay_ms": max((each.verdict.delay_ms for each in verdicts), default=0),
+        "delay_ms": delay_ms,
         "limits": limits,
     }

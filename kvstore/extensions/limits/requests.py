@@ -21,7 +21,7 @@ class OwnLimit(Numbers, total=False):
     revision: int
 
 
-# The limiter's parsers validate these two, because their errors are more helpful than those of msgspec.
+# These fields are `Any` so that the limiter's parsers validate them, with better errors than msgspec's.
 _OwnLimit = Annotated[Any, Meta(extra_json_schema=msgspec.json.schema(OwnLimit)["$defs"]["OwnLimit"])]
 _Subject = Annotated[Any, Meta(extra_json_schema=msgspec.json.schema(str | list[str] | None))]
 

@@ -44,19 +44,16 @@ from kvstore.wire import api
 
 REFUND_S: Final = 10.0
 COUNTERS_PER_ROUND: Final = 1024
-"""A request with more counters is sent in rounds, because evaluating all at once would block the event
-loop."""
+"""A request with more counters is sent in rounds, so that evaluating it does not block the event loop."""
 ROUND_S: Final = 0.1
-"""A round waits at most this long for the previous round, so that a failed shard does not delay the
-others."""
+"""The longest wait for the previous round, so that a failed shard does not delay the other shards."""
 
 T = TypeVar("T")
 Answered = Callable[[], None]
 
 
 def _logging_refusals(command: bytes) -> bytes:
-    """Make the shard log refusals too, so that an earlier copy of the command cannot be admitted after
-    one."""
+    """Make the shard log refusals too, so that a delayed copy of the command gets the same refusal."""
     identity, ops = commands.decode(command)
     return commands.encode(identity, (msgspec.structs.replace(Charge(*op[1:]), is_kept=True) for op in ops))
 
@@ -82,8 +79,7 @@ class Outcome:
         self.error: BaseException | None = None
         """Why the check has no verdict. A refusal by one shard is a verdict even if other shards failed."""
         self.limits = [counter.limit for counter in counters]
-        """The limit that each counter was evaluated against. The shard may know a newer one than this
-        node."""
+        """The limit that each counter was evaluated against. It may be newer than this node's policy."""
         self.verdicts: list[Verdict | None] = [None] * len(counters)
         """One for each counter. None if the shard replayed an attempt that was made under other policies."""
         self.at_ms: dict[ShardId, int] = {}
@@ -97,8 +93,10 @@ class Outcome:
             if verdict is not None
         ]
 
-    def numbers_in(self, shard: ShardId) -> list[int]:
+    def numbers_in(self, shard: ShardId) -> Sequence[int]:
         """The indexes of the check's counters that are in this shard."""
+        if not self.is_spread:
+            return range(len(self.limits))
         return [number for number, counter in enumerate(self.check.counters) if counter.shard == shard]
 
 
@@ -127,13 +125,13 @@ class Run:
 
     async def peek(self) -> list[Outcome]:
         """Evaluate the checks without charging them."""
-        await self._read(range(len(self._outcomes)))
+        await self._read(self._outcomes)
         return self._outcomes
 
     async def charge(self, room_bytes: int) -> list[Outcome]:
         """`room_bytes` bounds the size of one policy's counters in one shard."""
         outcomes = self._outcomes
-        spread = [position for position, outcome in enumerate(outcomes) if outcome.is_spread]
+        spread = [outcome for outcome in outcomes if outcome.is_spread]
         if spread and not self._has_copies:
             await self._read(spread)
         ops, shards, charged_spread = [], [], []
@@ -151,9 +149,9 @@ class Run:
                 is_kept = outcome.is_spread or self._has_copies
                 ops.append(Charge(outcome.check.cost, room_bytes, counters, position, is_kept))
         await self._scatter(ops, shards, lambda op: len(op.counters), self._charge_in)
-        for position in spread:
-            if not outcomes[position].is_allowed:
-                outcomes[position].error = None
+        for outcome in spread:
+            if not outcome.is_allowed:
+                outcome.error = None
         for position in charged_spread:
             outcome = outcomes[position]
             # With an identity, a retry can complete a check that failed halfway. Without one, it is undone.
@@ -185,11 +183,7 @@ class Run:
             if pause is not None and scatter.missing == unsent:
                 pause.resolve(None)
 
-        outcomes = self._outcomes
-        is_small = (
-            len(outcomes) == 1 or sum(len(each.check.counters) for each in outcomes) <= COUNTERS_PER_ROUND
-        )
-        if is_small or not items:
+        if len(items) <= 1 or sum(len(each.check.counters) for each in self._outcomes) <= COUNTERS_PER_ROUND:
             scatter.start(send)
         else:
             counts, chunks, unsent = [], [], len(items)
@@ -208,8 +202,7 @@ class Run:
 
     # ---- reading ---------------------------------------------------------------------------------
 
-    async def _read(self, positions: Iterable[int]) -> None:
-        outcomes = (self._outcomes[position] for position in positions)
+    async def _read(self, outcomes: list[Outcome]) -> None:
         items = [(each, number) for each in outcomes for number in range(len(each.check.counters))]
         shards = [outcome.check.counters[number].shard for outcome, number in items]
         await self._scatter(items, shards, lambda _: 1, self._read_in)
@@ -255,10 +248,8 @@ class Run:
         if first and identity is not None:
             # A session knows each op by its index, so a retry may be divided into other chunks.
             identity = msgspec.structs.replace(identity, first_index=first)
-        command = commands.encode(identity, ops)
-        call = Call(
-            shard, command, self._deadline, on_charged, identified=identity is not None, shortcut=REFUSE
-        )
+        command, identified = commands.encode(identity, ops), identity is not None
+        call = Call(shard, command, self._deadline, on_charged, identified=identified, shortcut=REFUSE)
         self._backend.router.dispatch(call)
 
     def _undo(self, position: int, outcome: Outcome) -> None:
@@ -266,10 +257,8 @@ class Run:
         counters, cost = outcome.check
         identity = self._identity
         if identity is not None:
-            session = api.digest(
-                16, b"give back", identity.session, b"%d" % identity.sequence, b"%d" % position
-            )
-            identity = RequestIdentity(session, 0, principal=identity.principal)
+            parts = (identity.session, b"%d" % identity.sequence, b"%d" % position)
+            identity = RequestIdentity(api.digest(16, b"give back", *parts), 0, principal=identity.principal)
         for shard, at_ms in outcome.at_ms.items():
             numbers = outcome.numbers_in(shard)
             charged = {
@@ -279,9 +268,8 @@ class Run:
                 op = GiveBack(cost, at_ms, tuple(counters[number].packed for number in numbers))
                 refund(self._backend, shard, op, identity)
                 for number, verdict in charged.items():
-                    outcome.verdicts[number] = msgspec.structs.replace(
-                        verdict, remaining=verdict.remaining + cost
-                    )
+                    remaining = verdict.remaining + cost
+                    outcome.verdicts[number] = msgspec.structs.replace(verdict, remaining=remaining)
 
 
 def refund(backend: Backend, shard: ShardId, op: GiveBack, identity: RequestIdentity | None) -> None:

@@ -52,8 +52,7 @@ class RateLimits:
         self._room_bytes = backend.limits.policy_bytes_max // len(backend.router.shards())
 
     async def check(self, context: Context, check: OneCheck, is_retry: bool = False) -> Outcome:
-        """Charge all counters of a request, or none. `is_retry`: an earlier attempt may still be in
-        flight."""
+        """Charge all counters of a request, or none. `is_retry`: an earlier attempt may be in flight."""
         context.caller.use(GRANT)
         deadline = context.deadline
         await self.documents.until_ready(deadline)
@@ -153,12 +152,8 @@ class RateLimits:
             counters = (counter.packed, (taken_of(counter.group), counter.subject, bound.packed))
             op = ops.GiveBack(min(asked.unused, RATE_MAX), asked.at_ms, counters)
             # Index 0 of the request's identity belongs to the take below.
-            run.refund(
-                self._backend,
-                counter.shard,
-                op,
-                identity and msgspec.structs.replace(identity, first_index=1),
-            )
+            identity = identity and msgspec.structs.replace(identity, first_index=1)
+            run.refund(self._backend, counter.shard, op, identity)
         if bound is None or not asked.wanted:
             return None
         take = ops.Take(min(asked.wanted, RATE_MAX), prefetch, self._room_bytes, counter.packed)
@@ -190,9 +185,8 @@ class RateLimits:
             await self._backend.record_body_hash(identity, deadline)
             # Callers that use an idempotency key do not mark their retries.
             has_copies = True
-        outcomes = await Run(self._backend, self._turns, checks, deadline, identity, has_copies).charge(
-            self._room_bytes
-        )
+        charging = Run(self._backend, self._turns, checks, deadline, identity, has_copies)
+        outcomes = await charging.charge(self._room_bytes)
         for outcome in outcomes:
             for counter, verdict in zip(outcome.check.counters, outcome.verdicts, strict=True):
                 if verdict is not None and outcome.error is None:

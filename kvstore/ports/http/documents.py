@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Any, Final, TypedDict
 
 import msgspec
@@ -12,7 +13,7 @@ from kvstore.http.messages import JSON, MSGPACK, Response
 from kvstore.ports.http.answers import respond_in_pieces
 from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.items import Deleted
-from kvstore.ports.http.routes import IDENTITY, Route
+from kvstore.ports.http.routes import IDENTITY, Route, Routes
 from kvstore.reserved import RESERVED
 from kvstore.service.document_copy import Document
 from kvstore.service.document_kind import DocumentKind
@@ -23,68 +24,50 @@ SHOWN_DEPTH_MAX: Final = 256
 """Parsers fail on much deeper JSON, which an earlier release may have stored."""
 
 _READ_ERRORS: Final = (501, 503, 504)
-_DELETE_ERRORS: Final = (415, 422, 429, *_READ_ERRORS)
+_WRITE_ERRORS: Final = (415, 422, 429, *_READ_ERRORS)
 
 
 def document_routes(kind: DocumentKind[Any], schema: Any, name_prefix: str) -> list[Route]:
     """The handlers take a `Documents` as their first argument. `schema` describes a document in OpenAPI."""
     path, one, many = RESERVED[kind.prefix].routes, kind.singular, kind.plural
     listing = TypedDict(many.title(), {many: dict[str, schema]})  # type: ignore[misc]
-    read = Route("GET", path + "/{name}", _get, name_prefix + one, f"Read the {one} with this name.")
-    read = read._replace(
-        answers={200: ("", schema)}, errors=(404, *_READ_ERRORS), body_limit="batch_bytes_max"
-    )
-    return [
-        Route("GET", path, _list, name_prefix + many, f"List all {many} by name.", kind.grant)._replace(
-            answers={200: ("", listing)}, errors=_READ_ERRORS
-        ),
-        read._replace(grant=kind.grant),
-        read._replace(
-            method="PUT",
-            handler=_put,
-            name=f"{read.name}_put",
-            summary=f"Create or replace the {one}. All nodes use the new version within a second.",
-            headers=IDENTITY,
-            body=schema,
-            answers={200: (f"The {one} as it is stored.", schema)},
-            errors=(413, 507, *_DELETE_ERRORS),
-        ),
-        read._replace(
-            method="DELETE",
-            handler=_delete,
-            name=f"{read.name}_delete",
-            summary=f"Delete the {one}.",
-            headers=IDENTITY,
-            answers={200: (f"The {one} is deleted, or was absent.", Deleted)},
-            errors=_DELETE_ERRORS,
-        ),
-    ]
+    routes, item, name = Routes(), path + "/{name}", name_prefix + one
+    read = partial(routes.add, "GET", grant=kind.grant)
+    write = partial(routes.add, path=item, headers=IDENTITY, body_limit="batch_bytes_max")
+
+    @read(path, name=name_prefix + many, answers={200: ("", listing)}, errors=_READ_ERRORS)
+    async def list_all(documents: Documents[Any], exchange: Exchange) -> None:
+        """List all {many} by name."""
+        found, is_msgpack = await documents.all(exchange), exchange.wants_msgpack
+        head = (MSGPACK if is_msgpack else JSON) + exchange.head()
+        await respond_in_pieces(exchange, head, _listing(many, found, is_msgpack))
+
+    @read(item, name=name, answers={200: ("", schema)}, errors=(404, *_READ_ERRORS))
+    async def get(documents: Documents[Any], exchange: Exchange, name: str) -> None:
+        """Read the {one} with this name."""
+        _respond(exchange, await documents.get(exchange, percent_decoded(name, "the name")), exchange.head())
+
+    stored = {200: (f"The {one} as it is stored.", schema)}
+
+    @write("PUT", name=f"{name}_put", body=schema, answers=stored, errors=(413, 507, *_WRITE_ERRORS))
+    async def put(documents: Documents[Any], exchange: Exchange, name: str) -> None:
+        """Create or replace the {one}. All nodes use the new version within a second."""
+        body, media = exchange.request.body, exchange.request.headers.get("Content-Type", "")
+        document, done = await documents.put(exchange, percent_decoded(name, "the name"), body, media)
+        _respond(exchange, document, exchange.head(done.clock_ms) + (REPLAYED if done.replayed else b""))
+
+    @write("DELETE", name=f"{name}_delete", answers={200: ("It is absent.", Deleted)}, errors=_WRITE_ERRORS)
+    async def delete(documents: Documents[Any], exchange: Exchange, name: str) -> None:
+        """Delete the {one}."""
+        done = await documents.delete(exchange, percent_decoded(name, "the name"))
+        content = Deleted(deleted=done.deleted, revision=done.revision)
+        exchange.reply(content, 200, REPLAYED if done.replayed else b"", done.clock_ms)
+
+    return [route._replace(summary=route.summary.format(one=one, many=many)) for route in routes]
 
 
 def revision_head(revision: int) -> bytes:
     return b'ETag: "%d"\r\nKV-Revision: %d\r\n' % (revision, revision)
-
-
-async def _get(documents: Documents[Any], exchange: Exchange, name: str) -> None:
-    _respond(exchange, await documents.get(exchange, percent_decoded(name, "the key")), exchange.head())
-
-
-async def _put(documents: Documents[Any], exchange: Exchange, name: str) -> None:
-    body, media_type = exchange.request.body, exchange.request.headers.get("Content-Type", "")
-    document, changed = await documents.put(exchange, percent_decoded(name, "the key"), body, media_type)
-    _respond(exchange, document, exchange.head(changed.clock_ms) + (REPLAYED if changed.replayed else b""))
-
-
-async def _delete(documents: Documents[Any], exchange: Exchange, name: str) -> None:
-    changed = await documents.delete(exchange, percent_decoded(name, "the key"))
-    content = Deleted(deleted=changed.deleted, revision=changed.revision)
-    exchange.reply(content, 200, REPLAYED if changed.replayed else b"", changed.clock_ms)
-
-
-async def _list(documents: Documents[Any], exchange: Exchange) -> None:
-    found, is_msgpack = await documents.all(exchange), exchange.wants_msgpack
-    head = (MSGPACK if is_msgpack else JSON) + exchange.head()
-    await respond_in_pieces(exchange, head, _listing(documents.kind.plural, found, is_msgpack))
 
 
 def _listing(field: str, found: dict[bytes, Document], is_msgpack: bool) -> Iterator[bytes]:
