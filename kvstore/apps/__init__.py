@@ -1,20 +1,19 @@
-"""For programs of your own, on top of the store or alone.
+"""Rate limiters, caches and experiments for your own programs, with or without a cluster.
 
-from kvstore.apps import AsyncLimiter, Limiter, LimitASGI
+    from kvstore.apps import AsyncLimiter, Limiter, LimitASGI
 
-Limiter("100/minute").allow("ann")                                  # in this process
-verdict = await AsyncLimiter(kv).check(user="ann", endpoint="POST /api/x")     # in the whole cluster
-app = LimitASGI(app, AsyncLimiter(kv))
+    Limiter("100/minute").allow("ann")                                          # in this process
+    verdict = await AsyncLimiter(kv).check(user="ann", endpoint="POST /api/x")  # across the cluster
+    app = LimitASGI(app, AsyncLimiter(kv))
 
-limiter                   the limiter of one process
-async_limiter, blocking_limiter
-                          the cluster's; `shared_limits` is what they decide without asking
-asgi, wsgi, aiohttp_middleware
-                          before web applications
-limits_storage            for `limits`, flask-limiter and slowapi
-caches, near_caches, shared_caches
-                          in one process, before the store, in the store
-experiments               who gets which variant
+The modules:
+
+    limiter                              a rate limiter for one process
+    async_limiter, blocking_limiter      limiters for the cluster's policies; `shared_limits` has their logic
+    asgi, wsgi, aiohttp_middleware       rate-limiting middleware
+    limits_storage                       a backend for `limits`, flask-limiter and slowapi
+    caches, near_caches, shared_caches   caches in one process, in front of the store, and in the cluster
+    experiments                          assigns variants to users
 """
 
 from __future__ import annotations
@@ -65,9 +64,9 @@ _FIRST_USED = {
     "Verdict": "verdict",
     "limit_aiohttp": "aiohttp_middleware",
 }
-"""Where names are that are loaded on first use: who limits in one process loads no client."""
+"""The modules of the names that are imported on first use, so that a local `Limiter` loads no client."""
 
-if not TYPE_CHECKING:  # or a type checker would find any name here, misspelt ones too
+if not TYPE_CHECKING:  # otherwise a type checker would accept any name, even a misspelt one
 
     def __getattr__(name):
         if name not in _FIRST_USED:

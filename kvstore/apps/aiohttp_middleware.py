@@ -1,4 +1,4 @@
-"""Rate limits before an aiohttp application."""
+"""Rate-limiting middleware for aiohttp."""
 
 from __future__ import annotations
 
@@ -28,15 +28,14 @@ def limit_aiohttp(
     trusted_proxies: Iterable[str] = (),
     skip: Iterable[str] = (),
 ) -> web.Application:
-    """`limit_aiohttp(app, AsyncLimiter(kv), user=name_of)`, before the application runs. It becomes the last
-    of the middlewares that are there: those before it may find out who asks.
+    """Add rate limits to an application that has not started yet: `limit_aiohttp(app, AsyncLimiter(kv))`. The
+    middleware is appended, so that earlier middlewares can authenticate the user.
 
     Args:
-        user: takes the request and returns who asks, or None; may be a coroutine function. It must look at
-            what the caller can prove, like a session or a token.
-        trusted_proxies: networks whose `X-Forwarded-For` is believed.
-        skip: endpoints that are never limited, like "/livez".
-    """
+        user: returns the user of a request, or None; may be a coroutine function. It must rely on
+            credentials, like a session or a token, and not on a name that the caller merely states.
+        trusted_proxies: the networks whose `X-Forwarded-For` header is trusted.
+        skip: endpoints that are never limited, like "/livez"."""
     if not isinstance(limiter, AsyncLimiter):
         raise TypeError(f"limiter must be an AsyncLimiter, not {type(limiter).__name__}")
     requests = Requests(trusted_proxies, skip)
@@ -53,7 +52,7 @@ def limit_aiohttp(
 
     @web.middleware
     async def limited(request: web.Request, handler: Handler) -> web.StreamResponse:
-        # aiohttp routes before it decodes `%2F`, so that is no separator here.
+        # aiohttp routes before it decodes `%2F`, so an escaped slash does not separate segments.
         endpoint = f"{request.method} {request.rel_url.path_safe.replace('?', '%3F')}"
         if requests.is_skipped(endpoint):
             return await handler(request)
@@ -74,7 +73,7 @@ def limit_aiohttp(
         return response
 
     async def add_fields(request: web.Request, response: web.StreamResponse) -> None:
-        """For answers that are sent while their handler runs."""
+        """Add the rate limit headers to a response that is streamed while its handler runs."""
         response.headers.update(request.get(_FIELDS, {}))
 
     app.middlewares.append(limited)

@@ -1,4 +1,4 @@
-"""Rate limits before an ASGI application: FastAPI, Starlette, Django, Quart."""
+"""Rate-limiting middleware for ASGI applications: FastAPI, Starlette, Django, Quart."""
 
 from __future__ import annotations
 
@@ -22,14 +22,13 @@ POLICY_VIOLATION = 1008
 
 
 class LimitASGI:
-    """`app = LimitASGI(app, AsyncLimiter(kv), user=name_of)`
+    """Applies the cluster's rate limits: `app = LimitASGI(app, AsyncLimiter(kv), user=name_of)`.
 
     Args:
-        user: takes the scope and returns who asks, or None; may be a coroutine function. It must look at what
-            the caller can prove, like a session or a token.
-        trusted_proxies: networks whose `X-Forwarded-For` is believed.
-        skip: endpoints that are never limited, like "/livez".
-    """
+        user: returns the user of an ASGI scope, or None; may be a coroutine function. It must rely on
+            credentials, like a session or a token, and not on a name that the caller merely states.
+        trusted_proxies: the networks whose `X-Forwarded-For` header is trusted.
+        skip: endpoints that are never limited, like "/livez"."""
 
     def __init__(
         self,
@@ -45,7 +44,8 @@ class LimitASGI:
         self._app = app
         root_path = getattr(app, "root_path", "")
         self._root_path = root_path if isinstance(root_path, str) else ""
-        """`FastAPI(root_path=…)` puts it into the scope only after a middleware around it has run."""
+        """Read from the app, because `FastAPI(root_path=…)` adds it to the scope only after this
+        middleware."""
         self._limiter = limiter
         self._user = user
         self._requests = Requests(trusted_proxies, skip)
@@ -87,7 +87,7 @@ class LimitASGI:
 async def _refuse(scope: Scope, receive: Receive, send: Send, verdict: Verdict) -> None:
     kind = "http.response"
     if scope["type"] == "websocket":
-        await receive()  # the wish to connect
+        await receive()  # the `websocket.connect` message
         if "websocket.http.response" not in scope.get("extensions", {}):
             return await send({"type": "websocket.close", "code": POLICY_VIOLATION})
         kind = "websocket.http.response"

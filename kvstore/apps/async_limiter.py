@@ -1,6 +1,6 @@
-"""The cluster's rate limits, for programs on asyncio."""
+"""The limiter for the cluster's policies, on asyncio."""
 
-# ruff: noqa: ASYNC109 - the deadline of a check decides what its verdict is.
+# ruff: noqa: ASYNC109 - a check that times out still returns a verdict.
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ if TYPE_CHECKING:
 
 
 class AsyncLimiter:
-    """Judges requests by the policies of the cluster (`kvctl limit apply`), which all processes share.
+    """Checks requests against the cluster's policies (`kvctl limit apply`), which all processes share.
 
         limiter = AsyncLimiter(kv)
         verdict = await limiter.check(user="ann", endpoint="POST /api/x")
         if not verdict.allowed: ...                             # .retry_after .headers
 
-    It belongs to the event loop of its client, and ends with it or with `close()`."""
+    It belongs to the event loop of its client, and stops when the client or the limiter is closed."""
 
     def __init__(self, kv: AsyncClient) -> None:
         if not isinstance(kv, AsyncClient):
@@ -43,17 +43,17 @@ class AsyncLimiter:
         self._driver = kv._driver
         self._coalescer = Coalescer(self._driver)
         self._forked()
-        copy = WatchCallbacks(self._take_change, self._forked, self._cut)
+        copy = WatchCallbacks(self._on_change, self._forked, self._on_error)
         self._following = AsyncBackgroundWatch(kv, copy, prefix=LIMITS, snapshot=True)
 
     def _forked(self) -> None:
-        """A child holds nothing in advance: what its parent took is the parent's."""
+        """Create this process's state. A forked child must not spend its parent's allowances."""
         self._limits = SharedLimits(claim_s)
         self._has_policies = asyncio.Event()
         self._tasks = set[asyncio.Task[None]]()
-        """They take something in advance while nobody waits for it."""
+        """The tasks that fetch allowances in the background."""
         self._wait_until = 0.0
-        """Until then checks wait for the policies to be read."""
+        """Checks wait until this time for the first snapshot of the policies."""
 
     async def __aenter__(self) -> AsyncLimiter:
         return self
@@ -67,7 +67,7 @@ class AsyncLimiter:
         return self._limits.contact.is_healthy
 
     async def close(self) -> None:
-        """End what goes on in the background. The client stays open."""
+        """Stop the background tasks. The client stays open."""
         self._following.close()
         self._limits.stop_following()
         for task in self._tasks:
@@ -88,20 +88,19 @@ class AsyncLimiter:
         own: Own = (),
         timeout: Duration | None = None,
     ) -> Verdict:
-        """Charge all policies that count the request or, if one of them refuses, none.
+        """Charge the request to all policies that match it, or to none if one of them rejects it.
 
         Args:
-            key: an API key; only its hash leaves this process.
-            own: limits besides the policies, charged with them; in an outage this process judges by them.
+            key: an API key. Only its hash leaves this process.
+            own: additional limits that are charged with the policies. In an outage they are enforced locally.
             endpoint: method and path, like "POST /api/x".
-            timeout: how long a verdict of the cluster may take; by default the client's. When nobody answers
-                for 0.5 s, each policy says what happens (`on_outage`).
+            timeout: how many seconds to wait for the cluster; by default the client's timeout. After that, or
+                after 0.5 s without any response, each policy's `on_outage` decides.
 
         Raises:
-            InvalidArgument: an argument is wrong, or the cost is above what a policy ever admits.
-            Unavailable: no node has answered since this limiter was made.
-            RuntimeError: this is another event loop than that of the client.
-        """
+            InvalidArgument: an argument is invalid, or the cost is more than a policy can ever admit.
+            Unavailable: no node has answered since this limiter was created.
+            RuntimeError: the running event loop is not the client's."""
         self._following.start()
         if not self._has_policies.is_set():
             await self._wait_for_policies()
@@ -114,7 +113,7 @@ class AsyncLimiter:
         if self._limits.is_low:
             self._prefetch_soon(kind)
             if any(each.is_asking for each in kind.prefetches):
-                # A program that waits for nothing else would never let the answer in.
+                # Yield, or a program that awaits nothing else would never receive the new allowance.
                 await asyncio.sleep(0)
         return verdict
 
@@ -128,7 +127,7 @@ class AsyncLimiter:
         tier: str | None = None,
         own: Own = (),
     ) -> Verdict | None:
-        """The verdict of `check` if nothing has to be waited for. None: nothing was charged, ask `check`."""
+        """Return the verdict of `check` if it needs no I/O. Otherwise charge nothing and return None."""
         self._following.check()
         if not self._has_policies.is_set():
             return None
@@ -161,7 +160,7 @@ class AsyncLimiter:
         return ask(self._driver.core, self._limits.contact, checks, on_outcome, limit_s, start)
 
     async def _wait_for_policies(self) -> None:
-        """For as long as for a check, counted from the first one."""
+        """Wait for the policies, until at most `SILENCE_S` after the first check."""
         loop = asyncio.get_running_loop()
         self._wait_until = self._wait_until or loop.time() + SILENCE_S
         if loop.time() < self._wait_until:
@@ -169,13 +168,13 @@ class AsyncLimiter:
                 async with asyncio.timeout_at(self._wait_until):
                     await self._has_policies.wait()
 
-    def _take_change(self, change: Change) -> None:
+    def _on_change(self, change: Change) -> None:
         self._limits.learn(change)
         self._has_policies.set()
 
-    def _cut(self, error: KvError) -> None:
+    def _on_error(self, error: KvError) -> None:
         self._limits.stop_following()
-        self._has_policies.set()  # nobody need wait for them
+        self._has_policies.set()  # checks must not wait for a watch that has failed
 
     def _prefetch_soon(self, kind: RequestKind) -> None:
         for held, call in self._limits.prefetch_calls(kind):

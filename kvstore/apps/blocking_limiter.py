@@ -1,4 +1,4 @@
-"""The cluster's rate limits, for programs of threads."""
+"""The limiter for the cluster's policies, for threads."""
 
 from __future__ import annotations
 
@@ -27,13 +27,12 @@ if TYPE_CHECKING:
 
 
 class BlockingLimiter:
-    """What `Limiter(kv)` is: judges requests by the policies of the cluster (`kvctl limit apply`), which all
-    processes share. For any thread.
+    """Checks requests against the cluster's policies (`kvctl limit apply`), which all processes share.
+    `Limiter(kv)` returns an instance of this class. It is thread-safe.
 
         limiter = Limiter(kv)
         verdict = limiter.check(user="ann", endpoint="POST /api/x")
-        if not verdict.allowed: ...                             # .retry_after .headers
-    """
+        if not verdict.allowed: ...                             # .retry_after .headers"""
 
     def __init__(self, kv: Client) -> None:
         if not isinstance(kv, Client):
@@ -41,14 +40,14 @@ class BlockingLimiter:
         self._driver = kv._driver
         self._coalescer = Coalescer(self._driver)
         self._forked()
-        copy = WatchCallbacks(self._take_change, self._forked, self._cut)
+        copy = WatchCallbacks(self._on_change, self._forked, self._on_error)
         self._following = BackgroundWatch(kv, copy, prefix=LIMITS, snapshot=True)
 
     def _forked(self) -> None:
-        """A child holds nothing in advance: what its parent took is the parent's."""
+        """Create this process's state. A forked child must not spend its parent's allowances."""
         self._limits = SharedLimits(claim_s)
         self._lock = threading.Lock()
-        """Held while something is decided, never while anybody waits."""
+        """Guards `_limits`. It is never held during I/O."""
         self._has_policies = threading.Event()
         self._wait_until = 0.0
 
@@ -63,8 +62,8 @@ class BlockingLimiter:
         cost: int = 1,
         timeout: Duration | None = None,
     ) -> Verdict:
-        """Charge all policies that count the request or, if one of them refuses, none. Arguments and errors
-        are those of `AsyncLimiter.check`."""
+        """Charge the request to all policies that match it, or to none if one of them rejects it. Arguments
+        and errors are those of `AsyncLimiter.check`."""
         self._following.start()
         if not self._has_policies.is_set():
             self._wait_for_policies()
@@ -75,7 +74,7 @@ class BlockingLimiter:
             prefetch_calls = (
                 self._limits.prefetch_calls(kind) if verdict is not None and self._limits.is_low else ()
             )
-        for held, call in prefetch_calls:  # the others go on meanwhile
+        for held, call in prefetch_calls:  # outside of the lock, so that other threads continue
             self._prefetch(held, call)
         return verdict or self._ask(kind, cost, self._driver.limit(timeout))
 
@@ -105,7 +104,7 @@ class BlockingLimiter:
         return ask(self._driver.core, self._limits.contact, checks, on_outcome, limit_s, start)
 
     def _wait_for_policies(self) -> None:
-        """For as long as for a check, counted from the first one."""
+        """Wait for the policies, until at most `SILENCE_S` after the first check."""
         self._wait_until = self._wait_until or time.monotonic() + SILENCE_S
         self._has_policies.wait(max(0.0, self._wait_until - time.monotonic()))
 
@@ -119,14 +118,14 @@ class BlockingLimiter:
             with self._lock:
                 self._limits.granted(held, answer, asked_ms)
 
-    # The copy of the policies.
+    # Callbacks of the watch of the policies.
 
-    def _take_change(self, change: Change) -> None:
+    def _on_change(self, change: Change) -> None:
         with self._lock:
             self._limits.learn(change)
         self._has_policies.set()
 
-    def _cut(self, error: KvError) -> None:
+    def _on_error(self, error: KvError) -> None:
         with self._lock:
             self._limits.stop_following()
-        self._has_policies.set()  # nobody need wait for them
+        self._has_policies.set()  # checks must not wait for a watch that has failed

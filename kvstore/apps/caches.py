@@ -33,17 +33,16 @@ class CacheStats(NamedTuple):
 
 
 class Cache(Generic[K, V]):
-    """Keeps values in this process, so many or so heavy. For any thread.
+    """A thread-safe cache in this process, bounded by the number or the weight of its values.
 
         users = Cache(10_000, policy="sieve", ttl=60)
         users.get_or_load("ann", load_user)
 
     Args:
-        capacity: the number of entries, or with `weigh` the sum of their weights.
-        policy: what goes first when it is full: "lru" (default), "lfu", "fifo" or "sieve".
-        ttl: how long an entry lasts: seconds, or text like "10m". None: until it is evicted.
-        weigh: the weight of a value, a whole number; 0 counts as 1. `len` suits bytes and text.
-    """
+        capacity: the maximum number of entries, or with `weigh` the maximum sum of their weights.
+        policy: the eviction policy: "lru" (default), "lfu", "fifo" or "sieve".
+        ttl: the lifetime of an entry: seconds, or text like "10m". None keeps it until it is evicted.
+        weigh: returns the weight of a value as an integer; 0 counts as 1. `len` suits bytes and text."""
 
     def __init__(
         self,
@@ -58,9 +57,9 @@ class Cache(Generic[K, V]):
         self._ttl_s = _seconds(ttl)
         self._weigh = weigh
         self._decorated: set[str] = set()
-        """The qualified names of the functions."""
+        """The qualified names of the functions that `cached` has decorated."""
         if type(self).get is Cache.get:
-            # The call in between would be a quarter of a hit.
+            # Bypass the `get` method, which would be a quarter of the time of a hit.
             self.get = self._entries.get  # type: ignore[method-assign]
 
     def __len__(self) -> int:
@@ -75,15 +74,15 @@ class Cache(Generic[K, V]):
         return self._entries.get(key, default)
 
     def put(self, key: K, value: V, *, ttl: float | str | None = None) -> None:
-        """`ttl` is for this entry, in place of the cache's. A value that is heavier than the capacity is not
-        kept."""
+        """Store a value, unless it is heavier than the capacity. `ttl` overrides the cache's TTL."""
         ttl_s = self._ttl_s if ttl is None else _seconds(ttl)
         with self._loads.lock:
             self._loads.forget(key)
             self._entries.put(key, value, self._weight(value), ttl_s)
 
     def delete(self, key: K) -> bool:
-        """Whether it was there. What is being loaded for the key at this moment will not be kept."""
+        """Remove an entry and return whether it existed. The result of a load in progress will not be
+        stored."""
         with self._loads.lock:
             self._loads.forget(key)
             return self._entries.delete(key)
@@ -101,24 +100,23 @@ class Cache(Generic[K, V]):
     # Loading what is missing.
 
     def get_or_load(self, key: K, load: Callable[[K], V]) -> V:
-        """What is kept, or else what `load(key)` returns, which is kept then. Who asks for the key meanwhile
-        waits for the same load; its exception reaches all of them and is not kept."""
+        """Return the cached value, or else store and return `load(key)`. Concurrent callers for the same key
+        share one load. If it raises, they all get the exception, which is not cached."""
         found: V | Absent = self._entries.get(key, ABSENT)
         return self._loads.get(key, functools.partial(_loaded, load)) if found is ABSENT else found
 
     async def get_or_await(self, key: K, load: Callable[[K], Awaitable[V]]) -> V:
-        """`get_or_load` with a `load` that is awaited. If the one who loads is cancelled, another of those
-        who wait goes on."""
+        """Like `get_or_load`, but awaits `load`. If the loading task is cancelled, a waiting task takes
+        over."""
         found: V | Absent = self._entries.get(key, ABSENT)
         return await self._loads.get_async(key, load) if found is ABSENT else found
 
     def cached(self, function: F) -> F:
-        """Decorate a function, `def` or `async def`: its results are kept by its arguments, which must be
-        hashable. Several functions may share a cache.
+        """Decorate a `def` or `async def` to cache its results by its arguments, which must be hashable.
+        Several functions may share a cache.
 
             @users.cached
-            def load_user(name): ...
-        """
+            def load_user(name): ..."""
         calls = cast("Cache[Any, Any]", self)
         self._decorated.add(qualified_name(function))
         made: Any
@@ -138,18 +136,18 @@ class Cache(Generic[K, V]):
         return cast("F", functools.wraps(function)(made))
 
     def forget(self, cached: Callable[..., Any], *args: Any, **keywords: Any) -> bool:
-        """Forget what a decorated function or method returned for these arguments, and say whether it was
-        kept: `users.forget(load_user, "ann")`. Raises TypeError if this cache has not decorated it."""
+        """Remove a decorated function's result for these arguments, and return whether it was cached:
+        `users.forget(load_user, "ann")`. Raises TypeError if this cache has not decorated the function."""
         layers = unwrapped(FunctionCall(cached, args, keywords))
         calls = [each for each in layers if qualified_name(each.function) in self._decorated]
         if not calls:
             raise not_cached(cached)
-        # Wrappers have the name of what they wrap, so any of them may be the one whose results are kept.
+        # A wrapper has the name of the function that it wraps, so any of the layers may be the cached one.
         keys = [_call(*each) for each in calls]
         return sum(self.delete(cast("K", key)) for key in [*filter(_is_hashable, keys)] or keys) > 0
 
     def _forked(self, lock: threading.RLock) -> None:
-        """The entries stay, unless a thread of the parent was in the middle of changing them."""
+        """Keep the entries after a fork, unless a thread of the parent was changing them at that moment."""
         inherited, self._entries.lock = self._entries.lock, lock
         if inherited is not None and not inherited.acquire(False):
             self._entries.clear()

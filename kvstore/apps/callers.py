@@ -1,4 +1,4 @@
-"""Whose request it is: the rightmost hop that no trusted proxy vouches for. Pure."""
+"""Finds the client address of a request: the rightmost hop that is not a trusted proxy. Pure."""
 
 from __future__ import annotations
 
@@ -11,29 +11,29 @@ Network = IPv4Network | IPv6Network
 
 
 class Hops(NamedTuple):
-    """Where a request came through."""
+    """The addresses through which a request came."""
 
     caller: str
     text: str
-    """The caller and the trusted proxies behind it, for X-Forwarded-For."""
+    """The caller and the trusted proxies after it, as a value for X-Forwarded-For."""
     is_trusted: bool
-    """The last of them is a trusted proxy."""
+    """Whether the last hop, our direct peer, is a trusted proxy."""
 
 
 class Callers:
     def __init__(self, trusted: Iterable[Network] = ()) -> None:
         self._trusted = tuple(trusted)
         self.peer = lru_cache(4096)(self._peer)
-        """The hops known from the connection alone."""
+        """Returns the hops that are known from the connection's address alone."""
 
     def behind(self, peer: Hops, forwarded_for: str) -> Hops:
-        """Those that the trusted `peer` names. What the caller itself says of hops before it is left out: it
-        could name anybody."""
+        """Return the hops from the X-Forwarded-For header of a trusted `peer`. Entries to the left of the
+        caller are dropped, because the caller could have forged them."""
         caller, hops = peer.caller, [peer.caller]
         for hop in reversed(forwarded_for.split(",")):
             address = plain_address(hop)
             if _parsed(address) is None:
-                break  # what cannot be read vouches for nobody
+                break  # entries to the left of a malformed one cannot be trusted
             caller = address
             hops.append(address)
             if not self._is_trusted(address):
@@ -50,7 +50,7 @@ class Callers:
 
 
 def plain_address(text: str) -> str:
-    """Without port, brackets and zone; IPv4 in IPv6 form is IPv4."""
+    """Strip port, brackets and zone, and convert an IPv4-mapped IPv6 address to IPv4."""
     text = text.strip().strip('"')
     if text.startswith("["):
         text = text[1:].partition("]")[0]
@@ -70,5 +70,5 @@ def _parsed(text: str) -> IPv4Address | IPv6Address | None:
 
 
 def network_of(text: str) -> Network:
-    """`10.0.0.0/8`, or one address. Raises: ValueError."""
+    """Parse a network like `10.0.0.0/8`, or a single address. Raises ValueError."""
     return ip_network(text, strict=False)

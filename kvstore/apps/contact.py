@@ -1,7 +1,8 @@
-"""Whether the cluster can be asked. Pure.
+"""The circuit breaker of the limiters, which detects an outage of the cluster. Pure.
 
-Five requests in a row without a verdict are an outage, in which one a second is tried. An election is none:
-as long as nodes answer, a verdict is waited for, once for as long as elections last."""
+Five requests in a row without a verdict are an outage, during which one request per second is tried. An
+election is not an outage: while nodes respond, wait up to `ELECTION_S` in all.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +17,7 @@ from kvstore.client.plan import ClientCore, Plan, execute
 from kvstore.errors import KvError, NotApplied, Unavailable
 
 SILENCE_S: Final = 0.5
-"""Who has heard nothing from any node for so long waits no more."""
+"""A request fails if no node has responded for this long."""
 ELECTION_S: Final = 2.5
 OUTAGE_FAILURES: Final = 5
 ASK_GAP_S: Final = 1.0
@@ -30,11 +31,11 @@ class Contact:
 
     @property
     def is_healthy(self) -> bool:
-        """The last request had its verdict."""
+        """Whether the last request got a verdict."""
         return not self._failure_count
 
     def may_ask(self, now: float) -> bool:
-        """Whoever is told so must ask, and report."""
+        """Whether a request may be sent now. If so, the caller must send it and report the outcome."""
         if self._failure_count < OUTAGE_FAILURES:
             return True
         if now < self._ask_at:
@@ -67,8 +68,8 @@ def ask(
     limit_s: float,
     start: Event,
 ) -> Plan[None]:
-    """Send checks in one request as long as nodes answer anything at all, as they do in an election, and note
-    whether there was a verdict. Raises the error of them all if there was none."""
+    """Send checks in one request, and retry while nodes respond at all, as they do during an election.
+    Records in `contact` whether a verdict came. Raises if the entire request fails."""
     is_answered = False
 
     def note_outcome(number: int, outcome: Outcome) -> None:

@@ -31,15 +31,15 @@ E = TypeVar("E", threading.Event, asyncio.Event)
 FIRST_S: Final = 5.0
 """How long the first call waits for the experiments."""
 EXPOSURES_MAX: Final = 10_000
-"""So many calls of an `async def` on_exposure may be under way. Further exposures are logged as lost."""
+"""The maximum number of running calls of an `async def` on_exposure. Further exposures are logged as lost."""
 EXPOSURES_S_MAX: Final = 5.0
-"""How long the end of an `async with` block waits for those calls."""
+"""How long the end of an `async with` block waits for running calls of on_exposure."""
 
 log = logging.getLogger(__name__)
 
 
 class Exposure(NamedTuple):
-    """A user takes part in an experiment."""
+    """The event that a user was given a variant of an experiment."""
 
     experiment: str
     user: str
@@ -50,31 +50,31 @@ OnExposure = Callable[[Exposure], object]
 
 
 class _Copy(Generic[E]):
-    """All experiments of the cluster, as a watch reports them."""
+    """The local copy of the cluster's experiments, and the state of its watch."""
 
     def __init__(self, on_exposure: OnExposure | None, new_event: Callable[[], E]) -> None:
         self.is_current = False
-        """All have been read in this process, or it has given up waiting and uses its parent's."""
+        """True once this process has read the experiments, or has fallen back to its parent's copy."""
         self._new_event: Callable[[], E] = new_event
         self.answered: E = new_event()
-        """Set when the store has sent the experiments, or has refused to."""
+        """Set when the store has sent the experiments, or has denied access to them."""
         self._error: KvError | None = None
         self._on_exposure = on_exposure
         self.experiments = DocumentCopy(EXPERIMENTS, _parse, keeps_last_readable=True)
-        self.callbacks = WatchCallbacks(self.take, self.forked, self.cut)
+        self.callbacks = WatchCallbacks(self.on_change, self.on_fork, self.on_error)
 
-    def cut(self, error: KvError) -> None:
+    def on_error(self, error: KvError) -> None:
         self._error = error
         if is_refusal(error):
             self.answered.set()
         else:
             self.answered.clear()
 
-    def forked(self) -> None:
+    def on_fork(self) -> None:
         self.is_current, self.answered, self._error = False, self._new_event(), None
 
     def check_read(self) -> None:
-        """After the wait for `answered`, raise the reason why the experiments are not known."""
+        """Raise the reason if the experiments are still unknown. Call this after waiting for `answered`."""
         error = self._error
         if self.is_current:
             return
@@ -83,7 +83,7 @@ class _Copy(Generic[E]):
         cause = "" if error is None else f": {error}"
         raise Unavailable(f"the experiments could not be read in time{cause}")
 
-    def take(self, change: Change) -> None:
+    def on_change(self, change: Change) -> None:
         self.experiments.apply(change)
         if isinstance(change, Resynced):
             self.is_current = True
@@ -104,7 +104,7 @@ class _Copy(Generic[E]):
 
 
 def _private_copy(variant: Variant) -> Variant:
-    """The variant with a value that its receiver may change."""
+    """Return the variant with a copy of its value, so that the receiver may modify it."""
     if isinstance(variant.value, dict | list):
         return Variant(variant.name, _deep_copy(variant.value), variant.reason)
     return variant
@@ -125,14 +125,13 @@ def _parse(name: str, value: bytes, revision: int) -> Experiment | None:
 
 
 class Experiments:
-    """Says which variant a user gets, in memory. For any thread.
+    """Assigns variants to users, without a request to the cluster. It is thread-safe.
 
         experiments = Experiments(kv, on_exposure=track)
         experiments.variant("button", user="ann", country="de").name
 
-    It follows the changes of the cluster's experiments, and goes on by what it knows while that is cut.
-    `on_exposure` is called with an `Exposure` each time that somebody is told to take part.
-    """
+    A watch keeps the experiments up to date; while it is disconnected, the last known state applies.
+    `on_exposure` is called with an `Exposure` each time that a participating user is given a variant."""
 
     def __init__(self, kv: Client, *, on_exposure: OnExposure | None = None) -> None:
         advice = "use AsyncExperiments, or a plain `def`"
@@ -153,16 +152,15 @@ class Experiments:
         self.close()
 
     def close(self) -> None:
-        """End the watch. Closing the client does so too."""
+        """Stop the watch. Closing the client also stops it."""
         self._following.close()
 
     def ready(self, timeout: Duration = FIRST_S) -> None:
-        """Wait until all experiments have been read. The first `variant` of each process does so too.
+        """Wait until all experiments have been read. The first `variant` call of each process also waits.
 
         Raises:
             Unavailable: the store did not answer in time.
-            Unauthenticated, Denied: the client has no token, or no grant to read `_experiments/`.
-        """
+            Unauthenticated, Denied: the client has no token, or no grant to read `_experiments/`."""
         self._following.start()
         limit_s = arguments.seconds(timeout, "timeout", may_be_zero=True)
         if not self._copy.is_current:
@@ -170,7 +168,7 @@ class Experiments:
             self._copy.check_read()
 
     def variant(self, experiment: str, /, user: str, **attributes: Any) -> Variant:
-        """What the user gets. `user` is what is assigned: whoever has the same gets the same."""
+        """Return the user's variant of the experiment. The same `user` always gets the same variant."""
         self._following.start()
         if not self._copy.is_current:
             self._read_first()
@@ -182,19 +180,18 @@ class Experiments:
         except Unavailable as error:
             if not self._copy.experiments.was_read:
                 raise
-            # An outage, in which the parent goes on with these experiments too.
+            # An outage: the parent process also continues with the experiments that it has.
             log.warning("%s, so those from before the fork stay in force until the store answers", error)
             self._copy.is_current = True
 
 
 class AsyncExperiments:
-    """`Experiments` for an AsyncClient. Its `variant` is not awaited; what it needs is read before:
+    """`Experiments` for an AsyncClient. `variant` is not awaited, so the experiments must be read first:
 
-    async with AsyncExperiments(kv) as experiments:
-        experiments.variant("button", user="ann").name
+        async with AsyncExperiments(kv) as experiments:
+            experiments.variant("button", user="ann").name
 
-    An `async def` on_exposure runs as a task of the client's event loop.
-    """
+    An `async def` on_exposure runs as a task of the client's event loop."""
 
     def __init__(self, kv: AsyncClient, *, on_exposure: OnExposure | None = None) -> None:
         self._on_exposure = on_exposure
@@ -217,11 +214,12 @@ class AsyncExperiments:
             await asyncio.wait([*map(asyncio.wrap_future, list(self._exposing))], timeout=EXPOSURES_S_MAX)
 
     def close(self) -> None:
-        """End the watch. Closing the client does so too."""
+        """Stop the watch. Closing the client also stops it."""
         self._following.close()
 
     async def ready(self, timeout: Duration = FIRST_S) -> None:  # noqa: ASYNC109 - as all calls of a client
-        """Wait until all experiments have been read, in each process. Raises as `Experiments.ready` does."""
+        """Wait until all experiments have been read. Call it in each process. Raises like
+        `Experiments.ready`."""
         self._following.start()
         if self._loop is not asyncio.get_running_loop():
             self._loop, self._exposing = asyncio.get_running_loop(), set()
@@ -233,8 +231,8 @@ class AsyncExperiments:
             self._copy.check_read()
 
     def variant(self, experiment: str, /, user: str, **attributes: Any) -> Variant:
-        """What the user gets. Raises Unavailable before `ready`, and RuntimeError if the event loop has ended
-        while this object and its client are still open."""
+        """Return the user's variant of the experiment. Raises Unavailable before `ready`, and RuntimeError if
+        the event loop has ended while this object and its client are still open."""
         self._following.check()
         if not self._copy.is_current:
             raise Unavailable("the experiments have not been read in this process: `await ready()` first")
@@ -247,7 +245,7 @@ class AsyncExperiments:
             self._run(result)
 
     def _run(self, exposing: Coroutine[Any, Any, Any]) -> None:
-        """From any thread: web frameworks run handlers that are a plain `def` beside the loop."""
+        """Start the coroutine from any thread, because web frameworks run plain `def` handlers in threads."""
         assert self._loop is not None, "`ready` has run"
         if len(self._exposing) >= EXPOSURES_MAX:
             exposing.close()

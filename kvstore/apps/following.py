@@ -1,4 +1,4 @@
-"""Watches that go on beside a program, for what it keeps in memory: in a thread, or in a task."""
+"""Background watches, in a thread or a task, that keep an in-memory copy up to date."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ if TYPE_CHECKING:
     from kvstore.client import AsyncClient, Change, Watch
 
 PAUSE_S: Final = 1.0
-"""Before a watch that could not begin, or not go on, is begun anew."""
+"""The pause before a failed watch is restarted."""
 
 log = logging.getLogger(__name__)
 
 
 class WatchCallbacks(NamedTuple):
-    """How a watch keeps something in memory current."""
+    """The methods by which a background watch updates a copy."""
 
-    take: Callable[[Change], None]
-    forked: Callable[[], None]
-    """This is a child process: the copy is as old as the fork, and its locks may be held."""
-    cut: Callable[[KvError], None] = lambda error: None
-    """The watch could not begin, or not go on. Another one is tried after a pause."""
-    begun: Callable[[], None] = lambda: None
-    """A watch has begun: no change after that is missed, but any before it may have been."""
+    on_change: Callable[[Change], None]
+    on_fork: Callable[[], None]
+    """Called in a forked child, where the copy is as old as the fork and its locks may be held."""
+    on_error: Callable[[KvError], None] = lambda error: None
+    """Called when the watch fails. It is restarted after a pause."""
+    on_start: Callable[[], None] = lambda: None
+    """Called when a watch has started. No later change is missed, but earlier changes may have been."""
 
 
 class _BaseWatch(forks.PerProcess):
@@ -40,20 +40,20 @@ class _BaseWatch(forks.PerProcess):
         self._options = watch
         self._is_refused = False
 
-    def _begun(self) -> None:
+    def _on_start(self) -> None:
         self._is_refused = False
-        self._copy.begun()
+        self._copy.on_start()
 
-    def _cut(self, error: KvError) -> None:
+    def _on_error(self, error: KvError) -> None:
         if is_refusal(error) and not self._is_refused:
             self._is_refused = True
             log.warning("changes of the keys %r cannot be followed: %s", self._options["prefix"], error)
-        self._copy.cut(error)
+        self._copy.on_error(error)
 
 
 class BackgroundWatch(_BaseWatch):
-    """Hands the changes of `kv.watch(**watch)` to a copy, until it or the client is closed. Call `start`
-    before each use of the copy: that is where a forked child notices that it needs a watch of its own."""
+    """Passes the changes of `kv.watch(**watch)` to a copy, until this object or the client is closed. Call
+    `start` before each use of the copy, so that a forked child starts its own watch."""
 
     def __init__(self, kv: Client, copy: WatchCallbacks, **watch: Any) -> None:
         check_client(kv, is_blocking=True)
@@ -63,17 +63,17 @@ class BackgroundWatch(_BaseWatch):
 
     def _reset(self) -> None:
         self._first = threading.Lock()
-        """Taken for good by the caller that starts the thread."""
+        """Acquired, and never released, by the caller that starts the thread."""
         self._thread: threading.Thread | None = None
         self._watch: Watch | None = None
         self._end = threading.Event()
 
     def _on_fork(self) -> None:
         self._reset()
-        self._copy.forked()
+        self._copy.on_fork()
 
     def start(self) -> None:
-        """Does nothing if it has been started in this process."""
+        """Start the thread, unless this process has already started it."""
         self._notice_fork()
         if self._thread is None and self._first.acquire(blocking=False):
             thread = threading.Thread(
@@ -81,7 +81,7 @@ class BackgroundWatch(_BaseWatch):
             )
             try:
                 thread.start()
-            except RuntimeError:  # no more threads at the moment: the next caller tries again
+            except RuntimeError:  # out of threads; the next caller tries again
                 self._first.release()
                 raise
             self._thread = thread
@@ -93,26 +93,26 @@ class BackgroundWatch(_BaseWatch):
             self._watch.close()
 
     def _run(self, process: int) -> None:
-        # As a greenlet, this thread survives a fork.
+        # Check the process, because under gevent this thread is a greenlet and survives a fork.
         while process == forks.process() and not (self._end.is_set() or self._kv.is_closed):
             try:
                 self._watch = watch = self._kv.watch(**self._options)
-                if self._end.is_set():  # before `close` could see it
+                if self._end.is_set():  # `close` ran before `_watch` was set
                     return
                 with watch:
                     forks.check_call(process)
-                    self._begun()
+                    self._on_start()
                     for change in watch:
                         forks.check_call(process)
-                        self._copy.take(change)
+                        self._copy.on_change(change)
             except KvError as error:
                 if process == forks.process() and not self._kv.is_closed:
-                    self._cut(error)
+                    self._on_error(error)
                     self._end.wait(PAUSE_S)
 
 
 class AsyncBackgroundWatch(_BaseWatch):
-    """The same for an AsyncClient."""
+    """`BackgroundWatch` for an AsyncClient, in a task."""
 
     def __init__(self, kv: AsyncClient, copy: WatchCallbacks, **watch: Any) -> None:
         check_client(kv, is_blocking=False)
@@ -123,11 +123,11 @@ class AsyncBackgroundWatch(_BaseWatch):
 
     def _on_fork(self) -> None:
         self._task, self._is_closed = None, False
-        self._copy.forked()
+        self._copy.on_fork()
 
     def start(self) -> None:
-        """Does nothing if it has been started in this process. Raises RuntimeError on another event loop than
-        the client's."""
+        """Start the task, unless this process has already started it. Raises RuntimeError if the running
+        event loop is not the client's."""
         self._notice_fork()
         loop = asyncio.get_running_loop()
         if self._task is None or self._task.get_loop() is not loop:
@@ -135,8 +135,8 @@ class AsyncBackgroundWatch(_BaseWatch):
             self._task = loop.create_task(self._run(self._process), name="kvstore-following")
 
     def check(self) -> None:
-        """In place of `start` for callers in any thread. Raises RuntimeError if the copy is frozen because
-        its event loop has ended."""
+        """Like `start`, but for callers in any thread: it starts nothing, and raises RuntimeError if the copy
+        is frozen because its event loop has ended."""
         self._notice_fork()
         task = self._task
         if task is not None and task.get_loop().is_closed() and not (self._is_closed or self._kv.is_closed):
@@ -160,18 +160,18 @@ class AsyncBackgroundWatch(_BaseWatch):
             try:
                 async with self._kv.watch(**self._options) as changes:
                     forks.check_call(process)
-                    self._begun()
+                    self._on_start()
                     async for change in changes:
                         forks.check_call(process)
-                        self._copy.take(change)
+                        self._copy.on_change(change)
             except KvError as error:
                 if process == forks.process() and not self._kv.is_closed:
-                    self._cut(error)
+                    self._on_error(error)
                     await asyncio.sleep(PAUSE_S)
 
 
 def is_refusal(error: KvError | None) -> bool:
-    """Whether the client lacks a token or a grant, so that waiting does not help."""
+    """Whether the client lacks a token or a grant, in which case waiting does not help."""
     return isinstance(error, Unauthenticated | Denied)
 
 

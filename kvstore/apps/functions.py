@@ -1,4 +1,4 @@
-"""The functions that caches decorate: how they are found behind wrappers, and named in a shared cache."""
+"""Identifies the functions that caches decorate: finds them behind wrappers, and names them in cache keys."""
 
 from __future__ import annotations
 
@@ -18,15 +18,16 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 KEY_CHARS_MAX: Final = 1000
-"""Of a call that is a key; longer ones are hashed."""
+"""A key that is derived from a call is hashed if it is longer than this."""
 CLOSURES_MAX: Final = 10_000
-"""So many functions that use opaque objects are remembered for one cache, with their objects."""
+"""The maximum number of functions with opaque objects that one cache remembers. It keeps the objects
+alive."""
 DEPTH_MAX: Final = 8
 """Wrappers and tuples that are nested deeper count as opaque objects."""
 
 _ADVICE: Final = 'give each function its own name, as in cached(function, name="price/north")'
 _NAME: Final = "_kvstore_name"
-"""The attribute of a decorated function that has its name in a shared cache."""
+"""The attribute in which a decorated function stores its name in a shared cache."""
 
 log = logging.getLogger(__name__)
 
@@ -38,7 +39,7 @@ class FunctionCall(NamedTuple):
 
 
 def unwrapped(call: FunctionCall) -> Iterator[FunctionCall]:
-    """The call, and what it becomes behind each method, `partial` and decorator with `functools.wraps`."""
+    """Yield the call, then the equivalent call behind each bound method, `partial` and `functools.wraps`."""
     seen = set()
     while id(call.function) not in seen:
         yield call
@@ -67,7 +68,7 @@ def not_cached(function: Any) -> TypeError:
 
 
 def key_of(name: str, args: tuple[Any, ...], keywords: dict[str, Any]) -> str:
-    """The key of a function's result in a shared cache: the same in every process."""
+    """Return the key of a call's result in a shared cache. It is the same in every process."""
     try:
         key = name + json.dumps([args, keywords], sort_keys=True, separators=(",", ":"))
     except TypeError as error:
@@ -76,20 +77,21 @@ def key_of(name: str, args: tuple[Any, ...], keywords: dict[str, Any]) -> str:
 
 
 class FunctionNames:
-    """The names of the functions of one shared cache.
+    """Derives the names under which one shared cache stores the results of functions.
 
-    A function at the top of a module has its qualified name. Closures, lambdas and bound methods share that
-    with others, so the plain values that they have captured are a part of their name. Other objects have no
-    name that another process would know, so a second function that differs only in those is refused."""
+    A module-level function is named by its qualified name. Closures, lambdas and bound methods can share that
+    name, so their name also includes the plain values that they captured. Other captured objects are opaque:
+    they cannot be identified across processes, so a second function that differs only in those is rejected.
+    """
 
     def __init__(self) -> None:
         self._first: dict[str, _Captured] = {}
-        """The first function of each qualified name."""
+        """The first function that was seen with each qualified name."""
         self._objects: dict[str, list[Any]] = {}
-        """The opaque objects of the functions that have some, by derived name."""
+        """The opaque objects that each function has captured, by derived name."""
 
     def give(self, function: Callable[..., Any], made: Callable[..., Any], name: str | None) -> str:
-        """Name the function, and mark `made`, its decorated form. Raises TypeError."""
+        """Return the function's name, and record it on `made`, the decorated function. Raises TypeError."""
         if name is None:
             name = self._derive(function)
         elif type(name) is not str or not name:
@@ -109,7 +111,7 @@ class FunctionNames:
         return name
 
     def _owns(self, name: str, objects: list[Any], *, warns: bool) -> bool:
-        """Whether no function with other objects has this name."""
+        """Register the objects under `name`. Returns False if a function with other objects has that name."""
         if objects and name not in self._objects:
             if len(self._objects) >= CLOSURES_MAX:
                 raise TypeError(f"this cache has {CLOSURES_MAX} closures without a name: {_ADVICE}")
@@ -122,12 +124,12 @@ class FunctionNames:
         return list(map(id, self._objects.get(name, ()))) == list(map(id, objects))
 
     def key_to_forget(self, call: FunctionCall) -> str:
-        """The key of the result of a call of a decorated function. Raises TypeError for any other."""
+        """Return the cache key of a call of a decorated function. Raises TypeError for any other function."""
         for function, args, keywords in unwrapped(call):
-            # A method shows the attributes of its function, but has one argument less.
+            # A bound method exposes its function's attributes, but its arguments lack `self`.
             if not isinstance(function, MethodType) and hasattr(function, _NAME):
                 return key_of(getattr(function, _NAME), args, keywords)
-        # The undecorated function: another program may have decorated it.
+        # The function is not decorated here, but another program may have decorated it.
         function, args, keywords = call
         if _is_global(function):
             return key_of(qualified_name(function), args, keywords)
@@ -137,18 +139,18 @@ class FunctionNames:
 
 
 def _is_global(function: Any) -> bool:
-    """Whether its qualified name alone says which function it is."""
+    """Whether the qualified name alone identifies the function."""
     owner = getattr(function, "__self__", None)
     is_bound = owner is not None and not isinstance(owner, ModuleType)
     return not is_bound and "<" not in getattr(function, "__qualname__", "<")
 
 
 def _plain(value: Any) -> str | None:
-    """The description of a value that is the same in every process."""
+    """Describe a value in a way that is the same in every process. None if that is not possible."""
     if value is None or isinstance(value, str | bytes | int | float | Enum):
         return ascii(value)
     if isinstance(value, UUID | Decimal | date | time | timedelta | PurePath):
-        return ascii((type(value).__name__, str(value)))  # the repr of a time zone may have an address
+        return ascii((type(value).__name__, str(value)))  # a time zone's repr may contain an address
     if isinstance(value, ModuleType):
         return value.__name__
     if isinstance(value, type | BuiltinMethodType) and _is_global(value):
@@ -157,11 +159,11 @@ def _plain(value: Any) -> str | None:
 
 
 class _Captured:
-    """What a function depends on besides its arguments and global variables, at this moment."""
+    """A description of the values that a function has captured: its closure, defaults and bound arguments."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self.objects: list[Any] = []
-        """What `text` cannot describe."""
+        """The opaque objects, which `text` describes only by their type."""
         self._seen: set[int] = set()
         self._value_count = 0
         self.text = self._describe(function, DEPTH_MAX)
@@ -182,7 +184,7 @@ class _Captured:
         return qualified_name(type(value))
 
     def _parts(self, value: Any) -> list[Any] | None:
-        """What an object consists of, if that cannot change."""
+        """Return the components of an immutable object, or None for any other object."""
         if isinstance(value, tuple | frozenset):
             return list(value)
         if isinstance(value, MethodType):

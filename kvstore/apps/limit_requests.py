@@ -1,4 +1,4 @@
-"""What programs ask of `/v1/limits/…`, as calls of the client. Pure."""
+"""Builds the client calls for the routes under `/v1/limits/`. Pure."""
 
 from __future__ import annotations
 
@@ -7,24 +7,25 @@ from typing import Any, Final
 
 from kvstore.client import codec
 from kvstore.client.api_calls import ACCEPT_MSGPACK
-from kvstore.client.batch import OnOutcome
+from kvstore.client.batch import OnOutcome, is_unsettled
 from kvstore.client.codec import Garbled
 from kvstore.client.exchange import Reply
 from kvstore.client.plan import ApiCall, Kind, is_session_unknown
-from kvstore.errors import KvError, OutcomeUnknown
+from kvstore.errors import KvError
 
 Outcome = Mapping[str, Any] | KvError
-"""The verdict of one check, or why there is none."""
+"""The verdict of one check, or its error."""
 
 _CHECKS: Final = codec.pack("checks").join((b"\x81", b"\xdd"))
-"""A map of one field, up to the length of its list."""
+"""The MessagePack prefix of `{"checks": [...]}`, which is followed by the 4-byte length of the list."""
 _MSGPACK: Final = (("Content-Type", codec.MSGPACK), ACCEPT_MSGPACK)
 
 
 def check(
     checks: Sequence[bytes], on_outcome: OnOutcome, attempt_s_max: float | None = None
 ) -> ApiCall[list[Outcome]]:
-    """Charge each check apart. All attempts have one identity, so what was judged keeps its verdict."""
+    """Charge each of the encoded checks independently. All attempts have the same sequence number, so a retry
+    does not charge a check twice."""
 
     def decode(reply: Reply) -> list[Outcome]:
         results = codec.document(reply).get("results")
@@ -45,20 +46,20 @@ def check(
 
 
 def peek(check: Mapping[str, Any]) -> ApiCall[Mapping[str, Any]]:
-    """Judge a check without a charge."""
+    """Evaluate a check without charging it."""
     return _request(Kind.READ, "peek", check)
 
 
 def reset(name: str, subject: str) -> ApiCall[Mapping[str, Any]]:
-    """Forget what a subject has spent of a limit that checks bring themselves."""
+    """Reset a subject's counter for a limit that is defined by its checks rather than by a policy."""
     return _request(Kind.REPEATABLE, "reset", {"name": name, "subject": subject})
 
 
 def take(
     policy: str, caller: Mapping[str, Any], wanted: int, unused: int, at_ms: int
 ) -> ApiCall[Mapping[str, Any]]:
-    """Charge one policy for up to `wanted` requests of this caller, to spend them unasked, and give back
-    what is `unused` of those that were taken at `at_ms`."""
+    """Request an allowance: charge one policy for up to `wanted` requests of this caller in advance. Also
+    refund the `unused` part of the allowance that was charged at `at_ms`."""
     body = {**caller, "policy": policy, "wanted": wanted, "unused": unused, "at_ms": at_ms}
     return _request(Kind.WRITE, "allowances", body)
 
@@ -79,21 +80,21 @@ def _outcome(found: Any) -> Outcome:
 
 
 class _Checks:
-    """Which checks of one request are settled over its attempts (plan.Parts)."""
+    """Tracks which checks of a request are settled across its attempts. Implements `plan.Parts`."""
 
     def __init__(self, on_outcome: OnOutcome) -> None:
         self._on_outcome = on_outcome
 
     def merge(self, earlier: list[Outcome] | None, later: list[Outcome]) -> list[Outcome]:
         if earlier is not None:
-            later = [new if _is_open(old) else old for old, new in zip(earlier, later, strict=True)]
+            later = [new if is_unsettled(old) else old for old, new in zip(earlier, later, strict=True)]
         for number, outcome in enumerate(later):
-            if not _is_open(outcome):
+            if not is_unsettled(outcome):
                 self._on_outcome(number, outcome)
         return later
 
     def unsettled(self, result: list[Outcome]) -> KvError | None:
-        return next((each for each in result if isinstance(each, KvError) and _is_open(each)), None)
+        return next((each for each in result if isinstance(each, KvError) and is_unsettled(each)), None)
 
     def is_refused(self, result: list[Outcome]) -> bool:
         return all(is_session_unknown(each) for each in result)
@@ -102,8 +103,3 @@ class _Checks:
         self, result: list[Outcome], *, is_unknown: bool, tried: list[tuple[str, str]]
     ) -> list[Outcome]:
         return result
-
-
-def _is_open(outcome: Outcome) -> bool:
-    """Another attempt may settle it."""
-    return isinstance(outcome, KvError) and (outcome.retryable or isinstance(outcome, OutcomeUnknown))

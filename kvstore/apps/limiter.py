@@ -20,11 +20,12 @@ if TYPE_CHECKING:
 BYTES_MAX: Final = 64 << 20
 BYTES_MAX_LEAST: Final = 1 << 20
 HELD_S_MAX: Final = 1.0
-"""No living thread holds the lock of the counters for so long."""
+"""If the counters' lock is held for this long after a fork, its holder was a thread of the parent."""
 
 
 class _Guard(forks.PerProcess):
-    """The lock of the counters. The pid costs a third of a check, so it is read only if the lock is held."""
+    """The counters' lock. Reading the pid costs a third of a check, so forks are checked only on
+    contention."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -41,28 +42,29 @@ class _Guard(forks.PerProcess):
 
 
 class Limiter:
-    """Limits each name apart, in this process only. For any thread.
+    """A thread-safe rate limiter in this process, with a separate counter for each name.
 
         limiter = Limiter("100/minute")
         if not limiter.allow("ann"): ...
 
         Limiter({"rate": 100, "period": "minute", "algorithm": "token-bucket", "burst": 20})
 
-    Algorithms are sliding-log, sliding-counter, fixed-window, token-bucket and leaky-bucket. Its counters
-    take no more than `bytes_max`: there the least charged go, but none above half of its limit.
+    The algorithms are sliding-log, sliding-counter, fixed-window, token-bucket and leaky-bucket. When the
+    counters reach `bytes_max`, the least charged are evicted, but never one above half of its limit.
 
-    `Limiter(kv)` is another thing: a `BlockingLimiter`, with the limits of the cluster."""
+    With a client, `Limiter(kv)` instead returns a `BlockingLimiter`, which enforces the cluster's policies.
+    """
 
     @overload
     def __new__(cls, limit: str | Mapping[str, Any], *, bytes_max: int = BYTES_MAX) -> Limiter: ...
 
     @overload
-    def __new__(cls, limit: Client) -> BlockingLimiter: ...  # type: ignore[misc] # no Limiter, on purpose
+    def __new__(cls, limit: Client) -> BlockingLimiter: ...  # type: ignore[misc] # deliberately not a Limiter
 
     def __new__(cls, limit: Any, *, bytes_max: int = BYTES_MAX) -> Any:
         if isinstance(limit, str | Mapping):
             return super().__new__(cls)
-        from kvstore.apps.blocking_limiter import BlockingLimiter  # loads the client
+        from kvstore.apps.blocking_limiter import BlockingLimiter  # late, because it imports the client
 
         return BlockingLimiter(limit)
 
@@ -74,19 +76,19 @@ class Limiter:
         self._counters = Counters(bytes_max, time.monotonic_ns, self._guard.lock, self._guard.pause)
 
     def allow(self, name: str = "", cost: int = 1) -> bool:
-        """Whether a request of `name` may pass, which is then counted."""
+        """Return whether a request of `name` is within the limit, and if so count it."""
         if cost != 1 or type(name) is not str:
             self._check(name, cost)
         return self._counters.charge(name, self._limit, cost).allowed
 
     def judge(self, name: str = "", cost: int = 1) -> Verdict:
-        """The same, and what remains, when to come again and, with a leaky bucket, how long to wait first."""
+        """Like `allow`, but also returns the remaining quota, when to retry, and a leaky bucket's delay."""
         if cost != 1 or type(name) is not str:
             self._check(name, cost)
         return self._counters.charge(name, self._limit, cost)
 
     def reset(self, name: str = "") -> None:
-        """Forget what `name` has spent."""
+        """Reset the counter of `name`."""
         if self._guard.lock.locked():
             self._guard.pause(0)
         self._counters.reset(name)

@@ -1,11 +1,13 @@
-"""Storage for the `limits` package, and so for flask-limiter and slowapi. To import it registers two schemes:
+"""A storage backend for the `limits` package, and thus for flask-limiter and slowapi.
 
     import kvstore.apps.limits_storage
 
     Limiter(get_remote_address, app=app, storage_uri="kvstore://127.0.0.1:7401,127.0.0.1:7402")
 
-`kvstore://` blocks, `async+kvstore://` is for asyncio. The cluster judges: a moving window is a sliding log,
-a sliding window counter a sliding counter. The options `timeout`, `token` and `tls` are those of `Client`."""
+The import registers the schemes `kvstore://` and `async+kvstore://`. The cluster evaluates the limits: a
+moving window as a sliding log, a sliding window counter as a sliding counter. The options `timeout`, `token`
+and `tls` are those of `Client`.
+"""
 
 from __future__ import annotations
 
@@ -35,42 +37,36 @@ if TYPE_CHECKING:
     from kvstore.client.trust import Trust
 
 NAME: Final = STORAGE_NAME
-"""Of the limits that these checks bring; keys of `limits` are their subjects."""
+"""The name of the limit in every check of this storage. The key from `limits` is the check's subject."""
 REVISION: Final = 1
-"""Of all limits that charge. A counter is read by a later one, whose numbers hold for that reading alone."""
+"""The revision of every limit that charges. A peek at a higher revision reads the counter with other numbers,
+without changing it."""
 
 PROBED: Final = "probe"
-"""A key that is read to see whether the cluster answers."""
-NO_RESET: Final = "the cluster's counters are cleared by key: all at once there is no way"
+"""The key that a health check reads."""
+NO_RESET: Final = "the cluster's counters can only be cleared key by key"
 
 Fields = Mapping[str, Any]
 
 
-# What is asked.
+# Requests.
+
+
+def _limit(key: str, rate: int | None, period_s: int, revision: int) -> dict[str, Any]:
+    return {"name": NAME, "subject": key, "rate": rate, "period": f"{period_s}s", "revision": revision}
 
 
 def _log(key: str, rate: int, period_s: int, revision: int = REVISION) -> Fields:
-    return _limit(key, rate, period_s, "sliding-log", revision)
+    return _limit(key, rate, period_s, revision) | {"algorithm": "sliding-log"}
 
 
 def _counter(key: str, rate: int, period_s: int, revision: int = REVISION) -> Fields:
-    return _limit(key, rate, period_s, "sliding-counter", revision)
+    return _limit(key, rate, period_s, revision) | {"algorithm": "sliding-counter"}
 
 
 def _count(key: str, period_s: int, revision: int = REVISION) -> Fields:
-    """Counts in a fixed window, and refuses nothing."""
-    return {"name": NAME, "subject": key, "rate": None, "period": f"{period_s}s", "revision": revision}
-
-
-def _limit(key: str, rate: int, period_s: int, algorithm: str, revision: int) -> Fields:
-    return {
-        "name": NAME,
-        "subject": key,
-        "rate": rate,
-        "period": f"{period_s}s",
-        "algorithm": algorithm,
-        "revision": revision,
-    }
+    """Return a limit that counts in a fixed window and never rejects."""
+    return _limit(key, None, period_s, revision)
 
 
 def _check(limit: Fields, cost: int = 1) -> Fields:
@@ -78,36 +74,40 @@ def _check(limit: Fields, cost: int = 1) -> Fields:
 
 
 def _window(key: str) -> Fields:
-    """A fixed window as it is: a limit that is older than its counter is not heard."""
+    """Read a fixed window. The cluster ignores the period, because the revision is older than the
+    counter's."""
     return _check(_count(key, 1, revision=0))
 
 
 def _full(key: str, count: int, period_s: int) -> Fields:
-    """A log that has `count` entries, by a limit of as many: it tells when the first of them ends."""
+    """Read a log of `count` entries with a limit of `count`, so that `retry_after_ms` is when the first
+    expires."""
     return _check(_log(key, count, period_s, REVISION + 1))
 
 
 def _filled(key: str, count: int, period_s: int) -> Fields:
-    """A sliding counter at `count`, by a limit of as many: it tells when it has room for one more."""
+    """Read a sliding counter at `count` with a limit of `count`, so that `retry_after_ms` is when it
+    drops."""
     return _check(_counter(key, count, period_s, REVISION + 1))
 
 
 def _weighted(key: str, period_s: int) -> Fields:
-    """All that a sliding counter counts, whatever its limit: what is left of the window before, too."""
+    """Read a sliding counter's total, including the weighted previous window, regardless of its limit."""
     return _check(_counter(key, RATE_MAX, period_s, REVISION + 1))
 
 
-# What the answers say.
+# Responses.
 
 
 def _spent(answer: Fields) -> int:
-    """What counts at the moment. Older nodes put policies that count everybody before our own limit."""
+    """Return the current count. Our limit is the last, because older nodes list global policies before it."""
     found = answer["limits"][-1]
     return int(found["count"] if found["limit"] is None else found["limit"] - found["remaining"])
 
 
 def _counted(answer: Fields) -> int:
-    """The count after a charge; above every limit if a policy of the cluster was against it."""
+    """Return the count after a charge, or a number above every limit if a policy of the cluster rejected
+    it."""
     return _spent(answer) if answer["allowed"] else RATE_MAX
 
 
@@ -116,28 +116,28 @@ def _reset_s(answer: Fields) -> float:
 
 
 def _start_s(answer: Fields, count: int, period_s: int) -> float:
-    """When the first of the entries was made; now if there is none."""
+    """Return the wall time of the log's first entry, or the current time if the log is empty."""
     return _wall_s() + (answer["retry_after_ms"] / 1000 - period_s if count else 0)
 
 
 def _windows(count: int, room_s: float, period_s: int) -> tuple[int, float, int, float]:
-    """Two windows, each as count and time to live, from which `limits` computes this count and `room_s` as
-    the time until the reset. It takes the current window's time modulo the period, or the previous one's
-    modulo the period divided by its count."""
+    """Invent two windows, each a count and a TTL, from which `limits` computes `count`, and `room_s` as the
+    time until the reset. It takes the current window's TTL modulo the period, or the previous window's TTL
+    modulo the period divided by that window's count."""
     if room_s < period_s:
         return 0, 0.0, count, period_s + room_s
-    # The cluster rounds the previous window's share up, so room can be two periods away. Only a fraction of a
-    # hit lasts so long in that formula.
+    # The cluster rounds the previous window's share up, so the reset can be two periods away. In the formula
+    # of `limits`, only a fractional count gives so long a time.
     return cast("int", 0.25), 4 * period_s * count + room_s, 0, 0.0
 
 
 def _wall_s() -> float:
-    """`limits` tells its callers wall time."""
+    """`limits` reports times to its callers as wall time."""
     return time.time()  # noqa: TID251
 
 
 def _endpoints(uri: str | None, tls: Trust | None) -> list[str]:
-    """`kvstore://127.0.0.1:7401,127.0.0.1:7402`"""
+    """Return the endpoints in a URI like `kvstore://127.0.0.1:7401,127.0.0.1:7402`."""
     endpoints = unquote((uri or "").partition("://")[2].rstrip("/"))
     if not endpoints:
         raise InvalidArgument("storage_uri must name nodes, like kvstore://127.0.0.1:7401,127.0.0.1:7402")
@@ -241,7 +241,8 @@ class _OfLoop:
 
 
 async def _open_with_loop(kv: AsyncClient) -> AsyncGenerator[None, None]:
-    """An event loop ends the generators that have begun on it when it is shut down."""
+    """Close the client with its event loop, which finalizes all started async generators when it shuts
+    down."""
     async with kv:
         yield
 
@@ -260,12 +261,12 @@ class AsyncKvStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindowCoun
     ) -> None:
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
         self._new_client = partial(AsyncClient, *_endpoints(uri, tls), timeout=timeout, token=token, tls=tls)
-        self._new_client()  # a URL that is wrong is told at once
+        self._new_client()  # rejects an invalid URI immediately
         self._clients: dict[asyncio.AbstractEventLoop, _OfLoop] = {}
 
     async def _client(self) -> _OfLoop:
-        """A client belongs to one event loop. Storages are made before there is any, outlive those of tests
-        and may serve the loops of several threads; nobody closes them."""
+        """Return the client of the running loop. A storage is created before any loop runs, may be used from
+        several loops, and is never closed."""
         loop = asyncio.get_running_loop()
         client = self._clients.get(loop)
         if client is None:

@@ -1,4 +1,4 @@
-"""One load of a key at a time, for all who want it."""
+"""Single-flight loading: concurrent callers that want the same key share one load."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ V = TypeVar("V")
 
 
 class Absent(Enum):
-    """None may be a value."""
+    """Marks a missing entry, because None may be a cached value."""
 
     ABSENT = 0
 
@@ -26,18 +26,18 @@ ABSENT: Final = Absent.ABSENT
 
 
 class _Load(Future[tuple[V] | None]):
-    """Ends with the value, or with None if whoever loads was interrupted or cancelled."""
+    """A load in progress. Its result is `(value,)`, or None if the loader was interrupted or cancelled."""
 
     def __init__(self, owner: Any) -> None:
         super().__init__()
         self.owner = owner
-        # From here on nobody who waits can cancel it.
+        # A running future cannot be cancelled by a waiter.
         self.set_running_or_notify_cancel()
 
 
 class Loads(forks.PerProcess, Generic[K, V]):
-    """Whoever wants a key that is being loaded waits for that load, in any thread and event loop. Its
-    exception reaches all of them, and is not remembered."""
+    """The loads in progress. Callers in any thread or event loop wait for the load of their key. If it
+    raises, they all get the exception, which is not cached."""
 
     def __init__(
         self,
@@ -45,19 +45,19 @@ class Loads(forks.PerProcess, Generic[K, V]):
         keep: Callable[[K, V], None] = lambda key, value: None,
         forked: Callable[[threading.RLock], None] = lambda lock: None,
     ) -> None:
-        """`find` says what need not be loaded, `keep` is given what was. Both are called under `lock`, which
-        `forget` leaves to its caller. `forked` is given the new lock of a child process."""
+        """`find` looks up a cached value, and `keep` stores a loaded value. Both are called with `lock` held;
+        callers of `forget` must hold it too. `forked` receives the new lock in a forked child."""
         super().__init__()
         self._find, self._keep, self._forked = find, keep, forked
         self._reset()
 
     def _reset(self) -> None:
-        # Values may have finalizers that come back to their cache.
+        # Reentrant, because the finalizer of a value may use its cache.
         self._lock = threading.RLock()
         self._loads: dict[K, _Load[V]] = {}
 
     def _on_fork(self) -> None:
-        """The threads that were loading have stayed with the parent."""
+        """Forget the parent's loads, whose threads do not exist in this process."""
         self._reset()
         self._forked(self._lock)
 
@@ -67,7 +67,7 @@ class Loads(forks.PerProcess, Generic[K, V]):
         return self._lock
 
     def forget(self, key: K) -> None:
-        """What is being loaded is out of date: it will not be kept, and who comes from now on loads anew."""
+        """Mark the key's load as outdated: its result is not stored, and later callers start a new load."""
         self._loads.pop(key, None)
 
     def forget_all(self) -> None:
@@ -102,7 +102,7 @@ class Loads(forks.PerProcess, Generic[K, V]):
                 return loaded[0]
 
     def _join(self, key: K, owner: Any) -> tuple[V | _Load[V], bool]:
-        """The value, or the load that brings it and whether the caller has to carry it out."""
+        """Return the cached value or the key's load, and whether the caller must perform that load."""
         with self.lock:
             found = self._find(key)
             if found is not ABSENT:
@@ -124,7 +124,7 @@ class Loads(forks.PerProcess, Generic[K, V]):
 
     @contextmanager
     def _reporting_failure(self, key: K, load: _Load[V]) -> Iterator[None]:
-        """Whatever ends a load without a value, those who wait are told."""
+        """Wake up the waiters if the load raises or is interrupted."""
         try:
             yield
         except BaseException as error:

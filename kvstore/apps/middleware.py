@@ -1,4 +1,4 @@
-"""What the middlewares share: how a request is read, whom it is counted for, and how it is refused."""
+"""The logic that all middlewares share: a request's endpoint and client address, and the rejection."""
 
 from __future__ import annotations
 
@@ -18,26 +18,26 @@ log = logging.getLogger(__name__)
 
 UNIX: Final = "unix"
 UNKNOWN: Final = Verdict(False, 1.0, is_outage=True)
-"""The cluster cannot be asked, and nobody knows the policies."""
+"""The verdict if the cluster is unreachable and the policies have never been read."""
 _AMBIGUOUS: Final = re.compile(r"//|\n|%0[Aa]")
-"""Not every framework reads `//livez` as `/livez`. If it were skipped, another handler might run freely."""
+"""Endpoints that are never skipped. A framework may route `//livez` to another handler than `/livez`, which
+would then have no limit."""
 
 
 def endpoint_of(method: str, path: str, root: str = "") -> str:
-    """The endpoint of a request whose path the server has decoded. `root` is the prefix of that path at which
-    the application is mounted."""
+    """Return the endpoint of a request, given its decoded path. `root` is the prefix of the path at which the
+    application is mounted."""
     endpoint = f"{method} {escaped(path) or '/'}"
     return f"{endpoint}{MOUNTED}{escaped(root)}" if root else endpoint
 
 
 class Requests:
-    """
+    """Decides which requests are exempt, and finds their client addresses.
+
     Args:
-        trusted_proxies: networks or addresses whose `X-Forwarded-For` is believed, and "unix" for whoever
-            connects over a Unix socket. Of what they name, the
-            rightmost address that is none of them is the caller: what callers write there is not heard.
-        skip: patterns of endpoints that are never limited, like "/livez" or "GET /static/*".
-    """
+        trusted_proxies: the networks or addresses whose `X-Forwarded-For` is trusted, and "unix" for peers
+            on a Unix socket. The client is the rightmost address in that header that is not a trusted proxy.
+        skip: patterns of endpoints that are never limited, like "/livez" or "GET /static/*"."""
 
     def __init__(self, trusted_proxies: Iterable[str], skip: Iterable[str]) -> None:
         trusted = _several("trusted_proxies", trusted_proxies)
@@ -62,8 +62,8 @@ class Requests:
         return any(each.covers(full) and not each.covers(root) for each in self._skipped)
 
     def address_of(self, peer: str | None, forwarded_for: str) -> str | None:
-        """The caller's address, or None if no trusted party names one. For a connection over a Unix socket,
-        servers give no `peer`, a word in place of an address, or 0.0.0.0 (uWSGI)."""
+        """Return the client's address, or None if no trusted source provides one. For a Unix socket, servers
+        report no `peer`, a word instead of an address, or 0.0.0.0 (uWSGI)."""
         hops = self._callers.peer(peer or "")
         address = _address(hops.caller)
         if forwarded_for and (hops.is_trusted or (address is None and self._trusts_sockets)):
@@ -101,7 +101,7 @@ def _network(text: str) -> Network:
 
 
 def refusal(verdict: Verdict) -> tuple[dict[str, str], bytes]:
-    """Headers and body of the answer to a refused request."""
+    """Return the headers and body of the response to a rejected request."""
     body = json.dumps(verdict.problem()).encode()
     headers = {"Content-Type": "application/problem+json", "Content-Length": str(len(body))}
     return {**headers, **verdict.headers}, body

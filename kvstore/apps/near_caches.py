@@ -1,4 +1,4 @@
-"""Keys of the store in this process's memory, kept true by a watch."""
+"""Near caches: keys of the store, cached in this process and invalidated by a watch."""
 
 from __future__ import annotations
 
@@ -24,30 +24,30 @@ if TYPE_CHECKING:
 D = TypeVar("D")
 
 SILENCE_S_MAX: Final = 25.0
-"""A watch says every 10 s that it goes on, and then knows all that is older than 15 s. So nothing is shown
-that was replaced more than 40 s ago."""
+"""The cache is bypassed if its watch has been silent for this long. A watch reports progress every 10 s,
+which covers all changes older than 15 s, so no value is served more than 40 s after it was replaced."""
 OUTAGE_READ_S: Final = 0.5
-"""How long a read may take where what is kept will do instead."""
+"""The timeout of a read if a cached value can be served instead."""
 OUTAGE_PAUSE_S: Final = 1.0
-"""After a read that failed so, none is tried for so long."""
+"""After such a read has failed, cached values are served without trying the store for this long."""
 FIRST_WATCH_S: Final = 2.0
-"""How long the first reads wait for the watch to begin, if their values must be kept for an outage."""
+"""With `outage`, how long the first reads wait for the watch to start, so that their values can be cached."""
 FIRST_WATCH_LOOK_S: Final = 0.005
 
 
 class _Copies:
-    """What was read: values by key, None for keys that do not exist. Whatever is told about a key removes it
-    here, so that it does not matter in which order changes and answers arrive."""
+    """The cached values by key; None for a key that does not exist. A change removes its key instead of
+    updating it, so the order in which changes and responses arrive does not matter."""
 
     def __init__(self, prefix: str | bytes, capacity: int, outage: Duration) -> None:
         self.prefix = arguments.octets(prefix, "prefix")
         self._capacity = capacity
         self._outage_s = arguments.seconds(outage, "outage", may_be_zero=True, may_be_endless=True)
-        self.forked()
-        self.callbacks = WatchCallbacks(self.take, self.forked, begun=self.begun)
+        self.on_fork()
+        self.callbacks = WatchCallbacks(self.on_change, self.on_fork, on_start=self.on_start)
 
-    def forked(self) -> None:
-        """The watch is the parent's, and its threads may have held locks."""
+    def on_fork(self) -> None:
+        """Start empty: a forked child has no watch yet, and the parent's threads may have held locks."""
         self.values: Cache[bytes, bytes | None] = Cache(self._capacity, policy="sieve")
         self._confirmed_at = self._failed_at = -math.inf
         self._first_read_at = math.inf
@@ -58,16 +58,16 @@ class _Copies:
             raise InvalidArgument(f"this near cache has only keys that begin with {self.prefix!r:.80}")
         return name
 
-    def begun(self) -> None:
+    def on_start(self) -> None:
         self.values.clear()
         self._confirmed_at = claim_s()
 
-    def take(self, change: Change) -> None:
+    def on_change(self, change: Change) -> None:
         if isinstance(change, Put | Delete | Expire):
             self.values.delete(change.key)
             return
         if not self.are_current:
-            # The changes since then are still to come, and reads have shown some of them.
+            # After the silence the watch may still be behind, and direct reads have returned newer values.
             self.values.clear()
         self._confirmed_at = claim_s()
 
@@ -76,13 +76,14 @@ class _Copies:
         return claim_s() - self._confirmed_at < SILENCE_S_MAX
 
     def awaits_first_watch(self) -> bool:
-        """Asked after the store has answered a read. Nothing can be kept before the watch has begun."""
+        """Whether a read that the store has answered should wait for the watch, without which nothing is
+        cached."""
         self._first_read_at = min(self._first_read_at, claim_s())
         is_early = claim_s() - self._first_read_at < FIRST_WATCH_S
         return is_early and self._outage_s > 0 and self._confirmed_at == -math.inf
 
     def for_outage(self, name: bytes) -> bytes | None | Absent:
-        """What may be shown if the store cannot be asked."""
+        """Return the value that may be served if the store is unreachable, or ABSENT."""
         if claim_s() - self._confirmed_at < self._outage_s:
             return self.values.get(name, ABSENT)
         return ABSENT
@@ -95,25 +96,25 @@ class _Copies:
         self._failed_at = claim_s()
 
     def answered(self, name: bytes, value: bytes | None) -> bytes | None:
-        """The store could be asked: what it answered must not be followed by what it replaced."""
+        """Record a direct read. A different cached value is dropped, so that later reads cannot go back in
+        time."""
         if value != self.values.get(name, value):
             self.values.delete(name)
         return value
 
 
 class NearCache:
-    """Keys of the store that begin with `prefix`, in this process's memory. For any thread.
+    """A thread-safe cache, in this process, of the store's keys that begin with `prefix`.
 
         near = NearCache(kv, prefix="cfg/", capacity=1000)
         near.get("cfg/colour")
 
-    What it shows is older than the store by the delay of a watch, by 40 s at most if that is cut. Writes
-    through it are seen at once by all who use it.
+    Values lag behind the store by the delay of a watch, and by at most 40 s if the watch is disconnected. A
+    write through this object is visible to all its users immediately.
 
     Args:
-        capacity: the number of keys, also of such that do not exist.
-        outage: for so long it shows what it has while the store cannot be asked.
-    """
+        capacity: the maximum number of cached keys, including keys that do not exist.
+        outage: for how many seconds cached values are served while the store is unreachable."""
 
     def __init__(
         self, kv: Client, *, prefix: str | bytes, capacity: int = 1000, outage: Duration = 0.0
@@ -132,7 +133,7 @@ class NearCache:
         self.close()
 
     def close(self) -> None:
-        """End the watch. Closing the client does so too."""
+        """Stop the watch. Closing the client also stops it."""
         self._following.close()
 
     @overload
@@ -167,7 +168,7 @@ class NearCache:
         return kept
 
     def put(self, key: str | bytes, value: str | bytes, *, ttl: Duration | None = None) -> None:
-        """Write it to the store."""
+        """Write the key to the store."""
         name = self._copies.name(key)
         try:
             with self._loads.writing(name):
@@ -176,7 +177,7 @@ class NearCache:
             self._copies.values.delete(name)
 
     def delete(self, key: str | bytes) -> bool:
-        """Delete it in the store; False if it was not there."""
+        """Delete the key from the store. Returns False if it did not exist."""
         name = self._copies.name(key)
         try:
             with self._loads.writing(name):
@@ -185,8 +186,8 @@ class NearCache:
             self._copies.values.delete(name)
 
     def get_or_load(self, key: str | bytes, load: Callable[[str | bytes], str | bytes]) -> bytes:
-        """What the store has, or else what `load(key)` returns, which is then written there unless another
-        process was quicker. Who asks for the key in this process meanwhile waits for the same load."""
+        """Return the key's value. If the key does not exist, return `load(key)` and write it to the store,
+        unless another process has written first. Concurrent callers in this process share one load."""
 
         def loaded() -> bytes:
             value = arguments.synchronous(load(key), "load", "use an AsyncNearCache")
@@ -222,7 +223,7 @@ class AsyncNearCache:
         self.close()
 
     def close(self) -> None:
-        """End the watch. Closing the client does so too."""
+        """Stop the watch. Closing the client also stops it."""
         self._following.close()
 
     @overload
@@ -240,8 +241,8 @@ class AsyncNearCache:
         return default if value is None else value
 
     def peek(self, key: str | bytes) -> tuple[bytes | None, bool]:
-        """What is in memory, without asking the store: the value, None if none is, and whether `get` would
-        show it unasked. For who cannot afford a coroutine where nothing has to be waited for."""
+        """Return the cached value (None if there is none), and whether it is current, without any I/O. For
+        hot paths that cannot afford a coroutine."""
         self._following.check()
         copies, name = self._copies, self._copies.name(key)
         if copies.are_current:
@@ -270,7 +271,7 @@ class AsyncNearCache:
         return kept
 
     async def put(self, key: str | bytes, value: str | bytes, *, ttl: Duration | None = None) -> None:
-        """Write it to the store."""
+        """Write the key to the store."""
         name = self._copies.name(key)
         try:
             async with self._loads.writing_async(name):
@@ -279,7 +280,7 @@ class AsyncNearCache:
             self._copies.values.delete(name)
 
     async def delete(self, key: str | bytes) -> bool:
-        """Delete it in the store; False if it was not there."""
+        """Delete the key from the store. Returns False if it did not exist."""
         name = self._copies.name(key)
         try:
             async with self._loads.writing_async(name):
@@ -290,7 +291,7 @@ class AsyncNearCache:
     async def get_or_load(
         self, key: str | bytes, load: Callable[[str | bytes], Awaitable[str | bytes]]
     ) -> bytes:
-        """What the store has, or else what `await load(key)` returns, as `NearCache.get_or_load` does."""
+        """Like `NearCache.get_or_load`, but awaits `load`."""
 
         async def loaded() -> bytes:
             return arguments.octets(await load(key), "what was loaded")

@@ -1,4 +1,4 @@
-"""A cache that programs share: in the memory of the nodes, or as ordinary keys of the store."""
+"""Caches that several programs share, kept in the memory of the nodes or as ordinary keys of the store."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ import inspect
 import json
 from collections.abc import Awaitable, Callable, Hashable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from kvstore.apps.following import check_client
 from kvstore.apps.functions import FunctionCall, FunctionNames, key_of
 from kvstore.apps.store_loads import loads_of
-from kvstore.client import arguments, cached, op
+from kvstore.client import Item, arguments, cached, op
 from kvstore.client.op import Operation
 from kvstore.client.plan import is_session_unknown
 from kvstore.documents import check_name
@@ -29,98 +29,47 @@ F = TypeVar("F", bound=Callable[..., Any])
 REPLICATED_TTL: Final = "10m"
 
 
-class _Entries(Protocol):
-    """How entries are asked for."""
+class _Entries:
+    """Builds the operations of one cache: on the nodes' memory, or on ordinary keys if it is replicated."""
 
-    def get(self, key: str | bytes) -> Operation[Any]: ...
-
-    def put(
-        self, key: str | bytes, value: str | bytes, ttl: Duration | None, *, if_absent: bool = False
-    ) -> Operation[Any]: ...
-
-    def delete(self, key: str | bytes) -> Operation[Any]: ...
-
-    def value(self, found: Any) -> bytes | None:
-        """What a `get` has found."""
-        ...
-
-    def was_there(self, deleted: Any) -> bool: ...
-
-
-class _InMemory:
-    """Those that the nodes hold in memory."""
-
-    def __init__(self, name: str, ttl: Duration | None) -> None:
-        self._name = name
-        self._ttl = ttl
-
-    def get(self, key: str | bytes) -> Operation[bytes | None]:
-        return cached.get(self._name, key)
-
-    def put(
-        self, key: str | bytes, value: str | bytes, ttl: Duration | None, *, if_absent: bool = False
-    ) -> Operation[bool]:
-        return cached.put(self._name, key, value, self._ttl if ttl is None else ttl, if_absent=if_absent)
-
-    def delete(self, key: str | bytes) -> Operation[bool]:
-        return cached.delete(self._name, key)
-
-    def value(self, found: bytes | None) -> bytes | None:
-        return found
-
-    def was_there(self, deleted: bool) -> bool:
-        return deleted
-
-
-class _Replicated:
-    """Those that are keys of the store."""
-
-    def __init__(self, name: str, ttl: Duration | None) -> None:
+    def __init__(self, name: str, replicated: bool, ttl: Duration | None) -> None:
+        check_name(name)
+        self._name, self._is_replicated = name, replicated
         self._prefix = CACHED + f"{name}/".encode()
-        self._ttl_s = REPLICATED_TTL if ttl is None else ttl
+        default_ttl = REPLICATED_TTL if replicated else None
+        self._ttl = default_ttl if ttl is None else arguments.seconds(ttl, "ttl")
 
     def get(self, key: str | bytes) -> Operation[Any]:
-        return op.get(self._key(key))
+        return op.get(self._key(key)) if self._is_replicated else cached.get(self._name, key)
 
     def put(
         self, key: str | bytes, value: str | bytes, ttl: Duration | None, *, if_absent: bool = False
     ) -> Operation[Any]:
-        ttl = self._ttl_s if ttl is None else ttl
-        return op.put(self._key(key), value, ttl=ttl, if_absent=if_absent)
+        ttl = self._ttl if ttl is None else ttl
+        if self._is_replicated:
+            return op.put(self._key(key), value, ttl=ttl, if_absent=if_absent)
+        return cached.put(self._name, key, value, ttl, if_absent=if_absent)
 
     def delete(self, key: str | bytes) -> Operation[Any]:
-        return op.delete(self._key(key))
+        return op.delete(self._key(key)) if self._is_replicated else cached.delete(self._name, key)
 
-    def value(self, found: Any) -> bytes | None:
-        return None if found is None else found.value
+    def value(self, found: Item | bytes | None) -> bytes | None:
+        return found.value if isinstance(found, Item) else found
 
-    def was_there(self, deleted: Any) -> bool:
-        return bool(deleted.deleted)
+    def was_there(self, result: Any) -> bool:
+        return bool(result.deleted if self._is_replicated else result)
 
     def _key(self, key: str | bytes) -> bytes:
         return self._prefix + arguments.octets(key, "key")
 
 
-def _entries(name: str, replicated: bool, ttl: Duration | None) -> _Entries:
-    check_name(name)
-    if ttl is not None:
-        ttl = arguments.seconds(ttl, "ttl")
-    return _Replicated(name, ttl) if replicated else _InMemory(name, ttl)
-
-
-def _is_gone(error: OutcomeUnknown) -> bool:
-    """Whether another node leads than when the put began. If that was carried out before, it is lost; what
-    others have put since must go too, for it may be older."""
-    return is_session_unknown(error)
-
-
 class _Shared:
-    """What the blocking cache and the one for asyncio have in common."""
+    """The state of `SharedCache` and `AsyncSharedCache`."""
 
     def __init__(self, kv: Client | AsyncClient, name: str, replicated: bool, ttl: Duration | None) -> None:
-        self._entries = _entries(name, replicated, ttl)
+        self._entries = _Entries(name, replicated, ttl)
         self._cache = (name, replicated)
-        # Of the client, since a program may well make several objects for one cache.
+        # Stored with the client, because a program may create several objects for the same cache.
         self._loads = loads_of(kv)
         self._names: FunctionNames = kv._driver.attached.setdefault(
             (FunctionNames, self._cache), FunctionNames()
@@ -131,16 +80,16 @@ class _Shared:
 
 
 class SharedCache(_Shared):
-    """A cache for all programs that give it the same name. For any thread.
+    """A thread-safe cache that is shared by all programs that use the same name.
 
         pages = SharedCache(kv, "pages")
         pages.get_or_load("/home", render)
 
-    Its entries are in the memory of the nodes: a `get` shows the last `put`, or nothing if the node is gone
-    that had it. `kvctl cache create pages` makes it, and says how much they may take. With `replicated=True`
-    they are keys `_cached/NAME/KEY`, of which nothing is lost with a node.
+    Entries are kept in the memory of the nodes: `get` returns the last `put`, or nothing if the node that had
+    the entry is gone. Create the cache and set its size with `kvctl cache create pages`. With
+    `replicated=True`, entries are instead the keys `_cached/NAME/KEY`, which survive the loss of a node.
 
-    `ttl` is how long an entry lasts: by default as long as the cache says, 10 minutes if it is replicated.
+    `ttl` is the lifetime of an entry. The default is the cache's setting, or 10 minutes if it is replicated.
     """
 
     def __init__(
@@ -160,30 +109,31 @@ class SharedCache(_Shared):
         return default if found is None else found
 
     def put(self, key: str | bytes, value: str | bytes, *, ttl: Duration | None = None) -> None:
-        """`ttl` is for this entry, in place of the cache's."""
+        """Store a value. `ttl` overrides the cache's TTL."""
         try:
             with self._loads.writing(self._load_key(key)):
                 self._kv._call(self._entries.put(key, value, ttl), None)
         except OutcomeUnknown as error:
-            if not _is_gone(error):
+            if not is_session_unknown(error):
                 raise
+            # The leader changed, so the put may be lost. Remove the entry, which may now be an older value.
             self.delete(key)
 
     def delete(self, key: str | bytes) -> bool:
-        """Whether it was there."""
+        """Remove an entry, and return whether it existed."""
         with self._loads.writing(self._load_key(key)):
             return self._entries.was_there(self._kv._call(self._entries.delete(key), None))
 
     def get_or_load(self, key: str | bytes, load: Callable[[str | bytes], str | bytes]) -> bytes:
-        """What is cached, or else what `load(key)` returns, which is cached then unless another process was
-        quicker. Who asks for the key in this process meanwhile waits for the same load."""
+        """Return the cached value. If there is none, return `load(key)` and cache it, unless another process
+        has cached a value first. Concurrent callers in this process share one load."""
 
         def loaded() -> bytes:
             value = arguments.synchronous(load(key), "load", "use an AsyncSharedCache")
             return arguments.octets(value, "what was loaded")
 
         def put(value: bytes) -> None:
-            # It is here, whatever becomes of the copy.
+            # The caller gets the loaded value even if caching it fails.
             with suppress(KvError):
                 self._kv._call(self._entries.put(key, value, None, if_absent=True), None)
 
@@ -195,14 +145,14 @@ class SharedCache(_Shared):
     def cached(self, *, name: str) -> Callable[[F], F]: ...
 
     def cached(self, function: Any = None, *, name: str | None = None) -> Any:
-        """Decorate a function: its results are kept as JSON, by its name and arguments, for all programs.
+        """Decorate a function to cache its results as JSON, keyed by its name and arguments, for all
+        programs.
 
             @pages.cached
             def load_user(name): ...
 
-        `name` stands for the function in the keys. Closures and bound methods need one if only the objects
-        that they use tell them apart: without it, the second of them raises TypeError.
-        """
+        `name` replaces the function's name in the keys. Closures and bound methods need it if they differ
+        only in the objects that they use; without it, decorating the second one raises TypeError."""
         if function is None:
             return functools.partial(self.cached, name=name)
         if inspect.iscoroutinefunction(function):
@@ -220,7 +170,7 @@ class SharedCache(_Shared):
         return made
 
     def forget(self, cached: Callable[..., Any], *args: Any, **keywords: Any) -> bool:
-        """Forget what a decorated function returned for these arguments: `pages.forget(load_user, "ann")`."""
+        """Remove a decorated function's result for these arguments: `pages.forget(load_user, "ann")`."""
         return self.delete(self._names.key_to_forget(FunctionCall(cached, args, keywords)))
 
 
@@ -244,24 +194,24 @@ class AsyncSharedCache(_Shared):
         return default if found is None else found
 
     async def put(self, key: str | bytes, value: str | bytes, *, ttl: Duration | None = None) -> None:
-        """`ttl` is for this entry, in place of the cache's."""
+        """Store a value. `ttl` overrides the cache's TTL."""
         try:
             async with self._loads.writing_async(self._load_key(key)):
                 await self._kv._call(self._entries.put(key, value, ttl), None)
         except OutcomeUnknown as error:
-            if not _is_gone(error):
+            if not is_session_unknown(error):  # see `SharedCache.put`
                 raise
             await self.delete(key)
 
     async def delete(self, key: str | bytes) -> bool:
-        """Whether it was there."""
+        """Remove an entry, and return whether it existed."""
         async with self._loads.writing_async(self._load_key(key)):
             return self._entries.was_there(await self._kv._call(self._entries.delete(key), None))
 
     async def get_or_load(
         self, key: str | bytes, load: Callable[[str | bytes], Awaitable[str | bytes]]
     ) -> bytes:
-        """What is cached, or else what `await load(key)` returns, as `SharedCache.get_or_load` does."""
+        """Like `SharedCache.get_or_load`, but awaits `load`."""
 
         async def loaded() -> bytes:
             return arguments.octets(await load(key), "what was loaded")
@@ -278,7 +228,7 @@ class AsyncSharedCache(_Shared):
     def cached(self, *, name: str) -> Callable[[F], F]: ...
 
     def cached(self, function: Any = None, *, name: str | None = None) -> Any:
-        """Decorate an `async def`, as `SharedCache.cached` does a `def`."""
+        """Like `SharedCache.cached`, but decorates an `async def`."""
         if function is None:
             return functools.partial(self.cached, name=name)
 
@@ -293,5 +243,5 @@ class AsyncSharedCache(_Shared):
         return made
 
     async def forget(self, cached: Callable[..., Any], *args: Any, **keywords: Any) -> bool:
-        """Forget what a decorated function returned for these arguments."""
+        """Remove a decorated function's result for these arguments."""
         return await self.delete(self._names.key_to_forget(FunctionCall(cached, args, keywords)))

@@ -1,5 +1,5 @@
-"""What both limiters of the cluster's policies share: which policies count a request, what may pass without
-asking, and what is said when nobody can be asked. It waits for nothing; one thread at a time may use it."""
+"""The logic of `AsyncLimiter` and `BlockingLimiter`: which policies match a request, which requests can be
+decided locally, and what happens in an outage. It does no I/O and is not thread-safe."""
 
 from __future__ import annotations
 
@@ -30,14 +30,15 @@ from kvstore.limiter.subject import caller
 from kvstore.reserved import LIMITS
 
 KINDS_MAX: Final = 20_000
-"""Kinds of requests remembered, and subjects whose allowances are held."""
+"""The maximum number of cached kinds of requests, and of subjects with an allowance."""
 OUTAGE_BYTES_MAX: Final = 16 << 20
-"""For the counters of one policy while the cluster cannot be asked."""
+"""The memory limit of one policy's local counters, which are used during an outage."""
 
 _OWN: Final = ""
-"""Where the counters are of limits that checks bring themselves. No policy has this name."""
+"""The key of the local counters of limits that are passed with a check. No policy can have this name."""
 PREFETCH_MIN: Final = 20
-"""Less is not taken in advance: it costs a request of its own, while checks share theirs."""
+"""The smallest allowance worth fetching: an allowance costs a request of its own, while checks share
+theirs."""
 
 Identities = tuple[str | None, str | None, str | None, str | None, str | None]
 """user, key, ip, endpoint, tier"""
@@ -49,7 +50,7 @@ V = TypeVar("V")
 
 
 class Recent(Generic[K, V]):
-    """A table that forgets what was not used lately. It never has more than `count_max` entries."""
+    """A map of at most `count_max` entries, which drops those that were not used recently."""
 
     def __init__(self, count_max: int) -> None:
         self._half = count_max // 2
@@ -77,7 +78,7 @@ class Recent(Generic[K, V]):
 
 
 class Prefetch:
-    """What this process holds in advance for one subject of a policy."""
+    """This process's allowance for one subject of a policy: admissions that were charged in advance."""
 
     __slots__ = ("allowance", "at_ms", "is_asking", "match", "next_ms", "unused", "unused_ms")
 
@@ -86,13 +87,13 @@ class Prefetch:
         self.allowance = Allowance(life_ms(match.limit, prefetch))
         self.is_asking = False
         self.next_ms = 0
-        """It is not asked for more before."""
+        """The earliest time of the next prefetch."""
         self.at_ms = 0
-        """When they were charged, by the cluster's clock."""
+        """When the current allowance was charged, by the cluster's clock."""
         self.unused = 0
-        """What was left of one when it ended, to be given back."""
+        """The admissions left over from an earlier allowance, to be refunded."""
         self.unused_ms = 0
-        """When that was charged."""
+        """When that earlier allowance was charged."""
 
     def spend(self, cost: int, clock_ms: Callable[[], int]) -> bool:
         allowance = self.allowance
@@ -104,7 +105,7 @@ class Prefetch:
         return False
 
     def hold(self, count: int, at_ms: int, ttl_ms: int, asked_ms: int, now_ms: int) -> None:
-        """Spend what was granted from here on."""
+        """Replace the current allowance by a newly granted one."""
         if self.allowance.left:
             self.unused, self.unused_ms = self.allowance.left, self.at_ms
         self.allowance.add(count, ttl_ms, asked_ms, now_ms)
@@ -116,7 +117,7 @@ class Prefetch:
 
 
 class RequestKind:
-    """Requests that are alike: the same caller, endpoint and tier."""
+    """The cached state for all requests with the same caller, endpoint and tier."""
 
     __slots__ = ("fields", "last", "matches", "prefetches")
 
@@ -124,14 +125,15 @@ class RequestKind:
         self.fields = fields
         self.matches = matches
         self.prefetches = prefetches
-        """One for each match, or none if one of them has to be exact."""
+        """One for each match. Empty if any matching policy must be checked at the cluster for each
+        request."""
         self.last = Verdict(True)
-        """What the cluster said last when it allowed one."""
+        """The cluster's last verdict that allowed such a request."""
 
 
 class SharedLimits:
     def __init__(self, clock_s: Callable[[], float]) -> None:
-        """The clock never goes back, and goes on while the machine sleeps."""
+        """`clock_s` must be monotonic, and keep running while the machine is suspended."""
         self.contact = Contact()
         self._policies = DocumentCopy(LIMITS, _parse_rule, keeps_last_readable=False)
         self._is_followed = False
@@ -143,7 +145,7 @@ class SharedLimits:
         self.is_low = False
         """An allowance is nearly used up: call `prefetch_calls` before it runs out."""
         self._outage_ms: int | None = None
-        """When a request was last judged here because the cluster did not answer."""
+        """When a request was last decided locally because the cluster did not answer."""
 
     @property
     def _knows_policies(self) -> bool:
@@ -154,7 +156,7 @@ class SharedLimits:
         return int(self._clock_s() * 1000)
 
     def learn(self, change: Change) -> None:
-        """Take over a change of the policies."""
+        """Apply a change of the policies."""
         self._policies.apply(change)
         self._is_followed |= isinstance(change, Resynced)
         self._kinds.clear()
@@ -163,14 +165,14 @@ class SharedLimits:
             del self._outage_counters[name]
 
     def stop_following(self) -> None:
-        """Changes of the policies arrive no more, so the cluster has to judge each request."""
+        """Record that the watch of the policies has failed, so that the cluster decides every request."""
         self._is_followed = False
         self._kinds.clear()
 
-    # Before the cluster is asked.
+    # Before a check is sent.
 
     def kind_of(self, identities: Identities, own: Own = ()) -> RequestKind:
-        """Raises InvalidArgument and TypeError for what names nobody."""
+        """Raises InvalidArgument or TypeError for an invalid identity."""
         found = self._kinds.get((identities, own))
         if found is None:
             found = self._new(identities, own)
@@ -196,7 +198,7 @@ class SharedLimits:
         return RequestKind(fields, found, [each for each in prefetches if each] if all(prefetches) else [])
 
     def _prefetch_for(self, match: Match) -> Prefetch | None:
-        """None: this policy is exact."""
+        """Returns None if the policy does not allow prefetching."""
         prefetch = self._policies.documents[match.policy].policy.prefetch
         if outstanding_limit(match.limit, prefetch) is None:
             return None
@@ -207,10 +209,11 @@ class SharedLimits:
         return held
 
     def decide_locally(self, kind: RequestKind, cost: int) -> Verdict | None:
-        """The verdict if it takes no question: nothing counts the request, it was paid for in advance, or
-        what passed in an outage leaves no room for it."""
+        """Return the verdict if it needs no request: no policy matches, an allowance covers the cost, or the
+        requests admitted during a recent outage have used up the limit."""
         if self._outage_ms is not None:
-            # Before anything is charged for it. A cost that can never pass is for the cluster to report.
+            # Checked before anything is charged. A cost that can never pass is left for the cluster to
+            # report.
             possible = [each for each in self._since_outage(kind) if cost <= each.limit.capacity]
             verdict = self._peek_counters(possible, cost)
             if not verdict.allowed:
@@ -234,9 +237,9 @@ class SharedLimits:
         return None
 
     def prefetch_calls(self, kind: RequestKind) -> list[tuple[Prefetch, ApiCall[Mapping[str, Any]]]]:
-        """What is to be taken in advance or given back now. `granted` is to be called for each."""
+        """Return the calls that fetch or refund allowances now. The caller must call `granted` for each."""
         self.is_low = False
-        if not self.contact.is_healthy:  # a check has to show first that the cluster is back
+        if not self.contact.is_healthy:  # wait until a check shows that the cluster is back
             return []
         now_ms = self.clock_ms()
         found = []
@@ -249,19 +252,19 @@ class SharedLimits:
         return found
 
     def granted(self, held: Prefetch, answer: Mapping[str, Any], asked_ms: int) -> None:
-        """Hold what the cluster granted; an empty answer is nothing. `asked_ms` is when it was asked, by
-        `clock_ms`."""
+        """Store the allowance from a response, which is empty if the call failed. `asked_ms` is when the call
+        was sent, by `clock_ms`."""
         count, ttl_ms = int(answer.get("granted", 0)), int(answer.get("ttl_ms", 0))
         held.is_asking = False
         if count:
             held.hold(count, int(answer["at_ms"]), ttl_ms, asked_ms, self.clock_ms())
-        if count < PREFETCH_MIN:  # nothing is left to be taken: for a while the cluster judges each request
+        if count < PREFETCH_MIN:  # the limit is nearly used up: send each check to the cluster for a while
             held.next_ms = self.clock_ms() + int(ASK_GAP_S * 1000)
 
-    # After it has answered, or not.
+    # After a check has been answered, or has failed.
 
     def settle(self, kind: RequestKind, cost: int, answer: Mapping[str, Any]) -> Verdict:
-        """The verdict that the cluster gave."""
+        """Convert the cluster's response to a verdict."""
         judged = tuple(self._policy_verdicts(kind, cost, answer))
         is_allowed = bool(answer["allowed"])
         verdict = Verdict(
@@ -293,22 +296,22 @@ class SharedLimits:
         return found
 
     def _charge_after_outage(self, kind: RequestKind, cost: int) -> Verdict | None:
-        """What was admitted here in an outage is unknown to the cluster: for one period after it counts here
-        too. None: nothing here is against the request."""
+        """The cluster does not know of requests admitted during an outage, so the local counters are also
+        charged for one period afterwards. Returns their verdict if they reject the request, else None."""
         if self._outage_ms is None:
             return None
         verdict = self._charge_counters(self._since_outage(kind), cost)
         return None if verdict.allowed else verdict
 
     def _since_outage(self, kind: RequestKind) -> list[Match]:
-        """The limits whose period has not passed since the last outage."""
+        """Return the matching limits whose period has not passed since the last outage."""
         assert self._outage_ms is not None
         age_ms = self.clock_ms() - self._outage_ms
         return [each for each in kind.matches if age_ms < each.limit.period_ms]
 
     def decide_in_outage(self, kind: RequestKind, cost: int) -> Verdict:
-        """The verdict while the cluster does not answer, as each policy wants it. Raises Unavailable if the
-        policies were never read."""
+        """Return the verdict that the policies' `on_outage` settings give. Raises Unavailable if the policies
+        have never been read."""
         if not self._policies.was_read:
             raise Unavailable("no node has answered yet, and the policies are not known")
         if any(self._on_outage(each) == "closed" for each in kind.matches):
@@ -317,7 +320,7 @@ class SharedLimits:
         return self._charge_counters(kind.matches, cost)
 
     def _charge_counters(self, found: list[Match], cost: int) -> Verdict:
-        """Charge all local counters or, if one of them refuses, none."""
+        """Charge all local counters, or none if one of them rejects the request."""
         verdict = self._peek_counters(found, cost)
         return self._evaluate_counters(Counters.charge, found, cost) if verdict.allowed else verdict
 
@@ -352,7 +355,7 @@ class SharedLimits:
         if match.is_own:
             return "local"
         rule = self._policies.documents.get(match.policy)
-        return "open" if rule is None else rule.policy.on_outage  # none: it was deleted meanwhile
+        return "open" if rule is None else rule.policy.on_outage  # None: the policy was deleted
 
     def _clock_ns(self) -> int:
         return int(self._clock_s() * 1e9)
@@ -376,7 +379,7 @@ def _document_of(own: OwnLimit) -> dict[str, Any]:
 
 @lru_cache(4096)
 def _shown(rate: int, period_ms: int) -> Limit:
-    """The numbers that headers tell."""
+    """Return a limit that only carries the numbers for the response headers."""
     return Limit(Algorithm.FIXED_WINDOW, rate, period_ms)
 
 

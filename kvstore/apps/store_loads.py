@@ -1,4 +1,4 @@
-"""Loads whose values are put into the store, and the writes of the same process that overtake them."""
+"""Loads that write their value to the store, ordered with this process's other writes of the same key."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ if TYPE_CHECKING:
 
 
 class StoreLoads(Loads[Hashable, bytes]):
-    """A write of a key outdates the load that is under way, whose value is then not put. If that put has
-    already been sent, the write waits for it, so that it cannot arrive later and undo the write."""
+    """A write of a key outdates its load in progress, whose value is then not stored. If the load's put has
+    already been sent, the write waits for it, so that the put cannot arrive later and undo the write."""
 
     def _reset(self) -> None:
         super()._reset()
@@ -30,8 +30,9 @@ class StoreLoads(Loads[Hashable, bytes]):
         load: Callable[[], bytes],
         put: Callable[[bytes], None],
     ) -> bytes:
-        """What `find` gets from the store, or else what `load` returns, which is then given to `put`."""
-        # A load under way may be older than a put of another process.
+        """Return what `find` reads from the store. If that is None, call `load` and pass its result to
+        `put`."""
+        # Do not join a running load without a read: another process may have put a newer value.
         if self._is_loading(key) and (found := find()) is not None:
             return found
 
@@ -89,9 +90,9 @@ class StoreLoads(Loads[Hashable, bytes]):
 
     @contextmanager
     def writing(self, key: Hashable) -> Iterator[None]:
-        """Around a put or a delete of the key."""
+        """Wraps a put or a delete of the key."""
         if (putting := self._outdate(key)) is not None:
-            putting.result()  # it ends by the client's deadline
+            putting.result()  # bounded by the client's timeout
         try:
             yield
         finally:
@@ -113,6 +114,6 @@ class StoreLoads(Loads[Hashable, bytes]):
 
 
 def loads_of(kv: Client | AsyncClient) -> StoreLoads:
-    """Those of all caches of a client."""
+    """Return the loads that all caches of this client share."""
     loads: StoreLoads = kv._driver.attached.setdefault(StoreLoads, StoreLoads())
     return loads

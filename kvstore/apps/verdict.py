@@ -1,4 +1,4 @@
-"""What a program learns of a request that it checks."""
+"""The result of a rate limit check."""
 
 from __future__ import annotations
 
@@ -15,34 +15,34 @@ from kvstore.wire.api import problem_document
 class Verdict(msgspec.Struct, frozen=True):
     allowed: bool
     retry_after: float = 0.0
-    """Seconds after which the same request could pass; 0 if it is allowed."""
+    """The seconds after which the same request could pass; 0 if it is allowed."""
     delay: float = 0.0
-    """Leaky buckets: seconds that an allowed request has to wait for its turn."""
+    """For a leaky bucket: the seconds that an allowed request must wait before it proceeds."""
     is_outage: bool = False
-    """Refused because the cluster cannot be asked, by a policy that is `closed` then."""
+    """True if the request was rejected because the cluster is unreachable, as with `on_outage: closed`."""
     judged: tuple[PolicyVerdict, ...] = ()
-    """What each policy said that counts the request."""
+    """The verdict of each policy that matches the request."""
 
     @property
     def policy(self) -> str | None:
-        """The tightest of them."""
+        """The name of the tightest matching policy, or None."""
         tightest = tightest_of(self.judged)
         return None if tightest is None else tightest.policy
 
     @property
     def headers(self) -> dict[str, str]:
-        """Fields for the answer: the tightest policy, and when to come again."""
+        """The headers for the HTTP response: the state of the tightest policy, and when to retry."""
         if self.is_outage:
             return {"Retry-After": str(max(1, whole_seconds(int(self.retry_after * 1000)))), **NOT_KEPT}
         return headers_of(self.judged)
 
     @property
     def status(self) -> int:
-        """Of the answer to a refused request."""
+        """The HTTP status for a rejected request."""
         return 503 if self.is_outage else 429
 
     def problem(self) -> Mapping[str, Any]:
-        """The body of that answer (RFC 9457)."""
+        """Return the response body for a rejected request (RFC 9457)."""
         if self.is_outage:
             return problem_document(Unavailable("rate limits cannot be checked at the moment"))
         names = [each.policy for each in self.judged if not each.verdict.allowed]

@@ -1,4 +1,4 @@
-"""Rate limits before a WSGI application: Flask, Django, Bottle."""
+"""Rate-limiting middleware for WSGI applications: Flask, Django, Bottle."""
 
 from __future__ import annotations
 
@@ -18,14 +18,13 @@ if TYPE_CHECKING:
 
 
 class LimitWSGI:
-    """`app.wsgi_app = LimitWSGI(app.wsgi_app, Limiter(kv), user=name_of)`
+    """Applies the cluster's rate limits: `app.wsgi_app = LimitWSGI(app.wsgi_app, Limiter(kv), user=name_of)`.
 
     Args:
-        user: takes the environ and returns who asks, or None. It must look at what the caller can prove, like
-            a session or a token.
-        trusted_proxies: networks whose `X-Forwarded-For` is believed.
-        skip: endpoints that are never limited, like "/livez".
-    """
+        user: returns the user of a WSGI environ, or None. It must rely on credentials, like a session or a
+            token, and not on a name that the caller merely states.
+        trusted_proxies: the networks whose `X-Forwarded-For` header is trusted.
+        skip: endpoints that are never limited, like "/livez"."""
 
     def __init__(
         self,

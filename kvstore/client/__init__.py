@@ -6,27 +6,22 @@
         await kv.put("user/1", b"ann")
         item = await kv.get("user/1")
 
-How the parts fit:
+Every call has a timeout, not a number of retries. After `NotApplied`, the call has changed nothing; after
+`OutcomeUnknown`, a write may have happened. A retried write is applied once, because it carries a session and
+sequence number that the shards remember.
 
-    operations, op, batch, transactions
-                        what a call asks for, and how its answer reads
-    plan                where it goes, when it goes again, what a failure means; no I/O
-    coalesce, sharing   which calls of the same time go together, and how requests share one
-    watching, coordination
-                        the plans that go on: following changes, keeping leases, locks and offices
-    arguments           what callers hand in, checked before anything is sent
-    routes, session     what a client remembers: leaders, clocks, failed nodes; identities of writes
-    http1               requests and answers as bytes
-    aio, blocking       the two drivers: they send, wait and hand back what came of it
-    errors              the exceptions, for `from kvstore.client import errors`
+`Client` returns `Transaction`, `Held`, `Lease` and `Watch`; the counterparts of `AsyncClient` begin with
+`Async`. These names are imported on first use, so a blocking program never loads asyncio.
 
-Every call has a deadline, not a number of retries. A call that ends in `NotApplied` surely changed
-nothing; `OutcomeUnknown` means that a write may have happened. Everything in between is retried, and a
-write that is retried is applied once: it carries an identity that the shards remember.
+The modules:
 
-`AsyncClient` and its like are loaded on first use: programs that only block never load asyncio.
-`Transaction`, `Held`, `Lease` and `Watch` are what a `Client` gives; the names of what an `AsyncClient` gives
-begin with `Async`.
+    base                     the public methods, written once for both clients
+    aio, blocking            the two clients, and their drivers, which do the I/O that plans ask for
+    op, api_calls, batch, transactions     build the request of each call and decode its response
+    plan                     picks the node for a call, and retries it; no I/O
+    coalesce, sharing        combine concurrent calls into few requests
+    watching, coordination   long-running plans: watches, and the renewal of leases and locks
+    routes, session          the client's state: leaders, clocks, failed nodes, identities of writes
 """
 
 from __future__ import annotations
@@ -125,38 +120,26 @@ __all__ = [
 ]
 
 
-_FIRST_USED = {
-    "AsyncClient": "aio.client.AsyncClient",
-    "AsyncHeld": "aio.coordination.Held",
-    "AsyncLease": "aio.coordination.Lease",
-    "AsyncTransaction": "aio.txn.Transaction",
-    "AsyncWatch": "aio.watch.Watch",
-    "Batch": "batch.Batch",
-    "Change": "changes.Change",
-    "Committed": "transactions.Committed",
-    "Compare": "transactions.Compare",
-    "Delete": "changes.Delete",
-    "DeleteResult": "results.DeleteResult",
-    "Expire": "changes.Expire",
-    "Held": "blocking.coordination.Held",
-    "IncrResult": "results.IncrResult",
-    "Leader": "results.Leader",
-    "Lease": "blocking.coordination.Lease",
-    "LeaseInfo": "results.LeaseInfo",
-    "Progress": "changes.Progress",
-    "Put": "changes.Put",
-    "PutResult": "results.PutResult",
-    "Resynced": "changes.Resynced",
-    "Transaction": "blocking.txn.Transaction",
-    "Watch": "blocking.watch.Watch",
-    "when": "transactions.when",
+_LAZY = {
+    "aio.client": ("AsyncClient",),
+    "aio.coordination": ("AsyncHeld", "AsyncLease"),
+    "aio.txn": ("AsyncTransaction",),
+    "aio.watch": ("AsyncWatch",),
+    "batch": ("Batch",),
+    "blocking.coordination": ("Held", "Lease"),
+    "blocking.txn": ("Transaction",),
+    "blocking.watch": ("Watch",),
+    "changes": ("Change", "Delete", "Expire", "Progress", "Put", "Resynced"),
+    "results": ("DeleteResult", "IncrResult", "Leader", "LeaseInfo", "PutResult"),
+    "transactions": ("Committed", "Compare", "when"),
 }
-"""Where names are that are loaded on first use."""
+"""The names that are imported on first use, by module. There, `AsyncHeld` is called `Held`, and so on."""
 
-if not TYPE_CHECKING:  # or a type checker would find any name here, misspelt ones too
+if not TYPE_CHECKING:  # otherwise a type checker would accept any name, even a misspelt one
 
     def __getattr__(name):
-        if name not in _FIRST_USED:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        module, _, found = _FIRST_USED[name].rpartition(".")
-        return getattr(import_module(f"kvstore.client.{module}"), found)
+        for module, names in _LAZY.items():
+            if name in names:
+                local_name = name if name == "AsyncClient" else name.removeprefix("Async")
+                return getattr(import_module(f"kvstore.client.{module}"), local_name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -1,7 +1,4 @@
-"""Reads, ranges and documents as a `ApiCall`: which request it is, and how its answer reads.
-
-Both clients build their calls here and in `op`, so that they cannot differ in anything but how they wait.
-"""
+"""Builds the `ApiCall` of reads, range operations and raw requests. Operations on one key are in `op`."""
 
 from __future__ import annotations
 
@@ -26,21 +23,21 @@ ACCEPT_MSGPACK = ("Accept", codec.MSGPACK)
 JSON_BODY = ("Content-Type", "application/json")
 CONSISTENCIES = ("linearizable", "lease", "stale")
 PAGE_ITEMS = 500
-"""Items that one request of a scan asks for."""
+"""The number of items that one request of a scan asks for."""
 
 
 class Page(NamedTuple):
-    """One answer of a scan."""
+    """One response of a scan."""
 
     items: list[Item]
     next: str | None
-    """Cursor of the page after this one; None at the end."""
+    """The cursor of the next page; None on the last page."""
     pos: str | None = None
-    """Where a watch must begin to miss nothing that is newer than the scan."""
+    """The position from which a watch sees every change that is newer than the scan."""
 
 
 class Range(NamedTuple):
-    """Which keys a scan covers: those with a prefix, or start <= key < end, within one consistency."""
+    """The keys that a scan covers (a prefix, or start <= key < end), and its options."""
 
     prefix: bytes | None = None
     start: bytes | None = None
@@ -79,12 +76,12 @@ def key_range(
 
 
 def _bound(bound: str | bytes | None, name: str) -> bytes | None:
-    """An empty one is none."""
+    """An empty bound means no bound."""
     return None if bound is None else arguments.octets(bound, name) or None
 
 
 def staleness_s(consistency: str, bound: Duration | None) -> float | None:
-    """Check how consistent a read shall be, and return the age that it may have, if that is bounded."""
+    """Validate a read's consistency options, and return its maximum staleness if it has one."""
     if consistency not in CONSISTENCIES:
         raise InvalidArgument(f"consistency {consistency!r}: expected one of {', '.join(CONSISTENCIES)}")
     if bound is None:
@@ -129,7 +126,7 @@ def get(
 
 
 def wait_for(key: str | bytes, revision: int, wait_s: float) -> ApiCall[Item | None]:
-    """Read the key once its revision is another. Raises ReadTimeout when it stays as it is."""
+    """Read the key once its revision differs from `revision`. Raises ReadTimeout if it does not change."""
     encoded = codec.key_bytes(key)
     known = arguments.integer(revision, "revision")
 
@@ -194,7 +191,7 @@ def _page(reply: Reply) -> Page:
 
 
 class Pages:
-    """How far a scan has come."""
+    """The progress of a scan."""
 
     def __init__(self, limit: int | None) -> None:
         self._left = None if limit is None else arguments.integer(limit, "limit")
@@ -205,7 +202,7 @@ class Pages:
 
     @property
     def next_count(self) -> int:
-        """Items to ask for next; 0 at the end."""
+        """The number of items to request next; 0 when the scan is complete."""
         if self._is_over or self._left == 0:
             return 0
         return PAGE_ITEMS if self._left is None else min(self._left, PAGE_ITEMS)
@@ -221,12 +218,12 @@ class Pages:
 
 
 def count(keys: Range) -> ApiCall[int]:
-    """The whole range in one answer, which may come too late for a large one."""
+    """Count the entire range in one request, which may time out if the range is large."""
     return _count(keys, None, lambda fields: codec.integer(fields, "count"))
 
 
 def count_slice(keys: Range, cursor: str) -> ApiCall[tuple[int, str | None]]:
-    """So many keys as are counted within a second, and the cursor of the rest; "" begins."""
+    """Count for up to a second from `cursor` ("" at first). The result includes the cursor of the rest."""
 
     def decode(fields: dict[str, Any]) -> tuple[int, str | None]:
         following = fields.get("next")
@@ -264,12 +261,12 @@ def delete_range(prefix: str | bytes) -> ApiCall[int]:
     )
 
 
-# The cluster's own documents.
+# Raw requests.
 
 
 def fetch(method: str, target: str, body: Any = None, *, once: bool = False) -> ApiCall[Any]:
-    """Any request whose answer is a document. One that is not a GET must be repeatable; or `once`, if its
-    route takes identities."""
+    """Any request with a JSON or MessagePack response. It must be safe to repeat, unless `once` is set and
+    its route accepts a session and sequence number."""
     return ApiCall(
         Kind.WRITE if once else Kind.READ if method == "GET" else Kind.REPEATABLE,
         arguments.text(method, "a method"),

@@ -1,13 +1,12 @@
-"""Operations on entries of caches that the nodes keep in memory (`/v1/caches/{name}/{key}`).
+"""Operations on the caches that nodes keep in memory (`/v1/caches/{name}/{key}`).
 
-They are routed, retried and sent together as those on keys are. What differs is the date of a write: a cache
-has dates of its own, one for each term of the shard's leader, see `ApiCall.uses_leader_epoch`.
+They are routed, retried and coalesced like operations on keys. But a cache is lost when its shard's leader
+changes, so its writes carry the leader's epoch (see `ApiCall.uses_leader_epoch`).
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, TypeVar
-from urllib.parse import quote
 
 from kvstore.client import arguments, codec
 from kvstore.client.exchange import Reply
@@ -22,7 +21,8 @@ T = TypeVar("T")
 
 
 class CachedOperation(Operation[T]):
-    """`key` is what it is routed by: the key that the entry would have in a replicated cache."""
+    """An operation on a cache entry. It is routed by the key that the entry would have in a replicated
+    cache."""
 
     __slots__ = ("path",)
 
@@ -34,9 +34,7 @@ class CachedOperation(Operation[T]):
         self.key = CACHED + f"{cache}/".encode() + self.key
 
     def as_call(self) -> ApiCall[T]:
-        key: bytes = self.fields["key"]
-        # As `codec.key_path`: proxies would fold a path that ends in dots.
-        path = f"{self.path}/{quote(key, safe='') if key.strip(b'.') else '%2E' * len(key)}"
+        path = f"{self.path}/{codec.path_segment(self.fields['key'])}"
         return ApiCall(
             Kind.WRITE if self.is_write else Kind.READ,
             self.name.upper(),
@@ -63,14 +61,15 @@ class CachedOperation(Operation[T]):
 
 
 def get(cache: str, key: str | bytes) -> Operation[bytes | None]:
-    """The value of an entry, None if it is not there."""
+    """The result is the entry's value, or None if there is no entry."""
     return CachedOperation(cache, "get", key, {})
 
 
 def put(
     cache: str, key: str | bytes, value: str | bytes, ttl: Duration | None = None, *, if_absent: bool = False
 ) -> Operation[bool]:
-    """Whether it is kept: a value may be too large. `if_absent` raises Conflict if there is an entry."""
+    """The result is False if the value was too large to keep. `if_absent` raises Conflict if the entry
+    exists."""
     fields: dict[str, Any] = {"value": codec.value_bytes(value)}
     if ttl is not None:
         fields["ttl"] = codec.milliseconds(arguments.seconds(ttl, "ttl"))
@@ -80,5 +79,5 @@ def put(
 
 
 def delete(cache: str, key: str | bytes) -> Operation[bool]:
-    """Whether it was there."""
+    """The result is whether the entry existed."""
     return CachedOperation(cache, "delete", key, {})

@@ -29,7 +29,7 @@ class Put:
     revision: int
     pos: str
     prev: Item | None = None
-    """What it held before, where `prev=True` asked for it and it existed."""
+    """The key's previous item, if it existed and the watch has `prev=True`."""
 
     @property
     def text(self) -> str:
@@ -38,7 +38,7 @@ class Put:
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """A key was deleted by someone."""
+    """A key was deleted by a request."""
 
     key: bytes
     revision: int
@@ -58,9 +58,8 @@ class Expire:
 
 @dataclass(frozen=True, slots=True)
 class Resynced:
-    """Everything that is watched, as it was at `pos`: keys that are not in it are gone. It comes first where
-    a watch begins with a snapshot, and later where changes could not be followed without a gap, because
-    their history had been compacted."""
+    """All watched items as of `pos`. Keys that are not listed do not exist. A watch yields this first if it
+    starts with a snapshot, and later if changes that it has missed were compacted."""
 
     items: tuple[Item, ...]
     pos: str
@@ -68,7 +67,7 @@ class Resynced:
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """Nothing that is watched has changed up to `pos`."""
+    """No watched key has changed up to `pos`."""
 
     pos: str
 
@@ -77,7 +76,7 @@ Change = Put | Delete | Expire | Resynced | Progress
 
 
 def elected(change: Change) -> Leader | None:
-    """Who holds an office after a change of its key."""
+    """Return the leader of an election after a change of its key."""
     match change:
         case Put(_, value, revision):
             return Leader(value, revision)

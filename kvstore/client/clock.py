@@ -1,11 +1,11 @@
-"""The clock by which claims are judged: it goes on while the machine sleeps, and nobody sets it."""
+"""The clock for the expiry of leases and locks: monotonic, and running while the machine is suspended."""
 
 from __future__ import annotations
 
 import time
 
 _BOOT_CLOCK = getattr(time, "CLOCK_BOOTTIME", None)
-"""Linux only. Elsewhere a machine that slept may believe for a while that it still holds what it lost."""
+"""Linux only. Elsewhere, a machine that resumes from sleep may briefly believe that it still holds a lock."""
 
 
 def claim_s() -> float:

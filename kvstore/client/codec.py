@@ -1,7 +1,7 @@
-"""Between Python values and the HTTP contract: keys in paths, bodies, items, problem documents.
+"""Converts between Python values and the HTTP API: keys in paths, bodies, items and problem documents.
 
-What a server may send is judged here once; anything that is not what the contract says is `Garbled`,
-which the plans treat like a lost answer.
+Responses are validated here. One that violates the API raises `Garbled`, which plans treat as a lost
+response.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from kvstore.units import seconds_of
 
 MSGPACK = "application/msgpack"
 OCTETS = "application/octet-stream"
-"""Media type of a value that was given none, as a read of its key tells it."""
+"""The media type that a read reports for a value that was stored without one."""
 KEY_ABSENT = ("key-not-found",)
-"""The codes of a 404 that answers a read of a key."""
+"""The error codes of a 404 that means "the key does not exist"."""
 _USUAL = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-._~/:"
 
 
 class Garbled(Exception):
-    """A reply that the contract does not allow: what it meant is not known."""
+    """A response that violates the API, so its meaning is unknown."""
 
 
 def key_bytes(key: str | bytes) -> bytes:
-    """Return the key as the server counts it: text is UTF-8. Raises InvalidArgument when empty."""
+    """Return the key as bytes, encoding text as UTF-8. Raises InvalidArgument if it is empty."""
     encoded = arguments.octets(key, "a key")
     if not encoded:
         raise InvalidArgument("a key must have at least one byte")
@@ -43,12 +43,14 @@ def value_bytes(value: str | bytes) -> bytes:
 
 
 def key_path(key: bytes) -> str:
-    """Return the path of one key. A key of dots only is escaped too, or proxies would fold the path."""
-    if not key.strip(b"."):
-        return "/v1/kv/" + "%2E" * len(key)
-    if not key.strip(_USUAL):  # `quote` goes through it byte by byte
+    if key.strip(b".") and not key.strip(_USUAL):  # a fast path, because `quote` works byte by byte
         return "/v1/kv/" + key.decode().replace("/", "%2F").replace(":", "%3A")
-    return "/v1/kv/" + quote(key, safe="")
+    return "/v1/kv/" + path_segment(key)
+
+
+def path_segment(name: bytes) -> str:
+    """Percent-encode a name. A name of only dots is escaped too, or proxies would normalize the path."""
+    return quote(name, safe="") if name.strip(b".") else "%2E" * len(name)
 
 
 def query(path: str, **parameters: str | bytes | int | None) -> str:
@@ -71,7 +73,7 @@ def content(reply: Reply) -> Any:
     kind = reply.headers.get("content-type", "")
     try:
         if kind.startswith(MSGPACK):
-            import msgpack  # only where an answer is msgpack: one-shot commands start faster
+            import msgpack  # imported late, so that one-shot commands start faster
 
             return msgpack.unpackb(
                 reply.body, raw=False, strict_map_key=False, unicode_errors="surrogateescape"
@@ -121,8 +123,8 @@ def octets(fields: Mapping[str, Any], name: str) -> bytes:
 
 
 def item(fields: Mapping[str, Any], key: bytes | None = None, *, content_type: str | None = None) -> Item:
-    """Build an Item from a scan item, a batch result or a `prev` (where the key is the caller's).
-    `content_type` is for an item that names none."""
+    """Build an Item from an item of a scan, a result of a batch, or a `prev`, which has no key of its own.
+    `content_type` is the default for an item without one."""
     ttl_ms = fields.get("ttl_ms")
     return Item(
         octets(fields, "key") if key is None else key,
@@ -159,10 +161,9 @@ def _header_integer(headers: Mapping[str, str], name: str) -> int:
 
 
 def problem(reply: Reply, *, is_write: bool) -> KvError:
-    """Turn an error reply into the error class its code names.
+    """Build the exception for an error response from its code.
 
-    An answer whose code we don't know is judged by its status: a 5xx of a write may have happened.
-    """
+    An unknown code is classified by the status: after a 5xx, a write may have happened."""
     try:
         fields = document(reply)
     except Garbled:

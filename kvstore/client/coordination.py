@@ -1,12 +1,10 @@
-"""Leases, locks and offices: requests for them, and the plan that keeps them.
+"""The requests and plans of leases, locks and elections. Pure: times and clocks are arguments.
 
-All three are claims that end unless they are renewed. The store judges by its own clock; a client judges
-for itself, on the safe side: a claim surely holds for its TTL from the moment at which the last successful
-renewal (or the claim itself) was *sent*, and no longer. A program that was stopped meanwhile finds the time
-gone when it goes on. Against work that is under way at that moment only the fence helps: the resource that
-is protected must refuse a fence lower than one it has seen.
-
-Pure: times and clocks are arguments.
+All three are claims that expire unless they are renewed. The store decides by its own clock, so the client is
+conservative: it counts the TTL from the moment at which it *sent* the claim or its last successful renewal. A
+process that was suspended therefore knows on resuming that its claim may have expired. Work that is already
+in progress at that moment is stopped only by the fence: the protected resource must reject a fence lower than
+one it has seen.
 """
 
 from __future__ import annotations
@@ -15,7 +13,6 @@ import json
 import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
-from urllib.parse import quote
 
 from kvstore.client import arguments, codec
 from kvstore.client.api_calls import JSON_BODY
@@ -31,27 +28,24 @@ if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
 
 RENEWALS_PER_TTL = 3
-"""A claim is renewed when a third of its time has passed: two renewals may fail."""
+"""A claim is renewed after a third of its TTL, so two renewals in a row may fail."""
 RENEWAL_S_MIN = 0.02
 WAIT_S_MAX = 300.0
-"""How long one request waits in a queue. Who waits for longer asks again, at the queue's end."""
+"""How long one request waits in a queue. A caller that waits longer rejoins at the end of the queue."""
 WAIT_SLACK_S = 0.5
 AGAIN_S = 0.2
 RELEASE_S_MAX = 2.0
-"""How long giving back may take. What cannot be given back runs out by itself."""
+"""The timeout for releasing a claim. A claim that cannot be released expires by its TTL."""
 
 
 def _segment(name: str | bytes, what: str) -> str:
     encoded = arguments.octets(name, what)
     if not encoded:
         raise InvalidArgument(f"{what} must have at least one byte")
-    if not encoded.strip(b"."):
-        return "%2E" * len(encoded)
-    return quote(encoded, safe="")
+    return codec.path_segment(encoded)
 
 
 def _ttl_of(reply: Reply) -> float:
-    """How long the answer says that the claim now lasts."""
     return codec.integer(codec.document(reply), "ttl_ms") / 1000
 
 
@@ -81,7 +75,7 @@ def _granted(reply: Reply) -> Granted:
 
 
 def keep_lease(lease: str) -> ApiCall[float]:
-    """Renew; the result is how long it now lasts. Raises LeaseNotFound."""
+    """Renew a lease. The result is its TTL in seconds. Raises LeaseNotFound."""
     target = f"/v1/leases/{_segment(lease, 'a lease')}/keepalive"
     return ApiCall(Kind.REPEATABLE, "PUT", target, _ttl_of)
 
@@ -105,7 +99,7 @@ def _lease_info(fields: Any) -> LeaseInfo:
 
 
 def _key(found: Any) -> bytes:
-    """A key in a list: text, or an object with `key` or `key_b64`."""
+    """Decode a key of a lease: text, or an object with `key` or `key_b64`."""
     return codec.octets(found if isinstance(found, dict) else {"key": found}, "key")
 
 
@@ -139,9 +133,9 @@ def _leases(reply: Reply) -> LeasePage:
 
 
 def revoke(lease: str) -> ApiCall[bool]:
-    """End a lease and delete its keys. The result is False if there was none.
+    """Revoke a lease and delete its keys. The result is False if the lease did not exist.
 
-    It has an identity, or an attempt that is late could end the next lease of the same id."""
+    The call has a sequence number, so that a delayed attempt cannot revoke a later lease with the same id."""
     return ApiCall(
         Kind.WRITE,
         "DELETE",
@@ -151,7 +145,7 @@ def revoke(lease: str) -> ApiCall[bool]:
     )
 
 
-# Locks and elections: one queue, two names.
+# Locks and elections. An election is a lock that is held with a value.
 
 
 class Claimed(NamedTuple):
@@ -160,13 +154,13 @@ class Claimed(NamedTuple):
 
 
 class ClaimQueue(NamedTuple):
-    """A lock or an office, by name."""
+    """Builds the requests for one lock or election."""
 
     path: str
     key: bytes
-    """Shows the holder, and decides where the queue lies."""
+    """The key that shows the holder. Its shard keeps the queue."""
     value: bytes | None
-    """What the office is held with; None for a lock."""
+    """The value that the leader of an election publishes; None for a lock."""
     what: str
 
     @classmethod
@@ -182,7 +176,7 @@ class ClaimQueue(NamedTuple):
     def claim(
         self, ttl: float, wait_s: float, on_identity: Callable[[Ticket], None] | None = None
     ) -> ApiCall[Claimed]:
-        """Queue up for at most `wait_s`. Raises Locked."""
+        """Wait in the queue for at most `wait_s`. Raises Locked."""
         fields: dict[str, Any] = {"ttl": codec.milliseconds(ttl)}
         if self.value is not None:
             fields |= _json_bytes("value", self.value)
@@ -205,27 +199,19 @@ class ClaimQueue(NamedTuple):
         )
 
     def ask_again(self, ttl: float, ticket: Ticket) -> ApiCall[Claimed]:
-        """What became of a claim that went under this ticket, without waiting any longer. Raises Locked or
-        LockLost if it holds nothing."""
+        """Repeat the claim that was sent with `ticket`, without waiting, to learn its outcome. Raises Locked
+        or LockLost if the claim does not hold the lock."""
         call = self.claim(ttl, 0.0)
         identity = (("KV-Session", ticket.session), ("KV-Sequence", str(ticket.sequence)))
-        return ApiCall(
-            Kind.REPEATABLE,
-            call.method,
-            call.target,
-            _claimed,
-            call.body,
-            (*call.headers, *identity),
-            key=self.key,
-        )
+        return call._replace(kind=Kind.REPEATABLE, headers=(*call.headers, *identity))
 
     def keep(self, token: str) -> ApiCall[float]:
-        """Renew; the result is how long it now lasts. Raises LockLost."""
+        """Renew the claim. The result is its TTL in seconds. Raises LockLost."""
         target = f"{self.path}/{_segment(token, 'a token')}/keepalive"
         return ApiCall(Kind.REPEATABLE, "PUT", target, _ttl_of, key=self.key)
 
     def release(self, token: str) -> ApiCall[bool]:
-        """Give it back. The result is False if it was not held any more."""
+        """Release the claim. The result is False if it was no longer held."""
         return ApiCall(
             Kind.REPEATABLE,
             "DELETE",
@@ -264,21 +250,21 @@ def _leader(reply: Reply) -> Leader | None:
     return Leader(codec.octets(fields, "value"), codec.integer(fields, "fence"))
 
 
-# Keeping.
+# Acquiring and renewing.
 
 
 class ClaimOptions(NamedTuple):
     ttl_s: float
     wait_s: float
-    """How long to queue; infinite: until it is granted."""
+    """How long to wait in the queue; may be infinite."""
     timeout_s: float
-    """How long the cluster may take beyond that."""
+    """How long the cluster may take in addition to the wait."""
 
     @classmethod
     def of(
         cls, ttl: Duration, wait: Duration | None, timeout_s: float, *, default_wait_s: float
     ) -> ClaimOptions:
-        """From what a caller gives; `default_wait_s` is how long to queue where nothing is said."""
+        """Validate a caller's arguments. `default_wait_s` applies if `wait` is None."""
         wait_s = default_wait_s
         if wait is not None:
             wait_s = arguments.seconds(wait, "wait", may_be_zero=True, may_be_endless=True)
@@ -286,8 +272,8 @@ class ClaimOptions(NamedTuple):
 
 
 class Acquisition:
-    """The way to a claim, and back if nobody comes to hold it: whatever ends `acquire` without a result (a
-    failure, or that its caller was cancelled), `give_up` gives back what may have been granted meanwhile."""
+    """Acquires a lock. If `acquire` fails or is cancelled, the store may still have granted the lock, and
+    `give_up` releases it."""
 
     def __init__(
         self, core: ClientCore, queue: ClaimQueue, options: ClaimOptions, clock: Callable[[], float]
@@ -297,21 +283,21 @@ class Acquisition:
         self._options = options
         self._clock = clock
         self._ticket: Ticket | None = None
-        """Of a claim that was sent and whose answer is not known."""
+        """The identity of a claim that was sent and whose outcome is unknown."""
         self._token: str | None = None
-        """Of a claim that was granted, and that nobody holds yet."""
+        """The token of a claim that was granted but not yet handed to the caller."""
 
     @property
     def is_open(self) -> bool:
-        """Something may be granted, to nobody."""
+        """Whether the store may have granted a claim that the caller does not know of."""
         return self._token is not None or self._ticket is not None
 
     def hand_over(self) -> None:
-        """Somebody holds what was granted, and will give it back."""
+        """Record that the caller now owns the claim and will release it."""
         self._token = None
 
     def acquire(self, start: Event) -> Plan[tuple[Claimed, Claim]]:
-        """Queue up until the claim is granted. Raises Locked when `wait_s` has passed."""
+        """Wait in the queue until the claim is granted. Raises Locked when `wait_s` has passed."""
         options, clock = self._options, self._clock
         event, began_at = start, clock()
         while True:
@@ -322,7 +308,7 @@ class Acquisition:
                 claimed = yield from self._ask(wait_s, event)
                 claim = Claim(self._queue.keep(claimed.token), options.ttl_s, sent_at, clock)
                 if clock() - sent_at > options.ttl_s / (2 * RENEWALS_PER_TTL):
-                    # Granted some time after it was sent. From when it holds is known by a renewal only.
+                    # We do not know when during the wait the TTL began. A renewal gives a known start.
                     event = yield Sleep(0.0)
                     yield from claim.renew(self._core, min(options.timeout_s, options.ttl_s), event)
                 return claimed, claim
@@ -346,7 +332,7 @@ class Acquisition:
         self._ticket = ticket
 
     def give_up(self, start: Event) -> Plan[None]:
-        """Raises what comes in its way; what cannot be given back runs out by itself."""
+        """Release the claim if it was granted. If this raises, the claim expires by its TTL."""
         event, token, ticket = start, self._token, self._ticket
         if token is None and ticket is not None:
             call = self._queue.ask_again(self._options.ttl_s, ticket)
@@ -357,8 +343,8 @@ class Acquisition:
 
 
 class Claim:
-    """One claim that is held, and until when. `clock` is the caller's, in seconds; it must go on while the
-    machine sleeps."""
+    """A claim that is held, and its expiry time. `clock` returns seconds, and must run while the machine is
+    suspended."""
 
     __slots__ = ("_clock", "_has_token", "_is_over", "_renewal", "_sent_at", "_until", "ttl_s", "why_lost")
 
@@ -376,39 +362,39 @@ class Claim:
         self._sent_at = sent_at
         self._until = sent_at + ttl_s
         self._has_token = has_token
-        """A lock's release names its holder; that of a lease has only the id."""
+        """True for a lock, whose release identifies the holder. A lease is revoked by its id alone."""
         self._is_over = False
         self.ttl_s = ttl_s
         self.why_lost: KvError | None = None
 
     @property
     def remaining_s(self) -> float:
-        """For so long it surely still holds."""
+        """The seconds for which the claim is certain to hold."""
         return 0.0 if self._is_over else max(0.0, self._until - self._clock())
 
     @property
     def is_over(self) -> bool:
-        """Nothing renews it any more."""
+        """Whether renewals have stopped."""
         return self._is_over
 
     @property
     def is_lost(self) -> bool:
-        """It has ended, or cannot be known to last, and nobody gave it back."""
+        """Whether the claim has ended or may have expired, without having been released."""
         return self.why_lost is not None or (not self._is_over and self.remaining_s <= 0)
 
     def release(self, core: ClientCore, call: Release, timeout_s: float, start: Event) -> Plan[None]:
-        """What cannot be given back runs out by itself. A lease whose time is over is left alone: by now
-        its id may be that of somebody else's."""
+        """Release the claim. A lease that may have expired is not revoked, because another client may have
+        reused its id."""
         if self._has_token or self._clock() < self._until:
             yield from execute(core, call, min(RELEASE_S_MAX, timeout_s), start)
 
     def gone(self, why: KvError | None = None) -> None:
-        """The store has none any more."""
+        """Record that the store no longer has the claim."""
         self._until = -math.inf
         self.end(why)
 
     def end(self, why: KvError | None = None) -> None:
-        """It was given back, or it is lost: nothing renews it any more."""
+        """Stop renewing. `why` is None if the claim is released, and the reason if it was lost."""
         self._is_over = True
         self.why_lost = why
 
@@ -417,7 +403,7 @@ class Claim:
         self._until = max(self._until, sent_at + ttl_s)
 
     def renew(self, core: ClientCore, timeout_s: float, start: Event) -> Plan[float]:
-        """Renew once; the result is how long it surely lasts. Raises when it is lost, or cannot tell."""
+        """Renew once and return the new `remaining_s`. Raises if the claim is lost or the renewal fails."""
         sent_at = self._clock()
         try:
             ttl_s = yield from execute(core, self._renewal, timeout_s, start)
@@ -429,12 +415,12 @@ class Claim:
         return self.remaining_s
 
     def inherit(self) -> None:
-        """A process that was forked has only a copy of what its parent holds."""
+        """End the claim in a forked child, because it belongs to the parent."""
         self.end(LockLost("the process that this one was forked from holds it"))
 
     def keep(self, core: ClientCore) -> Plan[None]:
-        """Renew again and again. Ends when the claim has ended: `why_lost` says why, None if it was given
-        back."""
+        """Renew periodically until the claim ends. `why_lost` then has the reason, or None if it was
+        released."""
         while not self._is_over:
             due_s = self._sent_at + self.ttl_s / RENEWALS_PER_TTL - self._clock()
             event = yield Sleep(max(RENEWAL_S_MIN, min(due_s, self.remaining_s)))
@@ -444,14 +430,14 @@ class Claim:
                     self.end(LockLost("it could not be renewed in time"))
                     return
                 try:
-                    # Not all that is left: a claim counts from when its renewal began to be sent.
+                    # Less than the remaining time, because the new TTL counts from the first attempt.
                     limit_s = min(left_s, max(RENEWAL_S_MIN, self.ttl_s / RENEWALS_PER_TTL))
                     yield from self.renew(core, limit_s, event)
                     break
                 except NotFound:
                     return
                 except KvError:
-                    # Whatever it is: as long as there is time left, the next renewal may succeed.
+                    # After any other error, a later renewal may still succeed in time.
                     event = yield Sleep(max(RENEWAL_S_MIN, min(self.ttl_s / 20, self.remaining_s)))
 
 
@@ -460,7 +446,7 @@ def lease_claim(granted: Granted, sent_at: float, clock: Callable[[], float]) ->
 
 
 def lost(claim: Claim, name: str | bytes, what: str) -> KvError:
-    """The error that tells that a claim was lost."""
+    """Return the error that reports a lost claim."""
     reason = claim.why_lost.detail if claim.why_lost is not None else "its time ran out"
     kind = LeaseNotFound if what == "lease" else LockLost
     return kind(f"{what} {name!r} was lost: {reason}")

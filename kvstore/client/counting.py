@@ -1,4 +1,4 @@
-"""Counts a range of keys in slices, so that one of millions ends in no node's time limit."""
+"""Counts a range of keys in slices, so that counting millions of keys does not exceed a node's timeout."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from kvstore.errors import InvalidArgument
 
 
 def count(core: ClientCore, keys: Range, slice_s: float, limit_s: float | None, start: Event) -> Plan[int]:
-    """Count before `start.now + limit_s`; None: for as long as each slice comes within `slice_s`."""
+    """Count within `limit_s`. If that is None, continue as long as each slice arrives within `slice_s`."""
     event, total, cursor = start, 0, ""
     while True:
         left_s = slice_s if limit_s is None else start.now + limit_s - event.now
         try:
             found, following = yield from execute(core, api_calls.count_slice(keys, cursor), left_s, event)
         except InvalidArgument:
-            # Nodes of release 0.1 know no such cursor. If anything else is wrong, this tells it too.
+            # Nodes of release 0.1 reject the cursor. Any other invalid argument fails again here.
             return (yield from execute(core, api_calls.count(keys), left_s, event))
         total += found
         if following is None:
             return total
         cursor = following
-        event = yield Sleep(0.0)  # to learn what time it is
+        event = yield Sleep(0.0)  # to learn the current time

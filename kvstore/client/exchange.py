@@ -1,4 +1,5 @@
-"""One HTTP exchange as values: what a plan asks a driver to send, and what came of it."""
+"""The interface between plans and drivers: the effects that a plan yields, and the events that answer
+them."""
 
 from __future__ import annotations
 
@@ -10,7 +11,7 @@ from typing import Any, NamedTuple
 class Request(NamedTuple):
     method: str
     target: str
-    """Path and query, percent-encoded: goes on the wire as it is."""
+    """The path and query, already percent-encoded."""
     headers: dict[str, str]
     body: bytes
 
@@ -23,10 +24,10 @@ class Reply(NamedTuple):
 
 
 class Fault(Enum):
-    """How an exchange without a reply ended, by what the server may have done."""
+    """Why a request got no reply."""
 
     NOT_SENT = "not sent"
-    """No connection: the server surely saw nothing."""
+    """No connection was made, so the server has certainly not seen the request."""
     LOST = "connection lost"
     TIMED_OUT = "no answer in time"
     GARBLED = "answer not understood"
@@ -46,8 +47,8 @@ class Send(NamedTuple):
 
 
 class Open(NamedTuple):
-    """Effect: like Send, but the body of an answer with status 200 is a stream, read by Receive. A plan has
-    one stream: opening another closes the one before."""
+    """Effect: like Send, but the body of a 200 response is a stream, which Receive reads. A plan has at most
+    one stream: opening another closes the previous stream."""
 
     address: str
     request: Request
@@ -55,8 +56,7 @@ class Open(NamedTuple):
 
 
 class Receive(NamedTuple):
-    """Effect: wait for more of the open stream, at most `timeout_s`. The event has `chunk`, or a failure,
-    after which the stream is gone."""
+    """Effect: wait at most `timeout_s` for more of the open stream. The event has a `chunk` or a failure."""
 
     timeout_s: float
 
@@ -68,17 +68,19 @@ class Sleep(NamedTuple):
 
 
 class Spawn(NamedTuple):
-    """Effect: carry out another plan, from this effect of its own on, beside the one that says so."""
+    """Effect: run another plan concurrently. That plan has already started, and `effect` is its pending
+    effect."""
 
     plan: Generator[Send | Sleep, Event, Any]
     effect: Send | Sleep
 
 
 class Event(NamedTuple):
-    """What a driver hands back for an effect. A Send is answered by a reply or a failure."""
+    """The outcome of an effect, which the driver passes back to the plan. For a Send: a reply or a
+    failure."""
 
     now: float
-    """Seconds on any clock that never goes back."""
+    """Seconds on a monotonic clock."""
     rng: float
     """Fresh random number in [0, 1)."""
     reply: Reply | None = None
@@ -88,7 +90,7 @@ class Event(NamedTuple):
 
     @classmethod
     def of(cls, now: float, rng: float, outcome: Reply | Failure | bytes | None) -> Event:
-        """None: of an effect without an outcome."""
+        """`outcome` is None for an effect like Sleep."""
         if isinstance(outcome, Reply):
             return cls(now, rng, outcome)
         if isinstance(outcome, Failure):

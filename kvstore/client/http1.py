@@ -1,7 +1,6 @@
-"""HTTP/1.1 as both clients speak it: requests as bytes, and answers taken from pieces of any length.
+"""HTTP/1.1 for both clients: encodes requests, and parses responses incrementally.
 
-General clients cost several times what the rest of a call does, which a program that waits for one call
-after another would notice.
+A general HTTP library would cost several times as much CPU as the rest of a call.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ _WITHOUT_BODY = (204, 304)
 
 
 def encode(request: Request, address: str, token: str | None = None) -> bytes:
-    """Raises ValueError for what would not be one request."""
+    """Raises ValueError if a header contains a line break."""
     lines = [f"{request.method} {request.target} HTTP/1.1", f"Host: {address}"]
     if token is not None:
         lines.append(f"Authorization: Bearer {token}")
@@ -28,26 +27,27 @@ def encode(request: Request, address: str, token: str | None = None) -> bytes:
 
 
 class Response:
-    """One answer, as far as it has come."""
+    """Parses one response as its bytes arrive."""
 
     __slots__ = ("_chunks", "_left", "_rest", "headers", "is_complete", "is_last", "status")
 
     def __init__(self) -> None:
         self.status = 0
-        """0 until the whole head is there."""
+        """0 until the head is complete."""
         self.headers: dict[str, str] = {}
         """Names in lower case."""
         self.is_complete = False
         self.is_last = False
-        """The connection can not be used again."""
+        """True if the connection cannot be reused after this response."""
         self._rest = b""
-        """The beginning of the head."""
+        """The part of the head that has arrived."""
         self._left: int | None = None
-        """Bytes of the body that have not come yet; None: it ends with the connection, or is in chunks."""
+        """The bytes of the body that are still to come. None if the body is chunked or ends with the
+        connection."""
         self._chunks: ChunkDecoder | None = None
 
     def feed(self, data: bytes) -> bytes:
-        """Take more; returns what of it belongs to the body. Raises ValueError for what is no HTTP."""
+        """Parse more bytes, and return those that belong to the body. Raises ValueError for invalid HTTP."""
         while not self.status:
             head, end, data = (self._rest + data).partition(b"\r\n\r\n")
             if not end:
@@ -73,7 +73,7 @@ class Response:
         version, _, status = first.partition(" ")
         if not version.startswith("HTTP/1.") or not status[:3].isdigit():
             raise ValueError("this is no HTTP/1.1")
-        if status[0] == "1":  # only says that an answer will come
+        if status[0] == "1":  # an informational response, which precedes the real one
             return
         headers = self.headers
         for line in lines:
@@ -92,29 +92,29 @@ class Response:
             self.is_last = True
 
     def end(self) -> None:
-        """The connection has ended, which may be the end of the answer."""
+        """Record that the connection was closed, which completes a body of unspecified length."""
         if self.status and self._left is None and self._chunks is None:
             self.is_complete = True
 
 
 class ChunkDecoder:
-    """Takes the framing off a body in chunks (RFC 9112, 7.1), from pieces of any length."""
+    """Decodes a chunked body (RFC 9112, 7.1) as its bytes arrive."""
 
     def __init__(self) -> None:
         self._rest = b""
         self._left = 0
-        """Bytes of the present chunk that have not come yet."""
+        """The bytes of the current chunk that are still to come."""
         self._is_inside = False
-        """The end of the present chunk's data has not been passed yet."""
+        """True until the line break after the current chunk's data has been consumed."""
         self.is_over = False
 
     @property
     def has_ended(self) -> bool:
-        """All has come, and nothing that was not asked for."""
+        """Whether the body is complete, with no trailers or extra bytes after it."""
         return self.is_over and self._rest == b"\r\n"
 
     def feed(self, piece: bytes) -> bytes:
-        """Return the data in it. Raises ValueError for what is no chunk."""
+        """Return the data in `piece`. Raises ValueError for invalid framing."""
         self._rest += piece
         found = []
         while not self.is_over:
@@ -138,7 +138,7 @@ class ChunkDecoder:
 
 
 def describe_error(error: BaseException) -> str:
-    """What failed, in a few words for people."""
+    """Return a short description of a socket error."""
     if isinstance(error, ConnectionRefusedError):
         return "refused"
     text = getattr(error, "strerror", None) or str(error)

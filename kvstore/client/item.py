@@ -1,4 +1,4 @@
-"""What reads return. Apart from other results: a program that only reads starts faster without them."""
+"""The result of a read. It is not in `results`, so that a program that only reads starts faster."""
 
 from __future__ import annotations
 
@@ -7,22 +7,22 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """A key and what it held at one moment."""
+    """A key with its value and metadata."""
 
     key: bytes
     value: bytes
     revision: int
-    """Shard revision of the last write of the key: what `if_revision` compares."""
+    """The shard revision of the key's last write. `if_revision` is compared with this."""
     create_revision: int
     version: int
-    """Writes since the key was created, starting at 1."""
+    """The number of writes since the key was created, starting at 1."""
     lease: str | None = None
     ttl_s: float | None = None
-    """Seconds left when the answer was made. Told by reads of the key, alone or in a batch, and by scans
-    `with_ttl`; None of an item that a transaction or `prev` gives."""
+    """The seconds until the key expires. Set by gets, also in a batch, and by scans with `with_ttl`; None in
+    the results of transactions and in `prev`."""
     content_type: str | None = None
     staleness_s: float | None = None
-    """Age bound of a read with `consistency="stale"`."""
+    """For a read with `consistency="stale"`: the maximum age of the value, in seconds."""
 
     @property
     def text(self) -> str:

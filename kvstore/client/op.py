@@ -1,6 +1,6 @@
-"""Operations as values: for batches and transactions, and for single calls.
+"""Operations on one key, for batches and transactions. They take the arguments of the client's methods.
 
-await kv.commit([when("stock").value.ne("0")], then=[op.incr("stock", -1), op.put("order/7", "ann")])
+kv.commit([when("stock").value.ne("0")], then=[op.incr("stock", -1), op.put("order/7", "ann")])
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _OP_OVERHEAD_BYTES = 32
 
 
 class Pending(Generic[T]):
-    """The place of one operation's result in a batch. It is filled when the batch block ends."""
+    """The result of one operation in a batch, available after the batch's block has ended."""
 
     __slots__ = ("_outcome",)
 
@@ -63,12 +63,12 @@ class Pending(Generic[T]):
 
 
 class Operation(Generic[T]):
-    """One operation: its encoded form, and where its result goes."""
+    """One operation on one key: its encoded fields, and the decoder of its result."""
 
     __slots__ = ("bytes_count", "fields", "is_write", "key", "name", "pending")
 
     path = "/v1/batch"
-    """Of the requests that take it with others."""
+    """The route that accepts a batch of such operations."""
     uses_leader_epoch = False
     """See `ApiCall.uses_leader_epoch`."""
 
@@ -81,7 +81,8 @@ class Operation(Generic[T]):
         self.pending: Pending[Any] = Pending()
 
     def as_call(self) -> ApiCall[T]:
-        """The request that carries this operation alone. Most calls of a busy client never need it."""
+        """Return the request for this operation alone. It is built on demand, because a busy client
+        batches."""
         fields, path = self.fields, codec.key_path(self.key)
         if not self.is_write:
             target = codec.query(path, revision=fields["revision"]) if "revision" in fields else path
@@ -109,14 +110,14 @@ class Operation(Generic[T]):
         return tuple(headers)
 
     def decode(self, reply: Reply) -> Any:
-        """The result in the answer to `as_call`."""
+        """Decode the response to `as_call`."""
         if not self.is_write:
             return None if reply.status == 404 else codec.item_from_headers(self.key, reply)
         replayed = reply.headers.get("idempotency-replayed") == "true"
         return self.result(codec.document(reply), replayed=replayed)
 
     def outcome(self, fields: Any, *, replayed: bool = False) -> Any:
-        """Decode one result of an answer: what the operation returns, or its KvError. Raises Garbled."""
+        """Decode this operation's entry in a list of results: its result, or its KvError. Raises Garbled."""
         if not isinstance(fields, dict):
             raise Garbled("a result that is not an object")
         status = codec.integer(fields, "status")
@@ -205,15 +206,15 @@ def incr(
 
 
 def check(operation: Any) -> None:
-    """Raise a TypeError unless it was made here."""
+    """Raise TypeError unless `operation` was created by a function of this module."""
     if not isinstance(operation, Operation):
         raise TypeError(f"expected what op.put(…) and its like make, not {type(operation).__name__}")
 
 
 @cache
 def _results() -> Any:
-    """Programs that only read start faster without this module. An import statement in each call would cost
-    as much as making the result."""
+    """Import `results` on first use, so that programs that only read start faster. An import statement in
+    each call would cost as much as building the result."""
     from kvstore.client import results
 
     return results

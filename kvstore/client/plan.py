@@ -1,20 +1,19 @@
-"""How one call is carried out: where it goes, when it goes again, and what its failure means.
+"""Executes one call: picks a node, retries, and decides what a failure means.
 
-A plan is a generator of effects (`Send`, `Sleep`) that ends with the call's result or error. It does no
-I/O, reads no clock and draws no random number: these arrive in the `Event` that answers an effect. Both
-clients are short drivers of the same plans, and tests drive them by hand.
+A plan is a generator that yields effects (`Send`, `Sleep`) and ends with the call's result or error. It does
+no I/O, reads no clock and draws no random number: these arrive in the `Event` that answers each effect. Both
+clients drive the same plans, and tests drive them by hand.
 
-The rules, for a call with a deadline:
+The rules:
 
-1. The shard's leader is asked first, then the other nodes; nodes that failed lately come last.
-2. A request that surely was not sent goes elsewhere at once. One that may have been sent is repeated as
-   well, because repeating is harmless: reads change nothing, and writes carry an identity that makes all
-   attempts one write (session, sequence; see `session.py`).
-3. `no-leader`, `overloaded` and their like are waited out with full jitter until the deadline.
-4. At the deadline a write that may have been applied ends as `OutcomeUnknown`, and so does one that is
-   refused after an attempt whose fate is unknown. Everything else says what was tried at which node.
+1. The shard's leader is tried first, then the other nodes. Nodes that failed recently come last.
+2. A failed request is repeated at another node at once, even if it may have arrived: reads change
+   nothing, and a write carries an identity (`session.py`) by which it is applied only once.
+3. Errors like `no-leader` and `overloaded` are retried with backoff and full jitter until the deadline.
+4. A write that may have been applied raises `OutcomeUnknown` at the deadline, or if a later attempt is
+   rejected. Errors at the deadline list what happened at each node.
 
-An attempt has a time limit of its own that grows, so that a frozen node costs one attempt, not the call.
+Each attempt has its own, growing timeout, so that a frozen node costs one attempt and not the entire call.
 """
 
 from __future__ import annotations
@@ -53,45 +52,48 @@ Plan = Generator[Send | Sleep, Event, T]
 BACKOFF_S_MIN = 0.05
 BACKOFF_S_MAX = 1.0
 ATTEMPT_S_MIN = 1.0
-"""Time limit of the first two attempts; doubles with each one after that ran out of time. Must be well
-above a busy node's worst answer: an attempt given up too early is work done twice."""
+"""The timeout of the first two attempts; it doubles with each further timeout. It must be well above a busy
+node's worst latency, because an attempt that is abandoned too early doubles the work."""
 LAST_ATTEMPT_S_MIN = 0.01
-"""With less time no attempt is made."""
+"""No attempt is made with less time than this."""
 FAIR_ATTEMPT_S = 0.1
-"""A write that surely has not happened is not tried again with less time than this, or than a quarter of the
-call's: a verdict that comes too late would turn what is certain into an unknown outcome."""
+"""A write that has certainly not happened is not retried with less time than this, or than a quarter of the
+call's timeout if that is less. An attempt that times out would turn a certain failure into an unknown
+outcome."""
 SERVED_S_MAX = 600.0
 """The longest that a node works on a request (`KV-Timeout`)."""
 ANSWER_SHARE = 0.9
-"""Part of an attempt's time that the server may use, so that its own verdict arrives before ours."""
+"""The share of an attempt's timeout that the server may use, so that its error arrives before we give up."""
 WAIT_ANSWER_S = 5.0
-"""What the deadline of a request that waits must have beyond the wait, for the server to wait that long."""
+"""How far the `KV-Timeout` of a long poll must exceed its wait for the server to wait in full."""
 CONTACT_S_MIN = 0.9
-"""A request that waits, and fails only after so long, had come to a node that was there."""
+"""A long poll that fails later than this did reach a live node."""
 REFRESH_S_MAX = 1.0
 WRONG_ROUTES_MAX = 3
-"""After that many 421 in one call the epoch is left out, and whoever is asked proxies."""
+"""After this many 421 responses in one call, `KV-Epoch` is left out, so that any node forwards the
+request."""
 RESTARTS_MAX = 2
 
 _IS_RESULT = (Conflict, NotANumber, OutOfRange, Locked, LockLost)
-"""Refusals that are a write's recorded result: they hold even if an earlier attempt's fate is unknown."""
+"""Errors that the store records as a write's result. They are final even if an earlier attempt's outcome is
+unknown."""
 _IS_TIMEOUT = (ReadTimeout, OutcomeUnknown)
-"""How a node says that the time of an attempt was not enough."""
+"""The errors by which a node reports that an attempt timed out."""
 
 
 class Kind(Enum):
     READ = "read"
     WRITE = "write"
-    """Gets an identity."""
+    """Carries a session and sequence number, so that retries are applied once."""
     REPEATABLE = "repeatable"
-    """Changes something that is the same when done twice; has no identity."""
+    """An idempotent write, which needs no sequence number."""
 
 
 class Parts(Protocol[T]):
-    """For a call of many parts (a batch), some of which may be settled by one attempt, some by the next."""
+    """Tracks a call with many parts, like a batch, in which each attempt may settle only some parts."""
 
     def merge(self, earlier: T | None, later: T) -> T:
-        """Combine what two attempts found; what is settled stays."""
+        """Combine the results of two attempts, keeping the parts that are already settled."""
         ...
 
     def unsettled(self, result: T) -> KvError | None:
@@ -99,68 +101,60 @@ class Parts(Protocol[T]):
         ...
 
     def is_refused(self, result: T) -> bool:
-        """True if no write in it was applied, because the store cannot date the identity."""
+        """Whether all writes were rejected with `session-unknown`, so that none was applied by this
+        attempt."""
         ...
 
     def abandon(self, result: T, *, is_unknown: bool, tried: list[tuple[str, str]]) -> T:
-        """The deadline has come. `is_unknown`: parts without an answer may have been applied. `tried`: each
-        node and what came of it, for the errors."""
+        """Return the final result at the deadline. With `is_unknown`, unsettled writes may have been applied.
+        `tried` lists what happened at each node, for the errors."""
         ...
 
 
 class ApiCall(NamedTuple, Generic[T]):
-    """One operation, before anything is known about nodes and attempts."""
+    """A request and the decoder of its response, independent of nodes and attempts."""
 
     kind: Kind
     method: str
     target: str
     decode: Callable[[Reply], T]
-    """Makes the result of a success, or of a status in `expected`. Raises Garbled, or a KvError."""
+    """Decodes a successful response, or a 404 with a code in `absent`. Raises Garbled or a KvError."""
     body: bytes = b""
     headers: tuple[tuple[str, str], ...] = ()
     key: bytes | None = None
-    """A key of the shard that is asked; None: any node will do."""
+    """The key by which the call is routed; None if any node will do."""
     other_keys: tuple[bytes, ...] = ()
-    """Keys of other shards that take part."""
+    """Further keys of a transaction, which may be on other shards."""
     is_anywhere: bool = False
-    """Any replica may answer (stale reads): the load is spread."""
+    """Any replica may answer (a stale read), so the calls are spread over the nodes."""
     is_long: bool = False
-    """May take seconds: an attempt gets half the time that is left."""
+    """The request may take seconds, so each attempt gets half of the remaining time."""
     attempt_s_max: float | None = None
-    """An attempt gets no more, for callers who would rather ask elsewhere, or do without an answer."""
+    """A fixed timeout per attempt, for callers that prefer another node or a failure to waiting."""
     parts: Parts[T] | None = None
     absent: tuple[str, ...] = ()
-    """Codes of a 404 that is an answer, to be decoded. Any other 404 is an error."""
+    """The error codes of a 404 that is passed to `decode`. Any other 404 raises."""
     wait_s: float = 0.0
-    """The server may hold the answer back for so long, in all attempts together."""
+    """For a long poll: how long the server may delay its response, over all attempts."""
     waiting: Callable[[float], tuple[str, bytes]] | None = None
-    """Makes target and body anew for what is left of the wait, in seconds."""
+    """For a long poll: builds the target and body for the remaining seconds of the wait."""
     on_identity: Callable[[Ticket], None] | None = None
-    """Is told each identity that it goes under."""
+    """Is called with each identity under which the write is sent."""
     uses_leader_epoch: bool = False
-    """Of a cache in the memory of the shard's leader: `KV-Clock` and `KV-Since` are its dates then."""
+    """The data lives only in the memory of the shard's leader. `KV-Clock` and `KV-Since` then carry the
+    leader's epoch, which changes with each term, in place of the shard clock."""
 
     @property
     def is_write(self) -> bool:
         return self.kind is Kind.WRITE
 
     def as_call(self) -> ApiCall[T]:
-        """Lets code that sends one request take a call or an `Operation` alike."""
+        """Lets callers treat an `ApiCall` and an `Operation` alike."""
         return self
 
 
 class ClientCore:
-    """What the calls of one client share. A driver of many threads must not advance two plans at once."""
-
-    __slots__ = (
-        "is_patient",
-        "is_routing",
-        "reads_alone_until",
-        "routes",
-        "sessions",
-        "single_until",
-        "slow",
-    )
+    """The state that all calls of a client share. A threaded driver must not advance two plans at once."""
 
     def __init__(
         self, routes: Routes, sessions: Sessions, *, is_routing: bool = True, is_patient: bool = True
@@ -168,43 +162,45 @@ class ClientCore:
         self.routes = routes
         self.sessions = sessions
         self.is_routing = is_routing
-        """False: never fetch routes; any node proxies. For clients of one or two calls."""
+        """If False, routes are never fetched and nodes forward the requests. For clients that make a call or
+        two."""
         self.is_patient = is_patient
         """False: give up as soon as every endpoint has refused the connection twice."""
         self.reads_alone_until = float("-inf")
-        """Until then reads share no requests: some node would answer them shortened (`batch`)."""
+        """Reads are not coalesced until this time, because some node omits TTLs in batches (`batch`)."""
         self.single_until: dict[str, float] = {}
-        """Until when nodes, by address, are sent one request at a time: they know no others (`sharing`)."""
+        """For each node that does not support `/v1/requests` (`sharing`): the time at which to try that route
+        again."""
         self.slow: set[int] = set()
-        """Shards that calls sent later to their node have overtaken: no other calls go with theirs."""
+        """Slow shards: a later request to the same node was answered first. Their calls are batched apart."""
 
 
 def time_limit_s(timeout: Duration) -> float:
-    """The deadline that a caller names, in seconds. When it has passed there is still one quick attempt."""
+    """Convert a caller's timeout to seconds. Even a timeout of 0 allows one quick attempt."""
     found = arguments.seconds(timeout, "timeout", may_be_zero=True, may_be_endless=True)
     return max(LAST_ATTEMPT_S_MIN, found)
 
 
 def execute(core: ClientCore, call: ApiCall[T], timeout_s: float, start: Event) -> Plan[T]:
-    """Carry out `call` before `start.now + timeout_s`. The plan must be closed if it is abandoned."""
+    """Return the plan that executes `call` within `timeout_s`. An abandoned plan must be closed."""
     return _Execution(core, call, timeout_s, start).run()
 
 
 def prepare(core: ClientCore, timeout_s: float, start: Event) -> Plan[None]:
-    """Fetch the routes if they are due, for a caller that wants to divide its work by shard."""
+    """Fetch the routes if they are due, so that the caller can divide its work by shard."""
     if core.is_routing and core.routes.is_fetch_due(start.now):
         yield from _fetch_routes(core.routes, start.now + timeout_s, start)
 
 
 class _Fetched(NamedTuple):
     event: Event
-    """The last one: when it is now."""
+    """The last event, which has the current time."""
     tried: dict[str, str]
-    """What went wrong, by node."""
+    """The failure at each node that was tried."""
 
 
 def _fetch_routes(routes: Routes, deadline: float, start: Event) -> Plan[_Fetched]:
-    """Ask two nodes at most. A failure is no error: any node can be asked without routes."""
+    """Try at most two nodes. A failure is not an error, because any node can serve a call without routes."""
     event, tried = start, dict[str, str]()
     for address in routes.order(None, event.now)[:2]:
         limit_s = min(REFRESH_S_MAX, (deadline - event.now) / 4)
@@ -227,7 +223,7 @@ def _fetch_routes(routes: Routes, deadline: float, start: Event) -> Plan[_Fetche
 
 
 class _Execution(Generic[T]):
-    """The state of one call over its attempts."""
+    """The state of one call across its attempts."""
 
     def __init__(self, core: ClientCore, call: ApiCall[T], timeout_s: float, start: Event) -> None:
         self.core = core
@@ -239,29 +235,30 @@ class _Execution(Generic[T]):
         self.deadline = start.now + timeout_s
         self.wait_until = start.now + call.wait_s
         self.contact_at = start.now
-        """When a node was last known to work on this."""
+        """When a node was last known to be working on the call."""
         self.timeout_count = 0
         self.round_count = 0
         self.refusal_count = 0
         self.wrong_route_count = 0
         self.restart_count = 0
         self.avoid: set[str] = set()
-        """Nodes that this round has asked already."""
+        """The nodes that have failed in this round."""
         self.tried: dict[str, str] = {}
-        """What came of the last attempt at each node, for the error."""
+        """The outcome of the last attempt at each node, for the error message."""
         self.last_error: KvError | None = None
         self.attempt = 0
-        """How often the identity was sent."""
+        """How often the current identity has been sent."""
         self.is_maybe_applied = False
         self.partial: T | None = None
         self.shard: int | None = None
         self.ticket: Ticket | None = None
         self.since: int | None = None
-        """Shard clock known when the identity was begun, the same in all its attempts."""
+        """The value of `KV-Since`: the shard clock known when the identity was created, the same in all
+        attempts."""
         self.has_new_clock = False
-        """The last answer told the shard's clock."""
+        """Whether the last response included the shard clock."""
         self.leader_epoch = 0
-        """Of the cache, as the last answer told it."""
+        """The leader's epoch from the last response; see `ApiCall.uses_leader_epoch`."""
 
     def run(self) -> Plan[T]:
         call = self.call
@@ -313,7 +310,8 @@ class _Execution(Generic[T]):
         elif self.shard is not None:
             self.since = self.routes.clock_of(self.shard, self.now)
         if self.since is not None and self.call.other_keys:
-            # One date for several clocks: by the latest of them no shard takes the write for an old one.
+            # `KV-Since` is one value for all shards: send the highest clock, so that no shard rejects the
+            # write as too old.
             clocks = [self.routes.clock_of(shard, self.now) for shard in self.other_shards()]
             known = [clock for clock in clocks if clock is not None]
             self.since = max(self.since, *known) if known and len(known) == len(clocks) else None
@@ -389,7 +387,7 @@ class _Execution(Generic[T]):
         return self.on_result(address, result)
 
     def is_absence(self, reply: Reply) -> bool:
-        """Where a call asks what is there, that it is absent is an answer."""
+        """Whether the reply is a 404 that this call treats as a result."""
         absent = self.call.absent
         return reply.status == 404 and bool(absent) and codec.problem(reply, is_write=False).code in absent
 
@@ -432,18 +430,17 @@ class _Execution(Generic[T]):
             self.avoid.add(address)
             self.routes.note_failure(address, self.now)
             raise _Again(None)
-        # A leader that is cut off from its group can name no successor: it only lets reads time out.
+        # A leader that is cut off from its group cannot name a successor; its reads just time out.
         if isinstance(error, Unavailable | ReadTimeout) and self.shard is not None:
             self.routes.forget_leader(self.shard)
         raise _Again(self.pause_s(error))
 
     def on_unknown(self, error: OutcomeUnknown) -> None:
-        """The node does not know what became of the write; asking again with the same identity tells.
+        """Handle a node's report that the outcome is unknown. A retry with the same identity resolves that.
 
-        A store that has no record of the session and cannot tell a first attempt from a late one says so
-        (`session-unknown`). Where no earlier attempt of ours can have been applied, this one surely was
-        not either, and the write starts anew under an identity that is dated by the answer's clock.
-        """
+        The exception is `session-unknown`: the store has no record of the session and cannot rule out that
+        this is a late retry, so it has not applied the attempt. If no earlier attempt can have been applied
+        either, the write starts again with a new identity and the clock from this response."""
         if is_session_unknown(error):
             if not self.may_start_anew():
                 raise error
@@ -465,7 +462,7 @@ class _Execution(Generic[T]):
         raise _Again(0.0)
 
     def on_wrong_route(self, error: WrongRoute) -> None:
-        """Take over the route in the answer; the same node may be asked again under the new one."""
+        """Adopt the route from a 421 response. The next attempt may go to the same node."""
         self.wrong_route_count += 1
         shard, leader, address = (error.fields.get(name, "") for name in ("shard", "leader", "address"))
         try:
@@ -497,7 +494,7 @@ class _Execution(Generic[T]):
     # Between attempts.
 
     def prepare_next(self, wait_s: float | None) -> Plan[None]:
-        """Pause as asked. None: go to the next node at once, or pause if all were asked this round."""
+        """Pause for `wait_s`. If that is None, pause only when all nodes have failed in this round."""
         if wait_s is None:
             if not self.avoid.issuperset(self.routes.addresses):
                 return
@@ -507,7 +504,7 @@ class _Execution(Generic[T]):
             wait_s = self.backoff_s()
         self.avoid.clear()
         if wait_s > 0:
-            # A pause never eats the last attempt.
+            # Leave time for a last attempt.
             left_s = self.deadline - self.now
             wait_s = min(wait_s, left_s / 2, left_s - self.needed_s())
             if wait_s >= LAST_ATTEMPT_S_MIN / 2:
@@ -515,22 +512,24 @@ class _Execution(Generic[T]):
                 self.now, self.rng = event.now, event.rng
 
     def backoff_s(self) -> float:
-        """Full jitter: any pause from nothing to a bound that doubles, so that clients spread out."""
+        """Return a random pause below a bound that doubles each time (full jitter), so that clients spread
+        out."""
         bound_s = min(BACKOFF_S_MAX, BACKOFF_S_MIN * (1 << min(self.round_count, 10)))
         self.round_count += 1
         return self.rng * bound_s
 
     def pause_s(self, error: KvError) -> float:
-        """An overloaded shard says how long to stay away; a missing leader is worth asking for sooner."""
+        """Honour `Retry-After` from an overloaded shard. Other errors, like a missing leader, are retried
+        sooner."""
         retry_after_s = error.fields.get("retry_after")
         if isinstance(error, Overloaded) and isinstance(retry_after_s, int | float):
             return float(retry_after_s) * (0.5 + self.rng)
         return self.backoff_s()
 
-    # The end.
+    # Giving up.
 
     def needed_s(self) -> float:
-        """With less time left there is no further attempt."""
+        """Return the minimum time that another attempt needs."""
         if self.call.kind is Kind.WRITE and not self.is_maybe_applied:
             return max(LAST_ATTEMPT_S_MIN, min(FAIR_ATTEMPT_S, self.timeout_s / 4))
         return LAST_ATTEMPT_S_MIN
@@ -538,14 +537,14 @@ class _Execution(Generic[T]):
     def is_over(self) -> bool:
         if self.deadline - self.now < self.needed_s():
             return True
-        # A long wait is no reason to knock for as long at doors that nobody opens.
+        # A long poll still gives up after the normal timeout if no node answers at all.
         return self.call.wait_s > 0 and self.now - self.contact_at > self.timeout_s - self.call.wait_s
 
     def give_up_if_over(self) -> None:
         if not self.is_over():
             return
         tried = "; ".join(f"{address}: {what}" for address, what in self.tried.items())
-        # As long as nobody answers a wait has not begun.
+        # The message leaves out a long poll's wait, which does not start until a node answers.
         silent_s = self.timeout_s - self.call.wait_s
         after = f"within {silent_s:g} s" if self.core.is_patient else "at any endpoint"
         if self.is_maybe_applied:
@@ -569,7 +568,7 @@ def is_session_unknown(error: object) -> bool:
 
 
 class _Again(Exception):
-    """Another attempt is due, after `wait_s`; None: at the next node, without a pause."""
+    """Requests another attempt after `wait_s` seconds. None means at the next node, without a pause."""
 
     def __init__(self, wait_s: float | None) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""Names of nodes, looked up within a time limit, which the system's own look-up does not have."""
+"""Resolves host names in a background thread, because `getaddrinfo` has no timeout."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from concurrent.futures import Future
 from typing import Any
 
 AGE_S_MAX = 10.0
-"""An answer is used for so long."""
+"""How long a result is cached."""
 
 
 class Resolver:
-    """Threads may share it. A name that is being looked up has one thread, however many wait for it, and
-    goes on when they wait no longer: the next ones find its answer. No program waits for it at its end."""
+    """A thread-safe cache of look-ups. Each name is resolved by one daemon thread, which continues when its
+    callers time out, so that later callers find the result."""
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
         self._found: dict[tuple[str, int], _LookUp] = {}
 
     def look_up(self, host: str, port: int) -> Future[list[Any]]:
-        """What `getaddrinfo` says, or its OSError. Can not be cancelled."""
+        """Return a future of the result of `getaddrinfo`, or of its OSError. It cannot be cancelled."""
         with self._lock:
             found = self._found.get((host, port))
             if found is None or found.is_old():
@@ -49,5 +49,5 @@ class _LookUp:
             self.answer.set_result(found)
 
     def is_old(self) -> bool:
-        """A failure is old at once."""
+        """A failed look-up counts as old immediately."""
         return self.answer.done() and time.monotonic() - self._done_at > AGE_S_MAX

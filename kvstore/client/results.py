@@ -1,4 +1,4 @@
-"""What the calls of both clients return. Plain values: nothing here refers back to a client."""
+"""The results of calls: plain values that do not refer to a client."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from kvstore.client.item import Item
 
 @dataclass(frozen=True, slots=True)
 class LeaseInfo:
-    """What the store knows about a lease."""
+    """The state of a lease in the store."""
 
     id: str
     ttl_s: float
-    """What was granted: a renewal lasts so long."""
+    """The seconds for which each renewal extends the lease."""
     remaining_s: float
     keys: tuple[bytes, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Leader:
-    """Who holds an office."""
+    """The leader of an election."""
 
     value: bytes
-    """What the leader was elected with."""
+    """The value that the leader passed to `elect`."""
     fence: int
     """Grows with every change of leader."""
 
@@ -38,15 +38,15 @@ class PutResult:
     version: int
     created: bool
     prev: Item | None = None
-    """What the key held before, where `prev=True` asked for it and it existed."""
+    """The key's previous item, if it existed and the call had `prev=True`."""
     replayed: bool = False
-    """An earlier attempt of this very call had already been applied."""
+    """True if an earlier attempt of this call had already been applied."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeleteResult:
     deleted: int
-    """Number of keys that existed and are gone."""
+    """The number of keys that were deleted."""
     revision: int | None
     prev: Item | None = None
     replayed: bool = False

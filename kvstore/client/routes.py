@@ -1,7 +1,7 @@
-"""Which node to ask: shard ranges, leaders and addresses as last learnt, and which nodes failed lately.
+"""The client's cached view of the cluster: shard ranges, leaders, addresses, and recently failed nodes.
 
-A route is a hint. Any node answers any request, so a wrong or missing hint costs a hop, never an error.
-Pure: times come in as arguments.
+A route is only a hint. Any node serves any request, so a wrong or missing route costs a hop, never an error.
+Pure: times are arguments.
 """
 
 from __future__ import annotations
@@ -17,27 +17,27 @@ from kvstore.client.codec import Garbled
 from kvstore.errors import InvalidArgument
 
 ROUTES_AGE_S_MAX = 60.0
-"""Routes are fetched anew after this time even if nothing has gone wrong."""
+"""Routes are fetched again after this time even if nothing has failed."""
 FETCH_GAP_S_MIN = 0.2
-"""While routes keep failing they are not fetched more often than this."""
+"""The minimum interval between two fetches of the routes."""
 SUSPECT_S_MIN = 0.5
 SUSPECT_S_MAX = 30.0
 CLOCK_AGE_S_MAX = 60.0
-"""A shard clock learnt longer ago is not sent as `KV-Since`: it could be too old to prove anything."""
+"""An older shard clock is not sent as `KV-Since`, because the store might reject it as too old."""
 
 
 _HOST = re.compile(
     r"\[[0-9A-Fa-f:.]+(?:%[\w.-]+)?\]"  # IPv6, maybe with a zone
-    r"|[^\s.:/?#@\[\]]{1,63}(?:\.[^\s.:/?#@\[\]]{1,63})*\.?"  # labels of a name, none of them empty
+    r"|[^\s.:/?#@\[\]]{1,63}(?:\.[^\s.:/?#@\[\]]{1,63})*\.?"  # a host name without empty labels
 )
 
 
 class Shard(NamedTuple):
     id: int
     start: int
-    """First token that it owns."""
+    """The first hash token that the shard owns."""
     leader: str | None
-    """Node id, if one was known."""
+    """The id of the leader's node, if known."""
 
 
 class _Suspect(NamedTuple):
@@ -68,13 +68,11 @@ def speaks_tls(endpoint: str) -> bool:
 
 
 def addresses_of(endpoints: Sequence[str]) -> tuple[tuple[str, ...], bool]:
-    """Addresses of endpoints, each of which may be several with commas between them, and whether they are
-    to be reached by TLS.
+    """Return the addresses of the endpoints, and whether they use TLS. A string may list several endpoints
+    with commas between them.
 
     Raises:
-        InvalidArgument: one is none, or some ask for TLS and some don't: what is meant to be secret would
-            travel in plain.
-    """
+        InvalidArgument: an endpoint is malformed, or only some use TLS, which could expose secrets."""
     texts = [each for text in endpoints for each in arguments.text(text, "an endpoint").split(",")]
     named = [each for each in texts if each.strip()]
     addresses = tuple(dict.fromkeys(map(address_of, named)))
@@ -87,7 +85,7 @@ def addresses_of(endpoints: Sequence[str]) -> tuple[tuple[str, ...], bool]:
 class Routes:
     def __init__(self, endpoints: Sequence[str]) -> None:
         self._seeds, self.is_tls = addresses_of(endpoints)
-        """By TLS only such nodes are asked directly that are known to speak it."""
+        """With TLS, the client uses only those discovered nodes that advertise TLS."""
         if not self._seeds:
             raise InvalidArgument("at least one endpoint is needed")
         self._addresses = self._seeds
@@ -103,17 +101,17 @@ class Routes:
         self._asked_at: float | None = None
         self._is_stale = False
         self._turn = -1
-        """Whoever asks once asks the first endpoint."""
+        """The round-robin counter. The first request goes to the first endpoint."""
 
-    # What the plans ask.
+    # Queries.
 
     @property
     def addresses(self) -> tuple[str, ...]:
         return self._addresses
 
     def is_fetch_due(self, now: float) -> bool:
-        """True when someone should fetch `/v1/routes`; asking counts as the attempt, so that of many
-        concurrent calls only one does it."""
+        """Whether the caller should fetch `/v1/routes`. Returning True counts as a fetch, so that only one of
+        many concurrent calls does it."""
         if self._asked_at is not None and now - self._asked_at < FETCH_GAP_S_MIN:
             return False
         is_fresh = self._fetched_at is not None and now - self._fetched_at < ROUTES_AGE_S_MAX
@@ -130,7 +128,7 @@ class Routes:
 
     @cached_property
     def _token_of(self) -> Callable[[bytes], int]:
-        from kvstore.placement import token_of  # one-shot clients never route
+        from kvstore.placement import token_of  # imported late, because one-shot clients never route
 
         return token_of
 
@@ -140,17 +138,17 @@ class Routes:
         return None if node is None else self._nodes.get(node)
 
     def clock_of(self, shard: int, now: float) -> int | None:
-        """Return a shard clock that was true some seconds ago, or None."""
+        """Return a recent value of the shard clock, or None."""
         known = self._clocks.get(shard)
         return None if known is None or now - known[1] > CLOCK_AGE_S_MAX else known[0]
 
     def leader_epoch_of(self, shard: int) -> int:
-        """Return the newest date of what the shard's leader caches, 0 if none was heard."""
+        """Return the last known epoch of the shard's leader, or 0."""
         return self._leader_epochs.get(shard, 0)
 
     def order(self, shard: int | None, now: float) -> list[str]:
-        """Return all addresses, best first: the shard's leader, the others in turn, those that failed
-        lately last."""
+        """Return all addresses, best first: the shard's leader, the others round-robin, and last those that
+        failed recently."""
         leader = None if shard is None else self.leader_of(shard)
         self._turn += 1
         at = self._turn % len(self._addresses)
@@ -168,14 +166,14 @@ class Routes:
         suspect = self._suspects.get(address)
         return 0.0 if suspect is None or suspect.until <= now else suspect.until
 
-    # What the plans tell.
+    # Updates.
 
     def invalidate(self) -> None:
-        """Something did not go where the routes said: fetch them anew before the next attempt."""
+        """Have the routes fetched again before the next attempt."""
         self._is_stale = True
 
     def note_failure(self, address: str, now: float) -> None:
-        """The node did not answer: ask it last for a while, longer each time. It leads nothing."""
+        """Record that a node did not answer. It is tried last for a while, longer after each failure."""
         before = self._suspects.get(address)
         failure_count = 1 if before is None else before.failure_count + 1
         suspect_s = min(SUSPECT_S_MAX, SUSPECT_S_MIN * (1 << min(failure_count - 1, 10)))
@@ -194,11 +192,11 @@ class Routes:
         self._leader_epochs[shard] = leader_epoch
 
     def forget_clock(self, shard: int) -> None:
-        """The store called what we knew too old to prove anything."""
+        """Forget a clock that the store has rejected as too old."""
         self._clocks.pop(shard, None)
 
     def learn_leader(self, shard: int, node: str, address: str) -> None:
-        """Take over what a node said about one shard. Raises InvalidArgument for a bad address."""
+        """Record a shard's leader as a node reported it. Raises InvalidArgument for a malformed address."""
         if not self.is_tls or node in self._nodes:
             self._nodes[node] = address_of(address)
         self._leaders[shard] = node
@@ -208,7 +206,7 @@ class Routes:
         self._is_stale = True
 
     def learn(self, routes: Mapping[str, Any], now: float) -> None:
-        """Take over the answer of `/v1/routes`. Raises Garbled, and then changes nothing."""
+        """Adopt a response of `/v1/routes`. If it is malformed, raises Garbled and changes nothing."""
         try:
             shards = sorted((_shard(each) for each in routes["shards"]), key=lambda shard: shard.start)
             nodes = {

@@ -1,11 +1,10 @@
-"""The identities of a client's writes: (session, sequence), so that a retried write happens once.
+"""The identities of a client's writes: a session and a sequence number, by which a retry is applied once.
 
-The store keeps the result of each identified write, and drops it once the client says that it will not
-ask again: every write carries the lowest sequence that is still open (`KV-Acked-Below`). Sequences of one
-session may be open concurrently inside a window; when one stuck write would hold the window, the client
-goes on under a new session instead of waiting for it.
+The store keeps the result of each write until the client acknowledges it: every write carries the lowest
+sequence number that is still open (`KV-Acked-Below`). The open sequence numbers of a session must lie within
+a window. If a stuck write would block the window, the client starts a new session instead of waiting.
 
-Pure: random session names are minted by the caller.
+Pure: the caller supplies the random session names.
 """
 
 from __future__ import annotations
@@ -13,11 +12,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 WINDOW = 1024
-"""Open sequences of one session that the store promises to tell apart (`/v1/info`)."""
+"""The size of the window of open sequence numbers that the store supports (see `/v1/info`)."""
 
 
 class Session:
-    """One random name and its counters."""
+    """A random name and its sequence numbers."""
 
     __slots__ = ("_finished", "acked_below", "answered_by", "name", "next_sequence", "shards")
 
@@ -25,12 +24,12 @@ class Session:
         self.name = name
         self.next_sequence = 1
         self.acked_below = 1
-        """Every sequence below this one is finished: the client will never send it again."""
+        """All lower sequence numbers are finished: the client will never send them again."""
         self._finished: set[int] = set()
         self.shards: set[int] = set()
-        """Shards that are known to keep results of it."""
+        """The shards that are known to keep results of this session."""
         self.answered_by: str | None = None
-        """Address of the node that gave the last answer of one of these."""
+        """The address of the node that last answered a write of this session."""
 
     @property
     def is_full(self) -> bool:
@@ -53,7 +52,7 @@ class Session:
 
 
 class Ticket:
-    """The identity of one write, from its first attempt until nobody will send it again."""
+    """The identity of one write, from its first attempt to its last."""
 
     __slots__ = ("_session", "sequence")
 
@@ -67,27 +66,28 @@ class Ticket:
 
     @property
     def acked_below(self) -> int:
-        """Read at each attempt: others may have finished meanwhile. Never passes this ticket."""
+        """Read for each attempt, because other writes may have finished. It never exceeds this write's
+        sequence."""
         return self._session.acked_below
 
     def note_answer(self, address: str, shard: int) -> None:
-        """The shard has answered the write, and keeps what it said."""
+        """Record that the shard has answered the write, and therefore keeps its result."""
         self._session.shards.add(shard)
         self._session.answered_by = address
 
     def finish(self) -> None:
-        """Say that this write will not be sent again. Must be called exactly once."""
+        """Record that this write will not be sent again. Must be called exactly once."""
         self._session.finish(self.sequence)
 
 
 class Sessions:
-    """Hands out tickets; opens a new session when the window of the present one is full."""
+    """Issues tickets, and starts a new session when the window of the current session is full."""
 
     __slots__ = ("_current", "_mint")
 
     def __init__(self, mint: Callable[[], str]) -> None:
         self._mint = mint
-        """Returns a fresh random 128-bit name in hex. Never the same twice, not even after a fork."""
+        """Returns a random 128-bit name in hex, which must be unique even across a fork."""
         self._current: Session | None = None
 
     @property

@@ -1,8 +1,7 @@
-"""What a client says last: that it has all its answers, so that the store need not keep them.
+"""The last request of a client, which acknowledges all its writes so that the store can drop their results.
 
-Every write acknowledges the ones before it, so the last one's result would stay for the session's lifetime.
-One request to one node names the shards that hold results. It is made for the store's sake alone: nothing
-depends on it, and it fails without a word.
+Each write acknowledges only earlier writes, so the last result would otherwise be kept until the session
+expires. The request only saves the store space, so its failure is ignored.
 """
 
 from __future__ import annotations
@@ -10,17 +9,17 @@ from __future__ import annotations
 import json
 
 from kvstore.client import codec
-from kvstore.client.exchange import Event, Request, Send
+from kvstore.client.exchange import Request, Send
 from kvstore.client.plan import ClientCore, Plan
 
 SESSION_END_S = 0.5
-"""The most that closing a client waits for it."""
+"""How long closing a client waits for this request."""
 BACKGROUND_S_MAX = 2.0
-"""How long closing a client waits for what is given back in the background."""
+"""How long closing a client waits for background work, like the release of locks."""
 
 
 def end_session(core: ClientCore) -> Plan[None]:
-    """Acknowledge what the present session has finished. Asks the node that answered it last."""
+    """Acknowledge the finished writes of the current session, at the node that last answered one of them."""
     session = core.sessions.current
     if session is None or session.answered_by is None or not session.shards:
         return
@@ -33,5 +32,4 @@ def end_session(core: ClientCore) -> Plan[None]:
     }
     body = json.dumps({"ops": [], "shards": sorted(session.shards)}).encode()
     session.shards.clear()
-    event: Event = yield Send(session.answered_by, Request("POST", "/v1/batch", headers, body), SESSION_END_S)
-    del event
+    yield Send(session.answered_by, Request("POST", "/v1/batch", headers, body), SESSION_END_S)

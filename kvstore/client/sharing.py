@@ -1,11 +1,9 @@
-"""Requests of several plans to one node, sent as one (`POST /v1/requests`).
+"""Sends the requests of several plans to one node in one HTTP request (`POST /v1/requests`).
 
-Each plan is answered as soon as its own answer is there, and goes on by itself if that does not settle it:
-what is shared is the first attempt, and of that the connection only. Every request keeps its identity, its
-deadline and its epoch.
+Only the first attempt is shared, and each inner request keeps its own identity, timeout and epoch. A plan
+gets its response as soon as that arrives, and continues on its own if it has to retry.
 
-A node of a release that does not know such requests says so at once. They are then sent one by one, and so
-are those of the next minute.
+If the node's release lacks this route, the requests are sent one by one, and so are those of the next minute.
 """
 
 from __future__ import annotations
@@ -19,14 +17,15 @@ from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Reply,
 from kvstore.client.plan import ClientCore, Plan
 
 SINGLE_S = 60.0
-"""For so long a node that does not know shared requests is sent none."""
+"""How long `/v1/requests` is not tried again at a node that lacks it."""
 END_S_MAX = 0.1
-"""How long the end of an answer is waited for once all of it is known: its connection can be used again."""
+"""How long to wait for the end of the stream after the last response, so that the connection can be
+reused."""
 BUFFER_BYTES = 16_384
-"""To begin with: msgpack would allocate a MiB for each request."""
+"""The initial buffer size. By default, msgpack allocates 1 MiB for each request."""
 
 TARGETS = ("/v1/kv/", "/v1/batch", "/v1/txn", "/v1/caches/")
-"""How targets begin that a shared request may name."""
+"""The prefixes of the targets that `/v1/requests` accepts."""
 
 SharedPlan = Generator[Send | Sleep | Open | Receive | Spawn, Event, None]
 
@@ -41,8 +40,9 @@ class _Waiting(NamedTuple):
 def share(
     core: ClientCore, address: str | None, plans: list[tuple[Plan[None], Callable[[], None]]], start: Event
 ) -> SharedPlan:
-    """Begin all plans, and send what they ask of the node at `address` (None: of the first one's) in one
-    request. With each comes who is told when it was answered, or will not be by this request."""
+    """Start all plans, and combine their first requests to the node at `address` (None: the first plan's
+    node). Each plan comes with a callback, called when it has been answered or will not be by the shared
+    request."""
     waiting: dict[int, _Waiting] = {}
     try:
         for number, (plan, on_answer) in enumerate(plans):
@@ -71,7 +71,7 @@ def share(
 
 def _exchange(core: ClientCore, address: str, waiting: dict[int, _Waiting]) -> SharedPlan:
     numbers = list(waiting)
-    """Of the plans, in the order of the request."""
+    """The plans' numbers, in the order of the inner requests."""
     event = yield Open(
         address,
         request_of([each.send.request for each in waiting.values()]),
@@ -82,7 +82,7 @@ def _exchange(core: ClientCore, address: str, waiting: dict[int, _Waiting]) -> S
         yield from _settle(waiting, numbers, event)
         return
     if reply.status != 200:
-        # Nothing of it was done: it may be one that spoils it for all, or the node knows no such requests.
+        # Nothing was executed: one inner request is invalid, or the node lacks the route.
         if reply.status in (404, 405):
             core.single_until[address] = event.now + SINGLE_S
         for number in numbers:
@@ -113,7 +113,7 @@ def _exchange(core: ClientCore, address: str, waiting: dict[int, _Waiting]) -> S
 
 
 def _settle(waiting: dict[int, _Waiting], numbers: list[int], happened: Event) -> SharedPlan:
-    """Tell the plans what came of their requests. Those that want more go on beside this one."""
+    """Pass the event to the plans with these numbers. A plan that yields another effect is spawned."""
     for number in numbers:
         each = waiting.pop(number, None)
         if each is None:
@@ -137,15 +137,15 @@ def request_of(requests: list[Request]) -> Request:
 
 
 class Answers:
-    """Takes the single answers from a stream, in pieces of any length."""
+    """Decodes the inner responses of `/v1/requests` as the stream arrives."""
 
     def __init__(self) -> None:
-        import msgpack  # one-shot commands start faster
+        import msgpack  # imported late, so that one-shot commands start faster
 
         self._unpacker: Any = msgpack.Unpacker(raw=False, max_buffer_size=0, read_size=BUFFER_BYTES)
 
     def feed(self, piece: bytes) -> Iterator[tuple[int, Reply]]:
-        """Yield which request was answered, and how. Raises Garbled."""
+        """Yield the index of each request that was answered, and its reply. Raises Garbled."""
         try:
             self._unpacker.feed(piece)
             for number, status, head, body in self._unpacker:

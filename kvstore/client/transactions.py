@@ -1,7 +1,7 @@
-"""Transactions: compares on keys, and what is done if they all hold, or else; as one step over all shards.
+"""Transactions: compares on keys and two lists of operations, of which one is applied atomically.
 
-`commit` says it all at once. `OptimisticTxn` remembers what was read at which revision
-and keeps the writes to itself, until one commit compares the former and does the latter.
+`commit` builds the request. `OptimisticTxn` records the revision of each key that it reads and buffers its
+writes; it then commits the writes on the condition that those revisions are unchanged.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ RERUN_S_MAX = 0.5
 
 
 class Compare(NamedTuple):
-    """A claim about one key, made by `when`."""
+    """A condition on one key, created by `when`."""
 
     key: bytes
     subject: str
@@ -87,8 +87,8 @@ class _Value:
 
 
 class When:
-    """What can be compared: `when("a").revision.eq(7)`, `.version`, `.create_revision`, `.value`. An absent
-    key has revision and version 0; its value differs from every value (`ne`), and compares with none."""
+    """Builds compares, like `when("a").revision.eq(7)`; also `.version`, `.create_revision` and `.value`. A
+    missing key has revision and version 0, and of the compares of its value only `ne` holds."""
 
     def __init__(self, key: str | bytes) -> None:
         self._key = codec.key_bytes(key)
@@ -111,12 +111,12 @@ def when(key: str | bytes) -> When:
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """What became of a transaction."""
+    """The result of a transaction."""
 
     succeeded: bool
-    """All compares held, and `then` was done; False: `otherwise` was done."""
+    """True if all compares held and `then` was applied; False if `otherwise` was applied."""
     results: tuple[Any, ...]
-    """One for each operation of that list: PutResult, Item or None, DeleteResult, IncrResult."""
+    """One result for each applied operation: PutResult, Item or None, DeleteResult, or IncrResult."""
     revisions: dict[int, int]
     """New revision of each shard that took part."""
     replayed: bool = False
@@ -171,7 +171,7 @@ def _committed(
 
 
 def _revisions(fields: dict[str, Any], reply: Reply) -> dict[int, int]:
-    """The answer of one shard has `revision`, that of several `revisions`."""
+    """The response has `revision` if one shard took part, and `revisions` if several did."""
     found = fields.get("revisions")
     try:
         if isinstance(found, dict):
@@ -185,28 +185,19 @@ def _revisions(fields: dict[str, Any], reply: Reply) -> dict[int, int]:
 
 
 def read_all(keys: Sequence[bytes]) -> ApiCall[list[Item | None]]:
-    """Read several keys at one moment."""
-    call = commit([], [op.get(key) for key in keys], [])
-    return ApiCall(
-        Kind.READ,
-        call.method,
-        call.target,
-        lambda reply: list(call.decode(reply).results),
-        body=call.body,
-        headers=call.headers,
-        key=call.key,
-        other_keys=call.other_keys,
-    )
+    """Read several keys atomically."""
+    call: ApiCall[Any] = commit([], [op.get(key) for key in keys], [])
+    return call._replace(decode=lambda reply: list(call.decode(reply).results))
 
 
 class OptimisticTxn:
-    """A transaction in the making: what it has read, and what it is going to write."""
+    """The reads and buffered writes of a transaction that has not committed yet."""
 
     def __init__(self) -> None:
         self._reads: dict[bytes, Item | None] = {}
         self._writes: dict[bytes, Operation[Any]] = {}
         self.committed: Committed | None = None
-        """What came of it; None before its end, and where there was nothing to commit."""
+        """The result of the commit. None before the commit, or if there was nothing to commit."""
 
     def put(
         self,
@@ -227,8 +218,8 @@ class OptimisticTxn:
         self._writes[operation.key] = operation
 
     def _known(self, key: bytes) -> tuple[Item | None] | None:
-        """What the transaction has written or read already, or None. What is not written yet has revision
-        and version 0."""
+        """Return `(item,)` if the transaction has read or written the key, else None. A buffered write has
+        revision and version 0."""
         written = self._writes.get(key)
         if written is not None:
             if written.name == "delete":
@@ -244,7 +235,8 @@ class OptimisticTxn:
         self._reads[key] = item
 
     def _call(self) -> ApiCall[Committed] | None:
-        """The commit; None if there is nothing that could be wrong or done."""
+        """Return the commit request. None if there are no writes and at most one read, which cannot
+        conflict."""
         compares = [
             when(key).revision.eq(0 if item is None else item.revision) for key, item in self._reads.items()
         ]
@@ -259,7 +251,7 @@ class OptimisticTxn:
 
 
 class Runs:
-    """The runs of one transaction, until there is no time for another."""
+    """Decides whether and when `transact` runs a transaction again."""
 
     def __init__(self, deadline: float) -> None:
         self.deadline = deadline
@@ -271,14 +263,14 @@ class Runs:
         self._begun_at = now
 
     def check_refusal(self, error: NotApplied, now: float) -> None:
-        """A run could not be finished. Raises Conflict if that is only because the deadline came: what has
-        used it up is said by the runs before."""
+        """Handle a run that failed with `error`. If it only ran out of time because earlier runs had
+        conflicts, raise the last Conflict instead."""
         if self._conflict is not None and error.retryable and now >= self.deadline - LAST_ATTEMPT_S_MIN:
             raise self._conflict from error
 
     def pause_s(self, conflict: Conflict, now: float, rng: float) -> float:
-        """How long to wait before the next run: full jitter, under a bound that doubles. Raises the conflict
-        if a run cannot be expected to end in time: that would only end in an unknown outcome."""
+        """Return the backoff before the next run. Raises `conflict` if that run would probably not finish in
+        time, because it would then end with an unknown outcome."""
         self._conflict = conflict
         self._count += 1
         conflict.fields["run_count"] = self._count

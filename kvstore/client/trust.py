@@ -1,4 +1,4 @@
-"""Whom a client believes that speaks TLS. Programs that speak plain never load what TLS needs."""
+"""Builds a client's TLS settings. The TLS modules are imported only if the endpoints use TLS."""
 
 from __future__ import annotations
 
@@ -14,15 +14,14 @@ if TYPE_CHECKING:
     from kvstore.tls.client import ClientTls
 
     Trust = str | os.PathLike[str] | ssl.SSLContext
-    """A file with certificates of authorities, or a context that knows it all."""
+    """The path of a CA file, or a fully configured context."""
 
 
 def tls_of(routes: Routes, trust: Trust | None) -> ClientTls | None:
-    """None where the endpoints are plain.
+    """Return the TLS settings, or None for plain endpoints.
 
     Raises:
-        InvalidArgument: `trust` can't be used, or is of no use.
-    """
+        InvalidArgument: `trust` cannot be loaded, or was given for plain endpoints."""
     if not routes.is_tls:
         if trust is None:
             return None

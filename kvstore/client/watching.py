@@ -1,12 +1,11 @@
-"""How a watch is carried on: a plan that never ends by itself.
+"""The plan of a watch (`plan.py` explains plans).
 
-It opens a stream at some node, from the last position it has handed on, and opens another wherever that one
-ends: nodes die, connections are cut, and a stream without a last line is not complete (`plan.py` says what a
-plan is). What the consumer sees is one series of changes without loss or repetition, because the position of
-a change names what has been seen in every shard. Where the history behind the position is gone, the plan
-lists what is watched and goes on from the list's position, which it tells with a `Resynced`.
+It opens a stream at some node, from the last position that it has emitted. Whenever the stream ends or
+breaks, it opens another. The consumer sees no gap or duplicate, because a position records the progress in
+every shard. If the history after the position was compacted, the plan lists the watched keys, emits them as a
+`Resynced`, and continues from the listing's position.
 
-The first stream must be there in time, as any call; after that the plan goes on for ever, or until nobody
+The first stream must open within the client's timeout. After that the plan retries forever, or until no node
 has been reached for `outage_s`.
 """
 
@@ -40,19 +39,19 @@ if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
 
 OPEN_S_MAX = 3.0
-"""Time limit for a node to begin the stream."""
+"""The timeout for opening a stream."""
 SILENCE_S_MAX = 20.0
-"""A stream says something every 10 s, if its node hears the leaders of all that is watched. One that does not
-is of no use, whatever its connection says."""
+"""A silent stream is abandoned after this time. A node sends a line every 10 s as long as it hears from the
+leaders of all watched shards."""
 SOUND_S_MIN = 1.0
-"""A stream that has lasted so long was worth opening, even if it has brought nothing."""
+"""A stream that has lasted this long resets the backoff, even if it brought no change."""
 LINE_BYTES_MAX = 16 << 20
 READ_KEYS_MAX = 50
-"""In one request of a listing of several keys."""
+"""The number of keys per request when a watch of several keys lists them."""
 
 
 class Emit(NamedTuple):
-    """Effect: hand these to the consumer, in this order."""
+    """Effect: pass these changes to the consumer, in this order."""
 
     changes: tuple[Change, ...]
 
@@ -62,17 +61,17 @@ WatchPlan = Generator[Send | Sleep | Open | Receive | Emit, Event, None]
 
 
 class Watched(NamedTuple):
-    """What is watched, and how."""
+    """The keys that a watch covers."""
 
     key: bytes | None = None
     prefix: bytes | None = None
     is_with_prev: bool = False
     more_keys: tuple[bytes, ...] = ()
-    """Watched beside `key`, which is the lowest."""
+    """The other keys of a watch of several keys. `key` is the lowest."""
 
     @property
     def range(self) -> api_calls.Range:
-        """The keys of it for a listing, without `more_keys`."""
+        """The range to list for a snapshot. It does not include `more_keys`."""
         if self.key is not None:
             return api_calls.Range(start=self.key, end=self.key + b"\0")
         return api_calls.Range(prefix=self.prefix)
@@ -106,28 +105,28 @@ def watched(
 
 
 class WatchOptions(NamedTuple):
-    """The wishes of the consumer."""
+    """How a watch starts, and when it gives up."""
 
     timeout_s: float
-    """Deadline of the first stream, and of each page of a listing."""
+    """The timeout of opening the first stream, and of each page of a listing."""
     from_pos: str | None = None
-    """Go on after this position; None: from now."""
+    """Resume after this position; None starts now."""
     has_snapshot: bool = False
     """Begin with a Resynced."""
     may_resync: bool = True
-    """False: raise Compacted instead."""
+    """If False, compacted history raises Compacted instead of causing a Resynced."""
     outage_s: float | None = None
-    """Raise Unavailable when nobody could be reached for so long; None: never."""
+    """Raise Unavailable when no node has been reached for this long; None: never."""
 
 
 def optional_seconds(given: Duration | None, what: str = "timeout") -> float | None:
-    """How long a caller waits; None: for ever."""
+    """Convert a duration to seconds. None, which means no limit, stays None."""
     return None if given is None else arguments.seconds(given, what, may_be_zero=True, may_be_endless=True)
 
 
 def follow(core: ClientCore, what: Watched, options: WatchOptions, start: Event) -> WatchPlan:
-    """Emit the changes of `what`. The first thing it emits is a Progress, or a Resynced: from then on
-    nothing is missed. Raises a KvError when it cannot go on."""
+    """Emit the changes of `what`, starting with a Progress or a Resynced, after which no change is missed.
+    Raises a KvError if the watch cannot continue."""
     return (yield from _Follower(core, what, options, start).run())
 
 
@@ -140,11 +139,11 @@ class _Follower:
         self.now, self.rng = start.now, start.rng
         self.pos = options.from_pos
         self.is_begun = False
-        """Something was emitted: the consumer relies on us."""
+        """Whether anything has been emitted. From then on `outage_s` applies instead of `timeout_s`."""
         self.must_list = options.has_snapshot
         self.must_learn = True
         self.contact_at = start.now
-        """When a node last said something useful."""
+        """When a node last delivered a listing, a change or a Progress."""
         self.opened_at = start.now
         self.round_count = 0
         self.avoid: set[str] = set()
@@ -162,7 +161,7 @@ class _Follower:
                 if not self.options.may_resync:
                     raise
                 self.must_list = True
-                # A listing that is overtaken by compaction is begun anew, but not in a tight loop.
+                # Compaction may overtake the listing too, so avoid a tight loop.
                 yield from self.pause()
 
     def step(self, event: Event) -> Event:
@@ -174,7 +173,7 @@ class _Follower:
         return self.forward(execute(self.core, call, limit_s, Event(self.now, self.rng)))
 
     def forward(self, plan: Plan[T]) -> Plan[T]:
-        """Carry out another plan as a part of this one, and learn from it what time it is."""
+        """Run another plan within this plan, and take the current time from its events."""
         try:
             effect = next(plan)
             while True:
@@ -188,7 +187,7 @@ class _Follower:
     # Listing.
 
     def resync(self) -> WatchPlan:
-        """List what is watched; the watch goes on from the position of the list."""
+        """List the watched keys, and continue the watch from the listing's position."""
         items: list[Item] = []
         cursor = pos = None
         while True:
@@ -214,8 +213,8 @@ class _Follower:
         yield Emit((Resynced(tuple(items), pos),))
 
     def read_more_keys(self, pos: str) -> Plan[list[Item]]:
-        """As they were at the position of a scan, which lists a revision for each shard."""
-        from kvstore.placement import ShardMap  # other watches start faster without these
+        """Read `more_keys` as of a scan's position, which contains a revision for each shard."""
+        from kvstore.placement import ShardMap  # imported late, so that other watches start faster
         from kvstore.wire.api import unseal
 
         revisions = unseal("pos", pos)
@@ -234,9 +233,9 @@ class _Follower:
     # Streaming.
 
     def stream(self) -> WatchPlan:
-        """Open a stream and pass on what it brings, until it ends."""
+        """Open a stream and emit its changes until it ends."""
         if self.must_learn:
-            # Which nodes there are is all that matters here: any of them serves any watch.
+            # The routes are fetched only to discover nodes. Any node can serve any watch.
             self.must_learn = False
             yield from self.forward(prepare(self.core, OPEN_S_MAX, Event(self.now, self.rng)))
         address = self.next_address()
@@ -300,7 +299,7 @@ class _Follower:
             limit_s = SILENCE_S_MAX
 
     def take(self, lines: list[bytes]) -> Generator[Emit, Event, dict[str, Any] | None]:
-        """Pass on the changes in some lines. Return the line that ends the stream, or None."""
+        """Emit the changes in these lines. Return the line that ends the stream, or None."""
         changes: list[Change] = []
         end = None
         for line in lines:
@@ -314,11 +313,11 @@ class _Follower:
             if change is not None:
                 changes.append(change)
         if changes:
-            # A node that begins streams only to end them is not what we look for.
+            # Keep backing off from a node that starts streams only to end them at once.
             has_lasted = self.now - self.opened_at > SOUND_S_MIN
             self.on_contact(is_sound=has_lasted or any(not isinstance(each, Progress) for each in changes))
             self.pos, self.is_begun = changes[-1].pos, True
-            # An Emit is answered by an event too: time has passed meanwhile.
+            # The consumer may take a while, so update the time from the event.
             self.step((yield Emit(tuple(changes))))
         return end
 
@@ -335,12 +334,12 @@ class _Follower:
         yield from self.on_cut(address)
 
     def on_cut(self, address: str) -> WatchPlan:
-        """The node closed the stream, most likely because it stops: go on at another at once."""
+        """The node closed the stream, probably because it is stopping. Continue at another node at once."""
         self.tried[address] = "stream ended"
         self.avoid.add(address)
         yield from self.next_round()
 
-    # Where to, and when.
+    # Choosing nodes, and backing off.
 
     def next_address(self) -> str:
         ranked = self.routes.order(None, self.now)
@@ -359,7 +358,7 @@ class _Follower:
         self.routes.note_failure(address, self.now)
 
     def on_error(self, error: KvError, where: str) -> WatchPlan:
-        """A refusal: worth another try, or the end of the watch."""
+        """Pause before a retry, or raise the error if it is final."""
         if not error.retryable and not isinstance(error, OutcomeUnknown | Unavailable):
             raise error
         self.last_error = error
@@ -367,7 +366,7 @@ class _Follower:
         yield from self.pause()
 
     def next_round(self) -> WatchPlan:
-        """Go to the next node at once, or pause if all were asked."""
+        """Go to the next node at once, or pause if all nodes have failed."""
         if self.avoid.issuperset(self.routes.addresses):
             self.must_learn = True
             yield from self.pause()
@@ -409,7 +408,7 @@ def _fields(line: bytes) -> dict[str, Any]:
 
 
 def _change(fields: dict[str, Any]) -> Change | None:
-    """The change in a line; None for a type that a later version may have added."""
+    """Decode the change in a line. Returns None for an unknown type, which a later release may send."""
     pos, kind = fields.get("pos"), fields.get("type")
     if kind not in ("start", "progress", "put", "delete", "expire"):
         return None

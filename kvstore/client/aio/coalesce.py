@@ -1,4 +1,4 @@
-"""How calls of the asyncio client wait for each other (`coalesce`)."""
+"""The asyncio side of `coalesce`: calls wait on futures, and a task sends each group."""
 
 from __future__ import annotations
 
@@ -33,11 +33,12 @@ class Coalescer(forks.PerProcess):
         self._tasks = set[asyncio.Task[None]]()
 
     def _on_fork(self) -> None:
-        """A child has nothing under way, whatever its parent had."""
+        """Forget the parent's requests, which are not in flight in this process."""
         self._lanes = Lanes(self._driver.core)
 
     def call(self, call: Operation[T] | ApiCall[T], within: Duration | None) -> Awaitable[T]:
-        """The result must be awaited at once. This is no coroutine, so that most calls cost one future."""
+        """The result must be awaited at once. This is not a coroutine, so that most calls cost only one
+        future."""
         limit_s = self._driver.limit(within)
         loop = self._driver.check_loop()
         self._notice_fork()
@@ -83,9 +84,9 @@ class Coalescer(forks.PerProcess):
         shard: int,
         limit_s: float,
     ) -> T:
-        """Nothing is under way that this call would wait for."""
+        """Send a call that has no request ahead of it."""
         try:
-            # Let those come along who call in the same turn of the loop, as all do that one answer woke.
+            # Let the calls of this loop iteration join, like those of all callers woken by one response.
             await asyncio.sleep(0)
         except BaseException:
             self._leave(lane.key, group)
@@ -107,7 +108,7 @@ class Coalescer(forks.PerProcess):
         loop = asyncio.get_running_loop()
         group = self._lanes.answered(shared, shard, loop.time())
         if group is not None:
-            # Those whom this answer wakes run in the next turn of the loop, and may have more to ask.
+            # The callers that this response wakes run in the next iteration. Let their new calls join.
             loop.call_soon(loop.call_soon, self._leave, shared.lane.key, group)
 
     def _leave(self, lane_key: LaneKey, group: _TimedGroup) -> None:
@@ -116,13 +117,13 @@ class Coalescer(forks.PerProcess):
         loop = asyncio.get_running_loop()
         left = self._lanes.leave(lane_key, group, loop.time())
         if left is not None:
-            task = loop.create_task(self._carry(*left, group.began_at), name="kvstore-calls")
+            task = loop.create_task(self._send(*left, group.began_at), name="kvstore-calls")
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _carry(self, shared: InFlight[_TimedGroup], parts: list[ShardCalls], began_at: float) -> None:
+    async def _send(self, shared: InFlight[_TimedGroup], parts: list[ShardCalls], began_at: float) -> None:
         on_answer = partial(self._answered, shared)
-        plan = coalesce.carry_all(self._driver.core, shared.lane.key, parts, began_at, on_answer, event())
+        plan = coalesce.send_group(self._driver.core, shared.lane.key, parts, began_at, on_answer, event())
         try:
             await self._driver.share(plan)
         except KvError as error:

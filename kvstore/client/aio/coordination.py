@@ -1,4 +1,4 @@
-"""Leases, locks and offices of the asyncio client, renewed by a task while their block runs."""
+"""Leases, locks and elections of the asyncio client, which a task renews while their block runs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Renewer(BaseRenewer[asyncio.Event]):
-    """Renews one claim, in a task that ends with its owner's block, and gives it back."""
+    """Renews a claim in a task."""
 
     _driver: Driver
     _flag_type = asyncio.Event
@@ -30,7 +30,7 @@ class Renewer(BaseRenewer[asyncio.Event]):
         if self._is_inherited:
             return
         self._driver.open_claims.add(self)
-        # Not of a TaskGroup: that would wrap whatever the block raises.
+        # Not in a TaskGroup, which would wrap the block's exception in an ExceptionGroup.
         self._renewals = asyncio.get_running_loop().create_task(self._renew(), name="kvstore-renewals")
 
     async def _renew(self) -> None:
@@ -42,15 +42,15 @@ class Renewer(BaseRenewer[asyncio.Event]):
             self._lost.set()
 
     async def leave(self) -> bool:
-        """The block has ended: give it back. True if it was held until now. Goes on when whoever waits for it
-        is cancelled, so nothing may be awaited before that."""
+        """Release the claim at the end of the block, and return whether it was held until now. The release
+        must survive a cancellation of the caller, so nothing may be awaited before it starts."""
         was_held = self._end_claim()
         if not self._is_inherited:
             await asyncio.shield(self._start_release())
         return was_held
 
     def _start_release(self) -> asyncio.Task[None]:
-        """Begin to, once."""
+        """Start the release, unless it has already started, and return its task."""
         if self._releasing is None:
             if self._renewals is not None:
                 self._renewals.cancel()
@@ -60,7 +60,7 @@ class Renewer(BaseRenewer[asyncio.Event]):
         return self._releasing
 
     def client_closes(self) -> None:
-        """Nothing can renew it any more."""
+        """Mark the claim as lost and release it, because a closed client cannot renew it."""
         if not self.claim.is_over:
             self._claim.end(LockLost("its client was closed"))
             self._lost.set()
@@ -68,14 +68,13 @@ class Renewer(BaseRenewer[asyncio.Event]):
 
 
 class Lease(BaseLease[asyncio.Event]):
-    """A lease: keys that are put with `lease=lease.id` go when it ends. Made by `kv.grant(ttl)`.
+    """A lease, created by `kv.grant(ttl)`. Keys that are put with `lease=lease.id` are deleted when it ends.
 
         async with await kv.grant(10) as lease:      # renewed while the block runs, revoked at its end
             await kv.put("workers/7", "here", lease=lease.id)
 
-    Outside of a block nothing renews it but `keep_alive`. Leaving a block whose lease was lost raises
-    LeaseNotFound.
-    """
+    Outside of a block, only `keep_alive` renews it. If it was lost, the end of the block raises
+    LeaseNotFound."""
 
     _renewer: Renewer
     _renewer_type = Renewer
@@ -93,7 +92,8 @@ class Lease(BaseLease[asyncio.Event]):
 
 
 class Held(BaseHeld[asyncio.Event]):
-    """A lock or an office that is held: what `async with kv.lock(...)` and `kv.elect(...)` give."""
+    """A lock that is held, or the leadership of an election: the value of `async with kv.lock(...)` and
+    `kv.elect(...)`."""
 
     _renewer: Renewer
     _renewer_type = Renewer

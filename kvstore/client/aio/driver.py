@@ -1,4 +1,4 @@
-"""Drives plans on asyncio: sends, waits and hands back what came of it."""
+"""Runs plans on asyncio: performs each effect and passes its outcome back to the plan."""
 
 # mypy: disable-error-code="override"
 
@@ -31,12 +31,12 @@ class OpenClaim(Protocol):
 
 
 def event(outcome: Reply | Failure | bytes | None = None) -> Event:
-    """What came of an effect, with the present time and fresh rng."""
+    """Return the event for an effect's outcome, with the current time and a new random number."""
     return Event.of(asyncio.get_running_loop().time(), random.random(), outcome)
 
 
 class Driver(BaseDriver):
-    """What an `AsyncClient` shares with its watches, claims and transactions."""
+    """The driver of an `AsyncClient`. Its calls return awaitables of what `BaseDriver` declares."""
 
     event = staticmethod(event)
     _inherited: tuple[object, ...] = ()
@@ -45,21 +45,21 @@ class Driver(BaseDriver):
         super()._reset()
         self.connections = Connections(self._tls, self._token)
         self.open_claims: WeakSet[OpenClaim] = WeakSet()
-        """Claims that are given back when the client is closed."""
+        """The claims to release when the client is closed."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._background = set[asyncio.Task[None]]()
         self._closing: asyncio.Task[None] | None = None
 
     def _on_fork(self) -> None:
         parents = self.connections
-        # Their finalizers would take sockets out of the selector, which both processes share.
+        # Keep the parent's objects alive: their finalizers would remove sockets from the shared selector.
         self._inherited += (parents, self._loop, self._background)
         self._reset()
         self.connections.is_closed = parents.is_closed
 
     def check_loop(self) -> asyncio.AbstractEventLoop:
-        """Return the running loop. Raises RuntimeError on any loop but the first: connections and waiting
-        calls belong to that one."""
+        """Return the running loop. Raises RuntimeError if it is not the loop of the first call, to which
+        connections and waiting calls belong."""
         self._notice_fork()
         loop = asyncio.get_running_loop()
         if self._loop is None:
@@ -72,7 +72,7 @@ class Driver(BaseDriver):
         return loop
 
     async def close(self) -> None:
-        """Goes on when whoever waits for it is cancelled."""
+        """Closing continues even if the caller is cancelled."""
         if self.connections.is_closed:
             return
         self.check_loop()
@@ -81,7 +81,8 @@ class Driver(BaseDriver):
         await asyncio.shield(self._closing)
 
     async def _close(self) -> None:
-        """Say goodbye and close all connections, when what is done in the background has had its time."""
+        """Release open claims, wait briefly for background work, end the session and close all
+        connections."""
         for each in list(self.open_claims):
             each.client_closes()
         try:
@@ -101,7 +102,7 @@ class Driver(BaseDriver):
         return result
 
     def in_background(self, plan: Plan[Any]) -> asyncio.Task[None]:
-        """Carry a plan out that nobody depends on. Its failure is nobody's either."""
+        """Run a plan in a task. Its errors are ignored."""
         return self._in_task(self._try(plan))
 
     def _in_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -115,8 +116,8 @@ class Driver(BaseDriver):
             await self.drive(plan)
 
     async def share(self, plan: SharedPlan) -> list[asyncio.Task[None]]:
-        """Carry out requests that travel together. Returns what has been begun beside them: plans that wanted
-        more than one answer."""
+        """Run a plan of shared requests. Returns the tasks of the plans that it spawned, for example to
+        retry."""
         if self.connections.is_closed:
             plan.close()
             raise Unavailable("the client is closed")
@@ -130,7 +131,7 @@ class Driver(BaseDriver):
                 effect = next(plan) if happened is None else plan.send(happened)
                 match effect:
                     case Send() | Sleep():
-                        happened = await self.carry_out(effect)
+                        happened = await self.perform(effect)
                     case Open():
                         reply, stream = await self.connections.open(effect)
                         happened = event(reply)
@@ -149,7 +150,8 @@ class Driver(BaseDriver):
                 stream.close()
 
     async def drive(self, plan: Plan[T], effect: Send | Sleep | None = None) -> T:
-        """Carry a plan out; from `effect` on, if it has been begun."""
+        """Run a plan and return its result. `effect` is the pending effect of a plan that has already
+        started."""
         if self.connections.is_closed:
             plan.close()
             raise Unavailable("the client is closed")
@@ -159,7 +161,7 @@ class Driver(BaseDriver):
             if effect is None:
                 effect = next(plan)
             while True:
-                happened = await self.carry_out(effect)
+                happened = await self.perform(effect)
                 forks.check_call(began_in)
                 effect = plan.send(happened)
         except StopIteration as end:
@@ -168,7 +170,7 @@ class Driver(BaseDriver):
         finally:
             plan.close()
 
-    async def carry_out(self, effect: Send | Sleep) -> Event:
+    async def perform(self, effect: Send | Sleep) -> Event:
         if isinstance(effect, Sleep):
             await asyncio.sleep(effect.seconds)
             return event()

@@ -1,4 +1,4 @@
-"""Connections of the asyncio client: requests, streams, and what their failures mean."""
+"""The connection pool of the asyncio client. It turns socket errors into `Failure`s."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ if TYPE_CHECKING:
 
 CONNECT_S_MAX = 1.0
 CONNECT_SHARE = 0.9
-"""The most that connecting may use of an attempt's time."""
+"""The share of an attempt's timeout that connecting may use."""
 IDLE_S_MAX = 60.0
-"""A connection idle for longer is not used again: the server closes them after 75 s."""
+"""A connection that was idle for longer is not reused, because the server closes it after 75 s."""
 UNREAD_BYTES_MAX = 1 << 20
-"""Of a stream; with more of it waiting here, reading stops."""
+"""Reading from a stream pauses while more than this is buffered."""
 _CLOSED = Failure(Fault.NOT_SENT, "the client is closed")
 
 
 class Connections:
-    """All connections of one client. A call that is cancelled, or runs out of time, drops its own."""
+    """All connections of one client. A call that is cancelled or times out closes its connection."""
 
     def __init__(self, tls: ClientTls | None = None, token: str | None = None) -> None:
         self._tls = tls
@@ -42,7 +42,7 @@ class Connections:
         self.is_closed = True
         for connection in tuple(self._open):
             connection.close()
-        await asyncio.sleep(0)  # for the transports to let go of their sockets
+        await asyncio.sleep(0)  # lets the transports close their sockets
 
     async def exchange(self, send: Send) -> Reply | Failure:
         until = asyncio.get_running_loop().time() + send.timeout_s
@@ -53,7 +53,7 @@ class Connections:
         return Reply(begun.answer.status, begun.answer.headers, begun.take())
 
     async def open(self, opening: Open) -> tuple[Reply | Failure, Stream | None]:
-        """Return the answer's head and, if its status is 200, the stream of its body."""
+        """Return the response's head and, if its status is 200, the stream of its body."""
         until = asyncio.get_running_loop().time() + opening.timeout_s
         begun = await self._ask(opening, until, _Until.HEAD)
         if isinstance(begun, Failure):
@@ -68,7 +68,7 @@ class Connections:
         return Reply(answer.status, answer.headers, begun.take()), None
 
     async def _ask(self, effect: Send | Open, until: float, what: _Until) -> _Connection | Failure:
-        """Send a request, and wait for so much of its answer."""
+        """Send a request, and wait for the part of its response that `what` specifies."""
         encoded = encode(effect.request, effect.address, self._token)
         if self.is_closed:
             return _CLOSED
@@ -82,7 +82,7 @@ class Connections:
         return await connection.wait(what, until) or connection
 
     async def _connect(self, address: str, timeout_s: float) -> _Connection:
-        """Look the name up and try all that it stands for, within the time limit. Raises OSError."""
+        """Resolve the host and try each of its addresses, all within the timeout. Raises OSError."""
         loop = asyncio.get_running_loop()
         until = loop.time() + min(CONNECT_S_MAX, timeout_s)
         host, _, port = address.rpartition(":")
@@ -111,9 +111,9 @@ class Connections:
         raise failure
 
     async def _resolve(self, host: str, port: int) -> list[Any]:
-        with suppress(OSError):  # it is a name
+        with suppress(OSError):  # the host is a name, not an IP address
             return list(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST))
-        # Not by the loop's own threads: `asyncio.run` waits for them at its end.
+        # Not in the loop's executor, because `asyncio.run` waits for its threads on exit.
         return await asyncio.wrap_future(self._resolver.look_up(host, port))
 
     def _take(self, address: str) -> _Connection | None:
@@ -126,7 +126,7 @@ class Connections:
         return None
 
     def recycle(self, address: str, connection: _Connection) -> None:
-        """A connection that has been answered: it is kept if it can be used again."""
+        """Return a connection to the pool after a complete response, or close it if it cannot be reused."""
         if connection.answer.is_last or self.is_closed:
             connection.close()
         else:
@@ -135,14 +135,14 @@ class Connections:
 
 
 class Stream:
-    """The body of an answer that is still being sent."""
+    """The body of a response that is still arriving."""
 
     def __init__(self, connections: Connections, address: str, connection: _Connection) -> None:
         self._connections, self._address = connections, address
         self._connection: _Connection | None = connection
 
     async def receive(self, timeout_s: float) -> bytes | Failure:
-        """Return some bytes, b"" at the end. Cancelling it loses nothing."""
+        """Return some bytes, or b"" at the end. No data is lost if the call is cancelled."""
         connection = self._connection
         if connection is None:
             return b""
@@ -158,14 +158,14 @@ class Stream:
         return piece
 
     def close(self) -> None:
-        """Drop the connection, unless all has been read."""
+        """Close the connection, unless the entire body has been read."""
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.close()
 
 
 class _Until(Enum):
-    """How much of an answer is waited for."""
+    """How much of a response to wait for."""
 
     HEAD = 0
     SOME = 1
@@ -173,7 +173,7 @@ class _Until(Enum):
 
 
 class _Connection(asyncio.Protocol):
-    """One request at a time."""
+    """A connection that carries one request at a time."""
 
     def __init__(self, open_ones: set[_Connection], tls: ClientTls | None = None) -> None:
         self._tls = tls
@@ -184,7 +184,7 @@ class _Connection(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
         self._pieces: list[bytes] = []
-        """Of the body, not taken yet."""
+        """The parts of the body that have not been taken yet."""
         self._failure: Failure | None = None
         self._awaited = _Until.COMPLETE
         self._waiter: asyncio.Future[None] | None = None
@@ -195,8 +195,8 @@ class _Connection(asyncio.Protocol):
         self._open_ones.add(self)
 
     async def start_tls(self, plain: asyncio.Transport, tls: ClientTls, host: str) -> None:
-        """Shake hands. `create_connection` would leave a handshake that was given up to the loop, with a
-        socket whose number is soon another's."""
+        """Perform the TLS handshake. With `create_connection(ssl=…)`, an abandoned handshake would stay
+        registered in the loop, under a file descriptor that is soon reused."""
         try:
             secure = await self._loop.start_tls(plain, self, tls.context, server_hostname=host)
         except BaseException:
@@ -220,7 +220,7 @@ class _Connection(asyncio.Protocol):
         self._wake()
 
     def data_received(self, data: bytes) -> None:
-        if self.answer.is_complete:  # nothing was asked for
+        if self.answer.is_complete:  # unsolicited data
             self.close()
             return
         try:
@@ -254,8 +254,8 @@ class _Connection(asyncio.Protocol):
             self._transport.write(encoded)
 
     async def wait(self, what: _Until, until: float) -> Failure | None:
-        """Wait for so much of the answer. What does not come in time, or not at all, closes the connection,
-        and so does being cancelled; but not while a body is read in pieces."""
+        """Wait for the given part of the response. A timeout or cancellation closes the connection, except
+        while a stream is read (`SOME`)."""
         begun_at, is_there = self._loop.time(), self._is_there(what)
         if not is_there and self._failure is None:
             self._awaited, self._waiter = what, self._loop.create_future()
@@ -279,14 +279,14 @@ class _Connection(asyncio.Protocol):
         return Failure(Fault.TIMED_OUT, f"after {self._loop.time() - begun_at:.3g} s")
 
     def take(self) -> bytes:
-        """What has come of the body."""
+        """Remove and return the part of the body that has arrived."""
         pieces, self._pieces = self._pieces, []
         if self._transport is not None and not self._transport.is_reading():
             self._transport.resume_reading()
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
     def close(self) -> None:
-        # A child would take the socket out of the selector that it shares with its parent.
+        # In a forked child, this would remove the socket from the selector that it shares with its parent.
         if self._transport is not None and not self.is_inherited:
             self._transport.abort()
 
@@ -303,7 +303,7 @@ class _Connection(asyncio.Protocol):
 
 @asynccontextmanager
 async def _limit(until: float, message: str) -> AsyncIterator[None]:
-    """Raises TimeoutError, which is an OSError, with these words."""
+    """Raise TimeoutError, which is an OSError, with `message` if the block has not ended by `until`."""
     try:
         async with asyncio.timeout_at(until):
             yield

@@ -22,12 +22,11 @@ if TYPE_CHECKING:
 
 
 class Watch(BaseWatch[Stream], AsyncIterator[Change]):
-    """Changes as they happen: `async for change in kv.watch(...)`. It begins with the first change that is
-    asked for; `async with kv.watch(...) as changes:` begins it at once and ends it with the block.
+    """An iterator of changes: `async for change in kv.watch(...)`. The watch starts when the first change is
+    requested. `async with kv.watch(...) as changes:` starts it at once, and closes it after the block.
 
-    It goes on over failures of nodes and connections without loss or repetition (`docs/client.md`).
-    Cancelling a wait loses nothing: ask again.
-    """
+    It survives failures of nodes and connections without gaps or duplicates (`docs/client.md`). No change is
+    lost if a wait is cancelled."""
 
     _driver: Driver
     _is_over = False
@@ -44,7 +43,7 @@ class Watch(BaseWatch[Stream], AsyncIterator[Change]):
         self.close()
 
     async def begin(self) -> None:
-        """Wait until the watch has begun: from then on no change is missed. Raises Unavailable."""
+        """Wait until the watch has started, after which no change is missed. Raises Unavailable."""
         while not self._is_begun and not self._ready:
             if self._is_over:
                 raise Unavailable("the watch is closed")
@@ -52,7 +51,7 @@ class Watch(BaseWatch[Stream], AsyncIterator[Change]):
         self._drop_progress()
 
     def close(self) -> None:
-        """End the watch. Iterating ends."""
+        """Stop the watch, which ends the iteration."""
         self._is_over = True
         self._close_stream()
         if self._plan is not None:
@@ -69,12 +68,11 @@ class Watch(BaseWatch[Stream], AsyncIterator[Change]):
         return change
 
     async def next(self, timeout: Duration | None = None) -> Change | None:
-        """Return the next change; None if the watch was closed, or none came within `timeout`.
+        """Return the next change, or None if the watch is closed or no change came within `timeout` seconds.
 
         Raises:
-            Compacted: the history behind the position is gone, and `resync=False`.
-            Unavailable: nobody could be reached in time.
-        """
+            Compacted: the history after the position is gone, and the watch has `resync=False`.
+            Unavailable: no node could be reached in time."""
         try:
             async with asyncio.timeout(optional_seconds(timeout)):
                 while True:
@@ -89,12 +87,12 @@ class Watch(BaseWatch[Stream], AsyncIterator[Change]):
         return self._pop_change()
 
     async def _advance(self) -> None:
-        """Carry out one effect. One that was cancelled is carried out again."""
+        """Perform the plan's pending effect. If this is cancelled, the next call repeats the effect."""
         self._driver.check_loop()
         if self._driver.connections.is_closed:
             self.close()
             raise Unavailable("the client is closed")
-        happened = None if self._effect is None else await self._carry_out(self._effect)
+        happened = None if self._effect is None else await self._perform(self._effect)
         try:
             self._step(happened)
         except BaseException:
@@ -102,7 +100,7 @@ class Watch(BaseWatch[Stream], AsyncIterator[Change]):
             self._close_stream()
             raise
 
-    async def _carry_out(self, effect: Effect) -> Event:
+    async def _perform(self, effect: Effect) -> Event:
         left_s = max(0.0, self._until - asyncio.get_running_loop().time())
         match effect:
             case Emit():
@@ -124,11 +122,11 @@ class Watch(BaseWatch[Stream], AsyncIterator[Change]):
                 return event(reply)
             case _:
                 self._close_stream()
-                return await self._driver.carry_out(effect)
+                return await self._driver.perform(effect)
 
 
 class Observed(AsyncIterator[Leader | None]):
-    """Who is elected, now and after every change; None while nobody is."""
+    """Yields the leader of an election, now and after every change; None while it has no leader."""
 
     def __init__(self, watch: Watch) -> None:
         self._watch = watch

@@ -1,4 +1,4 @@
-"""Leases, locks and offices of the blocking client, kept by a thread while their block runs."""
+"""Leases, locks and elections of the blocking client, which a thread renews while their block runs."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
 
 LEAVE_S_MAX = 2.5
-"""How long the end of a block waits for the claim to be given back. That goes on without it."""
+"""How long the end of a block waits for the release, which then continues in the background."""
 
 
 class Renewer(BaseRenewer[threading.Event]):
-    """Renews one claim and gives it back, in a thread of its own: nothing that strikes the block's thread, as
-    a second Ctrl-C does while the block ends, leaves the claim to nobody."""
+    """Renews and releases a claim in a separate thread. The claim is thus released even if the block's thread
+    is interrupted while it leaves the block, for example by a second Ctrl-C."""
 
     _driver: Driver
     _flag_type = threading.Event
@@ -58,11 +58,11 @@ class Renewer(BaseRenewer[threading.Event]):
             driver.drive(claim.release(driver.core, self._release, driver.timeout_s, event()))
 
     def stop(self) -> None:
-        """Let the thread give it back, without waiting for that."""
+        """Have the thread release the claim, without waiting for it."""
         self._end.release()
 
     def leave(self) -> bool:
-        """The block has ended: give it back. True if it was held until now."""
+        """Release the claim at the end of the block, and return whether it was held until now."""
         was_held = self._end_claim()
         self._end.release()
         if self._thread is not None:
@@ -75,14 +75,13 @@ class Renewer(BaseRenewer[threading.Event]):
 
 
 class Lease(LeaseCommands[threading.Event]):
-    """A lease: keys that are put with `lease=lease.id` go when it ends. Made by `kv.grant(ttl)`.
+    """A lease, created by `kv.grant(ttl)`. Keys that are put with `lease=lease.id` are deleted when it ends.
 
         with kv.grant(10) as lease:      # renewed while the block runs, revoked at its end
             kv.put("workers/7", "here", lease=lease.id)
 
-    Outside of a block nothing renews it but `keep_alive`. Leaving a block whose lease was lost raises
-    LeaseNotFound.
-    """
+    Outside of a block, only `keep_alive` renews it. If it was lost, the end of the block raises
+    LeaseNotFound."""
 
     _renewer: Renewer
     _renewer_type = Renewer
@@ -100,7 +99,8 @@ class Lease(LeaseCommands[threading.Event]):
 
 
 class Held(BaseHeld[threading.Event]):
-    """A lock or an office that is held: what `with kv.lock(...)` and `kv.elect(...)` give."""
+    """A lock that is held, or the leadership of an election: the value of `with kv.lock(...)` and
+    `kv.elect(...)`."""
 
     _renewer: Renewer
     _renewer_type = Renewer

@@ -1,4 +1,4 @@
-"""Drives plans by blocking: sends, waits and hands back what came of it."""
+"""Runs plans with blocking I/O: performs each effect and passes its outcome back to the plan."""
 
 from __future__ import annotations
 
@@ -23,23 +23,24 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 GRACE_S = 0.002
-"""How long a thread whose own call is done reads on for others before it leaves that to a new one."""
+"""How long a thread that has its own result waits for the others' responses before a new thread takes
+over."""
 
 
 class Latch:
-    """Ends the pauses of a thread, once and for all. Unlike an Event it may be rung from anywhere: from a
-    finalizer too, which may run in the middle of an Event's own code."""
+    """A one-time signal between threads. Unlike `threading.Event`, it is safe to release from a finalizer,
+    which may run in the middle of the Event's own code."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._lock.acquire()
 
     def release(self) -> None:
-        with suppress(RuntimeError):  # it has been rung before
+        with suppress(RuntimeError):  # already released
             self._lock.release()
 
     def wait(self, timeout_s: float = -1) -> bool:
-        """Wait until it has been rung; False if that has not happened in time."""
+        """Wait until the latch is released. Returns False on a timeout."""
         if not self._lock.acquire(timeout=timeout_s):
             return False
         self.release()
@@ -47,12 +48,12 @@ class Latch:
 
 
 def event(outcome: Reply | Failure | bytes | None = None) -> Event:
-    """What came of an effect, with the present time and fresh rng."""
+    """Return the event for an effect's outcome, with the current time and a new random number."""
     return Event.of(time.monotonic(), random.random(), outcome)
 
 
 class Driver(BaseDriver):
-    """What a `Client` shares with its watches, claims and transactions. Threads may share it."""
+    """The driver of a `Client`. It is thread-safe."""
 
     event = staticmethod(event)
 
@@ -75,13 +76,13 @@ class Driver(BaseDriver):
 
     @property
     def lock(self) -> threading.RLock:
-        """Held while a plan thinks, never while it waits: plans share the routes and sessions. Reentrant: a
-        signal's handler may make a call of its own while the thread that it interrupts thinks."""
+        """Held while a plan advances, never during I/O, because plans share the routes and sessions. It is
+        reentrant, so that a signal handler can make a call while the interrupted thread holds it."""
         self._notice_fork()
         return self._lock
 
     def close(self) -> None:
-        """Say goodbye and close all connections, when what is done in the background has had its time."""
+        """Wait briefly for background threads, end the session and close all connections."""
         self._notice_fork()
         until = time.monotonic() + BACKGROUND_S_MAX
         try:
@@ -95,7 +96,8 @@ class Driver(BaseDriver):
             self.pool.close()
 
     def in_thread(self, work: Callable[[], None], bell: Latch) -> threading.Thread:
-        """Do something beside the caller. Closing the client rings the bell, and waits for it a while."""
+        """Run `work` in a background thread. Closing the client releases `latch` and waits briefly for the
+        thread."""
         thread = threading.Thread(target=work, name="kvstore-background", daemon=True)
         thread.start()
         with self.lock:
@@ -113,9 +115,8 @@ class Driver(BaseDriver):
         return self.in_thread(run, Latch())
 
     def share(self, plan: SharedPlan, is_served: Callable[[], bool]) -> list[threading.Thread]:
-        """Carry out requests that travel together. Goes on in a thread of its own once the caller is served,
-        and when something strikes this one. Returns what has been begun beside them: plans that wanted more
-        than one answer."""
+        """Run a plan of shared requests. It moves to a background thread once `is_served()` is true, or if
+        this thread is interrupted. Returns the threads that were started, also those of spawned plans."""
         if self.pool.is_closed:
             plan.close()
             raise Unavailable("the client is closed")
@@ -128,7 +129,7 @@ class Driver(BaseDriver):
         stream: Stream | None,
         happened: Event | None,
     ) -> list[threading.Thread]:
-        """`is_served` is None where nobody waits for the end."""
+        """`is_served` is None when this runs in a background thread."""
         begun: list[threading.Thread] = []
         began_in = forks.process()
 
@@ -146,7 +147,7 @@ class Driver(BaseDriver):
                 try:
                     match effect:
                         case Send() | Sleep():
-                            happened = self.carry_out(effect)
+                            happened = self.perform(effect)
                         case Open():
                             reply, stream = self.pool.open(effect)
                             happened = event(reply)
@@ -192,13 +193,13 @@ class Driver(BaseDriver):
                 except StopIteration as end:
                     result: T = end.value
                     return result
-                happened, effect = self.carry_out(effect, interrupt), None
+                happened, effect = self.perform(effect, interrupt), None
                 forks.check_call(began_in)
         finally:
             with self._lock:
                 plan.close()
 
-    def carry_out(self, effect: Send | Sleep, interrupt: Latch | None = None) -> Event:
+    def perform(self, effect: Send | Sleep, interrupt: Latch | None = None) -> Event:
         pause_s = effect.seconds if isinstance(effect, Sleep) else 0.0
         if interrupt is not None:
             if interrupt.wait(pause_s):

@@ -1,4 +1,4 @@
-"""Connections of the blocking client: requests, streams, and what their failures mean."""
+"""The connection pool of the blocking client. It turns socket errors into `Failure`s."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ if TYPE_CHECKING:
 
 CONNECT_S_MAX = 1.0
 IDLE_CONNECTIONS_MAX = 8
-"""Kept per node; more may be in use at a time."""
+"""The number of idle connections that are kept per node. More may be in use."""
 IDLE_S_MAX = 60.0
-"""A connection idle for longer is not used again: the server closes them after 75 s."""
+"""A connection that was idle for longer is not reused, because the server closes it after 75 s."""
 RECEIVED_BYTES_MAX = 1 << 18
 MOMENT_S = 0.001
-"""A deadline that has passed leaves time to take what is there."""
+"""The minimum socket timeout, so that data that has already arrived is read even after the deadline."""
 
 
 class Pool:
-    """Kept-alive connections per node. One that failed or was left in the middle is never kept."""
+    """Keep-alive connections to each node. A connection that failed or has unread data is never reused."""
 
     def __init__(self, tls: ClientTls | None = None, token: str | None = None) -> None:
         self._tls = tls
@@ -39,10 +39,11 @@ class Pool:
         self._idle: dict[str, list[_Connection]] = {}
         self._streams: WeakSet[Stream] = WeakSet()
         self._sockets: WeakKeyDictionary[socket.socket, Any] = WeakKeyDictionary()
-        """Each with its local address."""
+        """Maps each open socket to its local address."""
         self._resolver: Resolver | None = None
         self._lock = threading.RLock()
-        """Reentrant: a signal's handler may send something while the thread that it interrupts is here."""
+        """Reentrant, so that a signal handler can send a request while the interrupted thread holds the
+        lock."""
         self.is_closed = False
         _pools.add(self)
 
@@ -58,10 +59,10 @@ class Pool:
                 connection.close()
 
     def abandon(self) -> None:
-        """Let go of all connections without a word to the other end, which is the parent's."""
+        """In a forked child, close the inherited sockets without shutting down the parent's connections."""
         for held, address in list(self._sockets.items()):
             with suppress(OSError):
-                # A child that has closed all its files may use the number for something else by now.
+                # A child that has closed all its files may have reused the descriptor.
                 if held.getsockname() == address:
                     os.close(held.detach())
             with suppress(OSError):
@@ -74,7 +75,7 @@ class Pool:
         return connection if isinstance(connection, Failure) else self._read(send, connection, deadline)
 
     def open(self, opening: Open) -> tuple[Reply | Failure, Stream | None]:
-        """Return the answer's head and, if its status is 200, the stream of its body."""
+        """Return the response's head and, if its status is 200, the stream of its body."""
         deadline = time.monotonic() + opening.timeout_s
         connection = self._ask(opening, deadline)
         if isinstance(connection, Failure):
@@ -89,7 +90,7 @@ class Pool:
         return Reply(200, connection.answer.headers, b""), stream
 
     def _ask(self, effect: Send | Open, deadline: float) -> _Connection | Failure:
-        """Send a request, and wait for the head of its answer."""
+        """Send a request, and wait for the head of its response."""
         encoded = encode(effect.request, effect.address, self._token)
         if self.is_closed:
             return Failure(Fault.NOT_SENT, "the client is closed")
@@ -114,7 +115,7 @@ class Pool:
             raise
 
     def _read(self, effect: Send | Open, connection: _Connection, deadline: float) -> Reply | Failure:
-        """The whole answer."""
+        """Read the rest of the response."""
         answer, pieces = connection.answer, [connection.take()]
         try:
             while not answer.is_complete:
@@ -130,7 +131,7 @@ class Pool:
         return Reply(answer.status, answer.headers, b"".join(pieces))
 
     def _connect(self, address: str, timeout_s: float) -> _Connection:
-        """Look the name up and try all that it stands for, within the time limit. Raises OSError."""
+        """Resolve the host and try each of its addresses, all within the timeout. Raises OSError."""
         deadline = time.monotonic() + timeout_s
         host, _, port = address.rpartition(":")
         addresses = self._resolve(host.strip("[]"), int(port), timeout_s)
@@ -152,11 +153,11 @@ class Pool:
         raise failure
 
     def _resolve(self, host: str, port: int, timeout_s: float) -> list[Any]:
-        with suppress(OSError):  # it is a name
+        with suppress(OSError):  # the host is a name, not an IP address
             return list(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST))
         with self._lock:
             if self._resolver is None:
-                from kvstore.client.resolver import Resolver  # one-shot commands start faster
+                from kvstore.client.resolver import Resolver  # late, so that one-shot commands start faster
 
                 self._resolver = Resolver()
         try:
@@ -177,7 +178,7 @@ class Pool:
             connection.close()
 
     def _recycle(self, address: str, connection: _Connection) -> None:
-        """A connection that has been answered: it is kept if it can be used again."""
+        """Return a connection to the pool after a complete response, or close it if it cannot be reused."""
         if not connection.answer.is_last:
             connection.idle_since = time.monotonic()
             with self._lock:
@@ -192,7 +193,8 @@ _pools: WeakSet[Pool] = WeakSet()
 
 
 def _abandon_pools() -> None:
-    """A child that never makes a call would keep its parent's connections open after the parent's end."""
+    """Without this, a child that makes no call would keep its parent's connections open after the parent
+    exits."""
     for pool in list(_pools):
         pool.abandon()
 
@@ -201,7 +203,7 @@ forks.in_each_child(_abandon_pools)
 
 
 class _Connection:
-    """One request at a time."""
+    """A connection that carries one request at a time."""
 
     def __init__(self, made: socket.socket) -> None:
         self.answer = Response()
@@ -209,12 +211,13 @@ class _Connection:
         self._socket = made
         self._process = forks.process()
         self._piece = b""
-        """Of the body, not taken yet."""
+        """The part of the body that has not been taken yet."""
 
     @property
     def is_readable(self) -> bool:
-        """An idle connection with something to read was closed by the server, or is out of step."""
-        if not hasattr(select, "poll"):  # Windows, whose `select` takes sockets of any number
+        """A readable idle connection was closed by the server or has unsolicited data, so it cannot be
+        reused."""
+        if not hasattr(select, "poll"):  # Windows, where `select` accepts any descriptor
             return bool(select.select([self._socket], [], [], 0)[0])
         poll = select.poll()
         poll.register(self._socket, select.POLLIN)
@@ -226,7 +229,8 @@ class _Connection:
         self._socket.sendall(encoded)
 
     def receive(self, deadline: float) -> None:
-        """Wait for more. Raises TimeoutError, which loses nothing, and what says that no more will come."""
+        """Wait for more data. Raises TimeoutError, after which the call can be repeated, or another OSError
+        or a ValueError if the response is broken."""
         self._allow(deadline)
         data = self._socket.recv(RECEIVED_BYTES_MAX)
         if data:
@@ -237,17 +241,17 @@ class _Connection:
             raise ConnectionResetError("closed")
 
     def take(self) -> bytes:
-        """What has come of the body."""
+        """Remove and return the part of the body that has arrived."""
         piece, self._piece = self._piece, b""
         return piece
 
     def _allow(self, deadline: float) -> None:
-        """Let the next call of the socket wait until the deadline."""
+        """Set the socket's timeout to the time until the deadline."""
         self._socket.settimeout(max(MOMENT_S, deadline - time.monotonic()))
 
     def close(self) -> None:
-        """Wakes up who reads, too."""
-        if self._process != forks.process():  # a shutdown would end it for the parent as well
+        """Also wakes up a thread that is reading."""
+        if self._process != forks.process():  # a shutdown would also end the parent's connection
             return
         with suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
@@ -255,14 +259,14 @@ class _Connection:
 
 
 class Stream:
-    """The body of an answer that is still being sent. One thread reads; any thread may close it."""
+    """The body of a response that is still arriving. One thread reads; any thread may close it."""
 
     def __init__(self, connection: _Connection, recycle: Callable[[], None]) -> None:
         self._connection: _Connection | None = connection
         self._recycle = recycle
 
     def receive(self, timeout_s: float) -> bytes | Failure:
-        """Return some bytes, b"" at the end. Running out of time loses nothing."""
+        """Return some bytes, or b"" at the end. No data is lost on a timeout."""
         connection, deadline = self._connection, time.monotonic() + timeout_s
         if connection is None:
             return b""
@@ -281,7 +285,7 @@ class Stream:
             return Failure(Fault.LOST, describe_error(error))
 
     def close(self) -> None:
-        """Drop the connection, unless all has been read. A reader wakes up."""
+        """Close the connection, unless the entire body has been read. A reading thread wakes up."""
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.close()

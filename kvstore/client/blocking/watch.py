@@ -22,16 +22,15 @@ if TYPE_CHECKING:
 
 
 class _OutOfTime(Exception):
-    """The caller waits no longer. The effect is carried on by the next call."""
+    """The caller's timeout has passed. The next call continues the pending effect."""
 
 
 class Watch(BaseWatch[Stream], Iterator[Change]):
-    """Changes as they happen: `for change in kv.watch(...)`. It begins with the first change that is asked
-    for; `with kv.watch(...) as changes:` begins it at once and ends it with the block.
+    """An iterator of changes: `for change in kv.watch(...)`. The watch starts when the first change is
+    requested. `with kv.watch(...) as changes:` starts it at once, and closes it after the block.
 
-    It goes on over failures of nodes and connections without loss or repetition (`docs/client.md`). One
-    thread iterates; any thread may `close()` it.
-    """
+    It survives failures of nodes and connections without gaps or duplicates (`docs/client.md`). One thread
+    iterates; any thread may `close()` it."""
 
     _driver: Driver
 
@@ -59,7 +58,7 @@ class Watch(BaseWatch[Stream], Iterator[Change]):
         self.close()
 
     def begin(self) -> None:
-        """Wait until the watch has begun: from then on no change is missed. Raises Unavailable."""
+        """Wait until the watch has started, after which no change is missed. Raises Unavailable."""
         while not self._is_begun and not self._ready:
             if self._closed.is_set():
                 raise Unavailable("the watch is closed")
@@ -67,7 +66,7 @@ class Watch(BaseWatch[Stream], Iterator[Change]):
         self._drop_progress()
 
     def close(self) -> None:
-        """End the watch. Iterating ends, in whichever thread it goes on."""
+        """Stop the watch, which ends the iteration, also in another thread."""
         self._closed.set()
         self._close_stream()
 
@@ -81,12 +80,11 @@ class Watch(BaseWatch[Stream], Iterator[Change]):
         return change
 
     def next(self, timeout: Duration | None = None) -> Change | None:
-        """Return the next change; None if the watch was closed, or none came within `timeout`.
+        """Return the next change, or None if the watch is closed or no change came within `timeout` seconds.
 
         Raises:
-            Compacted: the history behind the position is gone, and `resync=False`.
-            Unavailable: nobody could be reached in time.
-        """
+            Compacted: the history after the position is gone, and the watch has `resync=False`.
+            Unavailable: no node could be reached in time."""
         left_s = optional_seconds(timeout)
         deadline = math.inf if left_s is None else time.monotonic() + left_s
         while True:
@@ -102,11 +100,11 @@ class Watch(BaseWatch[Stream], Iterator[Change]):
         return self._pop_change()
 
     def _advance(self, deadline: float) -> None:
-        """Carry out one effect. Raises _OutOfTime when the caller's deadline comes first."""
+        """Perform the plan's pending effect. Raises _OutOfTime if the caller's deadline comes first."""
         if self._driver.pool.is_closed:
             self.close()
             raise Unavailable("the client is closed")
-        happened = None if self._effect is None else self._carry_out(self._effect, deadline)
+        happened = None if self._effect is None else self._perform(self._effect, deadline)
         try:
             with self._driver.lock:
                 self._step(happened)
@@ -114,7 +112,7 @@ class Watch(BaseWatch[Stream], Iterator[Change]):
             self.close()
             raise
 
-    def _carry_out(self, effect: Effect, deadline: float) -> Event:
+    def _perform(self, effect: Effect, deadline: float) -> Event:
         match effect:
             case Emit():
                 return event()
@@ -132,7 +130,7 @@ class Watch(BaseWatch[Stream], Iterator[Change]):
                 return event(reply)
             case _:
                 self._close_stream()
-                return self._driver.carry_out(effect)
+                return self._driver.perform(effect)
 
     def _receive(self, deadline: float) -> Event:
         stream = self._stream
@@ -152,7 +150,7 @@ class Watch(BaseWatch[Stream], Iterator[Change]):
 
 
 class Observed(Iterator[Leader | None]):
-    """Who is elected, now and after every change; None while nobody is."""
+    """Yields the leader of an election, now and after every change; None while it has no leader."""
 
     def __init__(self, watch: Watch) -> None:
         self._watch = watch

@@ -155,7 +155,7 @@ def test_what_was_kept_before_a_long_silence_does_not_come_back_after_it(make, o
     near.begin()
     assert near.get("cfg/a") == b"1"
     clock[0] += near_caches.SILENCE_S_MAX
-    near.near._copies.take(Progress("p0"))
+    near.near._copies.on_change(Progress("p0"))
     assert near.near._copies.are_current
     assert len(near.near._copies.values) == 0
 

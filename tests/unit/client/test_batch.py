@@ -8,7 +8,7 @@ import msgpack
 import pytest
 
 from kvstore.client import AsyncClient, Client
-from kvstore.client.batch import BATCH_BYTES_MAX, BATCH_OPS_MAX, Batch, ShardBatch, carry, divide
+from kvstore.client.batch import BATCH_BYTES_MAX, BATCH_OPS_MAX, Batch, ShardBatch, divide, send_batch
 from kvstore.client.exchange import Event, Fault
 from kvstore.client.item import Item
 from kvstore.client.results import DeleteResult, IncrResult, PutResult
@@ -328,7 +328,9 @@ def test_gets_that_had_no_room_in_the_answer_are_asked_again_unless_a_later_writ
     batch.put("c", "later")
     found = {"status": 200, "value": "v", "revision": 1, "create_revision": 1, "version": 1, "ttl_ms": None}
     no_room = {"status": 413, "code": "too-large", "detail": "d", "limit": "answer_bytes_max"}
-    script = Script(core, carry(core, ShardBatch(batch.operations, is_routed=False), 5.0, Event(0.0, 0.5)))
+    script = Script(
+        core, send_batch(core, ShardBatch(batch.operations, is_routed=False), 5.0, Event(0.0, 0.5))
+    )
     answer(script, found | {"key": "a"}, no_room, no_room, PUT)
     script.wake()
     assert msgpack.unpackb(script.send.request.body)["ops"] == [{"op": "get", "key": b"b"}]

@@ -23,7 +23,7 @@ from kvstore.client.coalesce import (
     InFlight,
     LaneKey,
     Lanes,
-    carry,
+    send_part,
 )
 from kvstore.client.exchange import Event, Failure, Reply, Send
 from kvstore.client.results import IncrResult
@@ -308,7 +308,7 @@ def two_puts() -> tuple[Script, list[Outcome]]:
     for number, outcome in enumerate(outcomes):
         group.add(op.put(f"{{a}}{number}", "v"), 0, 5.0, outcome)
     [part] = group.parts()
-    return Script(core, carry(core, part, 5.0, Event(0.0, 0.5))), outcomes
+    return Script(core, send_part(core, part, 5.0, Event(0.0, 0.5))), outcomes
 
 
 def test_who_is_settled_is_told_while_the_rest_is_tried_again() -> None:
