@@ -7,7 +7,7 @@ import math
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, TypeVar, overload
+from typing import TYPE_CHECKING, Final, Generic, TypeVar, overload
 
 from kvstore.apps.caches import Cache
 from kvstore.apps.following import AsyncBackgroundWatch, BackgroundWatch, WatchCallbacks
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from kvstore.client import AsyncClient, Change
     from kvstore.client.arguments import Duration
 
+C = TypeVar("C", Client, "AsyncClient")
 D = TypeVar("D")
 
 SILENCE_S_MAX: Final = 25.0
@@ -103,7 +104,23 @@ class _Copies:
         return value
 
 
-class NearCache:
+class _BaseNearCache(Generic[C]):
+    _watch_type: Callable[..., BackgroundWatch | AsyncBackgroundWatch]
+
+    def __init__(self, kv: C, *, prefix: str | bytes, capacity: int = 1000, outage: Duration = 0.0) -> None:
+        self._kv: C = kv
+        copies = self._copies = _Copies(prefix, capacity, outage)
+        self._following = self._watch_type(
+            kv, copies.callbacks, prefix=copies.prefix, progress=True, resync=False
+        )
+        self._loads = loads_of(kv)
+
+    def close(self) -> None:
+        """Stop the watch. Closing the client also stops it."""
+        self._following.close()
+
+
+class NearCache(_BaseNearCache[Client]):
     """A thread-safe cache, in this process, of the store's keys that begin with `prefix`.
 
         near = NearCache(kv, prefix="cfg/", capacity=1000)
@@ -116,25 +133,13 @@ class NearCache:
         capacity: the maximum number of cached keys, including keys that do not exist.
         outage: for how many seconds cached values are served while the store is unreachable."""
 
-    def __init__(
-        self, kv: Client, *, prefix: str | bytes, capacity: int = 1000, outage: Duration = 0.0
-    ) -> None:
-        self._kv = kv
-        self._copies = _Copies(prefix, capacity, outage)
-        self._following = BackgroundWatch(
-            kv, self._copies.callbacks, prefix=self._copies.prefix, progress=True, resync=False
-        )
-        self._loads = loads_of(kv)
+    _watch_type = BackgroundWatch
 
     def __enter__(self) -> NearCache:
         return self
 
     def __exit__(self, *exception: object) -> None:
         self.close()
-
-    def close(self) -> None:
-        """Stop the watch. Closing the client also stops it."""
-        self._following.close()
 
     @overload
     def get(self, key: str | bytes) -> bytes | None: ...
@@ -203,28 +208,17 @@ class NearCache:
         return self._loads.load_and_put(name, lambda: self.get(name), loaded, put) if found is None else found
 
 
-class AsyncNearCache:
+class AsyncNearCache(_BaseNearCache["AsyncClient"]):
     """`NearCache` for an AsyncClient."""
 
-    def __init__(
-        self, kv: AsyncClient, *, prefix: str | bytes, capacity: int = 1000, outage: Duration = 0.0
-    ) -> None:
-        self._kv = kv
-        self._copies = _Copies(prefix, capacity, outage)
-        self._following = AsyncBackgroundWatch(
-            kv, self._copies.callbacks, prefix=self._copies.prefix, progress=True, resync=False
-        )
-        self._loads = loads_of(kv)
+    _watch_type = AsyncBackgroundWatch
+    _following: AsyncBackgroundWatch
 
     async def __aenter__(self) -> AsyncNearCache:
         return self
 
     async def __aexit__(self, *exception: object) -> None:
         self.close()
-
-    def close(self) -> None:
-        """Stop the watch. Closing the client also stops it."""
-        self._following.close()
 
     @overload
     async def get(self, key: str | bytes) -> bytes | None: ...

@@ -265,18 +265,18 @@ class SharedLimits:
 
     def settle(self, kind: RequestKind, cost: int, answer: Mapping[str, Any]) -> Verdict:
         """Convert the cluster's response to a verdict."""
-        judged = tuple(self._policy_verdicts(kind, cost, answer))
+        verdicts = tuple(self._policy_verdicts(kind, cost, answer))
         is_allowed = bool(answer["allowed"])
         verdict = Verdict(
             is_allowed,
             answer.get("retry_after_ms", 0) / 1000,
             answer.get("delay_ms", 0) / 1000,
             False,
-            judged,
+            verdicts,
         )
         if not is_allowed:
             return verdict
-        kind.last = Verdict(True, judged=judged)
+        kind.last = Verdict(True, judged=verdicts)
         return self._charge_after_outage(kind, cost) or verdict
 
     def _policy_verdicts(
@@ -333,7 +333,7 @@ class SharedLimits:
         found: list[Match],
         cost: int,
     ) -> Verdict:
-        judged = []
+        verdicts = []
         for each in found:
             if self._on_outage(each) != "local":
                 continue
@@ -343,13 +343,13 @@ class SharedLimits:
                 counters = self._outage_counters[name] = Counters(
                     OUTAGE_BYTES_MAX, self._clock_ns, Lock(), time.sleep
                 )
-            judged.append(
+            verdicts.append(
                 PolicyVerdict(each.policy, each.limit, evaluate(counters, subject, each.limit, cost))
             )
-        after_ms = max((each.verdict.retry_after_ms for each in judged), default=0)
-        delay_ms = max((each.verdict.delay_ms for each in judged), default=0)
-        is_allowed = all(each.verdict.allowed for each in judged)
-        return Verdict(is_allowed, after_ms / 1000, delay_ms / 1000, False, tuple(judged))
+        after_ms = max((each.verdict.retry_after_ms for each in verdicts), default=0)
+        delay_ms = max((each.verdict.delay_ms for each in verdicts), default=0)
+        is_allowed = all(each.verdict.allowed for each in verdicts)
+        return Verdict(is_allowed, after_ms / 1000, delay_ms / 1000, False, tuple(verdicts))
 
     def _on_outage(self, match: Match) -> str:
         if match.is_own:

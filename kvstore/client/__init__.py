@@ -17,7 +17,8 @@ The modules:
 
     base                     the public methods, written once for both clients
     aio, blocking            the two clients, and their drivers, which do the I/O that plans ask for
-    op, api_calls, batch, transactions     build the request of each call and decode its response
+    op, api_calls            build the request of each call and decode its response
+    batch, transactions      do the same for several operations at once
     plan                     picks the node for a call, and retries it; no I/O
     coalesce, sharing        combine concurrent calls into few requests
     watching, coordination   long-running plans: watches, and the renewal of leases and locks

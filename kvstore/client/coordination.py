@@ -103,33 +103,24 @@ def _key(found: Any) -> bytes:
     return codec.octets(found if isinstance(found, dict) else {"key": found}, "key")
 
 
-class LeasePage(NamedTuple):
-    leases: list[LeaseInfo]
-    next: str | None
-
-
 def all_leases(core: ClientCore, page_timeout_s: float, start: Event) -> Plan[list[LeaseInfo]]:
     found: list[LeaseInfo] = []
     event, cursor = start, None
     while True:
-        page = yield from execute(core, list_leases(cursor), page_timeout_s, event)
-        found += page.leases
-        cursor = page.next
+        call = ApiCall(Kind.READ, "GET", codec.query("/v1/leases", cursor=cursor), _lease_page)
+        leases, cursor = yield from execute(core, call, page_timeout_s, event)
+        found += leases
         if cursor is None:
             return found
         event = yield Sleep(0.0)  # to learn the current time
 
 
-def list_leases(cursor: str | None) -> ApiCall[LeasePage]:
-    return ApiCall(Kind.READ, "GET", codec.query("/v1/leases", cursor=cursor), _leases)
-
-
-def _leases(reply: Reply) -> LeasePage:
+def _lease_page(reply: Reply) -> tuple[list[LeaseInfo], str | None]:
     fields = codec.document(reply)
     found, cursor = fields.get("leases"), fields.get("next")
     if not isinstance(found, list):
         raise Garbled("expected leases")
-    return LeasePage([_lease_info(each) for each in found], cursor if isinstance(cursor, str) else None)
+    return [_lease_info(each) for each in found], cursor if isinstance(cursor, str) else None
 
 
 def revoke(lease: str) -> ApiCall[bool]:
@@ -162,6 +153,7 @@ class ClaimQueue(NamedTuple):
     value: bytes | None
     """The value that the leader of an election publishes; None for a lock."""
     what: str
+    """Precedes the name in the message of LockLost."""
 
     @classmethod
     def lock(cls, name: str | bytes) -> ClaimQueue:
@@ -171,7 +163,7 @@ class ClaimQueue(NamedTuple):
     @classmethod
     def election(cls, name: str | bytes, value: str | bytes = b"") -> ClaimQueue:
         path = f"/v1/elections/{_segment(name, 'the name of an election')}"
-        return cls(path, ELECTIONS + codec.value_bytes(name), codec.value_bytes(value), "office")
+        return cls(path, ELECTIONS + codec.value_bytes(name), codec.value_bytes(value), "leadership of")
 
     def claim(
         self, ttl: float, wait_s: float, on_identity: Callable[[Ticket], None] | None = None

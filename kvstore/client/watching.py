@@ -242,17 +242,12 @@ class _Follower:
         limit_s = max(0.01, min(OPEN_S_MAX, self.left_s()))
         event = self.step((yield Open(address, self.request(limit_s), limit_s)))
         if event.failure is not None:
-            self.on_silence(address, describe_failure(event.failure))
-            yield from self.next_round()
+            yield from self.on_silence(address, describe_failure(event.failure))
             return
         assert event.reply is not None
         self.routes.note_answer(address)
         if event.reply.status != 200:
-            error = codec.problem(event.reply, is_write=False)
-            if isinstance(error, Compacted):
-                raise error
-            self.tried[address] = error.code
-            yield from self.on_error(error, address)
+            yield from self.on_rejection(address, codec.problem(event.reply, is_write=False))
             return
         self.opened_at = self.now
         yield from self.read(address)
@@ -278,8 +273,7 @@ class _Follower:
         while True:
             event = self.step((yield Receive(limit_s)))
             if event.failure is not None:
-                self.on_silence(address, describe_failure(event.failure))
-                yield from self.next_round()
+                yield from self.on_silence(address, describe_failure(event.failure))
                 return
             if not event.chunk:
                 yield from self.on_cut(address)
@@ -290,8 +284,7 @@ class _Follower:
             try:
                 end = yield from self.take(lines)
             except Garbled as error:
-                self.on_silence(address, str(error))
-                yield from self.next_round()
+                yield from self.on_silence(address, str(error))
                 return
             if end is not None:
                 yield from self.on_end(address, end)
@@ -326,12 +319,15 @@ class _Follower:
             raise Compacted("the history behind the position is gone")
         if fields["type"] == "error":
             error = codec.from_fields(fields, int(fields.get("status") or 500), is_write=False)
-            if isinstance(error, Compacted):
-                raise error
-            self.tried[address] = error.code
-            yield from self.on_error(error, address)
-            return
-        yield from self.on_cut(address)
+            yield from self.on_rejection(address, error)
+        else:
+            yield from self.on_cut(address)
+
+    def on_rejection(self, address: str, error: KvError) -> WatchPlan:
+        if isinstance(error, Compacted):
+            raise error
+        self.tried[address] = error.code
+        yield from self.on_error(error, address)
 
     def on_cut(self, address: str) -> WatchPlan:
         """The node closed the stream, probably because it is stopping. Continue at another node at once."""
@@ -352,10 +348,11 @@ class _Follower:
             self.round_count = 0
             self.avoid.clear()
 
-    def on_silence(self, address: str, what: str) -> None:
+    def on_silence(self, address: str, what: str) -> WatchPlan:
         self.tried[address] = what
         self.avoid.add(address)
         self.routes.note_failure(address, self.now)
+        yield from self.next_round()
 
     def on_error(self, error: KvError, where: str) -> WatchPlan:
         """Pause before a retry, or raise the error if it is final."""
