@@ -44,7 +44,7 @@ without changing it."""
 
 PROBED: Final = "probe"
 """The key that a health check reads."""
-NO_RESET: Final = "the cluster's counters can only be cleared key by key"
+NO_RESET: Final = "the cluster's counters can only be cleared by key, not all at once"
 
 Fields = Mapping[str, Any]
 
