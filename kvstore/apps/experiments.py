@@ -217,7 +217,7 @@ class AsyncExperiments:
         """Stop the watch. Closing the client also stops it."""
         self._following.close()
 
-    async def ready(self, timeout: Duration = FIRST_S) -> None:  # noqa: ASYNC109 - as all calls of a client
+    async def ready(self, timeout: Duration = FIRST_S) -> None:  # noqa: ASYNC109 - like every call of a client
         """Wait until all experiments have been read. Call it in each process. Raises like
         `Experiments.ready`."""
         self._following.start()

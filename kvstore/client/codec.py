@@ -91,7 +91,7 @@ def document(reply: Reply) -> dict[str, Any]:
 
 
 def pack(body: Any) -> bytes:
-    import msgpack  # see content()
+    import msgpack  # imported late, as in `content`
 
     packed: bytes = msgpack.packb(body, use_bin_type=True)
     return packed

@@ -86,7 +86,7 @@ class Event(NamedTuple):
     reply: Reply | None = None
     failure: Failure | None = None
     chunk: bytes | None = None
-    """Some bytes of a stream; empty at its end."""
+    """The bytes that a Receive got; empty at the end of the stream."""
 
     @classmethod
     def of(cls, now: float, rng: float, outcome: Reply | Failure | bytes | None) -> Event:

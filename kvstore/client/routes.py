@@ -51,7 +51,7 @@ def address_of(endpoint: str) -> str:
     Raises:
         InvalidArgument: it is none of these.
     """
-    shown = endpoint.strip().rpartition("@")[2]  # no password in an error
+    shown = endpoint.strip().rpartition("@")[2]  # keeps a password out of the error message
     scheme, _, rest = endpoint.strip().rpartition("://")
     address = rest.rstrip("/")
     host, _, port = address.rpartition(":")

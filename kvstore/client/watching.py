@@ -112,7 +112,7 @@ class WatchOptions(NamedTuple):
     from_pos: str | None = None
     """Resume after this position; None starts now."""
     has_snapshot: bool = False
-    """Begin with a Resynced."""
+    """Whether the watch starts with a Resynced of all current items."""
     may_resync: bool = True
     """If False, compacted history raises Compacted instead of causing a Resynced."""
     outage_s: float | None = None

@@ -119,7 +119,7 @@ async def acquire(driver: Driver, queue: ClaimQueue, options: ClaimOptions, name
     return Held(driver, queue, claimed, claim, name)
 
 
-async def grant(driver: Driver, ttl: Duration, lease: str | None, timeout: Duration | None) -> Lease:  # noqa: ASYNC109 - as all calls
+async def grant(driver: Driver, ttl: Duration, lease: str | None, timeout: Duration | None) -> Lease:  # noqa: ASYNC109 - like every call of a client
     sent_at = claim_s()
     granted = await driver.call(claim_plans.grant(ttl, lease), timeout)
     return Lease(driver, granted, claim_plans.lease_claim(granted, sent_at, claim_s))

@@ -28,6 +28,7 @@ T = TypeVar("T")
 Scan = TypeVar("Scan", bound="BaseScan")
 Watch = TypeVar("Watch", bound="BaseWatch[Any]")
 HoldingBlock = TypeVar("HoldingBlock")
+"""The context manager that `lock` and `elect` return."""
 
 TTL_S_DEFAULT = 10.0
 """The default TTL of a lock or an election."""

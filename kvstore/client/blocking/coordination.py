@@ -47,7 +47,7 @@ class Renewer(BaseRenewer[threading.Event]):
         if claim.why_lost is not None:
             self._lost.set()
         self._end.wait()
-        self._notice_fork()  # as a greenlet, this thread survives a fork
+        self._notice_fork()  # under gevent, this thread is a greenlet and survives a fork
         if self._is_inherited:
             return
         if not claim.is_over:
