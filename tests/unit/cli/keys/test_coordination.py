@@ -309,7 +309,7 @@ def test_a_person_hears_what_is_waited_for(
     with Client(*cluster.endpoints) as kv, kv.lock("jobs") as held, kv.elect("svc", "me"):
         waited = run("lock", "jobs", "--wait", "0.2s", "--", "true")
         assert waited.stderr.count(f"waiting for lock jobs: held with fence {held.fence}") == 1
-        assert "waiting for office svc: held" in run("elect", "svc", "x", "--wait", "0.2s").stderr
+        assert "waiting for leadership of svc: held" in run("elect", "svc", "x", "--wait", "0.2s").stderr
         assert "waiting" not in run("lock", "jobs", "--wait", "0.2s", "-q", "--", "true").stderr
 
 
