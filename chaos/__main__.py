@@ -1,11 +1,11 @@
-"""`python -m chaos run`: break a cluster under load and say whether it kept its promises.
+"""`python -m chaos run`: inject faults into a cluster under load and check its guarantees.
 
     python -m chaos run --workload mixed --nemesis kill-leader,pause --minutes 2
     python -m chaos run --target all --nemesis all --minutes 30 --think 150
-    python -m chaos check HISTORY.jsonl        judge a history again
+    python -m chaos check HISTORY.jsonl        check a stored history again
 
-Exit codes: 0 nothing found and everything was tested; 1 a promise was broken; 7 inconclusive (a fault that
-did not bite, too few operations, a group of keys that could not be decided, a target that is not here).
+Exit codes: 0 nothing found and everything was tested; 1 a guarantee was violated; 7 inconclusive (a fault
+without effect, too few operations, an undecided group of keys, or an unavailable target).
 """
 
 import argparse
@@ -112,7 +112,7 @@ def _run(options: argparse.Namespace) -> int:
         at_once_max=options.at_once,
         think_s=options.think / 1000,
     )
-    # So that containers, mounts and namespaces are cleared away however the run ends.
+    # Exit normally on SIGTERM, so that containers, mounts and namespaces are cleaned up.
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     directory = options.directory or Path(tempfile.mkdtemp(prefix="chaos-"))
     print(f"seed {seed}, everything in {directory}", flush=True)
@@ -138,7 +138,7 @@ def _carry_out(
 
 
 def _run_in_turn(options: argparse.Namespace, arguments: list[str]) -> int:
-    """The same run on each target, in a process of its own; each has the faults that it can have."""
+    """Repeat the run on each target, in a separate process and with the faults that the target supports."""
     directory = options.directory or Path(tempfile.mkdtemp(prefix="chaos-"))
     codes = {}
     for target in options.target:

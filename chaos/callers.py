@@ -1,8 +1,8 @@
-"""Clients of the chaos runs: each does one operation at a time and writes it into the history.
+"""Clients of the chaos runs: each performs one operation at a time and records it in the history.
 
-An *identified* caller sends a write again under the same identity (session, sequence) until its deadline,
-to any node, as the API promises that it happens once. Others send a write again only when it surely was
-not proposed, so that their lost answers leave operations of unknown outcome for the checker.
+An *identified* caller retries a write at any node with the same request identity (session, sequence) until
+its deadline, because the API applies such a write only once. Other callers retry a write only if it was
+certainly not proposed, so their lost answers leave operations of unknown outcome for the checker.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from chaos.exchange import Connection, Lost, NotSent, Reply
 from chaos.history import History, Operation, Outcome
 
 ATTEMPT_S = 4.0
-"""Longest wait for one answer of a request that may be sent again: a paused node never answers."""
+"""Timeout of one attempt of a request that may be retried: a paused node never answers."""
 
 BACKOFF_S = (0.02, 0.12)
 
@@ -27,19 +27,19 @@ Piece = tuple[str, str, dict[str, Any] | None]
 
 
 class End(NamedTuple):
-    """How a request ended: an answer to interpret, or the outcome without one."""
+    """The end of a request: a reply to interpret, or just the outcome if no reply arrived."""
 
     reply: Reply | None
     outcome: Outcome
     error: str
     node: str
     is_doubtful: bool = False
-    """An earlier attempt was lost: what this answer says did not happen may have happened in that one."""
+    """An earlier attempt was lost, so the write may have been applied even if this reply denies it."""
 
 
 class Caller:
-    """One client. `pin` names the only node it asks; None asks any, another one after each failure.
-    `endpoints` may change: who is pinned to a node that has gone for good asks any other."""
+    """One client. It uses only the node `pin`, or, if that is None, a random node after each failure.
+    `endpoints` may change: a caller whose pinned node has left the cluster uses any other node."""
 
     def __init__(
         self,
@@ -54,7 +54,7 @@ class Caller:
         self.number = number
         self.rng = random.Random(number)
         self.unexpected: Counter[str] = Counter()
-        """Answers that no client may ever get: server errors, and refusals of good requests."""
+        """Counts of answers that must never occur: server errors, and refusals of valid requests."""
         self._history = history
         self._is_identified = is_identified
         self.timeout_s = timeout_s
@@ -102,7 +102,7 @@ class Caller:
         return self._complete(operation, end, result)
 
     async def scan(self, prefix: str, keys: Sequence[str]) -> Operation:
-        """Read the keys with this prefix, of which `keys` are all that anybody writes."""
+        """Read the keys with this prefix. `keys` lists all that the workload writes under the prefix."""
         operation = self._history.invoke(self.number, "scan", "", {"keys": list(keys)}, self._now())
         target = f"/v1/kv?{urlencode({'prefix': prefix, 'limit': len(keys) + 1})}"
         end = await self._ask("GET", target, {}, b"", is_write=False)
@@ -113,7 +113,7 @@ class Caller:
         return self._complete(operation, end, result)
 
     async def batch(self, pieces: Sequence[Piece]) -> list[Operation]:
-        """Independent operations in one request: each is one of the history."""
+        """Send independent operations in one request, and record each separately in the history."""
         now = self._now()
         operations = [self._history.invoke(self.number, *piece, now) for piece in pieces]
         body = json.dumps({"ops": [_batched(*piece) for piece in pieces]}).encode()
@@ -121,7 +121,7 @@ class Caller:
         settled: dict[int, Any] = {}
 
         def settle(reply: Reply) -> bool:
-            # A later attempt may find no leader for a piece that an earlier one has carried out.
+            # Keep the first final result of each piece: a retry may find no leader for an applied piece.
             for number, result in enumerate(json.loads(reply.body)["results"]):
                 if result["status"] not in _PASSING_STATUS:
                     settled.setdefault(number, result)
@@ -149,9 +149,9 @@ class Caller:
         is_write: bool = True,
         conflicts: frozenset[str] = frozenset(),
     ) -> Operation:
-        """Any request as one operation of the history. `told` picks the result out of the answer, which may
-        be a 404. `conflicts` are codes of errors that are an answer to this request, as 412 is to all: the
-        operation is then a conflict, with that code as its error."""
+        """Send any request and record it as one operation. `told` extracts the result from the reply, which
+        may be a 404. `conflicts` lists the error codes that are valid answers to this request, as 412 always
+        is: the operation is then recorded as a conflict with that code as its error."""
         operation = self._history.invoke(self.number, kind, key, argument, self._now())
         own = {**(headers or {}), **(self._identity(key) if is_write else {})}
         end = await self._ask(method, target, own, body, is_write=is_write, conflicts=conflicts)
@@ -164,15 +164,15 @@ class Caller:
 
     @property
     def node(self) -> str:
-        """The node it asks now."""
+        """The node that this caller currently uses."""
         return self._node
 
     def connect(self, node: str = "") -> Connection:
-        """A connection of one's own, for what stays open; to be closed by whoever asked for it."""
+        """Open a separate connection, for a stream. The caller must close it."""
         return Connection(self._endpoints[node or self._node])
 
     def choose_node(self) -> str:
-        """Any of the nodes that it may ask."""
+        """The pinned node if it still exists, else a random node."""
         names = list(self._endpoints)
         return self._pin if self._pin in names else self.rng.choice(names)
 
@@ -182,7 +182,8 @@ class Caller:
         return self._connections[node]
 
     def begin(self, kind: str, key: str, argument: Any, process: int | None = None) -> Operation:
-        """An operation that is made by other means than `call`; `complete` ends it. `process`: another's."""
+        """Record the start of an operation that does not use `call`; `complete` records its end. `process`
+        attributes the operation to another client."""
         number = self.number if process is None else process
         return self._history.invoke(number, kind, key, argument, self._now())
 
@@ -246,7 +247,7 @@ class Caller:
                 reply = await self._connected(node).request(method, target, own, body, patience + 0.5)
             except NotSent as failure:
                 error = f"not sent: {failure}"
-                # Nobody listens: many clients that knock at once would take the time that a start needs.
+                # The node is down. Back off, or the clients would take the CPU that its restart needs.
                 await asyncio.sleep(min(self.rng.uniform(*BACKOFF_S), max(0.0, deadline - self._now())))
             except Lost as failure:
                 error, is_doubtful = f"lost: {failure}", is_doubtful or is_write
@@ -258,7 +259,7 @@ class Caller:
                     outcome: Outcome = "conflict" if told else "ok"
                     if is_whole(reply) or not may_repeat:
                         return End(reply, outcome, told if told in conflicts else "", node, is_doubtful)
-                    # Pieces that ran out of time are asked for again, all under the same identity.
+                    # Retry the batch with the same identity, for the pieces that timed out.
                     partial, is_doubtful = reply, is_doubtful or _has_doubtful_results(reply)
                 else:
                     error = told
@@ -321,7 +322,7 @@ def _has_doubtful_results(reply: Reply) -> bool:
 
 
 def _is_final(reply: Reply) -> bool:
-    """Whether asking again is pointless."""
+    """Whether a retry is pointless."""
     return not (_code(reply) in _PASSING or (reply.status == 504 and _code(reply) != "internal"))
 
 

@@ -1,4 +1,4 @@
-"""All targets and all nemeses, and which of them go together."""
+"""All targets and nemeses, and which combinations are supported."""
 
 import random
 from collections.abc import Callable, Sequence
@@ -21,9 +21,9 @@ from chaos.targets.local import LocalCluster, plant
 from chaos.targets.network import NetworkedCluster, can_make_networks
 
 TARGETS = ("local", "hosts", "netns", "compose")
-"""local: processes on loopback. hosts: processes in network namespaces with veth pairs and a bridge, broken
-by iptables, NFQUEUE and tbf. netns: the same on a switch of ours, which needs less of the kernel. compose:
-the containers of docker-compose.yml."""
+"""local: processes on loopback. hosts: processes in network namespaces with veth pairs and a bridge, with
+faults from iptables, NFQUEUE and tbf. netns: the same on a user-space switch, which needs fewer kernel
+features. compose: the containers of docker-compose.yml."""
 
 NETWORKS = {"hosts": "chaos.targets.bridge", "netns": "chaos.targets.switch"}
 
@@ -55,7 +55,7 @@ class Target:
             self._clocks = FakedClocks(self.cluster)
 
     def nemeses(self, names: Sequence[str], rng: random.Random) -> list[Nemesis]:
-        """The named faults, ready to be used on this cluster."""
+        """Create the named nemeses for this cluster."""
         made: list[Nemesis] = []
         for name in names:
             if name in NETWORK_NEMESES:
@@ -92,7 +92,7 @@ class Target:
 
 
 def faults_of(target: str) -> dict[str, Callable[..., Nemesis]]:
-    """Every nemesis that this target can have, by name."""
+    """The nemeses that this target supports, by name."""
     if target == "compose":
         return {**NEMESES, **COMPOSE_NEMESES}
     own = {**NEMESES, **MACHINE_NEMESES}
@@ -100,7 +100,7 @@ def faults_of(target: str) -> dict[str, Callable[..., Nemesis]]:
 
 
 def misuse(names: Sequence[str], target: str) -> str | None:
-    """Why these nemeses can never run on this target; None if they can."""
+    """The reason why this target does not support these nemeses, or None if it does."""
     known = {**faults_of("local"), **faults_of("hosts"), **faults_of("compose")}
     unknown = [name for name in names if name not in known]
     if unknown:
@@ -113,7 +113,7 @@ def misuse(names: Sequence[str], target: str) -> str | None:
 
 
 def missing_for(names: Sequence[str], target: str) -> str | None:
-    """What this machine lacks for these nemeses on this target; None if it lacks nothing."""
+    """The tool or privilege that this machine lacks for these nemeses and this target, or None."""
     if target in NETWORKS and (missing := can_make_networks(target)):
         return f"the target {target} {missing}"
     if target == "compose" and (missing := can_compose()):
@@ -131,7 +131,7 @@ def missing_for(names: Sequence[str], target: str) -> str | None:
 
 
 def describe() -> str:
-    """Every nemesis with what it does, for people."""
+    """The help text that lists all nemeses."""
     lines = []
     for title, kinds in (
         ("on every target", NEMESES),

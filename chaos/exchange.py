@@ -1,8 +1,8 @@
-"""HTTP/1.1 as plainly as possible: one request on one connection, sent exactly once.
+"""A minimal HTTP/1.1 client that sends each request exactly once.
 
-General clients send an idempotent request again when a kept connection turns out to be closed. Here that
-would make one operation of the history two, so this client never does: what may have been sent and was
-not answered is lost, and the caller decides.
+General-purpose clients resend an idempotent request when a kept-alive connection turns out to be closed. That
+would turn one operation of the history into two. Here an unanswered request raises `Lost`, and the caller
+decides whether to retry.
 """
 
 import asyncio
@@ -18,11 +18,11 @@ class Reply(NamedTuple):
 
 
 class NotSent(Exception):
-    """No connection: the server has surely seen nothing."""
+    """No connection was made, so the server has certainly not seen the request."""
 
 
 class Lost(Exception):
-    """The request may have arrived; no whole answer did."""
+    """The request may have arrived, but no complete answer came back."""
 
 
 class Connection:
@@ -37,7 +37,7 @@ class Connection:
     async def request(
         self, method: str, target: str, headers: Mapping[str, str], body: bytes, timeout_s: float
     ) -> Reply:
-        """Send once, wait for the whole answer. Raises NotSent or Lost."""
+        """Send the request once and wait for the complete answer. Raises NotSent or Lost."""
         lines = [f"{method} {target} HTTP/1.1", f"Host: {self._host}:{self._port}"]
         lines += [f"{name}: {value}" for name, value in headers.items()]
         lines += [f"Content-Length: {len(body)}", "", ""]
@@ -61,8 +61,8 @@ class Connection:
                 self.close()
 
     async def lines(self, target: str, open_s: float, idle_s: float) -> AsyncIterator[bytes | None]:
-        """Lines of a chunked answer, each as it comes; None whenever `idle_s` have passed without one. Ends
-        with the answer. Raises NotSent or Lost, also for any other status than 200."""
+        """Yield the lines of a chunked answer as they arrive, and None after each `idle_s` without a line.
+        Raises NotSent or Lost; a status other than 200 counts as Lost."""
         request = f"GET {target} HTTP/1.1\r\nHost: {self._host}:{self._port}\r\n\r\n"
         try:
             async with asyncio.timeout(open_s):
@@ -93,7 +93,7 @@ class Connection:
 
     async def _open(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         if self._reader is not None and self._writer is not None:
-            # Bytes or an end between requests belong to nobody: such a connection must not be used again.
+            # Reuse the connection unless it was closed since the last request.
             if not self._reader.at_eof() and not self._writer.is_closing():
                 return self._reader, self._writer
             self.close()
@@ -116,7 +116,7 @@ async def _read_reply(reader: asyncio.StreamReader, method: str) -> Reply:
 
 
 async def _chunks_of(reader: asyncio.StreamReader, idle_s: float) -> AsyncIterator[bytes | None]:
-    """Pieces of a chunked body, None for each `idle_s` without one."""
+    """Yield the chunks of a body, and None after each `idle_s` without a chunk."""
     size = asyncio.ensure_future(reader.readuntil(b"\r\n"))
     try:
         while True:

@@ -1,8 +1,8 @@
-"""Operations with the times between which they took effect, in memory and as JSON lines on disk.
+"""The history of a run: operations with their start and end times, in memory and as JSON lines on disk.
 
-An operation is what one client asked once, however often it was sent: retries under the same identity
-belong to the same operation. `invoked` and `returned` are seconds on one monotonic clock, read before
-the first byte leaves and after the last byte has arrived.
+An operation is one request of one client, including all retries with the same identity. `invoked` and
+`returned` are seconds on one monotonic clock, read before the first byte leaves and after the last byte has
+arrived.
 
 | kind | argument | result |
 |--------|---|---|
@@ -14,8 +14,8 @@ the first byte leaves and after the last byte has arrived.
 | scan | `{"keys": [all keys it covers]}` | `{"items": {key: {"value", "revision"}}}` |
 | txn | `{"if": [compare], "then": [step], "else": []}` | `{"succeeded", "results": [one for each step]}` |
 
-A step is `{"kind", "key", "argument"}`, a compare `{"key", "field": "value" | "revision", "eq": x}`.
-Results may lack revisions; a checker then knows less and works harder.
+A step is `{"kind", "key", "argument"}`, a compare `{"key", "field": "value" | "revision", "eq": x}`. Results
+may lack revisions; the checker then has to search more orders.
 """
 
 from collections.abc import Iterable, Iterator
@@ -25,12 +25,13 @@ from typing import IO, Any, Literal
 import msgspec
 
 Outcome = Literal["ok", "conflict", "refused", "unknown"]
-"""ok: took effect and answered. conflict: a precondition did not hold (`result["current_revision"]` if told).
-refused: surely had no effect. unknown: may take effect at any time after `invoked`, or never."""
+"""ok: took effect and answered. conflict: a precondition failed (`result` may have `current_revision`).
+refused: certainly had no effect. unknown: may take effect at any time after `invoked`, or never.
+"""
 
 
 class Operation(msgspec.Struct, omit_defaults=True):
-    """What one client asked, and what became of it."""
+    """One request of one client, and its outcome."""
 
     process: int
     kind: str
@@ -38,16 +39,16 @@ class Operation(msgspec.Struct, omit_defaults=True):
     argument: Any = None
     invoked: float = 0.0
     returned: float | None = None
-    """None while unknown: no answer bounds when it took effect."""
+    """None if the outcome is unknown: the operation may take effect arbitrarily late."""
     outcome: Outcome = "unknown"
     result: Any = None
     node: str = ""
-    """The node that was asked last."""
+    """The node of the last attempt."""
     error: str = ""
-    """Code of the error that ended it."""
+    """Code of the error that ended the operation."""
 
     def touched(self) -> list[str]:
-        """All keys that it may read or write."""
+        """All keys that the operation may read or write."""
         if self.kind == "scan":
             return list(self.argument["keys"])
         if self.kind != "txn":
@@ -57,7 +58,7 @@ class Operation(msgspec.Struct, omit_defaults=True):
 
 
 class History:
-    """Collects operations; each is written to `path` when it is complete, the open ones at `close`."""
+    """Collects operations. Each is written to `path` when it completes, and unfinished ones at `close`."""
 
     def __init__(self, path: Path | None = None) -> None:
         self.operations: list[Operation] = []
@@ -80,7 +81,7 @@ class History:
         self._write(operation)
 
     def close(self) -> None:
-        """Write what never came back as unknown, and close the file."""
+        """Record unfinished operations as unknown, and close the file."""
         for operation in self.operations:
             if operation.returned is None and not operation.error:
                 operation.error = "open at the end"

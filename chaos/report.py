@@ -1,5 +1,5 @@
-"""A run on one HTML page without anything from outside: verdict, throughput and latency over time with the
-faults as bands, what happened in each phase, and a timeline of the operations of every violation."""
+"""The report of a run, as a self-contained HTML page: the verdict, throughput and latency over time with the
+faults as bands, a summary of each phase, and a timeline of every violation."""
 
 import html
 import math
@@ -13,7 +13,7 @@ from chaos.run import Outcome
 
 WIDTH, HEIGHT, LEFT = 1100, 180, 60
 AROUND_S = 0.25
-"""How much of the history around a violation's core its timeline shows."""
+"""Seconds of history that a timeline shows before and after a violation's core."""
 LINES_MAX = 120
 
 _STYLE = """
@@ -31,7 +31,7 @@ _BANDS = ("#e8554a", "#e8a04a", "#8a6fd1", "#3fa7a0", "#c25fa3", "#6f8a3f", "#5f
 
 
 def write_report(path: Path, outcome: Outcome) -> None:
-    """Write the page. The history itself lies beside it as JSON lines."""
+    """Write the report. The history is stored separately, as JSON lines."""
     path.write_text(page(outcome), encoding="utf-8")
 
 
@@ -58,7 +58,7 @@ def page(outcome: Outcome) -> str:
 
 
 def timeline(operations: Sequence[Operation], core: Sequence[Operation]) -> str:
-    """One bar for each operation near the core, the core itself outlined; unknown ones have no end."""
+    """Draw a bar for each operation near the core. The core is outlined; unknown outcomes have no end."""
     times = [time for item in core for time in (item.invoked, item.returned) if time is not None]
     if not times:
         return ""
@@ -146,7 +146,7 @@ def _fault_bands(faults: Sequence[Fault], begin: float, end: float) -> str:
 
 
 def _lanes(outcome: Outcome) -> str:
-    """Which node had which fault when, on the time axis of the plots above."""
+    """Draw the faults of each node, on the same time axis as the plots."""
     nodes = sorted({node for fault in outcome.faults for node in fault.nodes})
     done = [item.returned for item in outcome.history if item.returned is not None]
     if not nodes or not done:

@@ -1,7 +1,7 @@
-"""One chaos run: load before, during and after composed faults, final reads, verdict.
+"""One chaos run: load before, during and after combined faults, then final reads and a verdict.
 
-The verdict is `ok` only if the checker decided every key, every fault bit, and enough operations succeeded
-in each of the three phases: a run that tested nothing must not look like one that found nothing.
+The verdict is `ok` only if the checker decided every key, every kind of fault took effect, and enough
+operations succeeded in each of the three phases: a run that tested nothing must not look like a clean run.
 """
 
 import asyncio
@@ -27,14 +27,14 @@ OK, VIOLATION, INCONCLUSIVE = 0, 1, 7
 EXPLAINED_MAX = 5
 READER_TIMEOUT_S = 0.8
 BITE_S = 15.0
-"""How much longer a fault may last if nobody has run into it."""
+"""How long a fault is prolonged at most while it has had no effect."""
 BITE_PAUSE_S = 0.25
 RECOVERY_S = 30.0
-"""The longest wait between faults for operations to succeed again; mostly they have never ceased to."""
+"""Maximum wait between faults for operations to succeed again. Usually they never stopped succeeding."""
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """What to do. Seconds, unless a name says otherwise."""
+    """The parameters of a run."""
 
     workload: str
     nemeses: tuple[str, ...]
@@ -42,12 +42,12 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     seed: int
     clients: int = 16
     quiet_s: float = 5.0
-    """Length of the phases before and after the faults; longer, up to ten times, on a machine that is too
-    busy for enough operations in that time."""
+    """Length of the phases before and after the faults. It grows up to tenfold if the machine is too busy to
+    complete enough operations."""
     fault_s: tuple[float, float] = (1.0, 6.0)
     pause_s: tuple[float, float] = (1.0, 4.0)
     at_once_max: int = 2
-    """Faults at the same time."""
+    """Maximum number of simultaneous faults."""
     heal_s: float = 120.0
     successes_min: int = 100
     """Operations that must succeed in each phase."""
@@ -59,7 +59,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass
 class Outcome:
-    """What a run found. `reasons` say why it is inconclusive, `faults_found` why it is a violation."""
+    """The findings of a run. `reasons` explains an inconclusive run, `wrong` lists the violations."""
 
     plan: Plan
     history: list[Operation]
@@ -72,7 +72,7 @@ class Outcome:
     reasons: list[str] = field(default_factory=list)
     wrong: list[str] = field(default_factory=list)
     troubles: list[str] = field(default_factory=list)
-    """What the tools of the run could not do."""
+    """Failures of the test tools, as opposed to the cluster."""
     explained: list[tuple[Violation, list[Operation]]] = field(default_factory=list)
 
     @property
@@ -91,7 +91,7 @@ async def run(
     history_path: Path | None,
     say: Callable[[str], None],
 ) -> Outcome:
-    """Carry out the plan against a cluster that is already served."""
+    """Execute the plan against a cluster that is already serving."""
     history = History(history_path)
     try:
         return await _Run(cluster, plan, nemeses, history, say).carry_out()
@@ -116,8 +116,8 @@ class _Run:
         self._rng = random.Random(plan.seed)
         self._nemeses = list(nemeses)
         self._callers = [self._caller(number) for number in range(plan.clients)]
-        # Clients that also write get stuck at a node that cannot commit. A stale read there would pass
-        # unseen without some that do nothing but read at one node, and do not wait long.
+        # Clients that also write get stuck at a node that cannot commit. To catch stale reads there, each
+        # node also gets a read-only client with a short timeout.
         self._readers = [
             Caller(plan.clients + number, cluster.client, history, pin=name, timeout_s=READER_TIMEOUT_S)
             for number, name in enumerate(cluster.names)
@@ -128,7 +128,7 @@ class _Run:
         self._troubles: list[str] = []
 
     def _caller(self, number: int) -> Caller:
-        # Half of the clients send writes once only; a quarter insists on one node, whatever happens to it.
+        # Half of the clients have no request identity, and a quarter are pinned to one node.
         pins = self._cluster.names
         return Caller(
             number,
@@ -186,7 +186,7 @@ class _Run:
             await asyncio.sleep(0.5)
 
     def _done_since(self, first: int) -> int:
-        """Operations that have succeeded, of those from number `first` on."""
+        """The number of successful operations from index `first` on."""
         return sum(item.outcome in ("ok", "conflict") for item in self._history.operations[first:])
 
     def _has_ended(self) -> bool:
@@ -202,7 +202,7 @@ class _Run:
                 and (self._is_one_left() or self._done_since(first) < plan.successes_min)
             )
         ):
-            # Out of a bag, so that every kind has its turn before any has its second.
+            # Draw without replacement, so that every kind occurs once before any occurs twice.
             if not bag:
                 bag = self._rng.sample(self._nemeses, len(self._nemeses))
             chosen = [bag.pop() for _ in range(min(len(bag), self._rng.randint(1, plan.at_once_max)))]
@@ -228,7 +228,7 @@ class _Run:
         except TargetError as error:
             self._wrong.append(f"{nemesis.kind}: {error}")
         except OSError as error:
-            # Counts as a fault that did not bite.
+            # Record a fault without effect.
             if not nemesis.faults or nemesis.faults[-1].begun != now:
                 nemesis.faults.append(Fault(nemesis.kind, [], now))
             nemesis.faults[-1].proof, nemesis.faults[-1].ended = f"could not begin: {error}", _now()
@@ -241,7 +241,7 @@ class _Run:
             await asyncio.sleep(BITE_PAUSE_S)
 
     async def _wait_for_life(self) -> None:
-        """A cluster that is struck down again before it has got up shows nothing but that."""
+        """Wait until operations succeed again: new faults test nothing in a cluster that is still down."""
         first = len(self._history.operations)
         for _ in range(int(RECOVERY_S / BITE_PAUSE_S)):
             if self._done_since(first) >= self._plan.clients:
@@ -264,7 +264,7 @@ class _Run:
         for caller in self._callers:
             caller.timeout_s = (
                 self._plan.heal_s
-            )  # nothing is broken any more: whatever takes long is this machine
+            )  # all faults have ended, so only a slow machine can cause delays
         for start in range(0, len(reads), len(self._callers)):
             chunk = reads[start : start + len(self._callers)]
             await asyncio.gather(*(read(caller) for read, caller in zip(chunk, self._callers, strict=False)))
@@ -293,13 +293,13 @@ class _Run:
         return outcome
 
     def _differing_replicas(self) -> list[str]:
-        """From the logs, because a node that is restarted forgets what it has compared."""
+        """Find state hash mismatches in the logs, because a restarted node forgets its comparisons."""
         logs = "\n".join(map(self._cluster.log, self._cluster.names))
         return sorted(set(re.findall(r"shard \w+: the state on [^:]*", logs)))
 
 
 def judge(outcome: Outcome) -> None:
-    """Fill in what is wrong, and what keeps the run from proving anything."""
+    """Add the violations, and the reasons why the run is inconclusive, to `outcome`."""
     violations = outcome.verdict.violations
     for violation in violations[:EXPLAINED_MAX]:
         core = core_of(violation)
@@ -328,8 +328,8 @@ def judge(outcome: Outcome) -> None:
 
 
 def _toothless(kinds: Sequence[str], faults: Sequence[Fault]) -> list[str]:
-    """Kinds that did not bite. One fault may now and then be hidden behind another, such as a lossy link to
-    a node that is down, but not half of the time."""
+    """Report kinds of faults that had no effect at least half of the time. Occasional misses are normal, for
+    example a lossy link to a node that is down."""
     found = []
     for kind in kinds:
         own = [fault for fault in faults if fault.kind == kind]
@@ -347,7 +347,7 @@ def _begin_of(outcome: Outcome, name: str) -> float:
 def successes_by_phase(
     history: Sequence[Operation], phases: Sequence[tuple[str, float, float]]
 ) -> dict[str, int]:
-    """Operations that returned well within each phase."""
+    """The number of successful operations that returned in each phase."""
     counts = dict.fromkeys((name for name, _, _ in phases), 0)
     for operation in history:
         if operation.outcome in ("ok", "conflict") and operation.returned is not None:

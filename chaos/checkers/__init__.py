@@ -1,1 +1,1 @@
-"""Each judges one kind of history: which answers may have been given."""
+"""Checkers: each decides for one kind of history whether its answers are allowed."""

@@ -1,4 +1,4 @@
-"""Judges a bank: transfers between accounts of several shards, and reads of all accounts at one moment.
+"""Checks a bank: transfers between accounts of several shards, and snapshots of all accounts.
 
 | kind | argument |
 |---|---|
@@ -8,17 +8,17 @@
 | receipt | |
 | rest | |
 
-The result of each is `{"items": {key: [balance or count, revision]}}`, of a rest `{"intents": count}`: how
-many transactions a node held prepared when all was over.
+The result is `{"items": {key: [balance or count, revision]}}`. For `rest` it is `{"intents": count}`: the
+number of transactions that a node still held prepared at the end of the run.
 
-A search over all orders would be hopeless here: every snapshot joins all accounts into one object. It is not
-needed either, since every answer tells revisions, which give each account's order. What is checked:
+A search over all orders is infeasible, because every snapshot joins all accounts into one object. It is also
+unnecessary, because the revisions in the answers give each account's order. The checks are:
 
-- each snapshot has the sum that was opened with, and so has every other one;
-- what two answers say of one account at one revision agrees, and no two transfers share one;
-- snapshots lie in one line, and each transfer lies before or behind each of them as a whole;
-- an answer is not older than what was known before it was asked for;
-- a client's receipts count its transfers: none lost, none done twice;
+- the balances of every snapshot add up to the opening sum;
+- all answers agree on an account's balance at a revision, and no two transfers share a revision;
+- snapshots are totally ordered, and each transfer is entirely before or after each snapshot;
+- an answer is at least as new as all answers that arrived before its request was sent;
+- a client's receipt counts its transfers: none is lost or applied twice;
 - no transaction is left prepared.
 """
 
@@ -32,13 +32,13 @@ from chaos.history import Operation
 
 KINDS = frozenset({"open", "transfer", "snapshot", "receipt"})
 SPANNING_MIN = 0.9
-"""Share of the transfers that must lie in shards led by different nodes, or the run shows little."""
+"""Minimum share of transfers that must span shards with different leaders for the run to be conclusive."""
 
 Items = dict[str, list[int]]
 
 
 def check_bank(history: Iterable[Operation]) -> list[str]:
-    """What is wrong, in words."""
+    """Describe each violation in the history."""
     history = list(history)
     operations = [operation for operation in history if operation.kind in KINDS]
     done = [each for each in operations if each.outcome == "ok" and each.result is not None]
@@ -53,7 +53,7 @@ def check_bank(history: Iterable[Operation]) -> list[str]:
 
 
 def _left_prepared(history: Sequence[Operation]) -> list[str]:
-    """Judged by the last look, which was taken as late as it may be."""
+    """Check the last `rest` operation only: transactions may stay prepared for a while."""
     looks = [each for each in history if each.kind == "rest" and each.result is not None]
     if looks and looks[-1].result["intents"]:
         return [f"{looks[-1].result['intents']} transactions were left prepared when all had been healed"]
@@ -77,7 +77,7 @@ def _sums(operations: Sequence[Operation], done: Sequence[Operation]) -> list[st
 
 
 def _balances(done: Sequence[Operation]) -> list[str]:
-    """One balance at each revision of an account, and one transfer."""
+    """Check that each revision of an account has one balance and at most one transfer."""
     known: dict[tuple[str, int], int] = {}
     faults = []
     for operation in done:
@@ -94,7 +94,7 @@ def _balances(done: Sequence[Operation]) -> list[str]:
 
 
 def _real_time(done: Sequence[Operation]) -> list[str]:
-    """What was answered before something was asked for is not unknown to its answer."""
+    """Check that each answer reflects all operations that returned before its request was sent."""
     events: list[tuple[float, int, Operation]] = []
     for operation in done:
         events.append((operation.invoked, 0, operation))
@@ -150,7 +150,7 @@ def _line(done: Sequence[Operation]) -> list[str]:
 
 
 def _receipts(operations: Sequence[Operation]) -> list[str]:
-    """Each transfer adds one to its client's receipt: it tells how many there were."""
+    """Check each client's receipt, a counter that every transfer of that client increments."""
     by_receipt: dict[str, list[Operation]] = defaultdict(list)
     for operation in operations:
         if operation.kind == "transfer":
@@ -178,7 +178,7 @@ def _receipts(operations: Sequence[Operation]) -> list[str]:
 
 
 def doubts_of_bank(history: Iterable[Operation]) -> list[str]:
-    """What keeps the run from proving anything: transfers that stayed on one node."""
+    """Report the run as inconclusive if too many transfers involved only one leader."""
     transfers = [each for each in history if each.kind == "transfer" and each.outcome == "ok"]
     spanning = sum(len(set(each.argument["leaders"])) > 1 for each in transfers)
     if transfers and spanning < SPANNING_MIN * len(transfers):

@@ -1,4 +1,4 @@
-"""Judges a cache: a get shows the last put that was acknowledged, or a miss, never an older value.
+"""Checks a cache: a get returns the last acknowledged put or a miss, never an older value.
 
 | kind | argument | result |
 |---|---|---|
@@ -6,10 +6,10 @@
 | cached-get | | `{"value"}`; None: a miss |
 | cached-delete | | |
 
-An entry may go at any time. So a miss is as good as a delete: what was there before must not come back. That
-makes each key a register whose values are written once, and of these it is quickly decided whether some order
-explains all answers (Gibbons and Korach, 1997): from the first answer that tells of a value to the last
-question that is answered with it, no other may have been there.
+An entry may be evicted at any time, so a miss counts as a delete: the earlier value must not come back. Each
+key is therefore a register with unique values, for which linearizability can be decided quickly (Gibbons and
+Korach, 1997): between the first answer that shows a value and the last request that reads it, the key must
+have held no other value.
 """
 
 from __future__ import annotations
@@ -20,27 +20,27 @@ from typing import NamedTuple
 from chaos.history import Operation
 
 HITS = 0.9
-"""Of all gets, whatever breaks."""
+"""Minimum share of gets that must be hits, even under faults."""
 
 
 class Zone(NamedTuple):
-    """When a value was there, by all who wrote or saw it."""
+    """The time interval of one value, derived from the operations that wrote or read it."""
 
     shown: float
-    """The first answer that tells of it."""
+    """Earliest return time of these operations."""
     asked: float
-    """The last question that was answered with it."""
+    """Latest invocation time of these operations."""
     what: str
 
     @property
     def must_hold(self) -> bool:
-        """Throughout, from `shown` to `asked`. Else it may have held at one moment only, between `asked` and
-        `shown`."""
+        """Whether the key held the value throughout, from `shown` to `asked`. Otherwise one instant between
+        `asked` and `shown` is enough."""
         return self.shown < self.asked
 
 
 def check_caches(history: Iterable[Operation]) -> list[str]:
-    """What is wrong, in words, key by key."""
+    """Describe each violation in the history, key by key."""
     by_key: dict[str, list[Operation]] = {}
     for operation in history:
         if operation.kind.startswith("cached-"):
@@ -53,7 +53,7 @@ def check_caches(history: Iterable[Operation]) -> list[str]:
 
 
 def check_hits(history: Iterable[Operation]) -> list[str]:
-    """Whether enough of what was asked for was there."""
+    """Check that the hit rate is at least `HITS`."""
     results = [each.result for each in history if each.kind == "cached-get" and each.outcome == "ok"]
     hits = sum(result is not None for result in results)
     if hits >= HITS * len(results):
@@ -90,7 +90,7 @@ def _faults(operations: Sequence[Operation]) -> list[str]:
 
 
 def _clashes(zones: list[Zone]) -> list[str]:
-    """Values that must hold at the same time, and those that have no moment of their own."""
+    """Find lasting zones that overlap, and momentary zones that lie entirely within a lasting one."""
     lasting = sorted(zone for zone in zones if zone.must_hold)
     faults = [
         f"{former.what} was there until {former.asked:.3f}, though {latter.what} was at {latter.shown:.3f}"

@@ -1,8 +1,8 @@
-"""Shrinks a violation to the few operations that cannot all be true, and says them in sentences.
+"""Shrinks a violation to the few operations that contradict each other, and describes them.
 
-A weaker history that still cannot be explained is a better explanation. Weakening never invents a
-violation: a read may be left out, and a write may be turned into one of unknown outcome, since both
-allow strictly more. What is still needed after all attempts is the core.
+The history is weakened step by step while it remains non-linearizable. Weakening never creates a violation: a
+read may be left out, and a write may be given an unknown outcome, since both changes only allow more orders.
+The operations that cannot be weakened are the *core*.
 """
 
 import time
@@ -18,11 +18,11 @@ from chaos.history import Operation
 ATTEMPT_EXPANSIONS_MAX = 50_000
 PAIRS_MAX = 400
 SECONDS_MAX = 10.0
-"""Shrinking ends here with what it has: a long explanation is better than a late one."""
+"""Time limit for shrinking; after it, the core found so far is reported."""
 
 
 def core_of(violation: Violation) -> list[Operation]:
-    """The operations that must be believed for the contradiction, in order of invocation."""
+    """The operations whose answers are needed for the contradiction, in order of invocation."""
     end = violation.operation.returned
     assert end is not None, "only an answer can contradict"
     kept = [operation for operation in violation.operations if operation.invoked <= end]
@@ -33,11 +33,10 @@ def core_of(violation: Violation) -> list[Operation]:
 
 
 def _jump_of_a_counter(operations: Sequence[Operation]) -> list[Operation] | None:
-    """Two increments, next to each other by revision, whose values are not one increment apart.
+    """Find two increments with adjacent revisions whose values are not one increment apart.
 
-    Only where every operation is an increment or a read that told its revision: shrinking would turn
-    increments into unknown ones, any number of which explain almost everything.
-    """
+    Applies only if every operation is a successful increment or read. Shrinking is useless for counters: it
+    gives increments an unknown outcome, and enough of those explain almost any value."""
     increments: dict[int, Operation] = {}
     for operation in operations:
         told = operation.result or {}
@@ -61,7 +60,7 @@ class _Shrinker:
 
     def core(self) -> list[Operation]:
         believed = [number for number, item in enumerate(self._operations) if item.outcome != "unknown"]
-        # Most contradictions are between two answers, and halving would often end in a longer one.
+        # Try pairs first: most contradictions need only two answers, and halving often finds a larger core.
         for number in reversed(believed[-PAIRS_MAX:]):
             pair = sorted({number, self._failed})
             if self._contradicts(pair):
@@ -101,7 +100,7 @@ def _doubted(operation: Operation) -> Operation:
 
 
 def explanation(core: Sequence[Operation]) -> str:
-    """One line for each operation, with times relative to the first, and what is wrong with them."""
+    """Describe the core: one line per operation, with times relative to the first."""
     if not core:
         return "no operation is to blame alone: the history is too large to shrink"
     first = min(operation.invoked for operation in core)

@@ -1,20 +1,20 @@
-"""Judges what ends by time: nothing dies early, nothing comes back, nothing outlives the end of its lease.
+"""Checks TTLs and leases: no key expires early, comes back, or outlives its lease.
 
-Each key and lease belongs to one client, which asks one thing after the other, and never again once an
-answer did not come.
+Each key and lease belongs to one client. The client sends one request at a time, and abandons the key or
+lease once a request about it gets no answer.
 
 | kind | of | argument | result |
 |---|---|---|---|
 | keep | key | `{"ttl_s"}` or `{"lease"}` | `{}`; None: there is no such lease |
 | look | key | `{"is_final"?}` | `{"is_there"}` |
-| grant | lease | `{"ttl_s"}` | `{}`; None: one of this id lives |
+| grant | lease | `{"ttl_s"}` | `{}`; None: a lease with this id exists |
 | renew | lease | | `{"left_s"}`; None: there is no such lease |
 | revoke | lease | | `{"is_complete"}`; None: there is no such lease |
 
-A None may also be a conflict.
+A conflict has the same meaning as the result None.
 
-What is kept surely lives until its time has passed since the request that was granted was *sent*. The store
-may let it live longer by an outage, never shorter; how much longer shows in the final looks.
+A key or lease must live for its TTL, counted from when the successful request was *sent*. An outage may
+lengthen its life but never shorten it. The final `look` operations check that it does expire.
 """
 
 from __future__ import annotations
@@ -26,19 +26,19 @@ from chaos.history import Operation
 
 KINDS = frozenset({"keep", "look", "grant", "renew", "revoke"})
 DRIFT = 0.05
-"""How much faster the clocks of the store may run than the clients'."""
+"""Fraction by which the store's clocks may run faster than the clients'."""
 
 NEVER = float("-inf")
 
 
 @dataclass
 class Life:
-    """Of a lease, or of a key with a TTL."""
+    """The known lifetime of a lease, or of a key with a TTL."""
 
     until: float = NEVER
-    """Surely alive before this."""
+    """The lease or key is certainly alive before this time."""
     is_over: bool = False
-    """Surely ended, until it is begun anew."""
+    """The lease or key has certainly ended, and has not been created again."""
     keys: set[str] = field(default_factory=set)
 
 
@@ -46,15 +46,15 @@ class Life:
 class Kept:
     life: Life
     is_gone: bool = False
-    """Was seen to be gone."""
+    """A read has found the key absent."""
 
 
 Ahead = Callable[[float], float]
-"""How many seconds the shard clocks may have run ahead by then, beyond drift."""
+"""Maps a time to the seconds that the shard clocks may be ahead by then, in addition to drift."""
 
 
 def check_lives(history: Iterable[Operation], ahead: Ahead = lambda now: 0.0) -> list[str]:
-    """What is wrong, in words, client by client."""
+    """Describe each violation in the history, client by client."""
     by_client: dict[int, list[Operation]] = {}
     for operation in history:
         if operation.kind in KINDS:
@@ -78,7 +78,8 @@ class _Judge:
         return self._faults
 
     def _lose_sight(self, operation: Operation) -> None:
-        """It may take effect at any time, or never."""
+        """Stop tracking the target of an operation of unknown outcome, which may apply at any time or
+        never."""
         if operation.kind in ("grant", "renew", "revoke"):
             life = self._leases.pop(operation.key, None)
             for key in life.keys if life is not None and operation.kind == "revoke" else ():

@@ -1,16 +1,15 @@
-"""Judges rate limits by what checks were answered: not too much, nothing forgotten or charged twice.
+"""Checks rate limits: no counter admits too much, forgets a charge or charges twice.
 
 | kind | argument | result |
 |---|---|---|
 | check | `{"cost", "subjects": {policy: subject}}` | `{"allowed", "counters": {policy: counter}}` |
 | peek | the same | the same, nothing is charged |
 
-A counter is `{"at_ms", "after_ms", "rate", "spent", "revision"}`, by the shard's clock. `spent` is never
-above the rate; it is told as it was after the check, and counts what was admitted later than `after_ms`.
-
-A refused check of several counters may be charged to some of them for a moment, until it is given back.
-A check that came before a policy left no record there, so a late copy of it may be charged, once. Its
-argument says `"has_copies": true` if it was sent more than once.
+A counter is `{"at_ms", "after_ms", "rate", "spent", "revision"}`, with times in the shard clock. `spent` is
+the cost admitted after `after_ms`, including this check, and is capped at the rate. A refused check of
+several counters may be charged to some of them until it is refunded. A check that arrived before a policy
+existed left no record there, so a late duplicate may be charged, once. The argument has `"has_copies": true`
+if the check was sent more than once.
 """
 
 from __future__ import annotations
@@ -23,13 +22,13 @@ from typing import Any, NamedTuple
 from chaos.history import Operation
 
 DEMAND = 3
-"""At so many times what the limit admits..."""
+"""`check_share` applies if the demand is at least this many times the limit."""
 ADMITTED_SHARE = 0.95
-"""...so much of it must be admitted, whatever breaks."""
+"""Share of the limit that must be admitted under such demand, even under faults."""
 
 
 class Seen(NamedTuple):
-    """One check at one counter."""
+    """The result of one check at one counter."""
 
     at_ms: int
     cost: int
@@ -43,14 +42,14 @@ class Seen(NamedTuple):
 
 
 class Loose(NamedTuple):
-    """What may be charged and may not."""
+    """A check that may or may not have been charged."""
 
     invoked: float
     cost: int
 
 
 def told(content: dict[str, Any], windows: Collection[str] = ()) -> dict[str, Any]:
-    """The result of a check or peek, from its answer. `windows` are policies with a fixed window."""
+    """Convert the answer to a check or peek into its result. `windows` names the fixed-window policies."""
     counters = {}
     for each in content["limits"]:
         at_ms = each.get("at_ms", content["at_ms"])
@@ -68,7 +67,7 @@ def told(content: dict[str, Any], windows: Collection[str] = ()) -> dict[str, An
 
 
 def check_limits(history: Iterable[Operation]) -> list[str]:
-    """What is wrong with sliding logs and fixed windows, in words, counter by counter."""
+    """Describe each violation of sliding logs and fixed windows, counter by counter."""
     seen: dict[tuple[str, str], list[Seen]] = {}
     loose: dict[tuple[str, str], list[Loose]] = {}
     for operation in history:
@@ -113,7 +112,7 @@ def _faults(seen: list[Seen], loose: list[Loose]) -> list[str]:
         where = f"at {each.at_ms} ms"
         if each.is_admitted and before + own > each.rate:
             faults.append(f"{before + own} admitted in a period {where}, the limit is {each.rate}")
-        # A refusal may come from a leader that has not applied yet what it has stamped.
+        # A refusal may come from a leader that has not yet applied all entries that it has proposed.
         is_last_word = each.is_admitted or not each.is_charge
         if is_last_word and each.spent < min(before + own, each.rate):
             faults.append(f"{each.spent} count {where}, though {before + own} were admitted")
@@ -121,15 +120,15 @@ def _faults(seen: list[Seen], loose: list[Loose]) -> list[str]:
             faults.append(f"{each.spent} count {where}, though only {with_all} were admitted")
         if is_last_word and each.revision < revision and each.at_ms > revision_ms:
             faults.append(f"judged by revision {each.revision} {where}, after {revision}")
-        # A refusal leaves the counter as it is, also without the numbers that it was judged by.
+        # Only an admitted check stores the policy revision in the counter; a refusal changes nothing.
         if each.is_admitted and each.revision > revision:
             revision, revision_ms = each.revision, each.at_ms
     return faults
 
 
 def check_share(history: Sequence[Operation], policy: str, period_ms: int) -> list[str]:
-    """Whether a token bucket that everybody pulls at admits nearly all that it may. While no check reaches it
-    it saves up for one period, its burst; what would come after that nobody can have."""
+    """Check that an overloaded token bucket admits nearly its full rate. While no check reaches the bucket,
+    it fills for at most one period, so longer gaps count as one period."""
     checks = [
         operation
         for operation in history

@@ -1,22 +1,22 @@
-"""Decides whether some order of the operations, one at a time, explains every answer.
+"""Decides whether some sequential order of the operations explains every answer.
 
-Just-in-time linearization: walk invocations and answers in time order and keep every *configuration*
-that is still possible: the cells of the keys, which pending operations have taken effect, and how many
-of each class of operations of unknown outcome were used. Operations are made to take effect only when
-one of them returns, and only until that one has. No configuration left means: no order explains this
-answer, and everything before it could be explained, so the failing operation is known exactly.
+Just-in-time linearization: walk invocations and answers in time order and keep every *configuration* that is
+still possible. A configuration holds the cells of the keys, the pending operations that have taken effect,
+and how many operations of each class of unknown outcome were used. Operations take effect only when some
+operation returns, and only until that operation has taken effect. If no configuration is left, no order
+explains this answer although all earlier answers were explained, so the failing operation is known exactly.
 
-What keeps the number of configurations small:
+These rules keep the number of configurations small:
 
-- A pending read that agrees with the cells takes effect at once: it changes nothing and is then out of
-  the way, so leaving it for later can only be worse.
-- A write waits for what the revisions say came `before` it (`partitions.py`). When every answer tells
-  its revision, nothing is left to choose, and the walk is a sort with a scan in real time.
-- An operation of unknown outcome is used only right before one that cannot happen without it.
-- Of two configurations that differ only in the classes used, the one that used less of everything is kept.
+- A pending read that agrees with the cells takes effect at once. It changes nothing, so postponing it has no
+  advantage.
+- A write waits for the steps that the revisions place `before` it (`partitions.py`). If every answer has a
+  revision, no choice is left, and the walk amounts to a sort and a real-time check.
+- An operation of unknown outcome is used only right before an operation that needs it.
+- Of two configurations that differ only in the classes used, the one that used less of every class is kept.
 
-The problem is NP-complete in general (Gibbons and Korach, 1997), so a partition has a budget; one that
-exceeds it is reported as undecided, never as good.
+The problem is NP-complete in general (Gibbons and Korach, 1997), so each partition has a budget. A partition
+that exceeds it is reported as undecided, never as valid.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -35,17 +35,17 @@ EXPANSIONS_MAX = 3_000_000
 
 @dataclass
 class Violation:
-    """Operations on `keys` that nothing explains; `operation` is the first answer that cannot be placed."""
+    """A non-linearizable history of `keys`; `operation` is the first answer that cannot be placed."""
 
     keys: tuple[str, ...]
     operation: Operation
     operations: list[Operation]
-    """The whole partition, for the report."""
+    """All operations of the partition, for the report."""
 
 
 @dataclass
 class Verdict:
-    """`valid` is None where nothing was found wrong but `undecided` partitions remain."""
+    """The result of a check. `valid` is None if there is no violation but some partitions are undecided."""
 
     operations: int
     partitions: int
@@ -79,7 +79,7 @@ def check(history: Iterable[Operation], expansions_max: int = EXPANSIONS_MAX) ->
 
 
 class Search:
-    """One walk over one partition. Must be run once only: it marks the steps."""
+    """The search in one partition. Run it only once: it modifies the steps."""
 
     def __init__(self, partition: Partition, expansions_max: int = EXPANSIONS_MAX) -> None:
         self._definite = partition.definite
@@ -95,7 +95,7 @@ class Search:
         self._helpers: dict[int, list[int]] = {}
         self._spanning = self._spanning_classes()
         self._too_late: Step | None = None
-        """A step that had to come first but had not even been asked for yet."""
+        """A step that the revisions require to come earlier, but that had not been invoked yet."""
 
     def run(self) -> Step | None:
         """The first step that cannot be placed, or None if all can."""
@@ -145,7 +145,7 @@ class Search:
         return bool(remaining)
 
     def _place(self, target: Step) -> Configurations:
-        """All configurations in which `target` has taken effect, as little as possible besides it."""
+        """All configurations in which `target` has taken effect, with as few other steps as possible."""
         self._too_late = None
         done: Configurations = {}
         seen: Configurations = {}
@@ -171,7 +171,7 @@ class Search:
         return done
 
     def _related(self, target: Step) -> list[Step]:
-        """Pending steps that share keys with `target`, directly or through others, itself first."""
+        """`target`, followed by the pending steps that share keys with it, directly or transitively."""
         slots, related = set(target.slots), [target]
         for alike in self._optional:
             if len(alike[0].slots) > 1 and not slots.isdisjoint(alike[0].slots):
@@ -201,7 +201,7 @@ class Search:
         return mask
 
     def _reach(self, step: Step, state: State, used: Used) -> Iterator[tuple[State, Used]]:
-        """States after `step`, with steps of unknown outcome before it where it needs them."""
+        """The states after `step`, preceded by steps of unknown outcome where necessary."""
         self._budget -= 1
         if self._budget < 0:
             raise OverBudget
@@ -210,7 +210,7 @@ class Search:
             yield after, used
         if not self._optional:
             return
-        # What `step` overwrites is of no use before it, unless it also did something elsewhere.
+        # An earlier write that `step` overwrites is pointless, unless that write also changes other keys.
         needs_help = not direct or _pins(step, state)
         helpers = self._helpers_of(step) if needs_help else self._spanning
         if helpers:
@@ -242,7 +242,7 @@ class Search:
             level = following
 
     def _helpers_of(self, step: Step) -> list[int]:
-        """Classes that can bring about what `step` needs, and what those need in turn."""
+        """The classes that can satisfy the needs of `step`, and transitively the needs of those classes."""
         known = self._helpers.get(id(step))
         if known is None:
             known = self._closure(set(self._spanning), _atoms(step))
@@ -250,7 +250,8 @@ class Search:
         return known
 
     def _spanning_classes(self) -> list[int]:
-        """Classes over several keys: one may have to come before a step that destroys what it needs."""
+        """The multi-key classes and their helpers. They may have to precede a step that overwrites a value
+        which they need."""
         spanning = {number for number, alike in enumerate(self._optional) if len(alike[0].slots) > 1}
         return self._closure(
             spanning, [atom for number in spanning for atom in _atoms(self._optional[number][0])]
@@ -271,7 +272,7 @@ def _atoms(step: Step) -> list[Atom]:
 
 
 def _pins(step: Step, state: State) -> bool:
-    """Whether the step tells the revision of a cell, so that no other write can have come before it."""
+    """Whether the step requires a revision of a cell whose exact revision is still unknown."""
     return any(
         atom.need.code == Is.REVISION and not state[atom.slot][2]
         for variant in step.variants
@@ -327,7 +328,7 @@ def _apply(variant: Sequence[Atom], state: State) -> State | None:
 
 
 def _holds_already(step: Step, state: State) -> bool:
-    """Whether a read agrees with the state and would teach us nothing about it."""
+    """Whether a read agrees with the state and adds no knowledge about it."""
     for variant in step.variants:
         for atom in variant:
             cell = state[atom.slot]
@@ -339,7 +340,7 @@ def _holds_already(step: Step, state: State) -> bool:
 
 
 def _keep_least(known: Configurations, place: tuple[State, int], used: Used) -> bool:
-    """Keep the minimal elements of what was used at one place; False if `used` adds nothing."""
+    """Add `used` to the minimal usage vectors of `place`. False if a known vector uses no more."""
     uses = known.get(place)
     if uses is None:
         known[place] = [used]

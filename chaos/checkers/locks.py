@@ -1,15 +1,15 @@
-"""Judges locks: fences grow, holders never overlap in fence order, nobody loses early, who lost is told.
+"""Checks locks: fences grow, holders never overlap, no lock is lost early, and a lost lock is reported.
 
 | kind | argument | result |
 |---|---|---|
-| acquire | `{"ttl_s"}`, `"is_final"`: nobody else wants it now | `{"token", "fence"}`; None: lost again |
+| acquire | `{"ttl_s"}`, `"is_final"`: no other client competes | `{"token", "fence"}`; None: lost again |
 | keepalive | `{"token"}` | `{"is_held"}` |
 | release | `{"token"}` | `{"is_released"}` |
-| holder | | `{"fence"}`, None: nobody holds it |
+| holder | | `{"fence"}`, None: the lock is free |
 
-Who holds is known for sure only for a part of the time. A client surely holds from the moment it was told
-(`returned`) until its TTL has passed since it last *sent* a request that was granted, or it sends a release.
-The store may let it hold longer, never shorter.
+The holder is known only part of the time. A client certainly holds the lock from the return of its acquire
+until it sends a release, or until the TTL has passed since it *sent* its last successful request. The store
+may let it hold the lock longer, never shorter.
 """
 
 from __future__ import annotations
@@ -23,22 +23,22 @@ from chaos.history import Operation
 KINDS = frozenset({"acquire", "keepalive", "release", "holder"})
 
 DRIFT = 0.05
-"""How much faster the clocks of the store may run than the clients'."""
+"""Fraction by which the store's clocks may run faster than the clients'."""
 
 
 @dataclass
 class Hold:
-    """One grant, as its client knows it."""
+    """One acquisition of a lock, as its client sees it."""
 
     fence: int
     asked: float
     told: float
     until: float
-    """Surely held before this."""
+    """The lock is certainly held before this time."""
 
 
 def check_locks(history: Iterable[Operation]) -> list[str]:
-    """What is wrong, in words, lock by lock."""
+    """Describe each violation in the history, lock by lock."""
     by_name: dict[str, list[Operation]] = {}
     for operation in history:
         if operation.kind in KINDS:
@@ -77,7 +77,7 @@ def _end(operation: Operation) -> float:
 
 
 def _follow(operation: Operation, holds: dict[str, Hold], ttl_of: dict[str, float]) -> list[str]:
-    """Carry a hold on by what its client did. Its operations come one after the other."""
+    """Update a hold with a keepalive or release. The operations of one client are sequential."""
     token = operation.argument["token"]
     hold = holds.get(token)
     if hold is None:
@@ -123,7 +123,7 @@ def _order(holds: list[Hold]) -> list[str]:
 
 
 def _renewals(operations: Sequence[Operation], holds: dict[str, Hold]) -> list[str]:
-    """Who was followed by another can not renew."""
+    """Check that no keepalive succeeds after a later holder has acquired the lock."""
     by_told = sorted(holds.values(), key=lambda hold: hold.told)
     times = [hold.told for hold in by_told]
     highest: list[int] = []
@@ -141,7 +141,7 @@ def _renewals(operations: Sequence[Operation], holds: dict[str, Hold]) -> list[s
 
 
 def _looks(operations: Sequence[Operation], holds: list[Hold]) -> list[str]:
-    """Who looks sees the holder."""
+    """Check that each `holder` operation returns the fence of the certain holder, if there is one."""
     by_told = sorted(holds, key=lambda hold: hold.told)
     times = [hold.told for hold in by_told]
     faults = []

@@ -1,13 +1,13 @@
-"""What an operation says about the keys it touched, in a form that one search can check.
+"""Translates operations into conditions and effects on keys, which one search can check.
 
-An *atom* is (slot, need, effect): the key's number, what its cell must have looked like, and what was
-done to it. An operation is a sequence of atoms that happen at one instant. A put that answered "created,
-revision 7" is (k, absent, set to v at 7); a read is a need without effect; a failed compare-and-set is
-an observation of whatever stood there instead.
+An *atom* is (slot, need, effect): the key's number, the condition that its cell must have met, and the change
+to the cell. An operation is a sequence of atoms that happen at one instant. A put that answered "created,
+revision 7" is (k, absent, set to v at 7); a read is a need without effect; a failed compare-and-set is an
+observation of the actual value.
 
 A *cell* is (value or None, revision, exact). A write of unknown outcome has no known revision: it leaves
-`exact` false and the last known revision as a lower bound, and a later read that tells the revision makes
-it exact. So every claim that an answer makes is used, and none is invented.
+`exact` false and the last known revision as a lower bound, until a read returns the revision. So the model
+uses all information in the answers and assumes nothing more.
 """
 
 from collections.abc import Mapping, Sequence
@@ -24,7 +24,7 @@ EMPTY: Cell = (None, 0, True)
 
 
 class Is(IntEnum):
-    """What a cell must be. The meaning of `Need.value` and `Need.revision` depends on it."""
+    """The kind of condition on a cell. It determines the meaning of `Need.value` and `Need.revision`."""
 
     ANY = 0
     VALUE = 1
@@ -42,7 +42,7 @@ class Is(IntEnum):
 
 
 class Need(NamedTuple):
-    """An observation."""
+    """A condition that an operation observed on a cell."""
 
     code: Is
     value: str | None = None
@@ -50,7 +50,7 @@ class Need(NamedTuple):
 
 
 class Does(IntEnum):
-    """What happens to a cell."""
+    """The kind of change to a cell."""
 
     NOTHING = 0
     SET = 1
@@ -59,7 +59,7 @@ class Does(IntEnum):
 
 
 class Effect(NamedTuple):
-    """A change; `revision` is None where no answer told it."""
+    """A change to a cell; `revision` is None if no answer contained it."""
 
     code: Does
     value: str | None = None
@@ -85,7 +85,7 @@ NOTHING = Effect(Does.NOTHING)
 
 
 def observe(need: Need, cell: Cell) -> Cell | None:
-    """The cell as known after the observation, or None if it contradicts it."""
+    """The cell refined by the observation, or None if the two contradict each other."""
     code = need.code
     if code == Is.ANY:
         return cell
@@ -142,8 +142,8 @@ def _at_revision(revision: int | None, cell: Cell) -> Cell | None:
 
 
 def variants_of(operation: Operation, slots: Mapping[str, int]) -> list[Variant]:
-    """All ways in which the operation may have happened, given its answer; [] if it surely had no effect
-    and its answer tells nothing. An operation of unknown outcome may also not have happened at all."""
+    """All ways in which the operation may have happened, given its answer. Empty if it had no effect and
+    observed nothing. An operation of unknown outcome may also not have happened at all."""
     if operation.outcome == "refused":
         return []
     if operation.kind == "txn":

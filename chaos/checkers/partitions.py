@@ -1,14 +1,13 @@
-"""A history cut into groups of keys that can be checked apart, each prepared for the search.
+"""Splits a history into groups of keys that can be checked separately, and prepares each for the search.
 
-Linearizability is local (Herlihy and Wing, section 3.2): a history is linearizable if each object's part
-is. Keys that one transaction or scan covers together are one object here. Preparation then takes what
-can be known without searching out of the search's way:
+Linearizability is local (Herlihy and Wing, section 3.2): a history is linearizable if each object's part is.
+Keys that share a transaction or scan are one object here. Preparation derives two things without searching:
 
-- An operation of unknown outcome whose value only it could have written, and which somebody saw, did
-  happen, and no later than that reader's answer: it becomes an ordinary operation. Those whose value
-  nobody ever mentions are alike, and become one class with a count. Thousands of them then cost little.
-- Where answers tell revisions, the order of those writes, and of what was read between them, is known.
-  `before` lists for each write what must have taken its place earlier.
+- A write of unknown outcome did happen if a reader saw a value that only this write could have produced, and
+  it happened before that reader's answer. It becomes an ordinary operation. Writes whose values appear in no
+  answer are interchangeable and form one class with a count, so thousands of them cost little.
+- Revisions in the answers give the order of writes, and of the reads between them. `before` lists for each
+  write the steps that must precede it.
 """
 
 import math
@@ -20,7 +19,7 @@ from chaos.checkers.model import KINDS, Atom, Does, Effect, Is, Need, Variant, v
 from chaos.history import Operation
 
 UNSEEN = "\x00unseen"
-"""Stands for the value of a write whose value no answer mentions."""
+"""Placeholder for a written value that appears in no answer."""
 
 
 class Step:
@@ -37,13 +36,13 @@ class Step:
         self.slots = frozenset(atom.slot for variant in variants for atom in variant)
         self.pure = all(atom.effect.code == Does.NOTHING for variant in variants for atom in variant)
         self.before: list[Step] = []
-        """Steps that must have taken effect before this one, by the revisions that answers told."""
+        """Steps that must have taken effect before this one, according to the revisions in the answers."""
         self.bit = 0
-        """Bit in the masks of the search while it is pending; 0 before and after."""
+        """The step's bit in the masks of the search while the step is pending; 0 before and after."""
 
 
 class Partition:
-    """Steps over some keys. `definite` must each take effect; of `optional[c]` any number may."""
+    """The steps on a group of keys. All of `definite` take effect, and any number of each `optional[c]`."""
 
     def __init__(self, keys: Sequence[str], operations: Iterable[Operation]) -> None:
         self.keys = tuple(keys)
@@ -92,7 +91,7 @@ def partitions(history: Iterable[Operation]) -> list[Partition]:
 
 
 def _settle(open_steps: list[Step], definite: list[Step]) -> list[Step]:
-    """Move the open steps that must have happened to `definite`; give back the others."""
+    """Move the open steps that must have happened to `definite`, and return the others."""
     producers: dict[tuple[int, str | None], int] = defaultdict(int)
     for step in (*definite, *open_steps):
         for atom in _atoms(step):
@@ -121,7 +120,7 @@ def _was_seen(
     seen: dict[tuple[int, str | None], tuple[set[int | None], float]],
     counted: set[int],
 ) -> bool:
-    """Whether only this step explains a value that was read; if so, fill in what the readers knew."""
+    """Whether only this step explains a value that was read. If so, add the readers' knowledge to it."""
     settled = False
     atoms: list[Atom] = []
     for atom in step.variants[0]:
@@ -144,7 +143,7 @@ def _was_seen(
 
 
 def _classes(steps: list[Step], definite: list[Step]) -> list[list[Step]]:
-    """Group steps that cannot be told apart; each class is in order of invocation."""
+    """Group interchangeable steps into classes, each in order of invocation."""
     mentioned = {
         (atom.slot, atom.need.value)
         for step in (*definite, *steps)
@@ -165,7 +164,7 @@ def _classes(steps: list[Step], definite: list[Step]) -> list[list[Step]]:
 
 
 class _Traces:
-    """What answers tell of writes whose value nobody has seen: by revision, or by what stood there not."""
+    """Evidence for writes whose value was never read: unexplained revisions, and failed compares."""
 
     def __init__(self, definite: list[Step]) -> None:
         valued: dict[int, set[int]] = defaultdict(set)
@@ -185,7 +184,7 @@ class _Traces:
         self._written = {slot: sorted(revisions) for slot, revisions in written.items()}
 
     def rule_out(self, step: Step) -> bool:
-        """Whether `step` could only replace one value by another that nobody has noticed."""
+        """Whether `step` can be dropped: it only overwrites a value, and no answer shows a trace of that."""
         if len(step.variants) > 1 or len(step.variants[0]) > 1:
             return False
         ((slot, need, effect),) = step.variants[0]
@@ -193,7 +192,7 @@ class _Traces:
             return False
         orphans = self._orphans.get(slot, [])
         if need.code == Is.REVISION and need.revision is not None:
-            # It follows that very revision, so its own is below that of the next known write.
+            # The step directly follows `need.revision`, so its revision is below the next known write's.
             written = self._written.get(slot, [])
             following = bisect_right(written, need.revision)
             first = bisect_right(orphans, need.revision)
@@ -210,7 +209,7 @@ def _without_unseen_value(atom: Atom, mentioned: set[tuple[int, str | None]], co
 
 
 def _order_by_revision(steps: list[Step]) -> None:
-    """Fill `before`: a write follows the previous known write of its key and all reads of that."""
+    """Fill `before`: a write follows the previous known write of its key, and all reads of that write."""
     at: dict[int, dict[int, tuple[list[Step], list[Step]]]] = defaultdict(dict)
     for step in steps:
         if len(step.variants) > 1:
@@ -235,7 +234,7 @@ def _revision_seen(need: Need) -> int | None:
 
 
 def _counter_slots(steps: Iterable[Step]) -> set[int]:
-    """Keys whose values come from arithmetic, so that a value does not name its writer."""
+    """Keys whose values come from arithmetic, so that a value does not identify its writer."""
     return {
         atom.slot
         for step in steps

@@ -1,14 +1,13 @@
-"""Judges watches: the events of each watcher are the history of every key that it watches.
+"""Checks watches: each watcher receives the exact history of every key that it watches.
 
-A watcher's reading is cut into operations of kind `watch`, one for each stream that it read, each from where
-the one before had ended. Result: `{"events": [[type, key, value, revision, version, create revision], ...]}`;
-an event of type `gap` stands where history was gone. The last one has `"is_final": true` in its argument and
-goes on until everything has been seen that the shards then held.
+Each stream that a watcher read is one operation of kind `watch`, and resumes where the previous stream ended.
+The result is `{"events": [[type, key, value, revision, version, create revision], ...]}`; an event of type
+`gap` marks compacted history. The last operation has `"is_final": true` in its argument and lasts until the
+watcher has caught up with the shards.
 
-What is asked, key by key: revisions only rise (nothing repeated, nothing reordered); versions follow on each
-other and begin anew only behind a deletion (nothing is missing in between); watchers tell the same of the
-same revision; everything that was acknowledged after the watcher had begun was told; the last event is what
-the key holds in the end.
+The checks for each key are: revisions only rise (no repeats or reordering); versions are consecutive and
+restart only after a deletion (no gaps); all watchers get the same event for a revision; every write
+acknowledged after the watch began is delivered; the last event matches the key's final state.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ Event = Sequence[Any]
 
 
 def check_watches(history: Iterable[Operation]) -> list[str]:
-    """What is wrong, in words."""
+    """Describe each violation in the history."""
     operations = list(history)
     faults: list[str] = []
     told: dict[tuple[str, int], tuple[Event, int]] = {}
@@ -51,7 +50,7 @@ def _by_key(events: Iterable[Event]) -> dict[str, list[Event]]:
 
 
 def _chain(events: list[Event]) -> list[str]:
-    """Whether each event of one key follows on the one before."""
+    """Check that each event of one key directly follows the previous event."""
     faults = []
     last: Event | None = None
     for event in events:
@@ -90,7 +89,7 @@ def _agreement(
 def _complete(
     process: int, streams: list[Operation], events: dict[str, list[Event]], operations: list[Operation]
 ) -> list[str]:
-    """Whether all was told that was acknowledged since the watcher began, and that is there in the end."""
+    """Check that the watcher received all writes acknowledged since it began, and the final state."""
     begun = next((each.result["begun"] for each in streams if (each.result or {}).get("begun")), None)
     final = [each for each in streams if each.argument.get("is_final") and each.outcome == "ok"]
     if begun is None or not final:

@@ -1,1 +1,1 @@
-"""What can be broken, and the proof that it bit."""
+"""The faults that can be injected, each with evidence that it took effect."""

@@ -1,4 +1,4 @@
-"""Moves the wall clock of running nodes, by libfaketime. Their monotonic clocks go on as they are."""
+"""Shifts the wall clock of running nodes with libfaketime. Their monotonic clocks are unaffected."""
 
 import time
 import urllib.request
@@ -11,11 +11,11 @@ from chaos.targets.local import LocalCluster
 PLACES = ("/usr/lib/*/faketime", "/usr/lib/faketime", "/usr/local/lib/faketime", "/usr/lib64/faketime")
 NOTICED_S = 5.0
 CACHE_S = 1
-"""How long a node takes to look at its file again."""
+"""How long libfaketime caches a node's clock file."""
 
 
 class FakedClocks:
-    """Gives each node of a cluster a wall clock that can be moved. To be made before the first start."""
+    """Gives each node of a cluster a wall clock that can be shifted. Create it before the nodes start."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         library = find_library()
@@ -29,20 +29,20 @@ class FakedClocks:
                 "FAKETIME_TIMESTAMP_FILE": str(file),
                 "FAKETIME_CACHE_DURATION": str(CACHE_S),
                 "FAKETIME_DONT_FAKE_MONOTONIC": "1",
-                # With it every timed wait of a thread returns at once, and a node does nothing but wait.
+                # With this fix on, every timed wait of a thread returns at once, and the node spins.
                 "FAKETIME_FORCE_MONOTONIC_FIX": "0",
             }
 
     def has(self, name: str) -> bool:
-        """Nodes that came later have the machine's clock."""
+        """Whether the node's clock can be shifted. Nodes that joined later use the machine's clock."""
         return name in self._files
 
     def move(self, name: str, seconds: int) -> None:
-        """Away from the true time by `seconds`."""
+        """Set the node's clock to the true time plus `seconds`."""
         self._files[name].write_text(f"{seconds:+d}")
 
     def is_moved(self, name: str, seconds: int) -> bool:
-        """Wait until the node itself tells such a date. False if it does not in time."""
+        """Wait until the node's Date header shows this offset. False on timeout."""
         deadline = time.monotonic() + NOTICED_S
         while time.monotonic() < deadline:
             if abs(self._told_s(name) - seconds) < 60:
@@ -67,5 +67,5 @@ def find_library() -> Path | None:
 
 
 def can_fake_clocks() -> str | None:
-    """None if it works here, else what is missing."""
+    """The missing requirement, or None if clocks can be shifted on this machine."""
     return None if find_library() else "needs libfaketime"

@@ -1,4 +1,4 @@
-"""Faults of containers: they lose their network, or their peers only."""
+"""Faults of containers: a container loses its whole network, or only its peers."""
 
 import os
 import random
@@ -34,13 +34,13 @@ class Unplug(Nemesis):
     def end(self, fault: Fault, now_s: float) -> None:
         (name,) = fault.nodes
         network = self._containers.network_of_project()
-        # The alias is the name by which the other nodes know it.
+        # The other nodes resolve this node by the alias.
         docker("network", "connect", "--alias", name, network, self._containers.containers[name])
         fault.ended = now_s
 
 
 class Isolate(Nemesis):
-    """A container that leads loses its peers, not its clients, by iptables in its own namespace."""
+    """A leader's container loses its peers, not its clients, by iptables in its own namespace."""
 
     kind = "isolate"
 
@@ -83,7 +83,7 @@ COMPOSE_NEMESES: dict[str, Callable[[ComposeCluster, random.Random], Nemesis]] =
 
 
 def can_isolate() -> str | None:
-    """None if rules can be made inside containers here, else what is missing."""
+    """The missing requirement, or None if iptables rules can be set inside containers."""
     if os.geteuid():
         return "needs root for the namespaces of containers"
     missing = [tool for tool in ("nsenter", "iptables") if shutil.which(tool) is None]

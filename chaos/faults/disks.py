@@ -1,8 +1,8 @@
-"""Disks that can lose power, fill up, or be read after a crash as a real one would be.
+"""Disks that can lose power or fill up, and that keep only synced data after a power cut.
 
 A `LoopDisk` is an ext4 file system in a file. Cutting its power is one ioctl on the mounted file system
-(`EXT4_IOC_SHUTDOWN` without flushing the journal): whatever was not synced is gone, every later write fails,
-and the next mount replays the journal like after a power failure. Needs root and loop devices; nothing else.
+(`EXT4_IOC_SHUTDOWN` without flushing the journal): unsynced data is lost, every later write fails, and the
+next mount replays the journal as after a power failure. Needs only root and loop devices.
 """
 
 import contextlib
@@ -20,10 +20,10 @@ _SHUTDOWN = (2 << 30) | (4 << 16) | (ord("X") << 8) | 125
 _WITHOUT_LOG_FLUSH = 2
 
 RELEASE_S = 3.0
-"""How long an unmounted image may stay in use before it is given up."""
+"""How long to wait for an image that is still in use."""
 
 COMMIT_S = 3600
-"""The journal commits on its own only so rarely, so that nothing survives but what was asked to."""
+"""Interval of automatic journal commits. It is long, so that only synced data survives."""
 
 
 class LoopDisk:
@@ -44,7 +44,7 @@ class LoopDisk:
         self.is_mounted = True
 
     def unmount(self) -> None:
-        """Wait for processes that are ending, but not for ever: what is held open stays with its holder."""
+        """Unmount, waiting for exiting processes. After `RELEASE_S`, fall back to a lazy unmount."""
         deadline = time.monotonic() + RELEASE_S
         while self.is_mounted:
             try:
@@ -60,7 +60,7 @@ class LoopDisk:
         _run("sync", "-f", str(self.path))
 
     def cut_power(self) -> None:
-        """Lose all that is not synced, from this moment on. Processes that write get errors."""
+        """Drop all unsynced data. From now on, writes fail."""
         handle = os.open(self.path, os.O_RDONLY)
         try:
             fcntl.ioctl(handle, _SHUTDOWN, struct.pack("I", _WITHOUT_LOG_FLUSH))
@@ -68,11 +68,11 @@ class LoopDisk:
             os.close(handle)
 
     def restore_power(self) -> None:
-        """Mount again what a power failure left. No process may still have files open there."""
+        """Remount the disk after a power cut. No process may still have files open on it."""
         self.unmount()
         if not self._is_released():
-            # A container that started meanwhile holds a copy of the mount, or somebody a file of it, and
-            # with it the dead file system: mounting the same image would give that one again.
+            # A container that started meanwhile, or an open file, keeps the dead file system alive. Mounting
+            # the same image would return that file system, so mount a copy.
             replacement = self._image.with_suffix(f".{time.monotonic_ns()}")
             _run("cp", "--sparse=always", str(self._image), str(replacement))
             self._image.unlink()
@@ -80,7 +80,7 @@ class LoopDisk:
         self.mount()
 
     def _is_released(self) -> bool:
-        """Wait until no loop device shows the image any more."""
+        """Wait until no loop device uses the image. False on timeout."""
         deadline = time.monotonic() + RELEASE_S
         while self._is_attached():
             if time.monotonic() > deadline:
@@ -101,7 +101,7 @@ class LoopDisk:
 
 
 def can_mount() -> str | None:
-    """None if loop disks work here, else what is missing."""
+    """The missing requirement, or None if loop disks work on this machine."""
     if os.geteuid():
         return "needs root for loop devices"
     missing = [tool for tool in ("mkfs.ext4", "mount", "umount") if shutil.which(tool) is None]

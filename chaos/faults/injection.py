@@ -1,7 +1,7 @@
-"""Makes system calls of a running process fail or hang, from outside, with strace.
+"""Makes system calls of a running process fail or hang, using strace.
 
-strace attaches to the process and its threads, answers the chosen calls in the kernel's place, and writes
-each into a file with the word INJECTED: the proof that the fault bit.
+strace attaches to the process and its threads, tampers with the chosen calls, and logs each with the word
+INJECTED or DELAYED. That log is the evidence that the fault took effect.
 """
 
 import shutil
@@ -16,7 +16,7 @@ ATTACH_S = 5.0
 
 
 class Injection:
-    """While inside, `calls` of process `pid` are answered by `what` ("error=EIO", "delay_enter=300ms")."""
+    """Context manager that injects `what` ("error=EIO", "delay_enter=300ms") into `calls` of `pid`."""
 
     def __init__(self, pid: int, calls: str, what: str, record: Path, paths: tuple[Path, ...] = ()) -> None:
         self._command = ["strace", "-f", "-p", str(pid), "-o", str(record), "-e", f"trace={calls}"]
@@ -43,13 +43,13 @@ class Injection:
         while not _is_traced(self._pid):
             is_over = self._process.poll() is not None
             if is_over and self.bites:
-                return  # It died of the fault before anybody looked.
+                return  # The fault killed the process before the first poll.
             if is_over or time.monotonic() > deadline:
                 raise OSError(f"strace could not attach to process {self._pid}")
             time.sleep(0.01)
 
     def end(self) -> None:
-        """Detach; the process goes on by itself."""
+        """Detach from the process, which keeps running."""
         if self._process is not None:
             self._process.send_signal(signal.SIGINT)
             try:
@@ -70,7 +70,7 @@ class Injection:
 
 
 def can_inject() -> str | None:
-    """None if it works here, else what is missing."""
+    """The missing requirement, or None if strace is installed."""
     return None if shutil.which("strace") else "needs strace"
 
 

@@ -1,8 +1,8 @@
-"""Faults of the machine under a node: slow and failing disk, lost power, another clock.
+"""Faults of a node's machine: slow and failing disks, power loss, and clock changes.
 
-They need root. Disks are tampered with by strace (`injection.py`) or are loop devices of their own
-(`disks.py`). Monotonic clocks are shifted by a time namespace, so that a node comes back with one that has
-nothing to do with the one it had; wall clocks jump under a running node (`clocks.py`).
+They need root. Disks are tampered with by strace (`injection.py`) or are separate loop devices (`disks.py`).
+A time namespace shifts the monotonic clock of a restarted node; wall clocks jump while the node runs
+(`clocks.py`).
 """
 
 import os
@@ -38,12 +38,12 @@ class SlowDisk(Nemesis):
             return None
         delay_ms = self.rng.choice([50, 300, 1500])
         record = self.cluster.directory / name / f"strace-{len(self.faults)}"
-        # In microseconds, after the call: the sync is done but nobody hears of it.
+        # `delay_exit` is in microseconds. The data is synced, but the call returns late.
         injection = Injection(self.cluster.pid(name), "fdatasync", f"delay_exit={delay_ms * 1000}", record)
         try:
             injection.begin()
         except OSError:
-            return None  # another fault ended the node meanwhile
+            return None  # another fault stopped the node meanwhile
         fault = self._fault(now_s, name)
         fault.proof = f"syncs delayed by {delay_ms} ms"
         self._open[id(fault)] = injection
@@ -61,7 +61,7 @@ class SlowDisk(Nemesis):
 
 
 class FailDisk(Nemesis):
-    """Syncs of one node fail: it must end by itself. It is started again when the fault ends."""
+    """Syncs of one node fail, and the node must exit. It is restarted when the fault ends."""
 
     kind = "fail-disk"
 
@@ -72,16 +72,16 @@ class FailDisk(Nemesis):
     def begin(self, now_s: float) -> Fault | None:
         name = self._any()
         if name is None or len(self._whole()) < len(self.cluster.names):
-            return None  # one that leaves for good beside another that is away would only stop the cluster
+            return None  # with another node down, this fault would only halt the cluster
         record = self.cluster.directory / name / f"strace-failing-{len(self.faults)}"
         injection = Injection(self.cluster.pid(name), "fdatasync", "error=EIO", record)
         try:
             injection.begin()
         except OSError:
-            return None  # it is being traced already, or has just ended
+            return None  # the node is already being traced, or has just exited
         try:
             fault = self._fault(now_s, name)
-            # Only a node that syncs can notice.
+            # Wait for the node's next sync.
             deadline = time.monotonic() + EXIT_S
             while not injection.bites and time.monotonic() < deadline:
                 time.sleep(0.05)
@@ -118,7 +118,7 @@ class PoweredCluster:
 
 
 class Power(Nemesis):
-    """All nodes lose power at one moment: everything that was not synced is gone."""
+    """All nodes lose power at the same moment, and with it all unsynced data."""
 
     kind = "power"
     disks: PoweredCluster
@@ -163,7 +163,7 @@ class Clock(Kill):
 
 
 class ClockJump(Nemesis):
-    """The wall clock of a running node jumps forth or back, and back again."""
+    """The wall clock of a running node jumps forward or backward, and later returns."""
 
     kind = "clock-jump"
     clocks: FakedClocks

@@ -1,4 +1,4 @@
-"""Nodes that come and go for good while everything else goes wrong."""
+"""Membership changes: nodes join and are removed while other faults are active."""
 
 import json
 import random
@@ -17,7 +17,7 @@ ANSWER_S = 10.0
 
 
 class Resize(Nemesis):
-    """Two nodes join, and two more; from 7 on all but the newest 3 are removed."""
+    """Nodes join in pairs up to 7; then all but the newest 3 are removed."""
 
     kind = "resize"
 
@@ -38,7 +38,7 @@ class Resize(Nemesis):
         return fault
 
     def _remove(self, name: str) -> None:
-        """As `kvctl node rm`: at any node, again until one accepts. What follows nobody needs to wait for."""
+        """Request the removal like `kvctl node rm`, until some node accepts. Does not wait for its end."""
         deadline, answer = time.monotonic() + ACCEPTED_S, "no answer"
         while time.monotonic() < deadline:
             asked = self.rng.choice(self._whole() or self.cluster.names)

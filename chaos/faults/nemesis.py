@@ -1,8 +1,7 @@
-"""What a fault is: each can be started and ended, names what it hit, and proves by numbers that it bit.
+"""The interface of faults: each can begin and end, names its nodes, and has evidence of its effect.
 
-A fault that did nothing makes a run worthless without anybody noticing, so a proof never rests on the
-intention: a kill shows another process id, a pause the process state that the kernel reports, a cut the
-packets that were dropped.
+A fault without effect silently makes a run worthless, so the evidence is always measured: a new process id
+for a kill, the kernel's process state for a pause, the count of dropped packets for a cut.
 """
 
 import random
@@ -13,14 +12,14 @@ from chaos.targets.cluster import Cluster
 
 @dataclass
 class Fault:
-    """One occurrence. Times are of the same clock as the history's."""
+    """One occurrence of a fault. Times use the same clock as the history."""
 
     kind: str
     nodes: list[str]
     begun: float
     ended: float = 0.0
     bites: int = 0
-    """0: it did nothing. What is counted depends on the kind; `proof` says it."""
+    """The count of measured effects; 0 means that the fault had none. `proof` describes what was counted."""
     proof: str = ""
 
 
@@ -35,20 +34,20 @@ class Nemesis:
     kind = ""
 
     def begin(self, now_s: float) -> Fault | None:
-        """Break something. None if there is nothing to break, because other faults have it already. Raises
-        TargetError where a node does not do what it must, OSError where a tool fails."""
+        """Inject the fault. None if other faults have left no suitable node. Raises TargetError if a node
+        misbehaves, and OSError if a tool fails."""
         raise NotImplementedError
 
     def has_bitten(self, fault: Fault) -> bool:
-        """Whether an open fault may end: one that waits for somebody to run into it lasts until then."""
+        """Whether the fault has had an effect yet. The run prolongs a fault until it has."""
         return True
 
     def end(self, fault: Fault, now_s: float) -> None:
         raise NotImplementedError
 
     def settle(self, timeout_s: float) -> None:
-        """Nothing is broken any more: wait until all that this has begun has come to its end. May block.
-        Raises TargetError if it does not."""
+        """Wait, after the last fault, for all work that this nemesis started. May block. Raises TargetError
+        on timeout."""
 
     def _fault(self, now_s: float, *nodes: str) -> Fault:
         fault = Fault(self.kind, list(nodes), now_s)
@@ -56,7 +55,7 @@ class Nemesis:
         return fault
 
     def _whole(self) -> list[str]:
-        """Nodes that nothing is wrong with."""
+        """The nodes that are running and not paused."""
         return [name for name in self.cluster.running() if not self.cluster.is_paused(name)]
 
     def _any(self) -> str | None:

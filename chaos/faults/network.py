@@ -1,4 +1,4 @@
-"""Faults of the network, for clusters on one of their own (`targets/network.py`). Proof: counted packets."""
+"""Network faults, for a `NetworkedCluster` (`targets/network.py`). Packet counts are their evidence."""
 
 import random
 import threading
@@ -12,8 +12,8 @@ CUT = {"cut": True}
 
 
 class LinkFault(Nemesis):
-    """Base: `_choose` names the nodes that are hit and the rules of the links. Proof: packets that had one
-    of its `fates` on these links."""
+    """Base class: `_choose` returns the affected nodes and the link rules. The evidence is the number of
+    packets on these links that met one of `fates`."""
 
     fates: tuple[str, ...] = ("dropped",)
 
@@ -76,7 +76,7 @@ class CutLeader(LinkFault):
 
 
 class OneWay(LinkFault):
-    """One node hears the others but is not heard, or the other way round."""
+    """One node can receive from its peers but not send to them, or the reverse."""
 
     kind = "one-way"
 
@@ -88,7 +88,7 @@ class OneWay(LinkFault):
 
 
 class Bridge(LinkFault):
-    """Two nodes do not reach each other, both reach the third: not transitive."""
+    """Two nodes cannot reach each other, but both reach the third."""
 
     kind = "bridge"
 
@@ -117,7 +117,7 @@ class Loss(LinkFault):
 
 
 class Delay(LinkFault):
-    """Packets between all nodes are late, out of order and sometimes doubled."""
+    """Packets between all nodes are delayed, reordered and sometimes duplicated."""
 
     kind = "delay"
     fates = ("delayed", "duplicated")
@@ -128,7 +128,7 @@ class Delay(LinkFault):
 
 
 class Slow(LinkFault):
-    """One node's links carry little."""
+    """One node's links have very low bandwidth."""
 
     kind = "slow"
     fates = ("delayed", "dropped")
@@ -141,7 +141,7 @@ class Slow(LinkFault):
 
 
 class Flap(LinkFault):
-    """One node's links come and go, at the pace of the election timeout and faster."""
+    """One node's links go down and up, at the pace of the election timeout and faster."""
 
     kind = "flap"
 
@@ -183,7 +183,7 @@ class Flap(LinkFault):
 
 
 def between(some: Iterable[str], others: Iterable[str]) -> Links:
-    """Cuts in both directions between two groups."""
+    """The rules that cut all links between two groups, in both directions."""
     reached = list(others)
     return {pair: CUT for a in some for b in reached for pair in ((a, b), (b, a))}
 

@@ -68,7 +68,7 @@ class Stop(Kill):
     def begin(self, now_s: float) -> Fault | None:
         name = self._any()
         if name is None or not self.cluster.is_serving(name):
-            return None  # a process that has not even begun to run knows nothing of clean ends
+            return None  # a process that is still starting has no SIGTERM handler yet
         self._before[name] = self.cluster.pid(name)
         fault = self._fault(now_s, name)
         code = self.cluster.stop(name)
@@ -78,7 +78,7 @@ class Stop(Kill):
 
 
 class Pause(Nemesis):
-    """SIGSTOP of one node: it holds all its connections and knows nothing of the time that passes."""
+    """SIGSTOP of one node: its connections stay open, and it does not notice the time passing."""
 
     kind = "pause"
 
@@ -117,7 +117,7 @@ NEMESES: dict[str, Callable[[Cluster, random.Random], Nemesis]] = {
 
 
 def heal(cluster: Cluster) -> None:
-    """Start what is down, resume what is paused. Must be called on the main thread (`Cluster.start`)."""
+    """Start stopped nodes and resume paused ones. Must be called on the main thread (`Cluster.start`)."""
     for name in list(cluster.names):
         if not cluster.is_running(name):
             cluster.start(name)

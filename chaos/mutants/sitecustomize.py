@@ -1,7 +1,7 @@
-"""Known bugs, switched on by KVSTORE_MUTANT in a node that finds this directory on its PYTHONPATH.
+"""Planted bugs, enabled by KVSTORE_MUTANT in a node that has this directory on its PYTHONPATH.
 
-A chaos run that finds nothing proves something only if the same run finds these. Python loads this module by
-its name when the process starts; without the variable it does nothing.
+A clean chaos run is meaningful only if the same run finds these bugs. Python imports `sitecustomize` at
+startup; without the variable, this module does nothing.
 """
 
 import os
@@ -10,14 +10,14 @@ from typing import Any
 
 
 def replace(owner: Any, name: str, planted: Callable[..., Any]) -> None:
-    """Raises AttributeError for a name that is gone, or else the run would go without its bug."""
+    """Patch an attribute. Raises AttributeError if it no longer exists, so that no bug is silently lost."""
     getattr(owner, name)
     setattr(owner, name, planted)
 
 
 def reads_without_quorum() -> None:
-    """A leader serves reads at its commit index without asking whether it still leads (thesis 6.4), and
-    does not step down when it has not heard from a quorum, which would hide the fault most of the time."""
+    """A leader serves reads at its commit index without confirming its leadership (thesis 6.4). It also does
+    not step down without a quorum, because that would hide the bug most of the time."""
     from kvstore.raft import leader
     from kvstore.raft.core import Core
 
@@ -33,7 +33,7 @@ def reads_without_quorum() -> None:
 
 
 def reads_anywhere() -> None:
-    """A follower answers a linearizable read from what it has applied, without asking its leader."""
+    """A follower serves a linearizable read from its own state, without asking the leader."""
     from kvstore.node.replication.router import Router
 
     then: Any = Router.read_then
@@ -55,7 +55,7 @@ def elects_anyone() -> None:
 
 
 def acknowledged_by_one() -> None:
-    """A leader commits what its own disk holds, without counting a quorum (Raft 5.3)."""
+    """A leader commits the entries on its own disk without waiting for a quorum (Raft 5.3)."""
     from kvstore.raft import leader
 
     def advance_commit(core: Any) -> None:
@@ -82,7 +82,7 @@ def retries_run_again() -> None:
 
 
 def entries_survive_the_term() -> None:
-    """What a leader had cached is there again when it leads again."""
+    """Cache entries from a leader's earlier term are served again when it is re-elected."""
     from kvstore.extensions.caches import pools
 
     term_prefix = pools.term_prefix
@@ -95,7 +95,7 @@ def entries_survive_the_term() -> None:
 
 
 def syncs_do_nothing() -> None:
-    """What is acknowledged is in the memory of the machine only."""
+    """Syncs do nothing, so acknowledged writes are only in the page cache."""
 
     def sync(fd: Any) -> None:
         return None
@@ -104,7 +104,7 @@ def syncs_do_nothing() -> None:
 
 
 def acknowledged_before_sync() -> None:
-    """What is acknowledged is synced up to two seconds later."""
+    """Acknowledged writes are synced up to two seconds late."""
     import time
 
     sync, last_s = os.fdatasync, [0.0]

@@ -1,1 +1,1 @@
-"""Clusters that can be broken: processes, containers, processes on a network of their own."""
+"""Clusters to inject faults into: local processes, containers, and processes in network namespaces."""

@@ -1,12 +1,12 @@
-"""A network of the kernel's own making for a cluster: namespaces joined by veth pairs and a bridge.
+"""A kernel network for a cluster: namespaces joined by veth pairs and a bridge.
 
     python -m chaos.targets.bridge 10.77.0.1 10.77.0.2 10.77.0.3 10.77.0.254
 
-Speaks what `switch.py` speaks, on standard input and output, but leaves the packets to the kernel: the
-bridge is in a namespace of its own, and each address in one, where iptables drops (`-j DROP`, all or a random
-share), doubles (`TEE`) and hands over (`NFQUEUE`) and tbf holds back. Only what is queued passes through this
-process, which lets it go on late, and so out of order. Needs no netem. Rules are made where they bite: losses
-and delays at the receiver, doubles and narrow links at the sender.
+Uses the same protocol as `switch.py` on standard input and output, but the kernel forwards the packets. The
+bridge and each address have their own namespaces. There, iptables drops (`DROP`), duplicates (`TEE`) or
+queues (`NFQUEUE`) packets, and tbf limits the rate. Only queued packets pass through this process, which
+delays and thereby reorders them, so netem is not needed. Loss and delay are applied at the receiver,
+duplication and rate limits at the sender.
 """
 
 import ctypes
@@ -33,7 +33,7 @@ NETLINK_NETFILTER = 12
 QUEUE_PACKET, QUEUE_VERDICT, QUEUE_CONFIG = 0x300, 0x301, 0x302
 ACCEPT = 1
 HEADER = 20
-"""Bytes of each queued packet that are copied here: the IPv4 header."""
+"""Bytes of each queued packet that the kernel copies to this process: the IPv4 header."""
 HELD_MAX = 16_384
 BURST_BYTES = 5_000
 
@@ -43,7 +43,7 @@ _LIMITED = re.compile(r"qdisc tbf ([0-9a-f]+):.*?dropped (\d+), overlimits (\d+)
 
 
 class Queue:
-    """NFQUEUE 0 of the namespace that this thread is in: packets wait in the kernel for their verdict."""
+    """NFQUEUE 0 of this thread's namespace. Packets wait in the kernel until they are released."""
 
     def __init__(self) -> None:
         self.socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER)
@@ -57,14 +57,14 @@ class Queue:
         self.socket.setblocking(False)
 
     def arrived(self) -> Iterator[tuple[int, bytes]]:
-        """Number and IPv4 header of each packet that waits."""
+        """Yield the id and IPv4 header of each waiting packet."""
         while True:
             try:
                 data = self.socket.recv(1 << 16)
             except BlockingIOError:
                 return
             except OSError:
-                continue  # the kernel tells that it had no room for more: those packets are lost
+                continue  # the socket buffer overflowed; those packets are lost
             yield from _packets(data)
 
     def release(self, number: int) -> None:
@@ -97,7 +97,7 @@ def _packets(data: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 class Bridge:
-    """The namespaces and their rules, until standard input ends."""
+    """Manages the namespaces and their rules until standard input ends."""
 
     def __init__(self, addresses: list[str]) -> None:
         self._rng = random.Random()
@@ -110,7 +110,7 @@ class Bridge:
         self._texts: dict[str, str] = {}
         self._narrow: dict[str, list[tuple[str, int]]] = {}
         self._counters: Counter[str] = Counter()
-        """What happened under rules that hold no more, and what this process did."""
+        """Packet counts of replaced rules, and of the delays that this process applied."""
         self._late: list[tuple[float, int, str, int]] = []
         self._count = 0
         for number, address in enumerate(addresses):
@@ -182,7 +182,7 @@ class Bridge:
             text, narrow = tables_of(address, rules), narrow_of(address, rules)
             if text == self._texts.get(address, "") and narrow == self._narrow.get(address, []):
                 continue
-            # New rules begin to count at zero.
+            # Save the counts first: new rules start at zero.
             _enter(namespace)
             if text != self._texts.get(address, ""):
                 self._counters += self._dropped(address)
@@ -208,11 +208,11 @@ class Bridge:
             _tool(f"tc filter add dev eth0 protocol ip parent 1: prio 1 {choice}")
 
     def _dropped(self, address: str) -> Counter[str]:
-        """What iptables counted in the namespace of `address`, which this thread must be in."""
+        """The packet counts of iptables for `address`. This thread must be in that namespace."""
         return counted(address, _tool("iptables-save --counters") if self._texts.get(address) else "")
 
     def _held_back(self, address: str) -> Counter[str]:
-        """What tbf counted there."""
+        """The packet counts of tbf for `address`. This thread must be in that namespace."""
         counters: Counter[str] = Counter()
         narrow = self._narrow.get(address, [])
         told = _tool("tc -statistics qdisc show dev eth0") if narrow else ""
@@ -224,7 +224,7 @@ class Bridge:
 
 
 def tables_of(address: str, rules: Mapping[tuple[str, str], Rule]) -> str:
-    """What iptables-restore is to read in the namespace of `address`."""
+    """The input for iptables-restore in the namespace of `address`."""
     received, sent = [], []
     for (source, target), rule in sorted(rules.items()):
         if target == address:
@@ -235,7 +235,7 @@ def tables_of(address: str, rules: Mapping[tuple[str, str], Rule]) -> str:
             if any(rule.delay_ms):
                 received.append(f"-A INPUT -s {source} -j NFQUEUE --queue-num 0")
         if source == address and rule.duplicate:
-            once = "-m conntrack ! --ctstate UNTRACKED"  # a copy passes here too
+            once = "-m conntrack ! --ctstate UNTRACKED"  # do not duplicate the duplicates
             sent.append(f"-A OUTPUT -d {target} {once} {_share(rule.duplicate)} -j TEE --gateway {target}")
     return "\n".join(["*filter", *received, "COMMIT", "*mangle", *sent, "COMMIT", ""])
 
@@ -247,7 +247,7 @@ def narrow_of(address: str, rules: Mapping[tuple[str, str], Rule]) -> list[tuple
 
 
 def counted(address: str, saved: str) -> Counter[str]:
-    """Packets by link and fate, out of what iptables-save tells."""
+    """Parse the output of iptables-save into packet counts by link and fate."""
     counters: Counter[str] = Counter()
     for packets, _, side, other, action in _COUNTED.findall(saved):
         link = f"{other}>{address}" if side == "s" else f"{address}>{other}"

@@ -1,7 +1,7 @@
-"""What a cluster is to those who break it: nodes that can be started, stopped, killed, frozen and asked.
+"""The interface of a cluster under test: nodes can be started, stopped, killed, paused and queried.
 
-`local.py` has processes on this machine, `network.py` the same on a network that can be broken, and
-`compose.py` containers.
+`local.py` implements it with local processes, `network.py` with processes in network namespaces, and
+`compose.py` with containers.
 """
 
 import json
@@ -14,15 +14,15 @@ from typing import Any, Self
 
 
 class TargetError(Exception):
-    """The cluster did not do what was asked of it in time; the message shows the ends of the logs."""
+    """The cluster did not behave as required in time. The message includes the last lines of the logs."""
 
 
 class ToolError(OSError):
-    """A tool of the test could not do its part: says nothing of the cluster."""
+    """A test tool failed. This is no evidence against the cluster."""
 
 
 class Cluster:
-    """Base. `client` holds the address of each node for clients; `directory` is for logs and records."""
+    """Base class. `client` maps each node to its client address; `directory` holds logs and records."""
 
     def __init__(self, directory: Path, names: Sequence[str], client: dict[str, str], shards: int) -> None:
         self.directory = directory
@@ -31,7 +31,7 @@ class Cluster:
         self.shards = shards
         self.paused: set[str] = set()
         self.token: str | None = None
-        """Of an administrator, where requests need a name."""
+        """An administrator's token, if authentication is on."""
 
     def __enter__(self) -> Self:
         return self
@@ -42,17 +42,17 @@ class Cluster:
         self.close()
 
     def close(self) -> None:
-        """End everything that was started."""
+        """Stop everything that was started."""
         raise NotImplementedError
 
     # ---- nodes -----------------------------------------------------------------------------------
 
     def start(self, *names: str) -> None:
-        """Start nodes (all that do not run if none is named). Returns at once: see `wait_until_served`."""
+        """Start the named nodes, or all stopped nodes. Returns at once: see `wait_until_served`."""
         raise NotImplementedError
 
     def stop(self, name: str, timeout_s: float = 30.0) -> int:
-        """Ask a node to stop (SIGTERM) and wait. Gives its exit code."""
+        """Send SIGTERM, wait for the node to exit, and return its exit code."""
         raise NotImplementedError
 
     def kill(self, name: str) -> None:
@@ -60,21 +60,21 @@ class Cluster:
         raise NotImplementedError
 
     def pause(self, name: str) -> None:
-        """Make the node stand still; its connections stay open."""
+        """Freeze the node; its connections stay open."""
         raise NotImplementedError
 
     def resume(self, name: str) -> None:
         raise NotImplementedError
 
     def stands_still(self, name: str) -> str:
-        """What the system says of a paused node; empty if it runs."""
+        """The operating system's evidence that the node is paused; empty if it is running."""
         raise NotImplementedError
 
     def is_running(self, name: str) -> bool:
         raise NotImplementedError
 
     def pid(self, name: str) -> int:
-        """Process id of a running node: another one after each start."""
+        """Process id of a running node. It changes with each start."""
         raise NotImplementedError
 
     def log(self, name: str) -> str:
@@ -87,12 +87,12 @@ class Cluster:
         return [name for name in self.names if self.is_running(name)]
 
     def restart(self, name: str) -> None:
-        """Kill if it runs, start again on the same data."""
+        """Kill the node if it is running, and start it again on the same data."""
         if self.is_running(name):
             self.kill(name)
         self.start(name)
 
-    # ---- what the cluster says of itself ---------------------------------------------------------
+    # ---- queries ---------------------------------------------------------------------------------
 
     def url(self, name: str, target: str = "") -> str:
         return f"http://{self.client[name]}{target}"
@@ -103,7 +103,7 @@ class Cluster:
         return urllib.request.urlopen(request, timeout=timeout_s)
 
     def get(self, name: str, target: str, timeout_s: float = 2.0) -> Any:
-        """GET a JSON document from one node. Raises OSError where there is no good answer."""
+        """GET a JSON document from one node. Raises OSError if the request fails."""
         with self._open(name, target, timeout_s) as reply:
             return json.load(reply)
 
@@ -128,7 +128,7 @@ class Cluster:
         return sums
 
     def leaders(self, asked: str | None = None) -> dict[int, str | None]:
-        """The leader of each shard, as the first node that answers knows it."""
+        """The leader of each shard, according to the first node that answers."""
         for name in [asked] if asked else self.running():
             if self.is_paused(name):
                 continue
@@ -152,9 +152,8 @@ class Cluster:
         return None
 
     def wait_until_served(self, timeout_s: float = 30.0, names: Sequence[str] | None = None) -> float:
-        """Wait until every shard has a leader in the eyes of each of `names` (all running ones).
-
-        Gives the seconds that it took."""
+        """Wait until each of `names` (default: all running nodes) knows a leader for every shard. Returns the
+        seconds waited."""
         begun = time.monotonic()
 
         def is_served() -> bool:
@@ -168,7 +167,7 @@ class Cluster:
     def wait_until(
         self, holds: Callable[[], bool], timeout_s: float, complaint: str, pause_s: float = 0.05
     ) -> None:
-        """Ask again until `holds()`; its OSErrors count as no. A node that exits meanwhile ends the wait."""
+        """Poll until `holds()` is true; an OSError counts as false. Fails at once if a node exits."""
         deadline = time.monotonic() + timeout_s
         while True:
             try:

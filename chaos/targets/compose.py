@@ -1,7 +1,7 @@
 """The cluster of docker-compose.yml as a target: containers are stopped, killed, frozen and unplugged.
 
-Runs under a project name of its own, on free ports, and removes its containers and volumes at the end. Needs
-a container engine that answers, and the image (`docker-compose build`, or KVSTORE_IMAGE).
+Uses its own project name and free ports, and removes its containers and volumes at the end. Needs a running
+container engine and the image (`docker-compose build`, or KVSTORE_IMAGE).
 """
 
 import json
@@ -93,7 +93,7 @@ class ComposeCluster(Cluster):
         return sorted(inspected[0]["NetworkSettings"]["Networks"])
 
     def address(self, name: str) -> str:
-        """Of a container in the network of the project, empty if it has none."""
+        """The container's IP address in the project's network; empty if it is disconnected."""
         inspected = json.loads(docker("inspect", self.containers[name]))
         networks = inspected[0]["NetworkSettings"]["Networks"]
         return str(networks.get(self.network_of_project(), {}).get("IPAddress", ""))
@@ -122,7 +122,7 @@ def compose_command() -> list[str]:
 
 
 def can_compose() -> str | None:
-    """None if containers can be run here, else what is missing."""
+    """The missing requirement, or None if containers can be run on this machine."""
     if shutil.which("docker") is None:
         return "needs docker"
     if subprocess.run(["docker", "info"], capture_output=True, check=False).returncode:

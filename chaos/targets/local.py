@@ -1,8 +1,8 @@
-"""Clusters of real node processes that can be broken: on loopback, in a directory of their own.
+"""Clusters of real node processes on loopback, each cluster in its own directory.
 
 `LocalCluster` starts `python -m kvstore.node` for each node, and stops, kills, pauses, restarts and wipes
-them. It knows nothing of the server but its command line, its configuration file and its HTTP API. Every
-process it starts dies with the one that started it.
+them. It uses only the server's command line, configuration file and HTTP API. The node processes die with
+their parent.
 """
 
 import ctypes
@@ -24,8 +24,7 @@ import yaml
 from chaos.targets.cluster import Cluster, TargetError
 
 PORTS = range(20_000, 32_000)
-"""Below the range that the kernel hands to outgoing connections, so that a node that is down for a while
-finds its port free when it comes back."""
+"""Below the kernel's ephemeral port range, so that a node's port is still free when the node restarts."""
 
 PROJECT = Path(__file__).resolve().parent.parent.parent
 
@@ -35,11 +34,10 @@ Settings = Mapping[str, Any]
 
 
 class LocalCluster(Cluster):
-    """Some nodes on this machine. Use as a context manager: leaving it kills what still runs.
+    """Nodes on this machine. Use as a context manager: leaving it kills the remaining nodes.
 
-    `settings` are sections of cluster.yaml (`{"timeouts": {...}}`), `environment` holds variables for
-    every node; `node_environment` and `prefix` (a command to run the node under) those of single nodes.
-    """
+    `settings` are sections of cluster.yaml (`{"timeouts": {...}}`), and `environment` holds variables for
+    every node. `node_environment` and `prefix` (a command to run the node under) apply to single nodes."""
 
     def __init__(
         self,
@@ -61,14 +59,14 @@ class LocalCluster(Cluster):
         self.node_environment: dict[str, dict[str, str]] = {name: {} for name in self.names}
         self.prefix: dict[str, list[str]] = {name: [] for name in self.names}
         self.enter_command: dict[str, list[str]] = {name: [] for name in self.names}
-        """A command that replaces itself by the node, such as nsenter."""
+        """For each node, a wrapper command that execs the node, such as nsenter."""
         self.data = {name: directory / name / "data" for name in self.names}
-        """Where each node keeps its data; may be moved before the first start."""
+        """The data directory of each node; may be changed before the first start."""
         self.removed: list[str] = []
-        """Nodes that have left the cluster for good."""
+        """Nodes that have been removed from the cluster."""
         self._leaving: list[str] = []
         self._joined_at: dict[str, str] = {}
-        """Where nodes that came later have asked to join."""
+        """For each node that joined later, the address to which it sends its join request."""
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._logs: dict[str, IO[bytes]] = {}
         directory.mkdir(parents=True, exist_ok=True)
@@ -97,10 +95,9 @@ class LocalCluster(Cluster):
     # ---- processes -------------------------------------------------------------------------------
 
     def start(self, *names: str) -> None:
-        """Start nodes (all that do not run if none is named). Returns at once: see `wait_until_served`.
+        """Start the named nodes, or all stopped nodes. Returns at once: see `wait_until_served`.
 
-        Must be called on the main thread: the kernel ties the child's life to the thread that forked it.
-        """
+        Must be called on the main thread: the kernel kills a node when the thread that forked it exits."""
         self.leaving()
         for name in names or [name for name in self.names if not self.is_running(name)]:
             if name in self.removed:
@@ -128,11 +125,11 @@ class LocalCluster(Cluster):
             own += ["--config", str(self.config)]
         return [*self.prefix[name], *self.enter_command[name], *own]
 
-    # ---- nodes that come and go for good ---------------------------------------------------------
+    # ---- joining and removing nodes --------------------------------------------------------------
 
     def join(self) -> str:
-        """Start one more node, which joins the running cluster; its name. Returns at once, as `start`. The
-        kernel ends the node with the thread that calls this."""
+        """Start a new node that joins the running cluster, and return its name at once. The kernel kills the
+        node when the calling thread exits."""
         known = [*self.names, *self.removed]
         name = f"n{max(int(each.removeprefix('n')) for each in known) + 1}"
         seed = next(each for each in self.running() if not self.is_paused(each))
@@ -146,11 +143,11 @@ class LocalCluster(Cluster):
         return name
 
     def send_away(self, name: str) -> None:
-        """The cluster has been told to remove this node: that it ends is no failure then."""
+        """Record that the node is being removed, so that its exit does not count as a failure."""
         self._leaving.append(name)
 
     def leaving(self) -> list[str]:
-        """Nodes that are to be removed and still run, or would when they are started."""
+        """The nodes whose removal was requested and that have not yet exited because of it."""
         for name in list(self._leaving):
             process = self._processes.get(name)
             told = re.compile(rf"\b(it|node {name}) was removed from cluster")
@@ -165,16 +162,16 @@ class LocalCluster(Cluster):
         paths = [*map(str, self.python_path), os.environ.get("PYTHONPATH", "")]
         own = {"PYTHONPATH": os.pathsep.join(path for path in paths if path)}
         given = {**os.environ, **own, **self.environment, **self.node_environment[name]}
-        # Installed programs have their bytecode: without it every restart would compile everything again.
+        # Cache bytecode like an installed program, or every restart would compile everything again.
         given.pop("PYTHONDONTWRITEBYTECODE", None)
         if str(PROJECT) in given["PYTHONPATH"].split(os.pathsep):
-            # No earlier life of these directories can be met, so a founding need not listen for one. Other
-            # releases may not know the setting.
+            # These directories belong to no earlier cluster, so founding need not wait to hear from one. Set
+            # this only for the current source tree: other releases may not know the setting.
             given.setdefault("KVSTORE_TIMEOUTS_FOUNDING_S", "0")
         return given
 
     def stop(self, name: str, timeout_s: float = 30.0) -> int:
-        """Ask a node to stop (SIGTERM) and wait. Gives its exit code."""
+        """Send SIGTERM, wait for the node to exit, and return its exit code."""
         process = self._processes.pop(name)
         self._signal(name, process, signal.SIGCONT)
         self._signal(name, process, signal.SIGTERM)
@@ -200,7 +197,7 @@ class LocalCluster(Cluster):
             time.sleep(0.005)
 
     def pause(self, name: str) -> None:
-        """SIGSTOP: the process stands still, its connections stay open."""
+        """SIGSTOP: the process is frozen, and its connections stay open."""
         self.paused.add(name)
         self._signal(name, self._processes[name], signal.SIGSTOP)
 
@@ -209,12 +206,12 @@ class LocalCluster(Cluster):
         self._signal(name, self._processes[name], signal.SIGCONT)
 
     def wipe(self, name: str) -> None:
-        """Remove the data of a node that does not run."""
+        """Remove the data of a stopped node."""
         assert not self.is_running(name), f"{name} runs"
         shutil.rmtree(self.data[name], ignore_errors=True)
 
     def wait_for_exit(self, name: str, timeout_s: float = 30.0) -> int:
-        """Wait for a node that is expected to end by itself. Gives its exit code."""
+        """Wait for a node that is expected to exit by itself, and return its exit code."""
         try:
             code = self._processes[name].wait(timeout_s)
         except subprocess.TimeoutExpired:
@@ -257,7 +254,7 @@ class LocalCluster(Cluster):
 
 
 def plant(cluster: LocalCluster, mutant: str) -> None:
-    """Give every node that starts from now on a known bug (`chaos/mutants`)."""
+    """Plant a bug (`chaos/mutants`) in every node that starts from now on."""
     cluster.environment["KVSTORE_MUTANT"] = mutant
     cluster.python_path = [PROJECT, MUTANTS]
 
@@ -287,7 +284,7 @@ def _lives(pid: int) -> bool:
 
 
 def _children(pid: int) -> list[int]:
-    """Direct children and theirs, the oldest first."""
+    """All descendants of a process, the oldest first."""
     found: list[int] = []
     try:
         text = Path(f"/proc/{pid}/task/{pid}/children").read_text()

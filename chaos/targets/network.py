@@ -1,7 +1,7 @@
-"""A cluster whose nodes live in network namespaces, joined by something that can break each link apart.
+"""A cluster whose nodes run in network namespaces, with faults that can be set for each link.
 
-That is a process of ours (`switch.py`) or the kernel (`bridge.py`). The process that uses the cluster moves
-into a namespace of the same network (`enter`), so that its requests cross it too, and its links can be cut.
+Packets are forwarded by a user-space switch (`switch.py`) or by the kernel (`bridge.py`). The test process
+moves into a namespace of the same network (`enter`), so that client links can be cut too.
 """
 
 import ctypes
@@ -21,11 +21,11 @@ from chaos.targets.local import PROJECT, LocalCluster
 CLIENT = "10.77.0.254"
 
 Links = dict[tuple[str, str], dict[str, Any]]
-"""Rule of each direction, by the names of sender and receiver (`chaos/targets/switch.py`, Rule)."""
+"""The rule for each (sender, receiver) pair of node names; see `Rule` in `switch.py`."""
 
 
 class Network:
-    """The process that joins the namespaces: `switch.py`, or `bridge.py`, where the kernel does it."""
+    """Controls the process that connects the namespaces: `switch.py` or `bridge.py`."""
 
     def __init__(self, addresses: Iterable[str], program: str) -> None:
         self._switch = subprocess.Popen(
@@ -91,7 +91,8 @@ class NetworkedCluster(LocalCluster):
         self._next = 0
 
     def break_links(self, links: Links) -> int:
-        """Add rules to links; gives a handle for `mend_links`. All rules of a link hold at once."""
+        """Add rules to links, and return a handle for `mend_links`. Several rules on one link are
+        combined."""
         with self._lock:
             self._next += 1
             self._links[self._next] = links
@@ -122,7 +123,7 @@ class NetworkedCluster(LocalCluster):
 
 
 def both(one: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, Any]:
-    """The rule of a link on which two rules hold."""
+    """Combine two rules for the same link."""
     rule = {**one, **other}
     if "loss" in one and "loss" in other:
         rule["loss"] = 1 - (1 - one["loss"]) * (1 - other["loss"])
@@ -132,7 +133,7 @@ def both(one: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def can_make_networks(target: str) -> str | None:
-    """None if the network of this target (netns or hosts) can be made here, else what is missing."""
+    """The missing requirement, or None if this target's network (netns or hosts) can be created."""
     if os.geteuid():
         return "needs root for network namespaces"
     tools = ["ip", "nsenter"] + (["iptables-restore", "iptables-save", "tc"] if target == "hosts" else [])

@@ -1,15 +1,15 @@
-"""A network of its own for a cluster: namespaces joined by a switch that loses, delays and cuts as told.
+"""A user-space switch between network namespaces that drops, delays and duplicates packets on command.
 
     python -m chaos.targets.switch 10.77.0.1 10.77.0.2 10.77.0.3 10.77.0.254
 
-makes a network namespace for each address, with a TUN device in it, and carries packets between them. All
-faults are made here, packet by packet and for each direction apart, so that nothing is needed of the kernel
-but namespaces and TUN: no netem, no iptables, no bridge. The namespaces live as long as this process.
+creates a network namespace with a TUN device for each address, and forwards packets between them. Faults are
+applied here, per packet and direction, so the kernel needs only namespaces and TUN: no netem, iptables or
+bridge. The namespaces live as long as this process.
 
-Standard output gets one JSON line when all is ready: `{"namespaces": {address: path}}`, for nsenter. Each
-line on standard input is a command, answered by one line:
+When ready, the switch prints one JSON line: `{"namespaces": {address: path}}`, for nsenter. Each line on
+standard input is a command, answered by one line:
 
-    {"links": {"10.77.0.1>10.77.0.2": {"cut": true}, ...}}     replaces all rules; links not named are whole
+    {"links": {"10.77.0.1>10.77.0.2": {"cut": true}, ...}}     replaces all rules; other links are intact
     {"counters": true}                                         packets by link and fate since the start
 """
 
@@ -35,7 +35,7 @@ TUNSETIFF = 0x4004_54CA
 IFF_TUN, IFF_NO_PI = 0x0001, 0x1000
 MTU = 9000
 QUEUE_S = 1.0
-"""A link of limited rate drops what would wait longer than this."""
+"""A rate-limited link drops packets that would wait longer than this."""
 
 
 class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -45,13 +45,13 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     loss: float = 0.0
     duplicate: float = 0.0
     delay_ms: tuple[float, float] = (0.0, 0.0)
-    """Drawn for each packet: unequal bounds reorder."""
+    """Bounds of each packet's random delay. Unequal bounds reorder packets."""
     bytes_per_s: int = 0
-    """0: as fast as it goes."""
+    """0 means unlimited."""
 
 
 class Fates:
-    """Decides what becomes of packets, and counts it. Pure: time and random numbers are given to it."""
+    """Decides and counts the fate of each packet. Pure: time and random numbers are passed in."""
 
     def __init__(self, rng: random.Random) -> None:
         self.counters: Counter[str] = Counter()
@@ -68,7 +68,7 @@ class Fates:
         self._busy_until.clear()
 
     def delays(self, source: str, target: str, count: int, now_s: float) -> Iterable[float]:
-        """Seconds after which copies of a packet of `count` bytes arrive; none: it is lost."""
+        """The delay in seconds of each copy of a packet of `count` bytes; empty if the packet is lost."""
         rule = self.rules.get((source, target))
         if rule is None:
             return (0.0,)

@@ -1,4 +1,4 @@
-"""What the clients do while the cluster is being broken: one file for each workload, found by their names."""
+"""The workloads that clients run during the faults. Each has one file here and is found automatically."""
 
 import importlib
 import pkgutil

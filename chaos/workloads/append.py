@@ -12,8 +12,8 @@ Step = dict[str, Any]
 
 
 class Append(Workload):
-    """Lists in one value: every element stays, in order. Three at a time lie in different shards and grow
-    together, each by one element if none has changed since they were read, or one alone."""
+    """Appends to lists stored as values: every element must stay, in order. Lists come in groups of three on
+    different shards. A step appends to one list, or to all three if none changed since it was read."""
 
     name = "append"
 

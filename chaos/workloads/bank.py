@@ -1,4 +1,4 @@
-"""A bank: money moved between accounts of shards that different nodes lead, and audits of all accounts."""
+"""A bank: transfers between accounts on shards with different leaders, and snapshots of all accounts."""
 
 import asyncio
 import json
@@ -18,9 +18,9 @@ TRIES = 600
 """Keys tried in search of accounts for every shard."""
 SPREADS = 3
 REST_S = 10.0
-"""So long after everything was healed a transaction may still be prepared."""
+"""How long a transaction may stay prepared after the last fault has ended."""
 ROUTES_S = 0.5
-"""How old the knowledge of who leads what may be."""
+"""Maximum age of the cached shard leaders."""
 JSON = {"Content-Type": "application/json"}
 
 
@@ -32,7 +32,7 @@ class Bank(Workload):
     def __init__(self) -> None:
         super().__init__()
         self._shards: dict[str, int] = {}
-        """Accounts and where they lie."""
+        """The shard of each account."""
         self._leaders: dict[int, str | None] = {}
         self._asked_at = -1.0
         self._clients: set[int] = set()
@@ -49,7 +49,7 @@ class Bank(Workload):
                 missing[shard] -= 1
                 self._shards[key] = shard
         accounts = dict.fromkeys(self._shards, OPENING)
-        # Client 0 has an identity: the accounts are surely opened once.
+        # Client 0 has a request identity, so the accounts are opened exactly once.
         ops = [{"op": "put", "key": key, "value": str(balance)} for key, balance in accounts.items()]
         opened = await self._txn(caller, "open", {"accounts": accounts}, ops, OPENING)
         assert opened.outcome == "ok", f"the accounts could not be opened: {opened.error}"
@@ -92,7 +92,7 @@ class Bank(Workload):
         return await self._txn(caller, "transfer", argument, ops)
 
     def _pair(self, caller: Caller) -> tuple[str, str]:
-        """Accounts whose shards have different leaders, as far as is known."""
+        """Choose two accounts, preferably on shards with different leaders."""
         accounts = list(self._shards)
         source = target = accounts[0]
         for _ in range(50):
@@ -107,7 +107,7 @@ class Bank(Workload):
         return await self._txn(caller, "snapshot", {"accounts": accounts}, ops, is_write=False)
 
     async def _rest(self, caller: Caller) -> Operation:
-        """Look until nothing is prepared any more on the node that is asked, for as long as that may take."""
+        """Poll a node until it holds no prepared transaction, for at most `REST_S`."""
         until = asyncio.get_running_loop().time() + REST_S
         while True:
             seen = await caller.call("rest", "", None, "GET", "/metrics", _intents, is_write=False)
@@ -141,7 +141,7 @@ class Bank(Workload):
             kind, "", argument, "POST", "/v1/txn", told, headers=JSON, body=body, is_write=is_write
         )
 
-    # ---- who leads what --------------------------------------------------------------------------
+    # ---- shard leaders ---------------------------------------------------------------------------
 
     async def _learn_leaders(self, caller: Caller) -> None:
         now = asyncio.get_running_loop().time()
@@ -156,7 +156,7 @@ class Bank(Workload):
             return
 
     async def _spread(self, caller: Caller) -> None:
-        """Nodes that come back lead nothing: hand them some of what another leads."""
+        """Transfer leadership from the busiest node to the idlest: a restarted node leads no shards."""
         nodes = (await self._ask(caller, "/v1/nodes"))["nodes"]
         led = {node["id"]: 0 for node in nodes if node["up"]}
         for leader in self._leaders.values():
@@ -181,7 +181,7 @@ class Bank(Workload):
 
 
 def _intents(reply: Reply) -> dict[str, int]:
-    """Transactions that the node's replicas hold prepared; each of them has them all, wherever it leads."""
+    """Count the transactions that the node's replicas hold prepared, as leaders or as followers."""
     lines = reply.body.decode().splitlines()
     return {
         "intents": sum(int(float(line.split()[-1])) for line in lines if line.startswith("kv_txn_intents{"))

@@ -1,4 +1,4 @@
-"""A cache in the memory of the nodes, used as programs do: what is missing is put there."""
+"""A cache in the nodes' memory, used cache-aside: a client that gets a miss puts the entry."""
 
 import json
 from collections.abc import Sequence
@@ -61,7 +61,7 @@ async def get(caller: Caller, key: str) -> Operation:
 
 
 async def put(caller: Caller, key: str, value: str) -> Operation:
-    """A put that is too old to tell is given up: its outcome is unknown if an earlier copy may have come."""
+    """Put an entry. A put refused as too old has an unknown outcome if an earlier attempt was lost."""
     argument, body = {"value": value}, value.encode()
     return await caller.call(
         "cached-put", key, argument, "PUT", _path(key), _nothing, body=body, conflicts=TOO_OLD

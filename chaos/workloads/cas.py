@@ -1,11 +1,11 @@
-"""Read, then write if nobody else has: lost updates show at once."""
+"""The compare-and-set workload."""
 
 from chaos.callers import Caller
 from chaos.workloads.base import Workload
 
 
 class Cas(Workload):
-    """Read, then write if nobody else has written: lost updates show at once."""
+    """Read a key, then write it if it is unchanged: lost updates show at once."""
 
     name = "cas"
 

@@ -1,11 +1,11 @@
-"""Increments: each answer tells how many came before it."""
+"""The counter workload."""
 
 from chaos.callers import Caller
 from chaos.workloads.base import Workload
 
 
 class Counter(Workload):
-    """Increments: each answer tells how many came before it."""
+    """Increments: each answer reveals the sum of all earlier increments."""
 
     name = "counter"
 

@@ -1,6 +1,5 @@
-"""Keys of a workload. They rotate: a key is used for some hundred operations and then left, so that the
-checker's groups stay small and old keys remain as witnesses for the final reads.
-"""
+"""The keys of a workload. Each key is retired after a few hundred operations, so that the checker's groups
+stay small and the final reads can verify old keys."""
 
 import itertools
 
@@ -8,7 +7,7 @@ from chaos.callers import Caller
 
 
 class Keys:
-    """Hands out keys of a moving window. Names end in a generation, so that none is used again."""
+    """Draws keys from a moving window. Names end in a serial number, so a retired key is never reused."""
 
     def __init__(self, name: str, width: int, uses_max: int) -> None:
         self._name = name
@@ -34,5 +33,5 @@ class Keys:
         return [self.name_of(number) for number in self._uses]
 
     def value(self) -> str:
-        """Never the same twice: a value then names its writer."""
+        """A unique value, which therefore identifies its writer."""
         return f"v{next(self._values)}"

@@ -1,4 +1,4 @@
-"""Leases and keys with a time to live: kept alive, left to die, revoked."""
+"""Leases and keys with a time to live: kept alive, left to expire, or revoked."""
 
 import asyncio
 import json
@@ -16,11 +16,11 @@ TTLS_S = (1.0, 3.0, 6.0)
 GONE = frozenset({"lease-not-found", "precondition-failed"})
 KEYS = 3
 FINAL_S = 40.0
-"""Beyond their time keys may live by an outage; a healed cluster has removed them by then."""
+"""How long the final reads wait for a key to expire. An outage may have extended its life."""
 
 
 class Lease(Workload):
-    """Leases with keys on any shards, and keys with a TTL. Nothing dies early or comes back, all ends."""
+    """Leases with keys on any shards, and keys with a TTL. Each expires, never early, and stays gone."""
 
     name = "lease"
 
@@ -69,7 +69,7 @@ class Lease(Workload):
             for key in own:
                 await look(caller, key)
             if rng.random() < 0.5:
-                # The same id at once: what was said of the first grant may still be on its way.
+                # Reuse the id at once, while messages about its first generation may still be in flight.
                 await self._again(caller, lease, own[0])
 
     async def _again(self, caller: Caller, lease: str, key: str) -> None:
@@ -81,7 +81,7 @@ class Lease(Workload):
                 await look(caller, key)
 
     async def read(self, caller: Caller) -> None:
-        """Whatever others have left."""
+        """Read a key that another client has left to expire."""
         if self._left:
             await _ask_for(caller, caller.rng.choice(self._left))
         else:
@@ -150,7 +150,7 @@ def _seen(reply: Reply) -> dict[str, bool]:
 
 
 def _done(reply: Reply) -> dict[str, bool] | None:
-    """404: there is no such lease."""
+    """None for a 404, which means that there is no such lease."""
     return {} if reply.status in (200, 201) else None
 
 
@@ -161,7 +161,7 @@ def _left(reply: Reply) -> dict[str, float] | None:
 
 
 def _gone(key: str) -> FinalRead:
-    """Waits until it is gone; the last look must not see it."""
+    """A final read that waits for the key to expire. Its last attempt must find the key absent."""
 
     async def wait(caller: Caller) -> None:
         for _ in range(int(FINAL_S)):

@@ -1,4 +1,4 @@
-"""Rate limits: some callers counted by name and address, whose limits change, and one limit for everybody."""
+"""Rate limits per user (with changing rates) and per address, and one limit shared by all callers."""
 
 import json
 from collections.abc import Sequence
@@ -16,7 +16,7 @@ ADDRESSES = ["10.0.0.1", "10.0.0.2"]
 PERIOD_MS = 10_000
 PERIOD = f"{PERIOD_MS}ms"
 WINDOWS = ("by-ip",)
-"""What is given back to a sliding log twice is not there the second time; a window only counts."""
+"""The fixed-window policies. A double refund shows only in a window; a sliding log ignores the second."""
 RATES = (20, 30, 45)
 BY_IP = {"by": "ip", "rate": 60, "period": PERIOD, "algorithm": "fixed-window"}
 BUSY = {"by": "all", "endpoints": ["/busy"], "rate": 10, "period": PERIOD, "algorithm": "token-bucket"}
@@ -44,7 +44,7 @@ class Limit(Workload):
             await check(caller, {"user": rng.choice(USERS)}, rng.choice((1, 1, 3)))
 
     async def read(self, caller: Caller) -> None:
-        """Far more than the limit lets pass."""
+        """Check the shared limit, far more often than it admits."""
         await check(caller, {"endpoint": "GET /busy"})
 
     def final_reads(self) -> list[FinalRead]:
@@ -75,7 +75,7 @@ async def _judge(caller: Caller, kind: str, who: dict[str, str], cost: int) -> O
 
 
 def subjects_of(who: dict[str, str]) -> dict[str, str]:
-    """Which policies count a caller, and by what."""
+    """The subject of a caller under each policy that applies to it."""
     policies = {"user": "by-user", "ip": "by-ip", "endpoint": "busy"}
     return {policies[identity]: name for identity, name in who.items()}
 

@@ -1,4 +1,4 @@
-"""Locks: taken, waited for, kept, given back or left lying."""
+"""Locks: acquired, waited for, kept alive, released or abandoned."""
 
 import asyncio
 import json
@@ -19,7 +19,7 @@ FINAL_TRIES = 15
 
 
 class Lock(Workload):
-    """A few locks that many want. Fences grow, holders never overlap, and nobody loses a lock early."""
+    """A few contended locks. Fences grow, holders never overlap, and no lock is lost early."""
 
     name = "lock"
 
@@ -112,7 +112,7 @@ def _path(name: str) -> str:
 
 
 def _taker(name: str) -> FinalRead:
-    """Whatever was left lying ends by itself: then it can be had again."""
+    """A final read that acquires the lock, to show that an abandoned lock expires."""
 
     async def take(caller: Caller) -> None:
         for turn in range(FINAL_TRIES):

@@ -1,4 +1,4 @@
-"""What a busy application does: all kinds of operations over all shards."""
+"""A mix of all kinds of operations over all shards."""
 
 from chaos.callers import Caller, Piece
 from chaos.workloads.base import FinalRead, Workload, reader
@@ -6,7 +6,7 @@ from chaos.workloads.keys import Keys
 
 
 class Mixed(Workload):
-    """Put, incr, compare-and-set and batches over all shards: what a busy application does."""
+    """Put, incr, compare-and-set and batches over all shards, like a busy application."""
 
     name = "mixed"
 
@@ -36,7 +36,7 @@ class Mixed(Workload):
             await caller.put(key, self.keys.value(), if_revision=seen.result["revision"])
 
     def _pieces(self, caller: Caller) -> list[Piece]:
-        # Each key once: the operations of a batch are independent, and all have the same interval.
+        # Write each key once: the operations of a batch are independent and share one time interval.
         puts = {self.keys.draw(caller) for _ in range(6)}
         counts = {self._counters.draw(caller) for _ in range(2)}
         pieces: list[Piece] = [("put", key, {"value": self.keys.value()}) for key in sorted(puts)]

@@ -1,4 +1,4 @@
-"""Watches of everything that is written, cut off and taken up again elsewhere."""
+"""Watches of all written keys, which are interrupted and resumed at other nodes."""
 
 import asyncio
 import json
@@ -18,7 +18,7 @@ OPEN_S = 8.0
 SILENCE_S = 25.0
 CATCH_UP_S = 30.0
 QUIET_S = 2.0
-"""Who has caught up is told nothing more for so long."""
+"""A watcher counts as caught up after this long without an event."""
 
 
 class Watch(Workload):
@@ -66,7 +66,7 @@ class Watch(Workload):
 
 
 class _Watcher:
-    """Where one watcher stands, over all its streams."""
+    """The state of one watcher across all its streams."""
 
     def __init__(self, prefix: str) -> None:
         self.prefix = prefix
@@ -76,7 +76,7 @@ class _Watcher:
         self._is_live = False
 
     async def read(self, caller: Caller, patience_s: float, is_over: IsOver) -> None:
-        """One stream, until it ends or `patience_s` have passed."""
+        """Read one stream, until it ends or `patience_s` have passed."""
         operation = caller.begin("watch", self.prefix, {"from": self.position})
         loop = asyncio.get_running_loop()
         result: dict[str, Any] = {"events": [], "begun": None}
@@ -85,7 +85,7 @@ class _Watcher:
         caller.complete(operation, "ok", result)
 
     async def finish(self, caller: Caller, number: int, held: dict[str, int]) -> None:
-        """Go on until everything has been told that is held in the end."""
+        """Keep reading until the watcher has reached the final revision of each key in `held`."""
         operation = caller.begin("watch", self.prefix, {"from": self.position, "is_final": True}, number)
         loop = asyncio.get_running_loop()
         result: dict[str, Any] = {"events": [], "begun": None, "held": held}
