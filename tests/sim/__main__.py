@@ -75,7 +75,7 @@ def main() -> int:
 
 
 def _outcomes(options: argparse.Namespace) -> Iterator[Outcome]:
-    """As the seeds end, which with `--jobs` is not their order."""
+    """Yield outcomes in order of completion, which with `--jobs` differs from the order of the seeds."""
     run = partial(
         run_seed,
         fault_s=options.fault_s,
@@ -111,7 +111,7 @@ def run_seed(
     on_rocksdb: bool = False,
     aside: bool = False,
 ) -> Outcome:
-    """One seed; an exception of the code under test is a failure like any other."""
+    """Run one seed. An exception in the code under test counts as a failure."""
     with TemporaryDirectory(prefix="sim-") if on_rocksdb else nullcontext() as root:
         scenario = Scenario(seed, check_invariants=check_invariants, fault_s=fault_s, tablets_root=root)
         if aside:
@@ -128,8 +128,8 @@ def run_seed(
 
 
 def _step_aside(world: World) -> None:
-    """Ask after each event whether others want the processor: where the kernel does not preempt, who has
-    waited for a disk would get it only with the next tick, and every sync would take 4 ms."""
+    """Yield the CPU after each event. On a kernel without preemption, a process that has waited for the disk
+    would otherwise run only at the next tick, and each of its syncs would take 4 ms."""
     os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
     after_event = world.after_event
 
@@ -160,7 +160,7 @@ def _seeds(text: str, minutes: float | None) -> Iterator[int]:
 
 
 def report(outcome: Outcome, fault_s: float) -> str:
-    """What went wrong, and how to see it again."""
+    """The failures of a seed, and the command that replays it."""
     lines = [f"seed {outcome.seed} failed:", *(f"  {failure}" for failure in outcome.failures[:10])]
     return "\n".join([*lines, f"replay: python -m tests.sim --seed {outcome.seed} --fault-s {fault_s:g}"])
 

@@ -1,5 +1,4 @@
-"""Clients that make users, use each of their tokens at once and at any node, and have names be needed or
-not."""
+"""Clients that create users, use each new token at once at any node, and turn authentication on and off."""
 
 from __future__ import annotations
 
@@ -18,11 +17,11 @@ MODES = ("on", "on", "observe", "off")
 
 
 class AccessClient(Caller):
-    """Everybody else carries the token of the administrator that the first of these makes."""
+    """Creates an administrator first; all other clients send that administrator's token."""
 
     def __init__(self, cluster: SimCluster, number: int, rng: Random) -> None:
         super().__init__(cluster, number, rng)
-        # What is repeated late would bring removed users back.
+        # No request identity, and so no late duplicates: they would bring removed users back.
         self.is_identified = False
         self.made = 0
         self.wrong: list[str] = []
@@ -54,7 +53,7 @@ class AccessClient(Caller):
         self._send("PUT", f"/v1/users/{name}", {"roles": [], "tokens": hashes(token)}, made)
 
     def _has_changed(self, outcome: Outcome, response: Response | None) -> None:
-        # 501: a rolling upgrade is under way, and there are no users yet.
+        # A 501 means that a rolling upgrade is under way, and users are not supported yet.
         self.made += response is not None and response.status == 200
         self.finished()
 
@@ -62,7 +61,7 @@ class AccessClient(Caller):
         Attempt(self, Ask(method, target, _JSON, json.dumps(content).encode()), done).send()  # type: ignore[arg-type]
 
     def judge(self) -> list[str]:
-        """All nodes have come to know the same users."""
+        """Check that all nodes have the same user directory."""
         known = {name: process.node.access for name, process in self.cluster.processes.items()}
         newest: Directory = max(known.values(), key=lambda each: each._as_of).directory if known else EMPTY
         behind = sorted(name for name, access in known.items() if access.directory != newest)

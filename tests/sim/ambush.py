@@ -1,7 +1,7 @@
-"""Faults that wait for their moment: a trap is set for a message of a kind and springs when one leaves.
+"""Faults that are triggered by a message: a *trap* waits for a kind of message and fires when one is sent.
 
-Chance alone seldom hits the instant between a vote and its first use, or between the two halves of a change
-of members. What then happens is drawn like everything else, so no trap knows what it might find.
+Random timing seldom hits the instant between a vote and its first use, or between the two phases of a
+membership change. The faults that follow are drawn at random, so no trap is tailored to a particular bug.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 PATIENCE_S = 4.0
 UNANSWERED = "unanswered"
-"""A blow of its own: the answer to this very message is lost, and what follows it for a moment."""
+"""A fault that only traps use: the reply to the trigger message is lost, as are later ones for a moment."""
 UNANSWERED_S = (0.2, 1.0)
 
 
@@ -65,23 +65,23 @@ TXN_MOMENTS: dict[str, int] = {
     "a decision is sent": txn_commands.DECIDE,
     "a vote is asked for again": txn_commands.ASK,
 }
-"""Ops of transactions over several shards, on their way from a coordinator."""
+"""Trigger moments for the ops that the coordinator of a multi-shard transaction sends."""
 MOVE_MOMENTS: dict[str, type] = {
     "a replica is created": peer.CreateReplica,
     "a replica asks whether it is a member": peer.MembershipQuestion,
     "a replica is ended": peer.DestroyReplica,
 }
-"""What nodes tell each other of replicas that come and go."""
+"""Trigger moments for the peer messages that create and destroy replicas."""
 _command = msgspec.msgpack.Decoder(list[Any]).decode
 
 
 class Trap(NamedTuple):
     moment: str
     shard: ShardId | None
-    """None: any."""
+    """None matches any shard."""
     until: float
     blows: list[tuple[str, str]]
-    """What happens, and to whom: the source or target of the message, or a third node."""
+    """The faults to inject, each with its victim: the message's source, its target, or a third node."""
     delay_s: float
 
 
@@ -93,7 +93,7 @@ class Ambush:
         self.trap: Trap | None = None
 
     def watch(self, process: Process) -> None:
-        """Look at what leaves a process life."""
+        """Hook into the outgoing messages of a process."""
         host, router = process.node.host, process.node.router
         post, write, tell = host._post_raft, router.write, host.send_control
 

@@ -1,4 +1,4 @@
-"""What must be true of a cluster in which nothing has been asked for, and nobody has died, for a while."""
+"""Checks of a cluster *at rest*: one that has had no requests and no faults for a while."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from tests.sim.cluster import SimCluster
 
 
 def homes_of(cluster: SimCluster) -> Placement:
-    """Where the shards are wished to be, or were founded, as the node with the newest map knows it."""
+    """The desired nodes of each shard (at first its founders), according to the newest cluster map."""
     processes = cluster.processes.values()
     newest = max(processes, key=lambda each: each.node.cluster_map.revision, default=None)
     return {} if newest is None else dict(newest.node.router.desired_nodes)
 
 
 def unrest(cluster: SimCluster) -> list[str]:
-    """What is not as it should be at rest; empty if all is."""
+    """Describe each way in which the cluster is not at rest."""
     if len(cluster.processes) < len(cluster.machines):
         return [f"{', '.join(sorted(cluster.machines.keys() - cluster.processes.keys()))} do not run"]
     cluster_map = max(
@@ -51,7 +51,7 @@ def _members(cluster_map: ClusterMap) -> tuple[Member, ...]:
 
 
 def _of_plan(cluster: SimCluster, cluster_map: ClusterMap, homes: Placement) -> Iterator[str]:
-    """What is wished is what the planner answers, and nobody who runs is missing or in excess."""
+    """Check that the desired placement matches the planner's, and that the members are the running nodes."""
     members = _members(cluster_map)
     running = {member.node for member in members if not member.is_leaving}
     if running != cluster.machines.keys():
@@ -72,7 +72,8 @@ def _of_plan(cluster: SimCluster, cluster_map: ClusterMap, homes: Placement) -> 
 def _of_shard(
     cluster: SimCluster, shard: ShardId, homes: tuple[NodeId, ...], leader: Replica
 ) -> Iterator[str]:
-    """Every home has its voter in service, as far as the leader, and nobody else has anything."""
+    """Check that exactly the desired nodes have a replica, each a voter that has caught up with the
+    leader."""
     configuration = leader.core.configuration
     voters = sorted(map(node_of, configuration.voters))
     if configuration.is_joint or configuration.learners or voters != sorted(homes):
@@ -95,7 +96,7 @@ def _match(leader: Replica, replica: Replica) -> int:
 def _of_shares(
     members: tuple[Member, ...], cluster_map: ClusterMap, homes: Placement, leaders: Mapping[ShardId, NodeId]
 ) -> Iterator[str]:
-    """Nobody has more than a quarter, or one, above its share of replicas or leaders."""
+    """Check that no node exceeds its share of replicas or leaders by more than a quarter, or by one."""
     replication = min(cluster_map.settings.replication, len(members))
     shares = fair_shares(members, len(homes), replication)
     held, led = Counter(node for nodes in homes.values() for node in nodes), Counter(leaders.values())

@@ -1,5 +1,4 @@
-"""Backups while money is moved: whoever reads the shards at the revisions of one must see each transfer whole
-or not at all."""
+"""Backups during transfers: at the revisions of a backup, each transfer must be complete or absent."""
 
 from __future__ import annotations
 
@@ -35,11 +34,11 @@ class BackupClient(Caller):
         Attempt(self, Ask("POST", "/v1/backup", {}), done).send()
 
     def finished(self) -> None:
-        """Each cut holds up the transactions of all others."""
+        """Pause between backups, because each one delays the transactions of the other clients."""
         self.world.after(self.rng.uniform(0, REST_S), super().finished)
 
     def _read(self, shards: list[dict[str, int]], found: dict[str, int]) -> None:
-        """One shard after the other, as `kvctl backup create` does."""
+        """Read the shards one after the other, as `kvctl backup create` does."""
         if not shards:
             self._check(found)
             return
@@ -48,7 +47,7 @@ class BackupClient(Caller):
         def done(outcome: Outcome, response: Response | None) -> None:
             if response is None or response.status != 200:
                 if response is not None and response.status == 410:
-                    # No run is as long as a pin.
+                    # A backup pins its history for longer than any run lasts.
                     self.findings.append(f"the history of a backup was compacted: {shard}")
                 self.finished()
                 return

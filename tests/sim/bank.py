@@ -1,4 +1,4 @@
-"""Accounts in a scripted cluster, each in a shard of its own, whose sum no transfer may change."""
+"""Accounts in a scripted cluster, each in its own shard. Transfers must not change their sum."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Bank:
         keys = (f"{prefix}{number}" for number in range(999))
         return next(key for key in keys if shard_of(key.encode()) == shard)
 
-    # ---- asking ----------------------------------------------------------------------------------
+    # ---- requests --------------------------------------------------------------------------------
 
     def send(
         self, at: NodeId, then: list[dict[str, Any]], compares: list[Any] | None = None, **headers: str
@@ -62,11 +62,11 @@ class Bank:
         return pending.response
 
     def transfer(self, at: NodeId, source: int = 0, target: int = 1, **headers: str) -> Pending:
-        """Move one from an account to another."""
+        """Start a transfer of 1 from one account to another."""
         return self.send(at, [incr(self.accounts[source], -1), incr(self.accounts[target], 1)], **headers)
 
     def balances(self, at: NodeId = N1) -> list[int]:
-        """All accounts at one moment."""
+        """Read all accounts in one transaction."""
         response = self.ask(at, [get(account) for account in self.accounts])
         assert response.status == 200, response
         return [int(result["value"]) for result in _decode(response.body)["results"]]
@@ -74,7 +74,7 @@ class Bank:
     # ---- looking inside --------------------------------------------------------------------------
 
     def open_intents(self) -> list[str]:
-        """What replicas hold or have to bring to an end."""
+        """Describe the locks and unfinished transactions that replicas still hold."""
         found = []
         for name, process in self.script.cluster.processes.items():
             for replica in process.replicas():
@@ -97,7 +97,7 @@ class Bank:
         )
 
     def settle(self, seconds: float = 10.0) -> None:
-        """All that was broken is whole again: so long after it nothing may be left of any transaction."""
+        """Run for `seconds` after the faults have ended, then check that no transaction is left open."""
         self.script.run(seconds)
         assert self.open_intents() == []
         self.script.check()

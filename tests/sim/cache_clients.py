@@ -1,4 +1,4 @@
-"""Clients of a cache in the memory of the nodes. They put what they miss, as programs do."""
+"""Clients of a cache in the nodes' memory. After a miss they put the entry, as applications do."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _JSON = {"Content-Type": "application/json"}
 
 
 class DatedAttempt(Attempt):
-    """It also ends with the refusals that only caches have. They say nothing about its other copies."""
+    """An attempt that also ends on cache-specific refusals. An earlier copy may still have been applied."""
 
     def _on_answer(self, response: Response | None, number: int) -> None:
         is_current = not self.is_over and number == self.number
@@ -32,7 +32,7 @@ def is_too_old(response: Response) -> bool:
 
 
 def has_no_cache(response: Response) -> bool:
-    """A rolling upgrade is under way, or nobody has made the cache yet."""
+    """Whether a rolling upgrade is under way, or the cache has not been created yet."""
     return response.status == 501 or (response.status == 404 and parse(response.body)["code"] == "not-found")
 
 
@@ -41,14 +41,14 @@ class CacheClient(Caller):
         super().__init__(cluster, number, rng)
         self.own = History()
         self.crowd: list[CacheClient] = []
-        """All of them, for the one that judges."""
+        """All cache clients; set only in the client that checks their histories."""
         self.keys = ["k0", "k1", "k2"]
         self.missed: str | None = None
         self.dates: dict[ShardId, str] = {}
-        """Of the caches in the shards' leaders, as last heard."""
+        """The latest known cache epoch of each shard's leader."""
         self.value = 0
         self.makes_caches = True
-        """Now and then it writes the cache's document, which empties it."""
+        """Whether the client sometimes writes the cache's definition, which empties the cache."""
 
     def ask_next(self) -> None:
         rng, missed, self.missed = self.rng, self.missed, None

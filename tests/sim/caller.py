@@ -1,8 +1,8 @@
-"""What all simulated clients share: whom they ask, how they repeat, and the pace at which they go.
+"""The base of all simulated clients: choice of node, retries and pacing.
 
-A caller talks like the shipped client: it carries a session, repeats an unknown outcome with the same
-identity at another node until its deadline, and then records "unknown". Callers without an identity
-never send a write twice. Each kind of client is a subclass in a file of its own, see `crowd.py`.
+A caller behaves like the real client: it has a session, retries an unknown outcome with the same identity at
+another node until its deadline, and then records "unknown". Callers without an identity never send a write
+twice. Each kind of client is a subclass in its own file; see `crowd.py`.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ class Ask(NamedTuple):
 
 
 Done = Callable[[Outcome, Response | None], None]
-"""`refused`: surely not done. `unknown`: nobody can tell. `ok`: there is an answer, of whatever status."""
+"""Callback with the outcome. `refused`: not applied. `unknown`: maybe applied. `ok`: answered, any status."""
 
 
 class Caller:
-    """One sequential client. Kinds of client define `ask_next`, which must lead to `finished` in the end."""
+    """One sequential client. Subclasses define `ask_next`, which must eventually call `finished`."""
 
     def __init__(self, cluster: SimCluster, number: int, rng: Random) -> None:
         self.cluster = cluster
@@ -52,16 +52,16 @@ class Caller:
         self.sequence = 0
         self.is_stopped = False
         self.is_reader = False
-        """It can go on when it `may_only_read`."""
+        """Whether the client keeps running while writes are suspended (`may_only_read`)."""
         self.late_share = 0.0
-        """Of the identified writes, how many come once more, late, from wherever they were held up."""
+        """Share of the identified writes of which a delayed duplicate arrives later."""
         self.loyalty = 0.0
-        """How often it asks the node it asked before."""
+        """Probability of using the same node as for the previous request."""
         self.home: NodeId | None = None
         self.wants_leader_of: ShardId | None = None
-        """Whose leader it looks for when it needs a new node, as a client with routes does."""
+        """The shard whose leader the client prefers when it needs a new node, like a client with routes."""
         self.attempt_s, self.deadline_s = ATTEMPT_S, DEADLINE_S
-        """How long it waits for one answer, and how long it goes on asking."""
+        """Timeout of one attempt, and of the operation with all its retries."""
 
     # ---- for each kind of client -----------------------------------------------------------------
 
@@ -70,7 +70,7 @@ class Caller:
         raise NotImplementedError
 
     def judge(self) -> list[str]:
-        """What it found wrong with the answers, when all is over. Histories are judged elsewhere."""
+        """Describe the wrong answers, at the end of the run. The shared history is checked elsewhere."""
         return []
 
     # ---- pace ------------------------------------------------------------------------------------
@@ -94,11 +94,11 @@ class Caller:
         return self.world.now < self.cluster.reads_only_until
 
     def finished(self) -> None:
-        """After something has gone wrong everybody hurries: that is when answers may be wrong."""
+        """Schedule the next operation. Clients speed up after a fault, when wrong answers are likeliest."""
         think_s = HURRY_S if self.world.now < self.cluster.hurry_until else THINK_S
         self.world.after(self.rng.uniform(0, think_s), self._next)
 
-    # ---- whom to ask -----------------------------------------------------------------------------
+    # ---- choice of node --------------------------------------------------------------------------
 
     def node(self) -> NodeId:
         if self.home is None or self.rng.random() >= self.loyalty:
@@ -113,16 +113,16 @@ class Caller:
         return self.rng.choice(self.cluster.config.node_ids())
 
     def patience_s(self) -> float:
-        """How long it waits for an answer to what it asks now."""
+        """The timeout of each attempt of the next operation."""
         return self.attempt_s
 
     def disappointed(self) -> None:
-        """The node did not answer well: try others, now and then."""
+        """Called after a failed request: switch to another node half of the time."""
         if self.rng.random() < 0.5:
             self.home = None
 
     def identify(self, ask: Ask) -> Ask:
-        """Number a write of an identified client."""
+        """Add the session and the next sequence number to a write, if the client is identified."""
         if not self.is_identified:
             return ask
         self.sequence += 1
@@ -135,7 +135,7 @@ class Caller:
 
 
 class Attempt:
-    """One operation, sent as often as is safe. `done` is called once. `node` is the one asked last."""
+    """One operation, retried as often as is safe. `done` is called once. `node` is the last node tried."""
 
     def __init__(self, caller: Caller, ask: Ask, done: Done) -> None:
         self.caller = caller
@@ -146,14 +146,14 @@ class Attempt:
         self.deadline = caller.world.now + caller.deadline_s
         self.number = 0
         self.copies = 0
-        """Attempts before the first that it waits for: they are held up."""
+        """The number of delayed duplicates that were sent, whose answers are ignored."""
         self.is_over = False
         self.was_unknown = False
         self.node = NodeId("")
         self._request: Request | None = None
 
     def hang_up(self) -> None:
-        """Close the connection, and ask no more."""
+        """Close the connection and stop retrying."""
         if not self.is_over:
             self.caller.cluster.hang_up(self.node, self._request)
             self._end("unknown", None)
@@ -168,7 +168,7 @@ class Attempt:
         if self.is_write and caller.is_identified and caller.rng.random() < caller.late_share:
             self.copies += 1
             world.after(caller.rng.uniform(0, 6), self._arrive, caller.node(), 0)
-            # It may be carried out after all others were refused.
+            # The duplicate may be applied even if all other attempts are refused.
             self.was_unknown = True
         world.after(self.patience_s + min(0.2, self.patience_s), self._on_answer, None, number)
 

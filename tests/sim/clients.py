@@ -1,4 +1,4 @@
-"""Clients that work on single keys, registers and counters, and write down a history for the checker."""
+"""Clients of single keys (registers and counters) that record a history for the linearizability checker."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.sim.cluster import SimCluster
 
 
 class Client(Caller):
-    """Puts, compares and sets, deletes, counts and reads."""
+    """Sends puts, compare-and-sets, deletes, increments and gets."""
 
     def __init__(
         self, cluster: SimCluster, number: int, history: History, rng: Random, keys: list[str]
@@ -27,11 +27,11 @@ class Client(Caller):
         """Revisions seen, for compare-and-set."""
         self.read_share = 0.35
         self.lease_share = 0.28
-        """Of the reads, how many may be answered under a lease."""
+        """Share of the reads that may be served under the leader lease."""
         self.favourite_share = 0.0
-        """How much goes to one key of all clients: a stale read shows only if somebody wrote meanwhile."""
+        """Share of operations on one key common to all clients: a stale read shows only after a write."""
         self.paddings: tuple[int, ...] = (0,)
-        """How many bytes may be added to a value: small values fit into one sector, whose write is atomic."""
+        """Possible paddings of a value, in bytes. Small values fit in one sector, whose write is atomic."""
 
     def ask_next(self) -> None:
         kind, key, argument, ask = self._choose()

@@ -1,7 +1,7 @@
-"""A whole cluster of real nodes on virtual time: the code that ships, on a faked network, disk and clock.
+"""A cluster of real nodes on virtual time: the production code on a fake network, disk and clock.
 
-What is faked: `Runtime` (time, rng, threads), `Transport` (network), `Files` (disk). What runs as it
-ships: API handlers, router, host, Raft, log, store with the memory engine, first boot, snapshots.
+Faked: `Runtime` (time, rng, threads), `Transport` (network), `Files` (disk). Real: HTTP handlers, service,
+router, replica host, Raft, log, store with the memory engine, first boot, snapshots.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ DATA = "/data"
 
 
 class Process:
-    """One life of one node."""
+    """One run of one node, from its start to its exit. Also called a *life* of the node."""
 
     def __init__(self, cluster: SimCluster, name: NodeId) -> None:
         self.name = name
@@ -56,7 +56,7 @@ class Process:
         config = machine.config or cluster.config
         machine.lives += 1
         self.life = f"{name}/{machine.lives}"
-        """No other process has the same; its id() may be another's once it is gone."""
+        """A unique name for this process. `id()` would not do: it may be reused after the process is gone."""
         rng = Random(f"{cluster.world.seed}/{name}/{machine.lives}")
         self.runtime = SimRuntime(cluster.world, name, rng, machine.disk, machine.clock_rate)
         self.runtime.offset = machine.clock_offset
@@ -91,10 +91,10 @@ class Process:
             self.node.maintenance._settings = cluster.maintenance
         self.node.trim.settings = cluster.trim
         self.touched: dict[ShardId, Replica] = {}
-        """Replicas that may have changed since somebody last looked and cleared this."""
+        """Replicas that may have changed since the invariant checker last cleared this dict."""
         self._note_touched()
         self.before_add: list[Callable[[Replica], None]] = []
-        """Who looks at, or prepares, each replica that comes to this node."""
+        """Callbacks that inspect or prepare each replica before it is added to this node."""
         self._tell_adds()
         cluster.on_process(self)
         self._tell_roles()
@@ -110,7 +110,7 @@ class Process:
             config_hash(config),
             addresses.announce(name, self.place, config.node(name).client),
         )
-        # Nobody but nodes is on the simulated network.
+        # Only nodes can reach the simulated network, so peers need no authentication.
         self.node.access.check_peers = lambda: None  # type: ignore[method-assign]
         view = NodeView(self.node, self.transport)
         control = ClusterControl(self.node, view)
@@ -119,7 +119,7 @@ class Process:
         )
 
     def _note_touched(self) -> None:
-        """Whatever changes a replica marks it dirty, takes its turn in a pass, or changes its role."""
+        """Hook the three ways in which a replica changes: it is marked dirty, advanced, or changes role."""
         host, touched = self.node.host, self.touched
         mark_dirty, advance, watch_role = host.mark_dirty, host.advance, host._watch_role
 
@@ -171,7 +171,7 @@ class Process:
                 process.runtime.call_soon(process.dial, self)
 
     def dial(self, other: Process) -> None:
-        """Link up with another node, if it is where this one looks for it."""
+        """Connect to another node, if this node knows its current address."""
         link, heard = (self.name, other.name), self.node.address_of(other.name)
         is_found = other.place in (self._seeds.get(other.name), heard and heard.peer)
         if not is_found or other.node.cluster_map.has_removed(self.name):
@@ -207,7 +207,7 @@ class Process:
 
 
 class Probed:
-    """The shard that deserves a close look, and until when; `wake` calls those who look (`probers.py`)."""
+    """The shard that the probers (`probers.py`) query intensely, and until when. `wake` starts them."""
 
     def __init__(self) -> None:
         self.shard = ShardId(0)
@@ -216,17 +216,17 @@ class Probed:
 
 
 class Machine:
-    """What outlives a process: the disk and the clock."""
+    """The state that outlives a process: the disk and the clock."""
 
     def __init__(self, files: SimFiles) -> None:
         self.files = files
         self.config: Config | None = None
-        """Of a node that joined: it has no part in the cluster's."""
+        """The configuration of a node that joined; founders use the cluster's."""
         self.engines: Callable[[], Engines] = lambda: MemoryEngines(self.files)
         self.on_death: Callable[[], None] = lambda: None
         self.disk = DiskTimes()
         self.supported = SUPPORTED
-        """The highest feature level of the release that is started here next."""
+        """The highest feature level that the next process on this machine supports."""
         self.lives = 0
         self.clock_rate = 1.0
         self.clock_offset = 0.0
@@ -244,7 +244,7 @@ class SimCluster:
         self.world = world
         self.counts: dict[str, int] = {}
         self.clock_jumps: list[tuple[float, float]] = []
-        """When some node's clock went ahead, and by how many seconds."""
+        """The time and the size in seconds of each forward jump of a node's clock."""
         self.network = Network(world, Random(f"{world.seed}/network"))
         # Every other seed syncs small batches on the loop.
         self.config = _config(nodes, shards, replication, world.seed % 2, history_revisions)
@@ -254,41 +254,41 @@ class SimCluster:
         }
         self.on_new_machine: Callable[[NodeId, Machine], None] = lambda name, machine: None
         self._disks: Counter[NodeId] = Counter()
-        """How many machines have come under each name: no two have the same directory."""
+        """How many machines have used each name, so that each gets a different disk seed."""
         self.joining: dict[NodeId, Machine] = {}
-        """Machines that are not of the cluster yet."""
+        """Machines that have not been admitted yet."""
         self.processes: dict[NodeId, Process] = {}
         self.last_active: Process | None = None
-        """Whose code the present event ran."""
+        """The process whose code ran in the current event."""
         self.on_exit: Callable[[Process, BaseException], None] = lambda process, error: None
         self.on_process: Callable[[Process], None] = lambda process: None
-        """Told of each process, made but not started."""
+        """Called with each new process before it starts."""
         self.maintenance: MaintenanceSettings | None = None
-        """Other bounds for the housekeeping than the shipped ones, to reach rare states sooner."""
+        """Maintenance settings that replace the defaults, to reach rare states sooner."""
         self.trim = TrimSettings()
         self.states: Counter[str] = Counter()
         """Rare states that were reached, see `coverage.py`."""
         self.lull_until = 0.0
-        """Clients ask for nothing until then."""
+        """Clients send no requests until this time."""
         self.reads_only_until = 0.0
-        """Clients only read until then; those that can not do without writes ask for nothing."""
+        """Clients only read until this time; those that need to write are idle."""
         self.patient_until = 0.0
-        """Clients of transactions wait long for answers to what they ask until then."""
+        """Transaction clients use long timeouts for requests sent before this time."""
         self.singly_until = 0.0
-        """Clients of transactions read one key at a time until then, and no snapshots."""
+        """Transaction clients read single keys instead of snapshots until this time."""
         self.hurry_until = 0.0
-        """Something has just gone wrong: clients ask at a quick pace until then."""
+        """Clients send requests faster until this time, because a fault has just occurred."""
         self.probed = Probed()
         self.headers: dict[str, str] = {}
-        """Of every request that does not say otherwise."""
+        """Default headers of every request."""
         self.observe: Callable[[NodeId], Observe] = lambda name: lambda shard: None
-        """Gives each life of a node the observers of its Raft events."""
+        """Creates the observers of Raft events for each process of a node."""
 
     def count(self, what: str, by: int = 1) -> None:
         self.counts[what] = self.counts.get(what, 0) + by
 
     def probe(self, shard: ShardId, seconds: float) -> None:
-        """Have a shard looked at closely, from now on."""
+        """Have the probers query a shard for the next `seconds`."""
         self.probed.shard = shard
         self.probed.until = max(self.probed.until, self.world.now + seconds)
         for wake in self.probed.wake:
@@ -297,15 +297,15 @@ class SimCluster:
     # ---- processes -------------------------------------------------------------------------------
 
     def join(self, name: NodeId, via: NodeId, done: Callable[[int], None]) -> None:
-        """Have a new machine admitted by a member, and start its node: what `kvstored --join` does. `done`
-        gets the answer's status, 0 for none."""
+        """Ask a member to admit a new machine, then start its node, like `kvstored --join`. `done` gets the
+        status of the answer, or 0 if there was none."""
         machine = self.machines.get(name) or self.joining.get(name)
         if machine is None:
             self._disks[name] += 1
             disk = f"{self.world.seed}/disk/{name}/{self._disks[name]}"
             machine = Machine(SimFiles(Random(disk).getrandbits(32)))
             self.on_new_machine(name, machine)
-        # Whatever asked for the same before is gone.
+        # Kill any earlier join attempt on this machine.
         machine.files.kill()
         machine.lives += 1
         self.joining[name], life = machine, machine.lives
@@ -348,8 +348,8 @@ class SimCluster:
             self.start(name)
 
     def kill(self, name: NodeId, *, power_loss: bool, fate: Random | None = None) -> None:
-        """End a process at this instant. Power loss also takes what the disk had not synced; `fate` decides
-        how far its threads had come and what of the unsynced survives."""
+        """Kill a process at this instant. A power loss also drops unsynced data. `fate` decides how far the
+        threads had come, and which unsynced data survives."""
         self.world.note(f"{name} {'loses power' if power_loss else 'is killed'}")
         process = self.processes.pop(name)
         process.runtime.is_alive = False
@@ -365,7 +365,7 @@ class SimCluster:
             files.kill()
 
     def _tear_work_in_progress(self, process: Process, files: SimFiles, rng: Random) -> None:
-        """Each thread is caught at any step of what it was doing: before the first, behind the last."""
+        """Run the unfinished work of each thread for a random number of disk steps, from none to all."""
         steps_left = rng.choice((0, 1, 2, 3, 5, 8, 10_000))
 
         def one_step(_step: str, _path: str) -> None:
@@ -383,7 +383,7 @@ class SimCluster:
         files.on_step = None
 
     def declare_lost(self, name: NodeId) -> None:
-        """The operator of a stopped node gives up what its data directory lacks."""
+        """Declare the replicas that are missing from a stopped node's data directory lost, as an operator."""
         machine = self.machines[name]
         with offline.stopped_node(machine.files, DATA) as held:
             offline.give_up(machine.files, held, offline.missing(machine.files, machine.engines(), held))
@@ -399,7 +399,7 @@ class SimCluster:
         body: bytes,
         done: Callable[[Response | None], None],
     ) -> Request | None:
-        """Ask one node; `done(None)` when it is down and nobody answers."""
+        """Send a request to one node. Calls `done(None)` if the node is down."""
         process = self.processes.get(name)
         if process is None:
             done(None)
@@ -413,7 +413,7 @@ class SimCluster:
     def open(
         self, process: Process, method: str, target: str, headers: dict[str, str], sink: RequestSink
     ) -> Request:
-        """Ask one life of a node, with a sink of the caller's own: for answers that are streams."""
+        """Send a request to one process, with a custom sink for a streamed answer."""
         headers = self.headers | headers
         request = Request(method, target, CIMultiDictProxy(CIMultiDict(headers)), b"", "10.0.0.9", sink)
         process.runtime.call_soon(process.api.handle, request)
@@ -454,7 +454,7 @@ class SimCluster:
 
 
 class Sink:
-    """Takes the answer to one request; streams are gathered whole."""
+    """Receives the answer to one request. A streamed answer is collected into one body."""
 
     def __init__(self, done: Callable[[Response | None], None]) -> None:
         self._done = done

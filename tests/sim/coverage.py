@@ -1,4 +1,4 @@
-"""What simulated runs reached: which rare states, faults and fakes. What never happened was not tested."""
+"""Coverage of simulated runs: the rare states and faults that occurred, and the modules that are faked."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ FAKES: dict[str, tuple[str, ...]] = {
         "kvstore.tls.transport",
     ),
 }
-"""Every module of a node that is not what runs in the simulator, by what stands for it."""
+"""The node's modules that do not run in the simulator, grouped by the fake that replaces them."""
 
 STATES = (
     "two candidates in a term",
@@ -98,7 +98,7 @@ STATES = (
 
 
 class States:
-    """Notices rare states of one cluster; `counts` by the names of `STATES`."""
+    """Detects rare states in one cluster. `counts` is keyed by the names in `STATES`."""
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
@@ -108,7 +108,7 @@ class States:
         self._truncations: dict[tuple[str, ShardId, ReplicaId], int] = {}
 
     def watch_process(self, process: Process) -> None:
-        """Count what one process life shows of itself."""
+        """Hook into a process to count its rare states."""
         if process.node.recovered.torn_bytes:
             self.counts["torn tail cut"] += 1
         self._watch_ends(process)
@@ -145,7 +145,7 @@ class States:
         quarantine.give_up = given_up  # type: ignore[method-assign]
 
     def on_change(self, process: Process, replica: Replica) -> None:
-        """Something about a replica is different from before."""
+        """Count the rare states of a replica that has just changed."""
         core, shard = replica.core, replica.shard
         life = (process.life, shard, core.me)
         if core.role is Role.CANDIDATE:
@@ -211,14 +211,14 @@ class Coverage:
         )
 
     def never(self) -> list[str]:
-        """Faults and states that no seed came to."""
+        """Faults and states that occurred in no seed."""
         faults = (*ALL_FAULTS, *(f"limp: {manner}" for manner in MANNERS))
         return [name for name in faults if not self.faults[name]] + [
             name for name in STATES if not self.states[name]
         ]
 
     def unsprung(self) -> list[str]:
-        """Moments at which no fault was ever laid; in few seeds that is chance."""
+        """Trigger moments at which no trap ever fired. With few seeds, that is normal."""
         moments = (*MOMENTS, *TXN_MOMENTS, *MOVE_MOMENTS)
         return [moment for moment in moments if not self.states[f"trap: {moment}"]]
 

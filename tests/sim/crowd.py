@@ -1,9 +1,9 @@
-"""Who works on the simulated cluster: each kind of client has a file of its own and a line in `KINDS`.
+"""The clients of a simulated run. Each kind of client has its own file and an entry in `KINDS`.
 
-A kind is a function that gets the stage and returns its clients, or none if this seed does without it;
-what it needs of chance it draws from `stage.dice_of(kind)`, so that a new kind changes no other's draws.
-Clients are `Caller`s. Those that write to `stage.history` are judged by the linearizability checker; others
-say in `judge` what was wrong.
+An entry is a function that takes the `Stage` and returns its clients, or none if this seed omits the kind. It
+draws from `stage.rng_of(kind)`, so that a new kind does not change the draws of the others. Clients are
+`Caller`s. Operations in `stage.history` go to the linearizability checker; other clients report their
+violations in `check`.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ class Stage(NamedTuple):
 
 
 def registers(stage: Stage) -> Sequence[Caller]:
-    """Two temperaments. Some write much and ask anybody; others mostly read, often under a lease, and stay
-    with the node that serves them, even when it leads no more: it is they who see stale reads."""
+    """Two kinds of single-key clients. Writers use any node. Readers often use lease reads and stay with one
+    node even after it has lost leadership, which exposes stale reads."""
     rng = stage.rng_of("registers")
     keys = [f"k{number}" for number in range(rng.choice((1, 2, 4, 16)))] + ["count-a", "count-b"]
     favourite_share = rng.choice((0.3, 0.6, 0.8))
@@ -65,12 +65,12 @@ def registers(stage: Stage) -> Sequence[Caller]:
 
 
 def favourite_shard(cluster: SimCluster) -> ShardId:
-    """The shard of the key that most clients work on, which faults aim at too."""
+    """The shard of the key that most clients use. Many faults target it too."""
     return cluster.shard_of("k0")
 
 
 def groups(stage: Stage) -> Sequence[Caller]:
-    """Some keys that lie together, written in batches and read by scans."""
+    """Clients that write keys of one shard in batches and read them with scans."""
     rng = stage.rng_of("groups")
     if rng.random() < 0.5:
         return ()
@@ -83,7 +83,7 @@ def groups(stage: Stage) -> Sequence[Caller]:
 
 
 def locks(stage: Stage) -> Sequence[Caller]:
-    """Some that want the same few locks."""
+    """Clients that compete for the same few locks."""
     rng = stage.rng_of("locks")
     if rng.random() < 0.5:
         return ()
@@ -99,7 +99,7 @@ def locks(stage: Stage) -> Sequence[Caller]:
 
 
 def limits(stage: Stage) -> Sequence[Caller]:
-    """Some that are counted."""
+    """Clients that check rate limits."""
     rng = stage.rng_of("limits")
     if rng.random() < 0.5:
         return ()
@@ -114,7 +114,7 @@ def limits(stage: Stage) -> Sequence[Caller]:
 
 
 def users(stage: Stage) -> Sequence[Caller]:
-    """Some that make users, in a cluster that wants to know who asks."""
+    """A client that creates users and turns authentication on and off."""
     rng = stage.rng_of("users")
     if rng.random() < 0.7:
         return ()
@@ -122,7 +122,7 @@ def users(stage: Stage) -> Sequence[Caller]:
 
 
 def caches(stage: Stage) -> Sequence[Caller]:
-    """Some that share a cache. Most stay with a node that serves them: it is they who see old values."""
+    """Clients that share a cache. Most stay with one node, which exposes stale values."""
     rng = stage.rng_of("caches")
     if rng.random() < 0.5:
         return ()
@@ -138,7 +138,7 @@ def caches(stage: Stage) -> Sequence[Caller]:
 
 
 def watches(stage: Stage) -> Sequence[Caller]:
-    """Some that watch what the others do."""
+    """Clients that watch the other clients' writes."""
     rng = stage.rng_of("watches")
     if rng.random() < 0.4:
         return ()
@@ -150,7 +150,7 @@ def watches(stage: Stage) -> Sequence[Caller]:
 
 
 def leases(stage: Stage) -> Sequence[Caller]:
-    """Some with leases and keys that end by time, each with its own."""
+    """Clients that each have their own leases and keys with a TTL."""
     rng = stage.rng_of("leases")
     if rng.random() < 0.4:
         return ()
@@ -165,7 +165,7 @@ def leases(stage: Stage) -> Sequence[Caller]:
 
 
 def transactions(stage: Stage) -> Sequence[Caller]:
-    """Some that change several keys at once, and one that makes backups meanwhile."""
+    """Clients that change several keys at once, and one that takes backups meanwhile."""
     rng = stage.rng_of("transactions")
     if rng.random() < 0.4:
         return ()
@@ -191,7 +191,7 @@ def transactions(stage: Stage) -> Sequence[Caller]:
 
 
 def probers(stage: Stage) -> Sequence[Caller]:
-    """Those that look closely when something was staged: a reader and a writer for each node."""
+    """A reader and a writer for each node, active only around faults (`probers.py`)."""
     cluster = stage.cluster
     keys: dict[ShardId, str] = {}
     number = 0

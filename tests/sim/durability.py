@@ -1,6 +1,6 @@
-"""A replica that comes back knows what it had promised: checked over the restarts of its node.
+"""Checks that a restarted replica remembers its votes and the entries that it acknowledged.
 
-The core and its host are asked only what they said to others, and what they start with: no log is trusted.
+The check does not read the log. It compares the messages that a replica sent with its state after a restart.
 """
 
 from __future__ import annotations
@@ -24,21 +24,21 @@ class Vote(NamedTuple):
 
 
 class End(NamedTuple):
-    """Of a log, in Raft's order of logs."""
+    """The last entry of a log. The tuples compare like logs do in Raft."""
 
     term: Term
     last: LogIndex
 
 
 class Durability:
-    """`failures` gets what a replica has forgotten. Replicas in quarantine are hosted no more, and free."""
+    """Appends to `failures` when a replica forgets a promise. Quarantined replicas are exempt."""
 
     def __init__(self, failures: list[str]) -> None:
         self._failures = failures
         self._votes: dict[Key, Vote] = {}
         self._ends: dict[Key, End] = {}
         self._acknowledged: dict[Key, End] = {}
-        """The term of the leader to whom a replica said that its log matches, and up to where."""
+        """For each replica: the term of the leader to which it acknowledged entries, and the last index."""
 
     def watch(self, process: Process) -> None:
         host = process.node.host
@@ -74,8 +74,8 @@ class Durability:
                 self._ends[key] = End(term, message.index)
 
     def _shorten(self, replica: Replica, index: LogIndex, *, is_covered: bool) -> None:
-        """A truncation is on its way to the disk; it may be there after a crash, or not. `is_covered`: a
-        snapshot takes the place of what goes."""
+        """Account for a truncation, which may or may not survive a crash. `is_covered`: a snapshot replaces
+        the removed entries."""
         key = (replica.shard, replica.me)
         known = self._acknowledged.get(key)
         if known is not None and not is_covered and known.term == replica.core.term and index < known.last:

@@ -1,9 +1,9 @@
-"""What goes wrong in a random run: one fault at a time is drawn, and they pile up.
+"""The faults of a random run. They are drawn one at a time and may overlap.
 
-Every fault heals by itself after a while, or when `heal` is called. No seed has them all (swarm testing):
-each draws which kinds it has, how often each of them, and how fast they follow each other, so that what one
-fault would hide from another shows elsewhere. Rot and changes of members exclude each other, because rot on
-the only voter of a shard loses data in any system.
+Every fault ends by itself after a while, or when `heal` is called. No seed has all kinds (swarm testing):
+each seed draws its kinds, their weights and the gaps between faults, so that a bug that one fault hides shows
+in another seed. Bit rot and membership changes exclude each other, because rot on the only voter of a shard
+loses data in any system.
 """
 
 from __future__ import annotations
@@ -69,21 +69,21 @@ ALL_FAULTS = tuple(sorted({*EVERYWHERE, *ALL_STAGED, *_OF_PROFILES} - {"fail_dis
 )
 """Names under which faults are counted."""
 CALM_S = 2.5
-"""How long a fault of several steps waits until all is well."""
+"""How long a staged fault waits at most for the cluster to be healthy."""
 CLOSED_SHARE = 0.08
 CLOSED = ("identity", "wal", "tablets/")
 WHY_CLOSED = (errno.EACCES, errno.EMFILE, errno.EIO)
-"""How often a start can not get at its files, at which, and why."""
+"""The share of starts at which files are inaccessible, the possible paths, and the possible errors."""
 SHARE = 0.5
 STAGED_SHARE = 0.6
 STAGED_LATER_SHARE = 0.3
-"""Of the kinds of faults, how many a seed has."""
+"""The probabilities that a seed has a given kind of simple, staged or later staged fault."""
 KINDS_MIN = 5
 GAPS_S = ((0.1, 0.6), (0.2, 1.0), (0.2, 1.6))
 
 
 class Faults:
-    """`start` starts a node; a fault that finds nothing to do counts as "nothing"."""
+    """Injects the faults. `start` starts a node. A fault that finds no victim is counted as "nothing"."""
 
     def __init__(self, cluster: SimCluster, rng: Random, start: Callable[[NodeId], None]) -> None:
         self.cluster = cluster
@@ -96,7 +96,7 @@ class Faults:
         self.weights = self._swarm()
         self.gap_s = rng.choice(GAPS_S)
         self.favourite: ShardId | None = None
-        """The shard that most clients work on: many faults aim at it."""
+        """The shard that most clients use. Many faults target it."""
         self.ambush = Ambush(self)
         self.staged = Staged(self)
         self.blows: dict[str, Callable[[NodeId], None]] = {
@@ -111,7 +111,7 @@ class Faults:
             "hang_disk": self._hang_named,
         }
         self.rotten: NodeId | None = None
-        """The one node whose log was damaged and whose replicas are not all back yet."""
+        """The node whose log was damaged and whose replicas are not all rebuilt yet, if any."""
         self.start_crash_share = rng.choice((0.0, 0.1, 0.3))
         self._closed = Random(f"{self.world.seed}/closed files")
         self._dying = NodeId("")
@@ -149,12 +149,12 @@ class Faults:
             self.world.after(0.05, self._fire_when_calm, kind, until)
 
     def _is_calm(self) -> bool:
-        """All nodes are there and every shard has its leader."""
+        """Whether all nodes are running and every shard has a leader."""
         is_whole = len(self.cluster.processes) == len(self.cluster.machines)
         return is_whole and self.cluster.has_all_leaders()
 
     def _calm(self) -> None:
-        """End what is wrong: what comes now shows nothing if others are in its way."""
+        """End the current faults, which would interfere with the staged fault that comes next."""
         self.cluster.network.reconnect()
         self._good_network()
         for name, machine in self.cluster.machines.items():
@@ -168,7 +168,7 @@ class Faults:
                 process.runtime.wake()
 
     def _swarm(self) -> dict[str, int]:
-        """Which kinds of faults this seed has, and how often each."""
+        """Draw the kinds of faults for this seed, and their weights."""
         rng = self.rng
         kinds = [
             kind for kind in EVERYWHERE if rng.random() < (STAGED_SHARE if kind in ALL_STAGED else SHARE)
@@ -189,7 +189,7 @@ class Faults:
         self.fired[fired] = self.fired.get(fired, 0) + 1
 
     def hurry(self, shard: ShardId | None = None, seconds: float = HURRY_S) -> None:
-        """Let the clients ask faster for a moment, and some look closely: now answers may be wrong."""
+        """Speed up the clients and wake the probers for a moment, while wrong answers are likeliest."""
         self.cluster.hurry_until = max(self.cluster.hurry_until, self.world.now + seconds)
         if shard is None or shard not in self._shards():
             shard = self.favourite or ShardId(0)
@@ -198,7 +198,7 @@ class Faults:
     # ---- processes -------------------------------------------------------------------------------
 
     def _any_process(self) -> Process | None:
-        """Often a leader: it is what most guards are about."""
+        """A random running process, biased towards leaders, which most safety checks concern."""
         leader = self.some_leader()[1]
         if leader is not None and self.rng.random() < 0.5:
             return leader
@@ -234,7 +234,7 @@ class Faults:
         return "torn_write"
 
     def _die_at_step(self, name: NodeId, steps_left: int, path_part: str) -> None:
-        """The process does not get beyond so many more changes of its files."""
+        """Crash the process after `steps_left` more changes to files whose path contains `path_part`."""
 
         def on_step(_step: str, path: str) -> None:
             nonlocal steps_left
@@ -247,12 +247,12 @@ class Faults:
         self.cluster.machines[name].files.on_step = on_step
 
     def after_crash(self) -> None:
-        """Some process has come to its last step."""
+        """End the process that has just reached the crash point set by `_die_at_step`."""
         if self._dying in self.cluster.processes:
             self.end(self.cluster.processes[self._dying], power_loss=self.rng.random() < 0.7)
 
     def before_start(self, name: NodeId) -> None:
-        """Now and then a node dies again while it recovers, or soon after; or it can not get at its files."""
+        """Sometimes make the node crash during or soon after recovery, or deny it access to its files."""
         files = self.cluster.machines[name].files
         files.admit()
         if not self.is_healing and self.rng.random() < self.start_crash_share:
@@ -282,7 +282,7 @@ class Faults:
             self.hurry()
 
     def _clock_jump(self) -> str:
-        """Forward: a virtual machine was suspended, and CLOCK_BOOTTIME counts that. It never goes back."""
+        """Jump a clock forward, as CLOCK_BOOTTIME does when a VM is suspended. It never goes back."""
         process = self._any_process()
         if process is None:
             return "nothing"
@@ -308,7 +308,7 @@ class Faults:
         return "one_way_cut"
 
     def _pair_cut(self) -> str:
-        """Two nodes do not hear each other, all others hear both: a non-transitive partition."""
+        """Cut the link between two nodes, which both still reach all others: a non-transitive partition."""
         a, b = self.rng.sample(self.cluster.config.node_ids(), 2)
         self.cut_both_ways({(a, b)})
         return "pair_cut"
@@ -333,7 +333,7 @@ class Faults:
         )
 
     def stick(self, connections: set[tuple[NodeId, NodeId, Lane]], seconds: float) -> None:
-        """Let connections hang, until they are given up."""
+        """Make single connections drop all frames for `seconds`."""
         self._lose(self.cluster.network.stuck, connections, seconds)
 
     def _lose(self, lost: set[Any], more: set[Any], seconds: float) -> None:
@@ -341,7 +341,7 @@ class Faults:
         self.world.after(seconds, lost.difference_update, more)
 
     def _slow_link(self) -> str:
-        """What goes one way between some nodes takes long."""
+        """Delay some links of one node, in one direction."""
         name = self._some_node()
         other = self.rng.choice([each for each in self.cluster.config.node_ids() if each != name])
         self.slow(self.rng.choice((self.links_into(name), self.links_out_of(name), {(name, other)})))
@@ -410,7 +410,7 @@ class Faults:
         return f"fail_{step}"
 
     def _lose_power_again(self, process: Process) -> None:
-        """Of a node that should have ended by itself: what it has failed to sync is lost now."""
+        """Cut the power of a node that survived a failed sync, so that the unsynced data is lost."""
         if not self.is_healing and self.cluster.processes.get(process.name) is process:
             self.end(process, power_loss=True)
 
@@ -427,8 +427,8 @@ class Faults:
         return "disk_full"
 
     def _rot(self) -> str:
-        """Stop a node, damage its log where it was surely synced, start it: it must notice, and may be
-        rebuilt. One node at a time, or a shard could lose its last whole copy."""
+        """Stop a node, flip a bit in the synced part of its log, and restart it. It must detect the damage
+        and may be rebuilt. Only one node at a time, or a shard could lose its last intact copy."""
         process = self._any_process()
         if self.rotten is not None or process is None:
             return "nothing"
@@ -460,7 +460,7 @@ class Faults:
         return "ambush"
 
     def _lull(self) -> str:
-        """Nobody asks for anything for a while: shards go quiet."""
+        """Pause all clients for a while, so that shards go quiet."""
         self.cluster.lull_until = self.world.now + self.rng.choice((0.7, 1.5, 3.0))
         return "lull"
 
@@ -468,7 +468,7 @@ class Faults:
         return self.change_members()
 
     def change_members(self, shard: ShardId | None = None) -> str:
-        """Take the vote of some voters, or give it back to all: joint changes, proposed to the core."""
+        """Demote some voters, or promote them all again, by proposing a joint change to the Raft core."""
         if shard is None:
             shard = self.some_leader()[0]
         leader = self.cluster.leader_of(shard)
@@ -482,8 +482,8 @@ class Faults:
         return "members" if self.change(leader, shard, change) else "nothing"
 
     def give_votes_back(self, leader: Process, shard: ShardId) -> bool:
-        """To those who lost them by a fault. The learner of a move may have no log yet: that is left to the
-        leader."""
+        """Promote the learners that a fault demoted. A move's learner may have no log yet, so it is left to
+        the leader."""
         learners = leader.node.host.replicas[shard].core.configuration.learners
         demoted = tuple(each for each in learners if (shard, each) in self._demoted)
         return bool(demoted) and self.change(leader, shard, Change(voters=demoted))
@@ -502,7 +502,7 @@ class Faults:
     # ---- mending ---------------------------------------------------------------------------------
 
     def heal(self) -> None:
-        """End all faults, now; what needs time to mend goes on mending."""
+        """End all faults now. Rebuilds and membership changes finish later."""
         self.is_healing = True
         self.cluster.network.reconnect()
         self.cluster.lull_until = self.cluster.reads_only_until = 0.0
@@ -522,7 +522,7 @@ class Faults:
 
     @property
     def is_mended(self) -> bool:
-        """Every replica is hosted, votes, and no change of members is under way, nor unknown to any."""
+        """Whether every replica is hosted and votes, and all agree on their shard's final configuration."""
         if self.rotten is not None or any(self._unfinished(shard) for shard in self._shards()):
             return False
         known: dict[ShardId, set[Configuration]] = {}
@@ -545,7 +545,7 @@ class Faults:
         return None if is_settled and is_whole else configuration
 
     def _mend(self) -> None:
-        """The operator: asks for rebuilds of what is quarantined, and gives votes back in the end."""
+        """Act as the operator: request rebuilds of quarantined replicas, and undo demotions after healing."""
         self.world.after(MEND_S, self._mend)
         process = self.cluster.processes.get(self.rotten) if self.rotten is not None else None
         if process is not None and process.node.is_ready:
@@ -563,7 +563,7 @@ class Faults:
                     self.give_votes_back(leader, shard)
 
     def _mends_itself(self, process: Process) -> bool:
-        """Whether the cluster is set up to replace what is lost within the run."""
+        """Whether the settings let the cluster replace a lost replica by itself within the run."""
         placement = self.cluster.config.placement
         return process.node.features.may_move and placement.moves_max > 0 and placement.replace_s < HEALED_S
 

@@ -1,6 +1,6 @@
-"""Clients of a few keys that lie in one shard: batches that write some of them, scans that show them all.
+"""Clients of a few keys in one shard: batches write some of the keys, and scans read them all.
 
-A scan must show one state of the shard, through all its pages.
+All pages of a scan must show the same state of the shard.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ class GroupClient(Caller):
     def _complete(
         self, operation: Operation, outcome: Outcome, result: dict[str, Any] | None, was_unknown: bool
     ) -> None:
-        """Each of them has its own outcome."""
+        """Record the outcome of one operation of a batch."""
         now = self.world.now
         if result is None or result["status"] in _UNSURE:
             self.history.complete(operation, outcome if result is None else "unknown", now)

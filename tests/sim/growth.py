@@ -1,10 +1,10 @@
 """A cluster that grows from 3 nodes to 5 and 7, and shrinks to 3 others, while clients write and nodes die.
 
-    python -m tests.sim.growth --seeds 1-20             some node is killed every few seconds
-    python -m tests.sim.growth --seeds 1-20 --calm      nobody is: what moves, and how long callers wait
+    python -m tests.sim.growth --seeds 1-20             a node is killed every few seconds
+    python -m tests.sim.growth --seeds 1-20 --calm      no kills: measures moves and write latency
 
-An operator repeats a command until it is accepted, and does nothing more: all else goes on by itself. After
-each change the nodes are left alone for a moment, and the cluster must come to rest (`at_rest.py`).
+An operator only repeats each command until it is accepted; the cluster must do the rest. After each change
+the kills pause, and the cluster must come to rest (`at_rest.py`).
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ CLIENTS: Final = 8
 KILL_GAP_S: Final = (1.5, 5.0)
 AWAY_S: Final = (0.05, 0.5, 2.0, 5.0)
 KILLING_S: Final = 15.0
-"""At least, in each stage."""
+"""Minimum duration of the kills in each stage."""
 STAGE_S: Final = 180.0
 REST_S: Final = 40.0
 LOOK_S: Final = 0.1
 MOVED_MAX: Final = 1.2
-"""Replicas made, for each one that a new node should get or a removed one held."""
+"""Maximum ratio of replicas created to replicas that had to move."""
 CALM_WAIT_S: Final = 2.0
-"""Nobody dies, so nothing but handed over leaderships may hold a write up: less than an election."""
+"""Maximum write latency without kills. Only leadership transfers, faster than elections, may delay writes."""
 
 
 class Outcome(msgspec.Struct):
@@ -55,9 +55,9 @@ class Outcome(msgspec.Struct):
     operations: int = 0
     kills: int = 0
     moved: list[int] = []
-    """Replicas made in each stage."""
+    """The number of replicas created in each stage."""
     due: list[float] = []
-    """Replicas that had to be."""
+    """The number of replicas that had to move in each stage."""
     longest_write_s: float = 0.0
     simulated_s: float = 0.0
 
@@ -73,7 +73,7 @@ class Stage(NamedTuple):
     coming: tuple[NodeId, ...] = ()
     going: tuple[NodeId, ...] = ()
     lost: tuple[NodeId, ...] = ()
-    """Their disks are gone; in a calm run they go like others."""
+    """Nodes that lose their disks. In a calm run they are removed normally."""
 
     def __str__(self) -> str:
         gone = (*self.going, *self.lost)
@@ -88,7 +88,7 @@ STAGES: Final = (
 
 
 class GrowthClient(Client):
-    """Asks whoever is in the cluster, and none that is about to stop: its port is closed."""
+    """Uses any member except those that are stopping, whose ports are closed."""
 
     def _new_home(self) -> NodeId:
         stopping = {name for name, process in self.cluster.processes.items() if process.failure is not None}
@@ -96,7 +96,7 @@ class GrowthClient(Client):
 
 
 def quick(config: Config) -> Config:
-    """Who is away for as long as a killed node is not yet replaced."""
+    """Fast placement settings, with `replace_s` still longer than a killed node stays down."""
     placement = PlacementSettings(moves_max=4, down_s=2.0, replace_s=30.0, transfer_s=2.0)
     return replace(config, placement=placement)
 
@@ -108,7 +108,7 @@ class Growth:
         self._rng = Random(f"growth/{seed}")
         self._script = Script(seed=seed, shards=SHARDS, edit=quick)
         self._cluster, self._world = self._script.cluster, self._script.world
-        # Logs are cut all the time, so that who comes needs a snapshot.
+        # Compact the logs constantly, so that a new replica needs a snapshot.
         self._cluster.maintenance = MaintenanceSettings(
             memory_log_bytes_max=4_000, unflushed_bytes_max=1_000, flush_after_s=1.0, segments_max=1
         )
@@ -179,14 +179,14 @@ class Growth:
         self.outcome.due.append(due)
 
     def _is_done(self, stage: Stage) -> bool:
-        """While nodes go on dying: who came holds something, and who should go is gone."""
+        """Whether each new node has been assigned a replica, and each departing node is gone."""
         machines, homes = self._cluster.machines, homes_of(self._cluster).values()
         return not any(node in machines for node in stage.going) and all(
             node in machines and any(node in each for each in homes) for node in stage.coming
         )
 
     def _claim(self, name: NodeId) -> None:
-        """Somebody comes with an empty disk, under a name that others have voted by."""
+        """Try to join with an empty disk under the name of an existing member. That must be refused."""
         statuses: list[int] = []
         while not statuses or statuses[-1] in (0, 503, 504):
             asked = len(statuses)
@@ -195,7 +195,7 @@ class Growth:
         if statuses[-1] != 409:
             self.outcome.failures.append(f"{name} is admitted with an empty disk: {statuses[-1]}")
 
-    # ---- who dies --------------------------------------------------------------------------------
+    # ---- kills -----------------------------------------------------------------------------------
 
     def _kill_later(self) -> None:
         if self._may_kill:
@@ -205,7 +205,7 @@ class Growth:
         if not self._may_kill:
             return
         names = sorted(self._cluster.processes)
-        # A majority of each shard may be away for a moment, but not all the time.
+        # At most two nodes are down at once, so a shard loses its majority only briefly.
         if len(names) > len(self._cluster.machines) - 2:
             victim = self._rng.choice(names)
             self._cluster.kill(victim, power_loss=self._rng.random() < 0.5)

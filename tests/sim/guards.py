@@ -1,4 +1,4 @@
-"""Guards that more than one test takes away, to show that it would notice."""
+"""Patches that remove a safety guard. Several tests use each to show that they would notice the bug."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def acknowledge_before_the_sync(patch: pytest.MonkeyPatch) -> None:
 
 
 def promise_before_the_sync(patch: pytest.MonkeyPatch) -> None:
-    """Votes and acknowledgements leave at once; only what a replica counts itself waits."""
+    """Send votes and acknowledgements before the sync. Only the replica's own count waits for it."""
 
     def persist(host: Host, replica: Replica, ready: Ready) -> None:
         host._post_raft(replica, ready.messages_after_sync)
@@ -46,7 +46,7 @@ def promise_before_the_sync(patch: pytest.MonkeyPatch) -> None:
 
 
 def execute_every_time(patch: pytest.MonkeyPatch) -> None:
-    """Writes that were tried before are done again."""
+    """Apply retried writes again instead of deduplicating them."""
 
     def run(batch: WriteBatch, command: list[Any]) -> CommandResult:
         return CommandResult(False, apply_ops(batch, command[1:]))

@@ -1,8 +1,7 @@
-"""Shards at rest, in which something must end by time: at the end of a run, when nobody asks for anything.
+"""Checks that keys expire on time in idle shards, at the end of a run.
 
-A key with a time to live is written to each shard, and then leadership changes hands again and again. Nothing
-else moves the shards' clocks meanwhile, and yet no change of leader may make a key live longer, or shorter
-(pitfalls 4, 42).
+A key with a TTL is written to each shard, and then leadership is transferred repeatedly. No other write
+advances the shard clocks, and yet no change of leader may lengthen or shorten a key's life (pitfalls 4, 42).
 """
 
 from __future__ import annotations
@@ -18,13 +17,13 @@ if TYPE_CHECKING:
 
 TTL_S = 5
 EARLY_S = 0.9 * TTL_S
-"""Clocks differ in rate by less than that."""
+"""The keys must still exist at this time: clock rates differ by less than 10 %."""
 TURNS_S = (1.2, 2.2, 3.2, 4.2, 5.2, 6.2, 7.2)
-"""When leaders change. A key that each of them gave its whole time anew would outlive the rest."""
+"""The times of the leadership transfers. If each leader restarted the TTL, the key would outlive the run."""
 
 
 class Idle:
-    """`begin` it when the clients have stopped; `judge` tells what ended too soon or too late."""
+    """Call `begin` after the clients have stopped. `check` reports keys that expired too early or late."""
 
     def __init__(self, faults: Faults, rng: Random) -> None:
         self.cluster = faults.cluster
@@ -63,7 +62,7 @@ class Idle:
                 leader.node.ask_transfer(shard, self.rng.choice(heirs))
 
     def _is_there(self, shard: ShardId) -> bool:
-        """By what any replica has applied."""
+        """Whether any replica of the shard still has the key."""
         query = ["get", self._keys[shard].encode(), None]
         replicas = (process.node.host.replicas.get(shard) for process in self.cluster.processes.values())
         return any(replica is not None and replica.machine.query(query) is not None for replica in replicas)

@@ -1,4 +1,4 @@
-"""What must hold after every event of a simulated run, seen from inside the nodes."""
+"""Invariants of the nodes' internal state, checked after every event of a simulated run."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 
 
 Life = tuple[str, ShardId, ReplicaId]
-"""A replica in one life of its node."""
+"""Identifies a replica within one process of its node."""
 
 
 def _mark(core: Core) -> tuple[object, ...]:
-    """Changes whenever anything changed that a claim is about."""
+    """A fingerprint of all state of the core that the invariants depend on."""
     log = core.log
     return (
         core.term,
@@ -43,7 +43,7 @@ def _mark(core: Core) -> tuple[object, ...]:
 
 
 class ClusterInvariants:
-    """Checks the replicas that the last event touched; `failures` gets what does not hold."""
+    """Checks the replicas that the last event touched, and appends violations to `failures`."""
 
     def __init__(self, cluster: SimCluster, failures: list[str]) -> None:
         self._cluster = cluster

@@ -1,7 +1,7 @@
-"""Clients of leases and of keys with a time to live, each with its own: kept alive, left to die, revoked.
+"""Clients that each have their own leases and keys with a TTL: kept alive, left to expire, or revoked.
 
-Some ids of leases are granted again right after their end, while what was said about the earlier grant may
-still be on its way.
+Some lease ids are granted again right after a revoke, while messages about the earlier generation may still
+be in flight.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tests.sim.cluster import SimCluster
 
 _JSON = {"Content-Type": "application/json"}
 LATE_MS = 1_000
-"""What is due may wait so long for its removal, on a healthy cluster."""
+"""How long an expired key or lease may await removal on a healthy cluster."""
 
 
 class LeaseClient(Caller):
@@ -28,7 +28,7 @@ class LeaseClient(Caller):
         self.own = History()
         self.loyalty = 0.5
         self.crowd: list[LeaseClient] = []
-        """All of them, for the one that judges."""
+        """All lease clients; set only in the client that checks their histories."""
         self._count = 0
         self._lease: str | None = None
         self._again: str | None = None
@@ -52,7 +52,7 @@ class LeaseClient(Caller):
         elif draw < 0.96:
             self._revoke(self._lease)
         else:
-            # Left to die.
+            # Leave the lease to expire.
             self._lease = None
             self.finished()
 
@@ -61,7 +61,7 @@ class LeaseClient(Caller):
         return f"{prefix}{self.number}-{self._count}"
 
     def _ask(self, kind: str, subject: str, argument: Any, ask: Ask, answered: Any, *more: str) -> None:
-        """`more`: further subjects of the same request."""
+        """Send a request and record one operation for `subject` and for each of `more`."""
         operations = [
             self.own.invoke(self.number, kind, each, argument, self.world.now) for each in (subject, *more)
         ]
@@ -70,7 +70,7 @@ class LeaseClient(Caller):
             if response is not None and response.status in (404, 412) and kind != "look":
                 outcome = "conflict"
             elif response is not None and response.status == 409:
-                # Others held the keys of this transaction; an earlier copy of it may not have met them.
+                # Another transaction held the keys. An earlier attempt may still have been applied.
                 outcome = "unknown" if attempt.was_unknown else "refused"
             result = answered(response) if outcome == "ok" and response is not None else None
             for operation in operations:
@@ -83,7 +83,7 @@ class LeaseClient(Caller):
         attempt.send()
 
     def _follow(self, operation: Operation) -> None:
-        """Never touch again what did not answer."""
+        """Update the client's keys and lease. Abandon those whose state has become unknown."""
         kind, outcome = operation.kind, operation.outcome
         if kind == "keep" and outcome == "ok" and operation.key not in self._keys:
             self._keys.append(operation.key)
@@ -124,7 +124,7 @@ class LeaseClient(Caller):
         self._ask("keep", key, argument, Ask("PUT", f"/v1/kv/{key}?{how}", {}, b"v"), lambda _: {})
 
     def _keep_two(self, argument: dict[str, Any]) -> None:
-        """In one transaction, most often of two shards."""
+        """Put two keys in one transaction, which usually spans two shards."""
         keys = [self._fresh("t"), self.rng.choice(self._keys) if self._keys else self._fresh("t")]
         puts = [{"op": "put", "key": key, "value": "v", **argument} for key in keys]
         self.cluster.states["transaction with a lease"] += 1
@@ -151,7 +151,7 @@ class LeaseClient(Caller):
         return [f"life {fault}" for fault in check_lives(operations, ahead) + self._left_behind()]
 
     def _left_behind(self) -> list[str]:
-        """What should have gone by now, on a cluster that has been well for a while."""
+        """Find expired keys and leases that a healthy cluster should have removed by now."""
         faults = []
         for shard in range(self.cluster.config.shards):
             leader = self.cluster.leader_of(shard)  # type: ignore[arg-type]
@@ -168,7 +168,7 @@ class LeaseClient(Caller):
         return faults
 
     def _orphans(self, engine: Any, shard: int) -> list[str]:
-        """Keys tied to a grant that does not live."""
+        """Find keys attached to a lease generation that no longer exists."""
         faults = []
         for record_key, _ in engine.scan(keys.LEASED_KEY, b"l"):
             length = record_key[1]

@@ -1,4 +1,4 @@
-"""Clients that are limited: by name, by address, and by both at once, while the limits change."""
+"""Clients that check rate limits by user, by address, and by both at once, while the policies change."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class LimitClient(Caller):
         super().__init__(cluster, number, rng)
         self.own = History()
         self.crowd: list[LimitClient] = []
-        """All of them, for the one that judges."""
+        """All rate limit clients; set only in the client that checks their histories."""
 
     def ask_next(self) -> None:
         rng = self.rng

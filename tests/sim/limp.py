@@ -1,8 +1,8 @@
-"""One lasting fault that a cluster must live with: every shard goes on, through its whole nodes.
+"""One permanent fault, under which every shard must keep serving through the healthy nodes.
 
-The random faults of a run end too soon to tell whether the cluster would ever have got over them. So some
-runs end with one that does not: a node that is deaf or mute, two that do not hear each other, a disk that
-hangs, a process that is stopped (pitfalls 21, 22).
+The random faults of a run end too soon to show whether the cluster would have recovered by itself. So some
+runs end with a lasting fault: a node that cannot receive ("deaf") or send ("mute"), a cut between two nodes,
+a hung disk, or a stopped process (pitfalls 21, 22).
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ if TYPE_CHECKING:
 
 MANNERS = ("deaf", "mute", "pair", "hung disk", "stopped")
 LIMP_S = 15.0
-"""Long enough for a leader to notice, to be replaced, and for the answer."""
+"""Long enough for a leader to detect the fault and be replaced, and for a request to be answered."""
 SETTLE_S = 2.5
-"""The fault is there for so long before the first question."""
+"""Delay between the start of the fault and the first request."""
 ASK_AGAIN_S = 1.0
 
 
 class Limp:
-    """Begin it, run the world until `is_over` or `LIMP_S` have passed, then `end` it."""
+    """Call `begin`, run the world until `is_over` or for `LIMP_S`, then call `end`."""
 
     def __init__(self, faults: Faults, rng: Random) -> None:
         self.faults = faults
@@ -37,10 +37,10 @@ class Limp:
         self.lame = self._choose_node()
         self._keys = {self.cluster.shard_of(key): key for key in (f"limp-{number}" for number in range(200))}
         self.waiting = set(self._keys)
-        """Shards that have not served since."""
+        """Shards that have not yet served a write under the fault."""
 
     def _choose_node(self) -> NodeId:
-        """Mostly one that leads."""
+        """Choose the faulty node, usually a leader."""
         shard = ShardId(self.rng.randrange(self.cluster.config.shards))
         leader = self.cluster.leader_of(shard)
         if leader is not None and self.rng.random() < 0.75:
@@ -48,7 +48,7 @@ class Limp:
         return self.rng.choice(self.cluster.config.node_ids())
 
     def begin(self) -> None:
-        # Also a node that has joined, or will: with it a mute leader would keep its majority.
+        # Include the node that may join, or a mute leader could keep its majority through it.
         network, others = (
             self.cluster.network,
             sorted({*self.cluster.config.node_ids(), NEWCOMER} - {self.lame}),
@@ -86,7 +86,7 @@ class Limp:
         self.cluster.request(name, "PUT", f"/v1/kv/{self._keys[shard]}", headers, b"1", done)
 
     def end(self) -> None:
-        """What hangs, in a disk's queue or in a stopped process, does not come back: that takes a restart."""
+        """Kill a node with a hung disk or a stopped process: only a restart clears its pending work."""
         if self.manner in ("hung disk", "stopped") and self.lame in self.cluster.processes:
             self.cluster.kill(self.lame, power_loss=False)
 

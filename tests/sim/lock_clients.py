@@ -1,6 +1,6 @@
-"""Clients of a few locks that many want: taken, waited for, kept, given back or left lying.
+"""Clients that compete for a few locks: they acquire, wait, keep alive and release.
 
-They hang up now and then while they wait, and sometimes go without giving back what they hold.
+Sometimes they hang up while waiting, or abandon a lock without releasing it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class LockClient(Caller):
         self.loyalty = 0.5
         self.own = History()
         self.crowd: list[LockClient] = []
-        """All of them, for the one that judges."""
+        """All lock clients; set only in the client that checks their histories."""
 
     def ask_next(self) -> None:
         name = self.rng.choice(self.names)
@@ -96,14 +96,14 @@ class LockClient(Caller):
             self.finished()
 
     def judge(self) -> list[str]:
-        # Where a clock jumps ahead of the world, time in force is shorter than what clients measure.
+        # After a clock jump, a lock may rightly expire sooner than its client measures.
         if not self.crowd or self.cluster.counts.get("clock_jumps"):
             return []
         faults = check_locks(operation for client in self.crowd for operation in client.own.operations)
         return faults + self._overdue()
 
     def _overdue(self) -> list[str]:
-        """Nobody may wait behind somebody whose time has passed long ago."""
+        """Find locks whose holder expired long ago but was not removed."""
         faults = []
         for name in self.names:
             key = b"_locks/" + name.encode()

@@ -1,4 +1,4 @@
-"""What must hold of the members of shards while replicas come and go."""
+"""Invariants of shard membership while replicas are added and removed."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class Membership:
-    """Each shard's configurations as they come into force, and which replicas surely know of them."""
+    """Tracks each shard's configurations as they take effect, and which replicas have them on disk."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
@@ -23,20 +23,20 @@ class Membership:
         self._newest: dict[ShardId, tuple[int, Configuration]] = {}
         """The last configuration that was not joint, and the first index at which it was seen in force."""
         self._left: dict[tuple[ShardId, ReplicaId], tuple[int, Configuration]] = {}
-        """The first configuration without a former member."""
+        """For each former member: the first configuration without it, and that configuration's index."""
         self._voted: set[tuple[ShardId, ReplicaId]] = set()
         self._durable: dict[tuple[ShardId, ReplicaId], LogIndex] = {}
-        """Up to where each replica has on disk that entries are committed."""
+        """The highest commit index that each replica has had on disk."""
 
     def look(self, replica: Replica) -> None:
-        """Raises: InvariantViolated."""
+        """Check the configuration of a replica. Raises InvariantViolated."""
         machine, core = replica.machine, replica.core
         key = replica.shard, replica.me
         self._durable[key] = max(core.durable_commit, self._durable.get(key, LogIndex(0)))
         if machine.applied != core.applied_index or machine.applied == 0:
             return  # the tablet of a snapshot is in place before its record is synced
         if machine.configuration == core.configuration == Configuration():
-            return  # who joins knows no configuration until it has applied one
+            return  # a new replica has no configuration until it has applied one
         known = self._members.setdefault((replica.shard, machine.applied), machine.configuration)
         if not known == machine.configuration == core.configuration:
             raise InvariantViolated(
@@ -46,7 +46,7 @@ class Membership:
         self._follow(replica, known)
 
     def _follow(self, replica: Replica, configuration: Configuration) -> None:
-        """A voter leaves only when another votes in its place, or when there is one too many."""
+        """Check that a voter leaves only after its replacement votes, or if there is one voter too many."""
         shard, index = replica.shard, replica.machine.applied
         if configuration.is_joint:
             return
@@ -65,19 +65,19 @@ class Membership:
     def _check_newcomers(
         self, shard: ShardId, index: int, before: Configuration, configuration: Configuration
     ) -> None:
-        """Who gets a vote in a move has at least what there was when it came."""
+        """Check that a learner promoted in a move has the log at least up to where it was added."""
         self._voted.update((shard, voter) for voter in before.voters)
         for voter in {*configuration.voters}.intersection(before.learners):
             process = self._cluster.processes.get(node_of(voter))
             if (shard, voter) in self._voted or process is None or not process.node.is_ready:
-                continue  # a fault gives it its vote back, or can not be asked
+                continue  # promoted again after a fault demoted it, or its node is not ready
             replica = process.node.host.replicas.get(shard)
             is_whole = replica is not None and replica.me == voter and replica.core.last_index >= index
             if not is_whole and shard not in process.node.host.damaged:
                 raise InvariantViolated(f"{voter} votes in shard {shard} without the log from before it")
 
     def watch(self, process: Process, failures: list[str]) -> None:
-        """Look at each replica that is let go, when that happens."""
+        """Check each replica at the moment when the process removes it."""
         remove = process.node.host.remove
 
         def removed(replica: Replica) -> None:
@@ -90,7 +90,8 @@ class Membership:
         process.node.host.remove = removed  # type: ignore[method-assign]
 
     def _ending(self, replica: Replica) -> str | None:
-        """Nobody may still need the vote of who ends: a majority must know for good that it is out."""
+        """Describe why it is unsafe to destroy the replica, if so: a majority must have its removal on
+        disk."""
         left = self._left.get((replica.shard, replica.me))
         if left is None:
             return f"{replica.me} ends as a member of shard {replica.shard}"
@@ -106,14 +107,14 @@ class Membership:
 
 
 def _index_of_change(replica: Replica) -> int:
-    """Of the entry whose configuration is in force. Later ones may have been applied with it (seed 698)."""
+    """The index of the configuration in force. Later entries may have been applied with it (seed 698)."""
     log = replica.core.log
     applied = log.between(log.base_index, replica.machine.applied)
     return max((entry.index for entry in applied if entry.kind == CONFIGURATION), default=log.base_index)
 
 
 def unmet_wishes(cluster: SimCluster) -> list[str]:
-    """Where the shards are not where the meta shard says they should be; at rest there must be none."""
+    """Describe the shards that are not at their desired placement. At rest there must be none."""
     unmet = []
     desired_placements = max(
         (process.node.cluster_map for process in cluster.processes.values()),

@@ -1,4 +1,4 @@
-"""A simulated cluster in which a replica moves: what the tests of moves tell."""
+"""A simulated cluster in which a replica moves: the fixture of the move tests."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ AGAIN_S: Final = 1.0
 
 
 class MoveStory(Story):
-    """A cluster of four. One of the three homes of the only shard is to leave it to the fourth node."""
+    """Four nodes and one shard. One of the shard's three replicas is to move to the fourth node."""
 
     def __init__(
         self, seed: int = 1, nodes: int = 4, *, does_victim_lead: bool = False, replication: int = 3
@@ -31,7 +31,7 @@ class MoveStory(Story):
         self.goal = [*(node for node in self.homes if node != self.victim), self.target]
 
     def wish(self, homes: Sequence[NodeId]) -> None:
-        """Have a wish written into the meta shard, as soon as somebody can."""
+        """Write a desired placement into the meta shard, retrying until all nodes have it."""
         self.wished = tuple(homes)
         self._write_wish()
 
@@ -75,14 +75,14 @@ class MoveStory(Story):
         return sorted(name for name, process in processes if shard in process.node.host.replicas)
 
     def alive(self) -> list[NodeId]:
-        """The wished homes that run."""
+        """The desired nodes that are running."""
         return sorted(node for node in self.wished if node in self.cluster.processes)
 
     def is_over(self) -> bool:
         return self.has_swapped() and self.hosts() == self.alive()
 
     def check_whole(self) -> None:
-        """The shard is where it should be, equal everywhere, and nothing of it is left elsewhere."""
+        """Check that the shard has equal replicas on its desired nodes and no remains elsewhere."""
         self.until(self.is_over)
         self.run(3.0)
         assert self.is_over()

@@ -1,7 +1,7 @@
-"""Planted bugs: what the simulator must find, or it would not find the real ones either.
+"""Planted bugs. The simulator must find these, or it would not find real bugs either.
 
-Each mutation takes one guard away or gets one step wrong, by patching a function of the shipped code for
-as long as a `with` lasts. `pitfall` is the number of the entry of the list of pitfalls that it falls into.
+Each mutation removes one guard or gets one step wrong, by patching the production code for the duration of a
+`with` block. `pitfall` is the number of the matching entry in the list of pitfalls.
 """
 
 from tests.sim import (

@@ -1,4 +1,4 @@
-"""Bugs in who may do what."""
+"""Bugs in authentication and authorization."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bugs in how two releases live in one cluster."""
+"""Bugs in feature levels, which let two releases run in one cluster."""
 
 from __future__ import annotations
 

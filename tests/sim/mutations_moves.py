@@ -1,4 +1,4 @@
-"""Bugs in how replicas come to nodes and leave them."""
+"""Bugs in moving replicas and in adding and removing nodes."""
 
 from __future__ import annotations
 

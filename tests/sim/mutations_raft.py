@@ -220,7 +220,7 @@ def votes_right_after_restart() -> Iterator[None]:
         yield
 
 
-# --- 7 to 11: what is durable when
+# --- 7 to 11: durability
 
 
 @planted(7, "a leader counts its own entries before they are synced")
@@ -374,7 +374,7 @@ def quarantine_ignored() -> Iterator[None]:
         yield
 
 
-# --- 21, 22: leaders that are in the way
+# --- 21, 22: leaders that block progress
 
 
 @planted(21, "a leader that hears no quorum goes on leading")

@@ -1,4 +1,4 @@
-"""Bugs in the log, tablets, snapshots, sessions and in what is applied."""
+"""Bugs in the log, tablets, snapshots, sessions and the state machine."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.sim.plant import planted
 
 
 def _lacks_last_write(method: str) -> Iterator[None]:
-    """What a method saves of a tablet has its last applied index, but not the data that came with it."""
+    """Make the engine's `method` save the last applied index without the data of that write."""
     write, save = MemoryEngine.write, getattr(MemoryEngine, method)
     before: dict[int, dict[bytes, bytes | None]] = {}
 

@@ -1,4 +1,4 @@
-"""Bugs in what has a deadline, and in watches."""
+"""Bugs in expiry, leases and watches."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ from tests.sim.world import SimRuntime, World
 Deliver = Callable[[NodeId, Lane, bytes], None]
 
 Sift = Callable[[NodeId, NodeId, peer.PeerMessage], peer.PeerMessage | None]
-"""Source, target, message: what arrives of it, None for nothing."""
+"""A filter: maps (source, target, message) to the message that arrives, or None to drop it."""
 
 
 class NetworkFaults:
@@ -23,7 +23,7 @@ class NetworkFaults:
         self.loss = 0.0
         self.repeat = 0.0
         self.repeat_within_s = 0.01
-        """How late the second copy may be."""
+        """Maximum delay of a duplicate."""
         self.reorder = 0.0
         self.delay_low, self.delay_high = 0.0002, 0.002
 
@@ -37,14 +37,14 @@ class Network:
         self.cut: set[tuple[NodeId, NodeId]] = set()
         """Directed links on which nothing arrives."""
         self.astray: set[tuple[NodeId, NodeId]] = set()
-        """Links that are not there: the source looks for the target where it is not."""
+        """Directed links that are down because the source has a wrong address for the target."""
         self.stuck: set[tuple[NodeId, NodeId, Lane]] = set()
         """Single connections that hang, while others between the same nodes do not."""
         self.delays: dict[tuple[NodeId, NodeId], float] = {}
-        """Seconds that a directed link takes more than the others."""
+        """Extra delay of each directed link, in seconds."""
         self.counts = {"sent": 0, "lost": 0, "repeated": 0, "reordered": 0, "cut": 0}
         self.sift: Sift | None = None
-        """Set by schedules that decide message by message."""
+        """Set by scripted tests that filter single messages."""
         self._last_arrival: dict[tuple[NodeId, NodeId, Lane], float] = {}
 
     def listen(self, node: NodeId, deliver: Deliver) -> None:
@@ -80,7 +80,7 @@ class Network:
         return True
 
     def reconnect(self) -> None:
-        """All links are there again, and as quick as each other."""
+        """Remove all cuts, hung connections and extra delays."""
         self.cut.clear()
         self.stuck.clear()
         self.delays.clear()

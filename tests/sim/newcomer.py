@@ -1,5 +1,5 @@
-"""In some runs a node joins while everything else goes wrong. Whoever it asks may die, and so may it. Then it
-stays, or goes for good, or another is emptied. Each command is given again until it is accepted."""
+"""In some runs a node joins during the faults, which may kill it or the member that it contacts. Afterwards
+it stays or is removed, or another node is drained. Each command is retried until it is accepted."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from kvstore.types import NodeId
 from tests.sim.cluster import SimCluster
 
 SHARE = 0.3
-"""Of all runs."""
+"""Share of the runs in which a node joins."""
 NAME = NodeId("n9")
 PATIENCE_S = 3.0
-"""Then the command is given again, from the start."""
+"""Timeout after which a command is retried from the start."""
 SHARE_S = (0.5, 6.0)
-"""It may get some replicas in that time."""
+"""Bounds of the pause after the join, in which the new node may receive replicas."""
 END_S = 60.0
 
 
@@ -79,7 +79,7 @@ class Newcomer:
     # ---- the verdict -----------------------------------------------------------------------------
 
     def judge(self) -> list[str]:
-        """After healing and a rest."""
+        """Check the outcome of the commands. Call this after healing and a rest."""
         if not self._is_on:
             return []
         self._cluster.world.run_while(lambda: bool(self._complaints()), END_S, 0.1)

@@ -1,4 +1,4 @@
-"""Somebody who adds and removes nodes: repeats each command until it is accepted, and does no more for it."""
+"""An operator that adds and removes nodes. It only repeats each command until it is accepted."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ AGAIN_S = 4.0
 
 
 class Operator:
-    """Takes the machines of nodes that were removed out of the cluster, too."""
+    """Also takes the machines of removed nodes out of the simulated cluster."""
 
     def __init__(self, script: Script, rng: Random) -> None:
         self._script = script
@@ -33,18 +33,18 @@ class Operator:
     # ---- commands --------------------------------------------------------------------------------
 
     def join(self, node: NodeId) -> None:
-        """`kvstored --join`, by any node."""
+        """`kvstored --join`, through any member."""
         if node not in self._cluster.machines and node not in self._lost:
             self._world.after(AGAIN_S, self.join, node)
             if self._cluster.processes:
                 self._cluster.join(node, self._someone(), lambda status: None)
 
     def remove(self, node: NodeId, *, is_dead: bool = False) -> None:
-        """`kvctl node rm`, by any node."""
+        """`kvctl node rm`, through any member."""
         accepted: list[int] = []
 
         def answered(response: Response | None) -> None:
-            # 404: it had not even come.
+            # A 404 means that the node never joined.
             if response is not None and (response.status < 300 or response.status == 404):
                 accepted.append(response.status)
 
@@ -64,7 +64,7 @@ class Operator:
     # ---- machines --------------------------------------------------------------------------------
 
     def start(self, node: NodeId) -> None:
-        """Start a node again that may have been removed meanwhile."""
+        """Restart a node, unless it has been removed meanwhile."""
         if node in self._cluster.machines and node not in self._cluster.processes:
             refusal = self._script.try_to_start(node)
             if refusal is not None and was_removed(refusal):
@@ -73,15 +73,15 @@ class Operator:
                 raise refusal
 
     def cut_power(self, node: NodeId) -> None:
-        """Of a node that runs, or is about to join."""
+        """Cut the power of a node that is running or joining."""
         if node in self._cluster.joining:
-            # The answer comes to nobody.
+            # A new life makes the machine ignore the answer to its join request.
             self._cluster.joining[node].lives += 1
         elif node in self._cluster.processes:
             self._script.cut_power(node)
 
     def lose(self, node: NodeId) -> None:
-        """A node and its disk are gone for good."""
+        """Lose a node and its disk permanently, and remove it as dead."""
         self.cut_power(node)
         self._lost.add(node)
         self._cluster.joining.pop(node, None)

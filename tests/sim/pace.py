@@ -1,8 +1,8 @@
-"""No shard clock runs faster than crystals may: or what ends by it would end early.
+"""Checks that no shard clock runs faster than the fastest machine clock, which would expire keys early.
 
-The shard clock of each entry is held against the world's time at which a leader proposed it. From one entry
-that took effect to any later one the clock may not gain on the world more than the quickest crystal does. It
-may lose as much as it likes, by outages, and never makes up for that.
+The shard clock of each applied entry is compared with the world time at which a leader proposed it. Between
+any two entries, the shard clock must not advance more than the fastest allowed machine clock. It may fall
+behind by any amount during outages, and must never catch up.
 """
 
 from __future__ import annotations
@@ -17,22 +17,22 @@ if TYPE_CHECKING:
     from tests.sim.cluster import Process, SimCluster
 
 CRYSTAL = 0.03
-"""By how much a machine's clock may differ from the world's, as a share."""
+"""Maximum relative difference between the rate of a machine's clock and world time."""
 SLACK_S = 0.02
-"""Clocks are told in whole milliseconds, and what is told was true when it was sent."""
+"""Tolerance: clocks are sent in whole milliseconds, and are out of date when they arrive."""
 
 
 class Pace:
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
         self._proposed: dict[tuple[ShardId, LogIndex, Term], float] = {}
-        """When: the time of the quickest crystal, in seconds."""
+        """When each entry was proposed, in seconds on the fastest allowed clock."""
         self._least_gains: dict[ShardId, float] = {}
-        """How far the clock was ahead of the quickest crystal, where it was furthest behind."""
+        """For each shard: the smallest lead so far of its clock over the fastest allowed clock."""
         self._judged: dict[ShardId, LogIndex] = {}
 
     def watch(self, process: Process) -> None:
-        """Note when entries are proposed in this process life."""
+        """Record when this process proposes entries."""
         runtime = process.runtime
 
         def observe(replica: Replica) -> None:
@@ -41,7 +41,7 @@ class Pace:
             def proposed(now: float) -> None:
                 first = log.last_index + 1
                 propose(now)
-                # Not the world's now: a turn that works on the disk is ahead of it.
+                # Use the node's `now`, which is ahead of world time while the loop is blocked on the disk.
                 quickest_s = (now - runtime.offset) / runtime.rate * (1 + CRYSTAL)
                 for index in range(first, log.last_index + 1):
                     self._proposed[replica.shard, LogIndex(index), log.last_term] = quickest_s
@@ -51,14 +51,14 @@ class Pace:
         process.before_add.append(observe)
 
     def look(self, replica: Replica) -> None:
-        """Judge the newest entry that took effect, if it was proposed and is not judged."""
+        """Check the newest applied entry, if its proposal was recorded and it has not been checked yet."""
         machine, shard = replica.machine, replica.shard
         if machine.applied <= self._judged.get(shard, 0):
             return
         self._judged[shard] = machine.applied
         quickest_s = self._proposed.pop((shard, machine.applied, machine.applied_term), None)
         if quickest_s is not None:
-            # Not the entry's stamp: one below the clock leaves that where it is.
+            # Use the shard clock, not the entry's stamp: a lower stamp leaves the clock unchanged.
             self._judge(shard, machine.applied, machine.clock_ms / 1000 - quickest_s)
 
     def _judge(self, shard: ShardId, index: LogIndex, gain: float) -> None:

@@ -1,4 +1,4 @@
-"""The list that planted bugs are entered in, see `mutations.py`."""
+"""The registry of planted bugs; see `mutations.py`."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ class Mutation(NamedTuple):
     pitfall: int
     claim: str
     plant: Callable[[], Any]
-    """Makes the context manager in which the bug is there."""
+    """Returns the context manager within which the bug is active."""
     shows_in_growth: bool = False
-    """Only where nodes are removed for good (`growth.py`)."""
+    """The bug shows only when nodes are removed, so it is hunted with `growth.py`."""
 
 
 MUTATIONS: dict[str, Mutation] = {}

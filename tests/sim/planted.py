@@ -1,10 +1,10 @@
 """Does the simulator find planted bugs? `python -m tests.sim.planted [--names A,B] [--seeds 1-200]`.
 
-For each mutation of `mutations.py`: the first seed that notices anything (an exception, a node that stops
-for no reason, an invariant, a history that is not linearizable, replicas that differ), and the first that
-notices it from outside, by client histories and states of replicas alone. Invariants only look, so one
-run tells both. With `--no-invariants` they are off, and only what is seen from outside counts. No seed is
-left out. Exit 1 if a mutation survives.
+For each mutation of `mutations.py` it reports two seeds. One is the first with any failure: an exception, an
+unexplained exit, a broken invariant, a non-linearizable history, or differing replicas. The other is the
+first with a failure visible from outside, in client histories and replica states alone. Invariant checks do
+not influence a run, so one run yields both; `--no-invariants` turns them off. No seed is skipped. Exit 1 if a
+mutation survives.
 """
 
 from __future__ import annotations
@@ -58,8 +58,8 @@ def hunt(
     limit_s: float = float("inf"),
     fault_s: float = FAULT_PHASE_S,
 ) -> Finding:
-    """Run seeds with the bug planted until one notices it; with `wants_outside`, until one sees it from
-    outside or, once one has noticed it, for `limit_s` of processor time. `fault_s` are simulated seconds."""
+    """Run seeds with the bug planted until one fails. With `wants_outside`, continue until a failure is
+    visible from outside, or `limit_s` of CPU time is spent. `fault_s` is in simulated seconds."""
     started = time.process_time()
     found: Finding = Finding(None, None, "SURVIVED", "", 0, 0.0)
     for seed in seeds:
@@ -89,7 +89,7 @@ def _hunt_named(name: str, **how: Any) -> tuple[str, Finding]:
 def _findings(
     names: Sequence[str], search: Callable[[str], tuple[str, Finding]], jobs: int
 ) -> Iterator[tuple[str, Finding]]:
-    """In the order of their ends."""
+    """Yield the findings in order of completion."""
     if jobs == 1:
         yield from map(search, names)
         return

@@ -1,7 +1,7 @@
-"""Clients that look closely for a moment, at one shard and at every node at once, when a fault was staged.
+"""Clients that query one shard at every node for a moment after a fault.
 
-Others come to such a moment only by chance, and by then they often wait for an answer that does not come. Of
-these, one reads at each node, again and again and with little patience, and one begins to write there.
+Ordinary clients hit such a moment only by chance, and are often stuck in an earlier request by then. At each
+node, one prober reads repeatedly with a short timeout, and another starts writes.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tests.sim.cluster import SimCluster
 READ_PACE_S = 0.03
 WRITE_PACE_S = 0.03
 READ_PATIENCES_S = (0.01, 0.06, 0.06)
-"""Who waits for an answer asks nothing later, which might be answered wrongly."""
+"""Short, because a waiting prober misses the later reads that might get a wrong answer."""
 WAKES_S = 0.06
 WRITE_PATIENCE_S = 0.4
 WRITE_DEADLINE_S = 2.5
@@ -26,7 +26,7 @@ LEASE_SHARE = 0.6
 
 
 class Prober(Client):
-    """Asks only while `cluster.probed` says so. A reader asks at its `place` only, a writer there first."""
+    """Active only during `cluster.probed`. A reader uses only the node `place`; a writer tries it first."""
 
     def __init__(
         self,

@@ -1,6 +1,6 @@
-"""What a replica promises is on its disk: checked against the log's own index when the promise leaves.
+"""Checks that a vote or acknowledgement is on disk at the moment when a replica sends it.
 
-The core believes what its host tells it. Here nobody is believed: the log says what it has synced.
+The Raft core trusts the replica host about syncs. This check uses the log's own index of synced records.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def watch_promises(process: Process, failures: list[str]) -> None:
-    """Look at every message that leaves a process life."""
+    """Check every Raft message that the process sends."""
     host = process.node.host
     post = host._post_raft
 

@@ -1,14 +1,12 @@
-"""Tablets on RocksDB in a real directory, everything else of the disk simulated.
+"""Tablets on RocksDB in a real directory, while the rest of the disk is simulated.
 
-RocksDB does its own I/O, so its tablets cannot live in `SimFiles`. `SplitFiles` sends paths below the
-tablets and snapshots of a node to the file system, all others to the simulated disk.
+RocksDB does its own I/O, so its tablets cannot live in `SimFiles`. `SplitFiles` sends paths below the tablets
+and snapshots of a node to the file system, all others to the simulated disk.
 
-A crash: RocksDB's own log is off, so that what was not flushed lives in the memory of the process only.
-`close` would flush it. So the tablet's directory is copied as it is while the database is still open, the
-database is closed, and the copy takes the directory's place: what the next life opens is what the dead
-one had flushed. A flush syncs its files before it returns, hence a power loss leaves the same. What a thread
-was caught at either happens whole or not at all (`SimFiles.step` decides), which is what RocksDB promises
-of a flush.
+RocksDB's own log is off, so unflushed data is only in memory, and a crash must lose it. But `close` would
+flush it. So a crash copies the tablet's directory while the database is open, closes the database, and puts
+the copy in the directory's place. A flush syncs its files before it returns, so a power loss has the same
+result. An interrupted flush happens completely or not at all (`SimFiles.step` decides), as RocksDB promises.
 
 Not simulated here: rot, full disks, torn writes and lost unsynced writes of the tablets themselves.
 """
@@ -28,7 +26,7 @@ REAL = ("/data/tablets", "/data/snapshots")
 
 
 class SplitFiles(SimFiles):
-    """`SimFiles`, but for what lies below `REAL`, which lies below `root` instead."""
+    """`SimFiles`, except that paths below `REAL` are mapped to the real directory `root`."""
 
     def __init__(self, seed: int, root: str) -> None:
         super().__init__(seed)
@@ -111,7 +109,8 @@ class SplitFiles(SimFiles):
 
 
 class SimRocksEngine(RocksEngine):
-    """Tells its maker what is open; every blocking step may be one at which the process dies."""
+    """A `RocksEngine` that `SimRocksEngines` tracks while open. The process may crash at each blocking
+    step."""
 
     engines: SimRocksEngines
 
@@ -129,7 +128,7 @@ class SimRocksEngine(RocksEngine):
 
 
 class SimRocksEngines(RocksEngines):
-    """Opens tablets by the paths the node knows them by."""
+    """Opens tablets by their simulated paths."""
 
     def __init__(self, files: SplitFiles) -> None:
         super().__init__(OsFiles(), block_cache_bytes=4 << 20, write_buffer_bytes=16 << 20)
@@ -153,7 +152,7 @@ class SimRocksEngines(RocksEngines):
         super().destroy(self.files.real(directory))
 
     def crash(self) -> None:
-        """The process is dead: what was only in memory is gone."""
+        """Discard the unflushed data of all open tablets, as the death of the process would."""
         for engine in list(self.opened.values()):
             directory = engine.directory
             if not os.path.isdir(directory):
@@ -168,7 +167,7 @@ class SimRocksEngines(RocksEngines):
 
 
 def copy_still(directory: str, copy: str) -> None:
-    """Copy the files of an open database at one moment: again, if one of them changed meanwhile."""
+    """Take a consistent copy of an open database: retry if a file changed during the copy."""
     while True:
         before = _stand(directory)
         shutil.rmtree(copy, ignore_errors=True)

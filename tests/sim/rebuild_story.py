@@ -1,4 +1,4 @@
-"""A simulated cluster that loses a replica and gets it back: what the rebuild tests tell."""
+"""A simulated cluster that loses a replica and rebuilds it: the fixture of the rebuild tests."""
 
 from __future__ import annotations
 
@@ -166,7 +166,8 @@ class Story:
         assert self.configuration().members() == self.configuration().voters
 
     def check_whole(self) -> None:
-        """The shard has all its voters, equal, and n1's is the new incarnation; nobody is writing."""
+        """Check that all voters are equal and n1 has the new incarnation. There must be no writes
+        meanwhile."""
         self.check_members()
         self.run(3.0)
         states = self.cluster.state_hashes()[SHARD]
@@ -178,7 +179,7 @@ class Story:
 
 
 def cut_logs(story: Story) -> None:
-    """Make every replica forget its old entries, so that only a snapshot can bring a new one up."""
+    """Compact every replica's log, so that a new replica needs a snapshot."""
     for process in story.cluster.processes.values():
         for replica in process.replicas():
             replica.machine.flush()()

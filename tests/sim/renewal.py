@@ -1,7 +1,7 @@
-"""Some runs begin with the release before levels (a node that supports level 0 only): its nodes are renewed
-one by one, taken back, and upgraded in the end, while everything else goes wrong too.
+"""Rolling upgrades during the faults. Some runs begin with a release that supports only feature level 0. Its
+nodes are upgraded one by one and sometimes rolled back, and finally the cluster's level is raised.
 
-`ReleaseWatch` looks at what a node of that release is given: nothing that it could not read.
+`ReleaseWatch` checks that a node of the old release receives nothing that it could not read.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from tests.sim.cluster import Process
 from tests.sim.faults import Faults
 
 SHARE = 0.3
-"""Of all runs."""
+"""Share of the runs that have a rolling upgrade."""
 STEP_S = 0.5
 BACK_SHARE = 0.3
-"""Of the starts before the upgrade, those as the release before."""
+"""Share of the restarts that roll back to the old release."""
 
 
 class Renewal:
@@ -39,14 +39,14 @@ class Renewal:
                 machine.supported = 0
 
     def begin(self, fault_s: float) -> None:
-        """Renew during the first half of the faults, then upgrade."""
+        """Mix the releases during the first half of the faults, then finish the upgrade."""
         if self.is_on:
             self._is_founded = True
             self._cluster.world.after(fault_s / 2, self._renew_all)
             self._step()
 
     def before_start(self, name: NodeId) -> None:
-        """Which release is started? A directory that refuses the earlier one gets the later one soon."""
+        """Choose the release to start. If the data directory refuses the old one, a later start retries."""
         if self._is_founded:
             goes_back = not self._faults.is_healing and self._rng.random() < BACK_SHARE
             self._cluster.machines[name].supported = 0 if goes_back else SUPPORTED
@@ -55,7 +55,7 @@ class Renewal:
         self._renews_all = True
 
     def _step(self) -> None:
-        """Restart one node that runs the earlier release; where there is none, ask for the upgrade."""
+        """Restart one node that runs the old release. If none is left, request the new feature level."""
         if self._is_upgraded:
             return
         self._cluster.world.after(STEP_S, self._step)
@@ -77,7 +77,7 @@ class Renewal:
             self._cluster.states["feature level raised"] += 1
 
     def judge(self) -> list[str]:
-        """After healing and a rest: the upgrade has come to its end, and everybody knows."""
+        """Check, after healing and a rest, that all nodes are at the new feature level."""
         levels = {name: process.node.features.level for name, process in self._cluster.processes.items()}
         if set(levels.values()) != {SUPPORTED}:
             return [f"feature levels differ or are too low at the end: {levels}"]
@@ -85,7 +85,7 @@ class Renewal:
 
 
 class ReleaseWatch:
-    """`failures` gets what a node received above what it supports."""
+    """Appends to `failures` when a node receives something above the feature level that it supports."""
 
     def __init__(self, failures: list[str]) -> None:
         self._failures = failures

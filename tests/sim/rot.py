@@ -1,4 +1,4 @@
-"""Where in a log a flipped bit is rot: bytes that were surely synced."""
+"""Chooses a synced byte of a log, where a flipped bit is bit rot and not a torn write."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ WAL = join(DATA, "wal")
 
 
 def rot_place(files: SimFiles, rng: Random) -> tuple[str, int] | None:
-    """Any byte of any batch but the last two of the log: what follows proves that it was whole once."""
+    """A random byte in any batch but the last two. The later batches prove that it was synced."""
     if not files.exists(WAL):
         return None
     found: list[tuple[str, int]] = []

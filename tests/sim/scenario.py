@@ -45,23 +45,23 @@ SHORT_FAULT_PHASE_S = 5.0
 START_S = 20.0
 HEAL_S = 40.0
 CALM_SHARE = 0.1
-"""How long clients go on when all is well, for each second of faults."""
+"""How long clients continue after healing, per second of faults."""
 REST_S = 10.0
-"""Without clients, at the end: what is open comes to its end, logs are cut."""
+"""Final period without clients, in which open work finishes and logs are compacted."""
 LOOK_S = 0.02
-"""How often the end of a phase is looked for."""
+"""Interval at which the end condition of a phase is polled."""
 SEARCH_MAX = 400_000
-"""Steps of the checker per group of keys, a second or two; what needs more counts as undecided."""
+"""The checker's budget per group of keys, a second or two. A group that needs more counts as undecided."""
 KEEP_S = 2.0
-"""Snapshots that nobody fetches are kept for so long where the end of a run looks at the logs."""
+"""How long unused snapshots are kept in the runs that check the length of the logs at the end."""
 CUT_S = 3 * KEEP_S
-"""A snapshot that was fetched last goes within that, and the log with it."""
+"""Within this time the last snapshot is removed, and the log that it pinned is compacted."""
 LIMP_SHARE = 0.4
 LARGE_ENTRY_BYTES = 20_000
 
 
 class Outcome(msgspec.Struct):
-    """What a seed showed. `failures` is empty when nothing is wrong."""
+    """The result of a seed. `failures` is empty if it passed."""
 
     seed: int
     failures: list[str]
@@ -76,9 +76,9 @@ class Outcome(msgspec.Struct):
 
 
 class Scenario:
-    """`fault_s`: seconds of clients and faults together, before the healing. `raft_trace` is given a line
-    for every Raft event of all nodes (docs/trace.md). With `tablets_root`, a real directory, tablets are
-    RocksDB's below it (`real_tablets.py`)."""
+    """`fault_s`: seconds of clients and faults together, before the healing. `raft_trace` receives a line for
+    every Raft event of all nodes (docs/trace.md). With `tablets_root`, tablets use RocksDB in that real
+    directory (`real_tablets.py`)."""
 
     def __init__(
         self,
@@ -97,7 +97,7 @@ class Scenario:
         if trace:
             self.world.trace = []
         nodes = self.rng.choice((3, 3, 3, 4, 5))
-        # Often so little history is kept that who is slow to watch it finds it gone.
+        # Often keep so little history that a slow watcher finds it compacted.
         history = Random(f"{seed}/history").choice((100_000, 100_000, 40))
         self.cluster = SimCluster(self.world, nodes, self.rng.choice((2, 4)), 3, history)
         self.cluster.config = _config(self.cluster.config, Random(f"{seed}/config"))
@@ -124,7 +124,7 @@ class Scenario:
         self.world.on_crash = self.faults.after_crash
         self.cluster.maintenance = _maintenance(Random(f"{seed}/keeper"), self.faults.profile)
         if Random(f"{seed}/trim").random() < 0.25:
-            # Any load counts as a burst and as quiet, so that trims meet writes and faults.
+            # Any load counts both as a burst and as quiet, so that trims overlap with writes and faults.
             self.cluster.trim = TrimSettings(
                 interval_s=0.7, burst_records_min=1, quiet_records_max=10**9, memory_log_bytes_max=2_000
             )
@@ -162,7 +162,7 @@ class Scenario:
         process.before_add.append(limit)
 
     def _set_clocks(self, rng: Random) -> None:
-        """CLOCK_BOOTTIME starts anywhere, and no two crystals are equal (bounded, as lease reads assume)."""
+        """Give each clock a random start and rate. The drift is bounded, as lease reads assume."""
         for machine in self.cluster.machines.values():
             machine.clock_offset = rng.choice((0.0, rng.uniform(0, 1e7)))
             machine.clock_rate = 1.0 + rng.uniform(-CRYSTAL, CRYSTAL)
@@ -228,7 +228,7 @@ class Scenario:
             if was_removed(error):
                 self.cluster.machines.pop(name)
                 return
-            # The disk failed while the log was being opened: like a process that exits at its start.
+            # The disk failed while the log was being opened. Treat that as an exit at startup.
             self.world.note(f"{name} does not start: {error!r}")
             self.cluster.count("failed_starts")
             self._give_up_start(name, power_loss=False)
@@ -246,7 +246,7 @@ class Scenario:
         self.world.after(1.0, self._start, name)
 
     def _on_exit(self, process: Process, error: BaseException) -> None:
-        """A node stopped by itself: right after a failed disk, and only for a reason that it names."""
+        """Handle a node that exited by itself. Only `Fatal` and `OSError` are acceptable reasons."""
         if not isinstance(error, Fatal | OSError):
             self.failures.append(f"{process.name} stopped with {error!r}")
         self.world.note(f"{process.name} exits: {error!r}")
@@ -276,7 +276,7 @@ class Scenario:
             self.failures += unmet_wishes(self.cluster)
 
     def _limp(self) -> None:
-        """Sometimes, once all is well, one fault that stays."""
+        """In some runs, add one permanent fault after healing (`limp.py`)."""
         rng = Random(f"{self.seed}/limp")
         if self.failures or rng.random() >= LIMP_SHARE:
             return
@@ -319,7 +319,7 @@ class Scenario:
             self.failures.append(f"quarantined without damage: {damaged}")
 
     def _compare_contents(self, shard: ShardId) -> None:
-        """What the tablets hold, record for record: a state hash is itself a record and may be wrong."""
+        """Compare the tablets record by record: the state hash is itself a record and may be wrong."""
         contents: dict[int, tuple[NodeId, dict[bytes, bytes]]] = {}
         for name, process in self.cluster.processes.items():
             replica = process.node.host.replicas.get(shard)
@@ -334,7 +334,7 @@ class Scenario:
                 )
 
     def _judge_logs(self) -> None:
-        """A while after load and snapshots nobody keeps more of a log in memory than the settings say."""
+        """Check that, after the load, no replica keeps more log in memory than the settings allow."""
         if self.cluster.maintenance is not None and self.cluster.config.snapshot.keep_s <= KEEP_S:
             self.world.run_while(lambda: bool(self._long_logs()), CUT_S, LOOK_S)
             self.failures += self._long_logs()
@@ -370,7 +370,7 @@ class Scenario:
 
 
 def _maintenance(rng: Random, profile: str) -> MaintenanceSettings | None:
-    """Often so little log is kept that whoever lags needs a snapshot, and flushes come every second."""
+    """Often keep so little log that a lagging replica needs a snapshot, and flush every second."""
     if profile != "members" and rng.random() < 0.4:
         return None
     return MaintenanceSettings(
@@ -382,7 +382,7 @@ def _maintenance(rng: Random, profile: str) -> MaintenanceSettings | None:
 
 
 def _config(config: Config, rng: Random) -> Config:
-    """In some runs snapshots take long or are given up soon, in some replicas move by themselves."""
+    """Vary the settings: slow or short-lived snapshots, and automatic moves on or off."""
     snapshot = msgspec.structs.replace(
         config.snapshot,
         bytes_per_s=rng.choice((100_000, 64 << 20)),

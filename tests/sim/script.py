@@ -1,8 +1,8 @@
-"""A cluster without faults of its own: the test says what happens and when. For schedules, where
-`scenario.py` is for chance.
+"""A simulated cluster without random faults: the test decides what happens and when. `scenario.py` is the
+random counterpart.
 
-Everything but the network, the disks and the clocks is what ships. `ask` plays a client and runs the world
-until the answer is there; `send` lets it go on in the background.
+Everything but the network, the disks and the clocks is production code. `ask` sends a request and runs the
+world until the answer arrives; `send` returns at once.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ Edit = Callable[[Config], Config]
 
 
 class Worst(Random):
-    """Fate at its worst: no thread took another step, nothing unsynced survives."""
+    """The worst crash: no thread takes another step, and no unsynced data survives."""
 
     def choice(self, seq: Any) -> Any:
         return seq[0]
@@ -46,14 +46,14 @@ class Worst(Random):
 
 
 class Tear(Random):
-    """Every thread is caught between its write and its sync, and about half of the sectors survive."""
+    """A crash between each thread's write and its sync, which about half of the sectors survive."""
 
     def choice(self, seq: Any) -> Any:
         return next(each for each in seq if each in (1, 0.5))
 
 
 class Pending:
-    """An answer that may come. `response` None although `is_done`: the node was down."""
+    """The future answer to a request. If `is_done` and `response` is None, the node was down."""
 
     def __init__(self) -> None:
         self.is_done = False
@@ -65,12 +65,12 @@ class Pending:
 
     @property
     def status(self) -> int:
-        """0: no answer yet, or nobody to give one."""
+        """The HTTP status; 0 if there is no answer yet, or the node was down."""
         return self.response.status if self.response is not None else 0
 
 
 class Script:
-    """By its seed: odd ones sync small batches on the loop, even ones in the log's thread."""
+    """A scripted cluster. Odd seeds sync small batches on the loop, even seeds in the log's thread."""
 
     def __init__(
         self,
@@ -94,7 +94,7 @@ class Script:
 
     def _on_exit(self, process: Process, error: BaseException) -> None:
         self.exits.append((process.name, error))
-        # Who was removed stops as by a signal, when its callers have their answers.
+        # A removed node stops gracefully, after it has answered its pending requests.
         self.world.after(STOP_S if isinstance(error, Removed) else 0.0, self._end, process)
 
     def _end(self, process: Process) -> None:
@@ -125,12 +125,12 @@ class Script:
         return statuses[0]
 
     def kill(self, *names: NodeId) -> None:
-        """End processes; what they wrote stays."""
+        """Kill processes. Their writes survive, even if unsynced."""
         for name in names:
             self.cluster.kill(name, power_loss=False)
 
     def cut_power(self, *names: NodeId, fate: Random | None = None) -> None:
-        """End processes; nothing stays but what was synced, if `fate` is no other."""
+        """Cut the power of nodes. Only synced data survives, unless `fate` decides otherwise."""
         for name in names:
             self.cluster.kill(name, power_loss=True, fate=fate or Worst())
 
@@ -139,7 +139,7 @@ class Script:
             self.cluster.start(name)
 
     def try_to_start(self, name: NodeId) -> BaseException | None:
-        """Start a node that may refuse at once."""
+        """Start a node, and return the error if it refuses to start."""
         try:
             self.cluster.start(name)
         except (Fatal, OSError) as error:
@@ -148,8 +148,8 @@ class Script:
         return None
 
     def crash_at_step(self, name: NodeId, step: int, path_part: str = "") -> list[str]:
-        """Cut the power of a node before its disk's coming change number `step` to such a path. The list
-        gets the change that did not happen."""
+        """Cut a node's power after `step` more changes to paths that contain `path_part`. The returned list
+        receives the change that the crash prevented."""
         files, missed = self.cluster.machines[name].files, []
         steps_left = step
 
@@ -165,7 +165,7 @@ class Script:
         return missed
 
     def start_until_crash(self, name: NodeId) -> None:
-        """Start a node whose power may go while it starts."""
+        """Start a node that may lose power during its start."""
         try:
             self.cluster.start(name)
         except Crashed:
@@ -174,7 +174,7 @@ class Script:
             self.cluster.machines[name].files.crash(self.world.rng)
 
     def run_through_crashes(self, seconds: float) -> None:
-        """Like `run`, with power cuts as told by `crash_at_step`."""
+        """Like `run`, but handles the power cuts that `crash_at_step` has arranged."""
         end = self.world.now + seconds
         while self.world.now < end:
             try:
@@ -218,7 +218,7 @@ class Script:
     # ---- the network -----------------------------------------------------------------------------
 
     def cut(self, source: NodeId, *targets: NodeId) -> None:
-        """Nothing arrives any more from `source` at the targets."""
+        """Drop all frames from `source` to the targets."""
         self.network.cut |= {(source, target) for target in targets}
 
     def part(self, name: NodeId, *others: NodeId) -> None:
@@ -232,11 +232,11 @@ class Script:
         self.network.sift = None
 
     def sift(self, allows: Callable[[NodeId, NodeId, Message], bool]) -> None:
-        """Decide on each Raft message (source, target, message) whether it may pass."""
+        """Drop each Raft message for which `allows(source, target, message)` is false."""
         self.edit(lambda source, target, message: message if allows(source, target, message) else None)
 
     def edit(self, change: Callable[[NodeId, NodeId, Message], Message | None]) -> None:
-        """Change Raft messages on their way; None: lost."""
+        """Rewrite Raft messages in flight. If `change` returns None, the message is lost."""
 
         def changed(source: NodeId, target: NodeId, message: peer.PeerMessage) -> peer.PeerMessage | None:
             if not isinstance(message, peer.RaftMessages):
@@ -268,11 +268,11 @@ class Script:
         return self.ask(name, "PUT", f"/v1/kv/{key}", value.encode(), _header_names(headers))
 
     def get(self, name: NodeId, key: str, consistency: str = "linearizable", **headers: str) -> Response:
-        """Headers by name, `_` for `-`."""
+        """Get a key. Keyword arguments become headers, with `_` replaced by `-`."""
         return self.ask(name, "GET", f"/v1/kv/{key}?consistency={consistency}", b"", _header_names(headers))
 
     def value(self, name: NodeId, key: str, consistency: str = "linearizable") -> str | None:
-        """The key's value, None if there is none; only an answer will do."""
+        """The key's value, or None if it is absent. Fails on any error response."""
         response = self.get(name, key, consistency)
         assert response.status in (200, 404), f"read of {key} at {name}: {response}"
         return response.body.decode() if response.status == 200 else None
@@ -281,7 +281,7 @@ class Script:
         return {key: self.value(name, key) for key in keys}
 
     def fill(self, name: NodeId, count: int, prefix: str = "k", value: str = "v") -> dict[str, str]:
-        """Write that many keys; returns what must be found again."""
+        """Write `count` keys, and return them with their values."""
         written = {}
         for number in range(count):
             key = f"{prefix}{number}"
@@ -293,7 +293,7 @@ class Script:
     # ---- the verdict -----------------------------------------------------------------------------
 
     def check(self) -> None:
-        """Nothing that must always hold was violated, and all replicas agree."""
+        """Assert that no invariant was violated and that all replicas agree."""
         assert not self.violations, self.violations
         for shard, states in self.cluster.state_hashes().items():
             by_index: dict[int, set[int]] = {}
@@ -310,8 +310,8 @@ _numbers = count(1 << 50)
 
 
 def unremembered(message: peer.PeerMessage) -> peer.PeerMessage:
-    """A copy of a forwarded write that its target does not know for one: the node was started anew since, or
-    has forwarded thousands meanwhile."""
+    """A duplicate of a forwarded write that its receiver does not recognize, as after a restart or after
+    thousands of other forwards."""
     assert isinstance(message, peer.ForwardWrite)
     return msgspec.structs.replace(message, id=next(_numbers))
 

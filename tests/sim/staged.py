@@ -1,7 +1,7 @@
-"""Faults of several steps, each of which leads to a state that chance alone hardly comes to.
+"""Staged faults: sequences of steps that lead to states which single random faults rarely reach.
 
-They often have the stage for themselves for a while. None knows what it might show: which node, which
-delay, which step is drawn, and what follows is looked at closely, see `probers.py`.
+Other faults usually pause meanwhile. Nodes, delays and steps are drawn at random, so no sequence is tailored
+to a particular bug. The probers (`probers.py`) then query the affected shard.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ if TYPE_CHECKING:
 
 RIVAL_S = 3.5
 POLL_S = 0.0002
-"""How soon a step is followed by the next."""
+"""Interval at which a sequence polls the condition for its next step."""
 QUIET_S = (0.5, 0.8)
-"""Without work a shard goes quiet within that."""
+"""An idle shard goes quiet within this time."""
 HAND_OVER_S = 0.2
 UNHEARD_S = (1.5, 3.0)
-"""Long enough that others end what a coordinator began, short enough that it is still there."""
+"""Long enough for other nodes to resolve a coordinator's transaction, short enough that it still waits."""
 DECIDED_S = 3.0
 MOVE_S = 2.0
 BEHIND_S = (1.2, 2.5)
-"""How long a follower is cut off that should need a snapshot then."""
+"""How long a follower is cut off so that it needs a snapshot."""
 
 
 class Staged:
-    """Each fault is a method; it returns the name to count it by."""
+    """Each fault is a method that returns the name under which it is counted."""
 
     def __init__(self, faults: Faults) -> None:
         self.faults = faults
@@ -44,19 +44,19 @@ class Staged:
         self.world = faults.world
         self.rng = faults.rng
 
-    # ---- small parts -----------------------------------------------------------------------------
+    # ---- building blocks -------------------------------------------------------------------------
 
     def _replica(self, name: NodeId, shard: ShardId) -> Replica | None:
         process = self.cluster.processes.get(name)
         return None if process is None else process.node.host.replicas.get(shard)
 
     def _others(self, leader: Process, shard: ShardId) -> list[NodeId]:
-        """The living voters that do not lead."""
+        """The running voters other than the leader."""
         voters = [node_of(voter) for voter in leader.node.host.replicas[shard].core.configuration.voters]
         return [name for name in voters if name != leader.name and name in self.cluster.processes]
 
     def _led_shard(self, least: int) -> tuple[ShardId, Process, list[NodeId]] | None:
-        """Some shard, its leader, and its other living voters; None if those are fewer than `least`."""
+        """A random shard, its leader, and its other running voters; None if those are fewer than `least`."""
         shard, leader = self.faults.some_leader()
         others = [] if leader is None else self._others(leader, shard)
         return None if leader is None or len(others) < least else (shard, leader, others)
@@ -72,7 +72,7 @@ class Staged:
         limit_s: float,
         every_s: float = POLL_S,
     ) -> None:
-        """Do something as soon as a state is reached, unless that takes too long."""
+        """Call `then` as soon as `is_reached()`, unless that takes longer than `limit_s`."""
         until = self.world.now + limit_s
 
         def look() -> None:
@@ -86,7 +86,7 @@ class Staged:
         look()
 
     def _step(self, what: str, *how: Any) -> None:
-        """One of the faults of which this one is made."""
+        """Inject the simple fault `what` as one step of a staged fault."""
         self.faults.count(f"step: {what}")
         getattr(self.faults, what)(*how)
 
@@ -97,10 +97,10 @@ class Staged:
     def _later(self, delay_s: float, then: Callable[[], None]) -> None:
         self.world.after(delay_s, lambda: None if self.faults.is_healing else then())
 
-    # ---- leaders that hear too little, or too late -----------------------------------------------
+    # ---- leaders with cut or slow links ----------------------------------------------------------
 
     def isolate_leader(self) -> str:
-        """Fully, or so that it still hears others."""
+        """Cut a leader off, in both directions or only its outgoing links."""
         shard, leader = self.faults.some_leader()
         if leader is None:
             return "nothing"
@@ -110,11 +110,11 @@ class Staged:
         return "isolate_leader"
 
     def late_answers(self) -> str:
-        """A leader hears late what others answer, and still does when it is not heard itself any more."""
+        """Delay the replies to a leader, then cut its outgoing links while old replies still arrive."""
         shard, leader = self.faults.some_leader()
         if leader is None:
             return "nothing"
-        # In two steps, or it would miss a whole period's answers and step down.
+        # Raise the delay in two steps, or the leader would fail its quorum check and step down.
         for delay_s, after_s in ((self.rng.uniform(0.4, 0.7), 0.0), (self.rng.uniform(0.9, 1.2), 0.3)):
             self._later(
                 after_s, partial(self._step, "slow", self.faults.links_into(leader.name), delay_s, 5.0)
@@ -127,10 +127,10 @@ class Staged:
         self._later(self.rng.uniform(1.5, 2.0), mute)
         return "late_answers"
 
-    # ---- leadership that changes behind somebody's back ------------------------------------------
+    # ---- leadership changes that the old leader misses -------------------------------------------
 
     def transfer_and_cut(self) -> str:
-        """Cut a leader off right when its heir campaigns: it does not hear of the new term."""
+        """Cut a leader off right when its transfer target campaigns, so that it misses the new term."""
         found = self._led_shard(1)
         if found is None:
             return "nothing"
@@ -146,8 +146,8 @@ class Staged:
         return "transfer_and_cut"
 
     def transfer_unheard(self) -> str:
-        """After a silence in which its shard may have gone quiet, a leader hands over, and hears late what
-        becomes of it."""
+        """After a lull in which the shard may go quiet, a leader transfers leadership and learns the result
+        late."""
         found = self._led_shard(1)
         if found is None:
             return "nothing"
@@ -168,9 +168,9 @@ class Staged:
         return "transfer_unheard"
 
     def rival(self) -> str:
-        """A follower that has lost its leader campaigns, and asks a voter that may not listen to it: the
-        voter hears the leader, or did before it restarted (pitfall 39). The leader does not hear of it.
-        Nobody writes before that, or the rival's log would be too short to win."""
+        """A follower that is cut off from its leader campaigns. The voter that it asks must refuse, because
+        it hears the leader, or did before it restarted (pitfall 39). The leader does not learn of the
+        campaign. Writes are suspended until then, or the rival's log would be too short to win."""
         found = self._led_shard(2)
         if found is None:
             return "nothing"
@@ -182,8 +182,8 @@ class Staged:
         return "rival"
 
     def equal_rival(self) -> str:
-        """The same, and the rival's log is as long as the voter's: this one hears its leader without getting
-        anything new, since one of the two connections between them hangs."""
+        """Like `rival`, but the rival's log stays as long as the voter's: the voter's append connection
+        hangs, so it gets the leader's heartbeats but no entries."""
         found = self._led_shard(2)
         if found is None:
             return "nothing"
@@ -205,7 +205,7 @@ class Staged:
         *,
         does_restart: bool,
     ) -> None:
-        """`margins`: how many ticks before the rival campaigns its voter is reached."""
+        """`margins` bounds how many ticks before the rival's campaign the next step hits the voter."""
         core = leader.node.host.replicas[shard].core
         self._step("cut_both_ways", {(leader.name, rival)}, RIVAL_S)
         self.cluster.reads_only_until = self.world.now + RIVAL_S
@@ -237,14 +237,14 @@ class Staged:
     # ---- members ---------------------------------------------------------------------------------
 
     def members_and_ambush(self) -> str:
-        """A change of members that is disturbed at once."""
+        """A membership change with a trap set on it."""
         shard = self.faults.some_leader()[0]
         self.faults.ambush.set(shard, "members change")
         return "members_and_ambush" if self.faults.change_members(shard) == "members" else "nothing"
 
     def members_and_cut(self) -> str:
-        """A leader takes the vote of one or of all others, and is cut off when that is proposed, in force, or
-        done. If somebody has no vote from before, all get it back first."""
+        """A leader demotes one or all other voters, and is cut off when the change is proposed, in force, or
+        complete. Voters that were demoted earlier are promoted first."""
         shard, leader = self.faults.some_leader()
         if leader is None:
             return "nothing"
@@ -288,7 +288,7 @@ class Staged:
     # ---- moves -----------------------------------------------------------------------------------
 
     def move(self) -> str:
-        """Somebody wishes a replica to go to another node."""
+        """Change a shard's desired placement, so that one replica moves to another node."""
         shard, leader = self.faults.some_leader()
         if leader is None:
             return "nothing"
@@ -305,7 +305,7 @@ class Staged:
         return "move"
 
     def move_and_ambush(self) -> str:
-        """Somebody is hit at one of the steps of a move."""
+        """A move with a trap set on one of its steps."""
         if self.move() == "nothing":
             return "nothing"
         steps = (*MOVE_MOMENTS, "members change", "members change", "a snapshot is offered")
@@ -315,8 +315,8 @@ class Staged:
     # ---- snapshots -------------------------------------------------------------------------------
 
     def late_snapshot(self) -> str:
-        """A follower falls behind a log that its leader cuts. While it fetches a snapshot from there, slowly,
-        another takes over, whose log is longer because its disk is slow to flush."""
+        """A follower falls behind its leader's compacted log. While it slowly fetches a snapshot, another
+        node takes over, whose log reaches further back because its disk is slow to flush."""
         found = self._led_shard(2)
         if found is None or self.cluster.maintenance is None:
             return "nothing"
@@ -349,7 +349,7 @@ class Staged:
     # ---- transactions ----------------------------------------------------------------------------
 
     def txn_and_ambush(self) -> str:
-        """Somebody is hit in the midst of a transaction over several shards."""
+        """Set a trap on one step of a multi-shard transaction."""
         if not self.cluster.states["transaction over shards"]:
             return "nothing"
         prepares, decides, asks = TXN_MOMENTS
@@ -358,8 +358,8 @@ class Staged:
         return "txn_and_ambush"
 
     def unheard_coordinator(self) -> str:
-        """What a node asks of a leader gets lost for a while. Patient clients wait, but the leaders of other
-        shards come to think that it is dead: they end its transactions, and then it is heard again."""
+        """A coordinator's messages to one leader are lost for a while. Its clients keep waiting, but the
+        leaders of the other shards presume it dead and resolve its transactions. Then the link recovers."""
         found = self._led_shard(2)
         if found is None or not self.cluster.states["transaction over shards"]:
             return "nothing"
@@ -379,8 +379,8 @@ class Staged:
         return "unheard_coordinator"
 
     def late_decision(self) -> str:
-        """A leader hears later than others what a coordinator says: what a transaction did shows in one
-        shard when it does not yet in another."""
+        """A coordinator's messages reach one leader late, so that a transaction is applied in one shard but
+        not yet in another."""
         found = self._led_shard(1)
         if found is None or not self.cluster.states["transaction over shards"]:
             return "nothing"
@@ -401,12 +401,12 @@ STAGED = {
     "late_snapshot": 4.5,
     "txn_and_ambush": 2.2,
 }
-"""How many seconds each has the stage for itself."""
+"""For each staged fault: the seconds during which no other fault begins."""
 STAGED_LATER = {
     "late": {"unheard_coordinator": 4.5, "equal_rival": 3.2},
     "later": {"late_decision": 2.5},
 }
-"""Those that came later have an rng of their own, of this name: seeds without them stay as they are."""
+"""More staged faults, each group drawn from an rng of that name so that other seeds stay unchanged."""
 STAGED_MOVES = {"move": 1.0, "move_and_ambush": 4.0}
-"""Where there are more nodes than a shard has replicas."""
+"""Staged faults for clusters with more nodes than a shard has replicas."""
 STAGED_MEMBERS = {"members_and_ambush": 2.5, "members_and_cut": 3.5}

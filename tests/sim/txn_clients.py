@@ -1,7 +1,7 @@
-"""Clients of transactions: money moved between accounts of several shards, lists grown together.
+"""Clients of transactions: transfers between accounts on several shards, and appends to several lists.
 
-No transfer changes the sum of all accounts, so every read of all of them at one moment must show it. Single
-reads and writes of the same keys run beside them and meet their locks.
+No transfer changes the sum of all accounts, so every snapshot must show that sum. Single reads and writes of
+the same keys run concurrently and meet the transactions' locks.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ PATIENT_S = 4.5
 """Long enough for an answer to a prepare that is sent for the third time."""
 PATIENT_TRANSFERS = 0.8
 UNKNOWN_MAX = 6
-"""Transfers of unknown outcome per set of accounts: each doubles what may have happened."""
+"""Maximum transfers of unknown outcome per set of accounts: each doubles the checker's search space."""
 
 
 class Accounts:
-    """Some accounts that belong together; after too many doubts all clients go on with new ones."""
+    """The current set of accounts. After too many unknown outcomes, all clients switch to a new set."""
 
     def __init__(self, count: int) -> None:
         self._count = count
@@ -41,7 +41,7 @@ class Accounts:
         self.names = [f"account{self._sets}-{number}" for number in range(self._count)]
 
     def doubt(self, name: str) -> None:
-        """Nobody can tell what became of a transfer."""
+        """Count a transfer of unknown outcome from the account `name`."""
         self._unknown += name in self.names
         if self._unknown >= UNKNOWN_MAX:
             self.renew()
@@ -71,7 +71,7 @@ class TxnClient(Caller):
         self.loyalty = 0.3
         self.wrong_sums: list[str] = []
         self.is_judge = False
-        """It also looks whether anything was left behind."""
+        """Whether this client also checks the final state of the cluster."""
 
     def ask_next(self) -> None:
         draw = self.rng.random()
@@ -96,7 +96,7 @@ class TxnClient(Caller):
     def patience_s(self) -> float:
         return max(self.attempt_s, PATIENT_S) if self._is_patient() else self.attempt_s
 
-    # ---- what it does ----------------------------------------------------------------------------
+    # ---- operations ------------------------------------------------------------------------------
 
     def _transfer(self) -> None:
         count = self.rng.choice((2, 2, 2, 3))
@@ -111,7 +111,8 @@ class TxnClient(Caller):
         self.finished()
 
     def _append(self, seen: list[Any]) -> None:
-        """Add to all lists if none has changed since they were read; else say so in the first."""
+        """Append to all lists if none has changed since the read; otherwise note the conflict in the
+        first."""
         self.element += 1
         element = f"{self.number}-{self.element}"
         compares = []
@@ -127,7 +128,7 @@ class TxnClient(Caller):
         otherwise = [_step("put", self.lists[0], {"value": f"late {element}"})]
         self._txn(compares, then, lambda results: self.finished(), otherwise)
 
-    # ---- asking ----------------------------------------------------------------------------------
+    # ---- requests --------------------------------------------------------------------------------
 
     def _txn(
         self, compares: list[Any], then: list[Any], answered: Any, otherwise: list[Any] | None = None
@@ -183,7 +184,7 @@ class TxnClient(Caller):
     def _refused(
         self, operation: Operation, outcome: Outcome, response: Response | None, attempt: Attempt
     ) -> None:
-        """A conflict says that this try did nothing, and nothing of the tries before it."""
+        """Record a failure. A conflict proves only that this attempt had no effect, not earlier attempts."""
         if response is not None:
             assert parse(response.body)["code"] == "conflict", response
             self.cluster.states["conflict with a transaction"] += 1
@@ -200,7 +201,7 @@ class TxnClient(Caller):
         return self.wrong_sums + (self._left_behind() + self._wrong_ends() if self.is_judge else [])
 
     def _wrong_ends(self) -> list[str]:
-        """Every transfer has happened whole or not at all, also those that nobody has looked at since."""
+        """Check that every set of accounts has its original sum in the end, including retired sets."""
         found = []
         for names in self.accounts.all_sets():
             total = 0
@@ -216,7 +217,7 @@ class TxnClient(Caller):
         return found
 
     def _left_behind(self) -> list[str]:
-        """All is healed and at rest: no transaction may be open anywhere."""
+        """Find transactions that are still open after healing and a rest."""
         found = []
         for name, process in self.cluster.processes.items():
             for replica in process.replicas():

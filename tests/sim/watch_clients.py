@@ -1,8 +1,8 @@
-"""Clients that watch: they read slowly, hang up, go on elsewhere, and in the end have seen every change.
+"""Watch clients. They read slowly, hang up and resume at other nodes, and must still see every change.
 
-What they should have seen is taken from the replicas' change logs while it is there. A watcher is judged by
-the positions that it was given: between two of them it must have been told every change of what it watches,
-once and in order, but for what it was told is gone.
+The expected changes are copied from the replicas' change logs before compaction. Between any two positions
+that a watcher received, it must get every matching change once and in order, except for ranges that were
+reported as compacted.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from tests.sim.cluster import Process, SimCluster
 
 POLL_S = 0.05
 NOTICE_S = 0.7
-"""How long it takes to notice that the other end is gone."""
+"""How long a client takes to notice that its node has died."""
 SILENCE_S = 25.0
-"""Without a line for so long a watcher goes on elsewhere: progress lines come every 10 s."""
+"""A watcher switches nodes after this long without a line. Progress lines come every 10 s."""
 DELAY_S = (0.0002, 0.003)
 TARGETS = ("", "", "prefix=k", "key=k0", "key=count-a")
 
 Change = tuple[At, str, str, str | None]
-"""Where, type, key, value."""
+"""Position, event type, key, value."""
 
 
 class Truth:
@@ -69,8 +69,7 @@ class Truth:
 
 
 class Link:
-    """One connection that a watch is sent over: `Sink` and `BodyStream` of the node, and what reaches the
-    client of it."""
+    """The connection of one watch. It is the node's `Sink` and `BodyStream`, and delivers to the client."""
 
     def __init__(self, client: WatchClient, process: Process, room: int) -> None:
         self._client = client
@@ -102,10 +101,10 @@ class Link:
     def end(self) -> None:
         self._carry(lambda: self._client.ended(self))
 
-    # ---- between ---------------------------------------------------------------------------------
+    # ---- in transit ------------------------------------------------------------------------------
 
     def _carry(self, deliver: Callable[[], None]) -> None:
-        """In order, after what the node's present turn takes, and some time on the way."""
+        """Deliver in order, after the node's current turn has ended and a network delay has passed."""
 
         def leave() -> None:
             client = self._client
@@ -191,7 +190,7 @@ class WatchClient(Caller):
             parts.append(f"from={self._position}")
         room = self.rng.choice((2, 10, 1_000_000, 1_000_000))
         if self.is_stopped:
-            # At the end all has to be read in time.
+            # At the end, read without backpressure to catch up in time.
             room = 1_000_000
         link = self._link = Link(self, process, room)
         self._heard_at = self.world.now
@@ -230,7 +229,7 @@ class WatchClient(Caller):
     # ---- what arrives ----------------------------------------------------------------------------
 
     def answered(self, link: Link, status: int) -> None:
-        """No stream came of it."""
+        """Handle a plain response instead of a stream."""
         if status not in (429, 503, 504):
             self.wrong.append(f"a watch was answered {status}")
         self.ended(link)

@@ -1,7 +1,7 @@
-"""Virtual time, one heap of events, seeded random numbers: the world that a simulated cluster lives in.
+"""The world of a simulated cluster: virtual time, one heap of events, and seeded random numbers.
 
-Nothing here knows what a node is. A `SimRuntime` belongs to one process life: when the process is
-killed, everything it scheduled dies with it.
+This module knows nothing about nodes. A `SimRuntime` belongs to one process: when the process is killed, none
+of its scheduled callbacks run.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ class Event:
         self.callback = callback
         self.args = args
         self.is_over = False
-        """It has run, or was cancelled."""
+        """Whether the event has run or was cancelled."""
 
     def cancel(self) -> None:
         self.is_over = True
 
 
 class World:
-    """Time and order of everything. Ties are broken by the order of scheduling, so a seed replays."""
+    """The clock and the event queue. Ties are broken by the order of scheduling, so a seed replays."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
@@ -41,10 +41,10 @@ class World:
         self._number = 0
         self.after_event: Callable[[], None] = lambda: None
         self.on_crash: Callable[[], None] | None = None
-        """Told when a process died in the midst of what it did; None: the caller of `run_until` is."""
+        """Called when a process crashes during an event. If None, `Crashed` propagates to the caller."""
         self.trace: list[str] | None = None
         self.digest = 0
-        """Of everything that was said on the network and to clients, while there is a trace."""
+        """Checksum of all network traffic and client answers. Updated only while tracing."""
 
     def at(self, when: float, callback: Callable[..., None], *args: Any) -> Event:
         self._number += 1
@@ -56,12 +56,12 @@ class World:
         return self.at(self.now + delay_s, callback, *args)
 
     def note(self, text: str) -> None:
-        """Add a line to the trace. Its digest tells two runs apart at the first line behind a difference."""
+        """Add a line to the trace. The digest in the line shows where two runs begin to differ."""
         if self.trace is not None:
             self.trace.append(f"{self.now:.6f} {self.digest:08x} {text}")
 
     def stir(self, said: bytes) -> None:
-        """Let `said`, and that it is said now, count in the digest."""
+        """Mix `said` and the current time into the digest."""
         if self.trace is not None:
             self.digest = crc32(said, crc32(b"%a" % self.now, self.digest))
 
@@ -76,8 +76,8 @@ class World:
         self.now = max(self.now, end)
 
     def run_while(self, condition: Callable[[], bool], limit_s: float, every_s: float = 0.0) -> bool:
-        """Run until `condition` is false; False when `limit_s` passed first. It is looked at after each
-        event, or once in `every_s`."""
+        """Run until `condition` is false; return False if `limit_s` passes first. The condition is checked
+        after each event, or once per `every_s`."""
         end = self.now + limit_s
         while condition():
             if not self._heap or self._heap[0][0] > end:
@@ -111,7 +111,7 @@ class DiskTimes:
         self.low, self.high = 0.0001, 0.002
         self.hung_until = 0.0
         self.hung_lane: str | None = None
-        """The one lane that hangs; None: all do."""
+        """The only lane that hangs; None means all lanes."""
 
     def sample(self, rng: Random, now: float, lane: str) -> float:
         hangs = self.hung_lane in (None, lane)
@@ -119,7 +119,7 @@ class DiskTimes:
 
 
 class SimRuntime:
-    """`Runtime` of one process life. Its clock may start anywhere and run a little fast or slow."""
+    """The `Runtime` of one process. Its clock may start anywhere and run a little fast or slow."""
 
     def __init__(self, world: World, name: str, rng: Random, disk: DiskTimes, rate: float = 1.0) -> None:
         self.world = world
@@ -130,11 +130,11 @@ class SimRuntime:
         self.offset = 0.0
         self.is_alive = True
         self.paused_until = 0.0
-        """The loop takes no turn before this. `wake` ends it sooner."""
+        """The loop is paused until this time, or until `wake`."""
         self._late: list[Event] = []
-        """What waits for the end of the pause."""
+        """Events that wait for the end of the pause."""
         self.busy_until = 0.0
-        """The present turn takes until then, in world time: a call that blocks the loop."""
+        """The world time until which a blocking call occupies the loop."""
         self._is_in_thread = False
         self._lane_free_at: dict[str, float] = {}
         self.on_run: Callable[[], None] = lambda: None
@@ -144,14 +144,14 @@ class SimRuntime:
         return max(self.world.now, self.busy_until) * self.rate + self.offset
 
     def block(self, lane: str) -> None:
-        """The code that runs works on the disk; on the loop that keeps everything else waiting."""
+        """Account for a blocking disk call. Outside a thread, it delays everything else on the loop."""
         if not self._is_in_thread:
             start = max(self.world.now, self.busy_until)
             self.busy_until = start + self.disk.sample(self.rng, start, lane)
             self.paused_until = max(self.paused_until, self.busy_until)
 
     def when_done(self, callback: Callable[..., Any], *args: Any) -> Any:
-        """Call back now, or if the present turn takes longer, at its end."""
+        """Call back now, or, if the loop is blocked, at the end of the current turn."""
         if self.busy_until <= self.world.now:
             return callback(*args)
         self.world.at(self.busy_until, self._if_alive, callback, args)
@@ -176,7 +176,7 @@ class SimRuntime:
         callback(*args)
 
     def put_off(self, callback: Callable[..., None], *args: Any) -> bool:
-        """SIGSTOP: timers and frames are late, in order, all at once when it ends."""
+        """Defer the callback if the process is paused. As after SIGSTOP, deferred events run in order."""
         if self.world.now >= self.paused_until:
             self._late.clear()
             return False
@@ -184,11 +184,11 @@ class SimRuntime:
         return True
 
     def wake(self) -> None:
-        """End a pause now, and with it the wait of all that is late."""
+        """End a pause now and run the deferred events."""
         late, self._late = self._late, []
         self.paused_until = self.busy_until
         for event in late:
-            # What came due in a pause that was extended has been put off again, as another event.
+            # Skip events that have already fired: an extended pause deferred them again as new events.
             if not event.is_over:
                 event.cancel()
                 self.world.after(0.0, event.callback, *event.args)
