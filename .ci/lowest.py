@@ -1,4 +1,4 @@
-"""Prints the lowest allowed version of everything that the tests need, as requirements for pip."""
+"""Prints the lowest allowed version of each package that the tests need, as requirements for pip."""
 
 import re
 import sys
@@ -10,7 +10,7 @@ from typing import Any
 PYPROJECT = Path(__file__).resolve().parent.parent / "pyproject.toml"
 BOUNDED = re.compile(r"(?P<name>[\w.-]+)(\[.*\])?>=(?P<lowest>[\w.]+)[^;]*(?P<marker>;.*)?")
 LINTERS = ("import-linter", "ruff")
-"""No test needs them, and they would raise the versions of what they depend on."""
+"""Left out: no test needs the linters, and they would raise the versions of their dependencies."""
 
 
 def main() -> int:

@@ -1,6 +1,6 @@
-"""Gate on what no linter checks: notes left behind in the code.
+"""Finds notes to oneself that were left in the code, which no linter checks.
 
-Prints `path:line: what is wrong` for every finding; exit status 1 if there is any.
+Prints `path:line: problem` for every finding, and exits with 1 if there is any.
 """
 
 import re

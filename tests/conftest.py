@@ -1,10 +1,10 @@
-"""What holds for every test, and how the whole suite is shared out.
+"""Settings for all tests, and the distribution of the suite over workers.
 
-`pytest` alone runs on three workers (pytest-xdist): one begins with what starts processes, and waits for them
-half of the time, the others with what computes. A test, folder or marker that somebody chose runs in the
-process that was asked, where output, debugger and figures are one's own; `-n` has the last word.
+Plain `pytest` runs on three workers (pytest-xdist). One worker starts with the integration tests, which wait
+for their processes half of the time; the others start with the CPU-bound tests. If a test, folder or marker
+is selected, pytest uses no workers, so that output, debugger and timings work as usual. `-n` overrides both.
 
-A test that is skipped fails if KVSTORE_TESTS_SKIP_NOTHING is set (`.ci/run`).
+With KVSTORE_TESTS_SKIP_NOTHING set (as in `.ci/run`), a skipped test fails.
 """
 
 from __future__ import annotations
@@ -21,29 +21,29 @@ import pytest
 if TYPE_CHECKING:
     from xdist.scheduler import LoadScopeScheduling
 
-# A shell starts background jobs with SIGINT ignored, and processes hand that on to those they start: then
-# what is tested with Ctrl-C would not hear it.
+# A shell starts background jobs with SIGINT ignored, and child processes inherit that. Restore the handler,
+# or the processes in tests of Ctrl-C would ignore the signal.
 signal.signal(signal.SIGINT, signal.default_int_handler)
-# Under nohup it is SIGHUP.
+# Likewise, nohup ignores SIGHUP.
 if hasattr(signal, "SIGHUP"):
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
-# Workers and the nodes that tests start find compiled code, also where the environment asks to write none.
+# Always write bytecode, so that workers and node processes need not compile the source again.
 sys.dont_write_bytecode = False
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 WORKERS = 3
-"""For two processors."""
+"""Chosen for a machine with two cores."""
 PROCESSES = "tests/integration/"
-"""One after another on one worker: several clusters at once would have no core each."""
+"""These tests run in sequence on one worker: there are too few cores for several clusters at once."""
 LONGEST = (PROCESSES, "tests/sim/test_seeds.py", "tests/sim/")
-"""Begun first, so that no worker is left alone with them at the end."""
+"""Started first, so that the run does not end with one worker still busy with them."""
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_cmdline_main(config: pytest.Config) -> None:
     option = config.option
-    is_asked = getattr(option, "numprocesses", 0) is not None  # also where there is no such plugin
+    is_asked = getattr(option, "numprocesses", 0) is not None  # True also without pytest-xdist
     is_whole = (
         config.args_source is pytest.Config.ArgsSource.TESTPATHS
         and option.markexpr in config.getini("addopts")
@@ -62,7 +62,7 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadScopeSch
     from xdist.scheduler import LoadScopeScheduling
 
     class ByFile(LoadScopeScheduling):
-        """Fixtures of modules are made once."""
+        """Keeps a file's tests on one worker, so that module-scoped fixtures are created once."""
 
         def _split_scope(self, nodeid: str) -> str:
             return PROCESSES if nodeid.startswith(PROCESSES) else nodeid.partition("::")[0]
@@ -77,7 +77,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_collection_finish() -> None:
-    """Else each full collection walks through thousands of tests, and stalls the one that runs."""
+    """Freeze the test items, or every full garbage collection would scan them and stall the running test."""
     gc.freeze()
     gc.set_threshold(20_000, 20, 20)
 

@@ -1,12 +1,13 @@
-"""Backups under load, restored into other numbers of shards; and how fast both are, by hand:
+"""Checks backups under load and restores into other numbers of shards, and measures their speed:
 
     python -m tests.bench.backup                                  # ten backups, each into 4 and 64 shards
     python -m tests.bench.backup --backups 2 --keys 100000        # a short run
 
-First about 500 transfers a second go on over 16 shards while backups are made in turn. Each is restored,
-and the sum of all accounts must hold. Then keys with values of 100 bytes are put in batches, backed up and
-restored on nodes with RocksDB, and the rates and the memory of each process are told. One more backup runs
-beside 200 small calls a second, to see what they feel of it. Exits with 1 if a sum does not hold.
+First about 500 transfers a second run on 16 shards while one backup after another is made. Each backup is
+restored, and the sum of all accounts must hold. Then keys with values of 100 bytes are put in batches, backed
+up and restored on nodes with RocksDB, and the rates and the memory of each process are printed. One more
+backup runs beside 200 small calls a second, to measure its effect on their latency. Exits with 1 if a sum
+does not hold.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ ACCOUNTS = 1000
 WARM_S = 5.0
 BATCH = 1000
 IN_FLIGHT = 8
-"""As many batches at a time as a restore sends."""
+"""The number of concurrent batches, the same as in a restore."""
 
 
 def main() -> int:
@@ -68,7 +69,7 @@ def _cluster(directory: Path, shards: int, nodes: int = 3) -> Iterator[LocalClus
 
 
 def _kvctl(cluster: LocalCluster, *arguments: str) -> tuple[float, int]:
-    """Seconds and MiB that the command took."""
+    """Run kvctl; return its duration in seconds and its memory in MiB."""
     environment = os.environ | {"KVCTL_ENDPOINTS": ",".join(cluster.client.values())}
     begun = time.monotonic()
     with subprocess.Popen(
@@ -114,7 +115,7 @@ def _holds(place: Path, shards: int, backups: list[Path]) -> bool:
     ):
         for backup in backups:
             _kvctl(cluster, "backup", "restore", str(backup))
-            # By a scan: one transaction spans at most 64 shards.
+            # Read by a scan, because one transaction spans at most 64 shards.
             balances = [int(item.value) for item in client.scan()]
             right += (len(balances), sum(balances)) == (ACCOUNTS, ACCOUNTS * OPENING)
             client.delete_range("")
@@ -146,7 +147,7 @@ def _rates(place: Path, options: argparse.Namespace) -> None:
 
 
 def _put_all(cluster: LocalCluster, count: int) -> float:
-    """Seconds."""
+    """Put all keys; return the duration in seconds."""
     begun = time.monotonic()
     with (
         Client(*cluster.client.values(), timeout=60.0) as client,
@@ -169,7 +170,7 @@ def _put_all(cluster: LocalCluster, count: int) -> float:
 
 
 def _memory(cluster: LocalCluster, kvctl_mib: int) -> str:
-    """The most that each process has had."""
+    """The peak memory of each process."""
     peaks = []
     for name in cluster.names:
         status = Path(f"/proc/{cluster.pid(name)}/status").read_text()

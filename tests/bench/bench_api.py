@@ -1,7 +1,7 @@
 """Microseconds of the API per request and per operation of a batch, over a router that answers at once.
 
-Run by hand: `python -m tests.bench.bench_api`. What it prints is the HTTP side's own cost: parsing, routing,
-packing the command, answering; no consensus, no store, no socket.
+Run by hand: `python -m tests.bench.bench_api`. It prints the cost of the HTTP layer alone (parsing, routing,
+encoding the command, answering), without consensus, store or sockets.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from kvstore.server.assembly import build_api
 from kvstore.store.commands import decode
 from kvstore.store.results import CommandResult
 from kvstore.types import ShardId
-from tests.support.api_node import PaperCluster, PaperRuntime, access_on, config_of
+from tests.support.api_node import StubCluster, StubRuntime, access_on, config_of
 
 VALUE = b"x" * 64
 ITEM = [VALUE, 7, 7, 1, None, None, None]
@@ -96,10 +96,10 @@ def http(method: str, target: str, body: bytes = b"", *headers: str) -> bytes:
 async def main() -> None:
     for shard_count in (1, 16):
         router = NullRouter(shard_count)
-        runtime: Any = PaperRuntime()
+        runtime: Any = StubRuntime()
         watches = Watches(router, {}, runtime, 1)  # type: ignore[arg-type]
         access = access_on(router, runtime)
-        cluster = PaperCluster(router.shard_map)
+        cluster = StubCluster(router.shard_map)
         api = build_api(router, cluster, cluster, config_of(), runtime, watches, access)  # type: ignore[arg-type]
         server = HttpServer(api.handle, body_limit=api.body_limit)
         await server.start("127.0.0.1", 0)

@@ -17,7 +17,7 @@ Case = tuple[str, list[Entry], int]
 
 
 class Log:
-    """Builds entries with running indexes."""
+    """Builds entries with consecutive indexes."""
 
     def __init__(self) -> None:
         self.index = 0

@@ -1,11 +1,11 @@
-"""`Cache` beside cachetools and cachebox (in Rust), by hand:
+"""Compares `Cache` with cachetools and cachebox (written in Rust):
 
     pip install -e '.[bench]'
     python -m tests.bench.cache_compare [--entries 10000] [--calls 100000] [--rounds 9]
 
-All do the same calls in turns, and the medians of their processor time are compared: what a call costs while
-the machine does other things too. `hit` reads what is there; `trace` asks by Zipf's law for ten times as many
-keys as fit, and puts those that are missing.
+The caches take turns with the same calls. The medians of their processor time are compared, which is
+meaningful on a busy machine too. `hit` reads cached keys; `trace` draws from ten times as many keys as fit
+(Zipf distribution), and puts the missing keys.
 """
 
 import argparse
@@ -36,7 +36,7 @@ def ours(capacity: int, policy: str, ttl: float | None = None) -> Calls:
 
 
 def with_lock(cache: Any) -> Calls:
-    """As its documentation tells to use it from several threads."""
+    """Guard the cache with a lock, as its documentation advises for use from several threads."""
     lock = Lock()
 
     def get(key: Any) -> Any:

@@ -1,7 +1,7 @@
-"""The calling program of `client_compare`. It runs in a process of its own, so that its client can be that of
-an older revision, and therefore it takes nothing from the project but `kvstore.client`.
+"""The client process of `client_compare`.
 
-Reads a `Job` as JSON from its argument, and prints a list with one `Sample` for each case.
+It is a separate process so that it can use the client of an older revision, and therefore imports only
+`kvstore.client` from the project. Reads a `Job` as JSON from its argument, and prints one `Sample` per case.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from tests.bench.processes import cpu_s
 KEYS = [f"bench/{number}" for number in range(1000)]
 VALUE = "v" * 64
 CONNECTIONS_MAX = 1000
-"""Of a redis client, which needs one for each caller."""
+"""The pool size of a redis client, which needs one connection per caller."""
 
 
 class Sample(NamedTuple):
@@ -30,7 +30,7 @@ class Sample(NamedTuple):
     client_us: float
     """Processor time of the calling process for one call."""
     server_us: float
-    """Of all servers together."""
+    """Processor time of all servers together for one call."""
 
 
 class Case(NamedTuple):
@@ -41,15 +41,15 @@ class Case(NamedTuple):
 
 class Job(NamedTuple):
     api: str
-    """Whose clients are used: ours, redis or etcd."""
+    """The client library to use: ours, redis or etcd."""
     address: str
     pids: tuple[int, ...]
-    """Of the servers."""
+    """The process ids of the servers."""
     cases: list[Case]
     seconds: float
 
 
-# What is called: each gives a function of a kind of call and a key.
+# The clients. Each provides a function that is called with a kind of call and a key.
 
 Blocking = Callable[[str, str], object]
 Asynchronous = Callable[[str, str], Awaitable[object]]
@@ -57,7 +57,7 @@ Asynchronous = Callable[[str, str], Awaitable[object]]
 
 @contextmanager
 def blocking_client(api: str, address: str) -> Iterator[Callable[[], Blocking]]:
-    """A function that each thread calls once for what it calls from then on."""
+    """Each thread calls the resulting function once, to get the function that makes its calls."""
     host, _, port = address.partition(":")
     if api == "ours":
         with Client(address) as client:

@@ -1,17 +1,15 @@
-"""What a Python program gets from this store, from redis and from etcd by their usual clients, in turns.
+"""Compares this store, redis and etcd as a Python program sees them through their usual clients.
 
     python -m tests.bench.client_compare --etcd /path/to/etcd
     python -m tests.bench.client_compare --styles async --kinds put --callers 64 --shards 4 --revision HEAD~5
 
-Needs `pip install -e '.[bench]'` and redis-server. Compared are `AsyncClient` and `Client` of a cluster of
-three nodes, with each number of shards; redis-py with one redis-server that syncs every write; and, over
+Needs `pip install -e '.[bench]'` and redis-server. The systems are `AsyncClient` and `Client` with a cluster
+of three nodes, with each number of shards; redis-py with one redis-server that syncs every write; and, over
 threads only, etcd3gw with three etcds. A revision is taken from git and runs with its own client and nodes.
-Each number of callers (tasks, or threads) shares one client, as its documentation says, and puts or gets
-64-byte values of random keys one after another. In each round every system is started on an empty directory,
-measured and stopped, so that neither works beside the other.
-
-Where a machine is shared, read the ratios and the processor time of a call: that of the calling process,
-and that of all servers.
+The callers (tasks or threads) share one client, as its documentation advises, and put or get 64-byte values
+of random keys one after another. In each round every system is started on an empty directory, measured and
+stopped, so that no two run at the same time. On a shared machine, look at the ratios and the processor time
+of a call: that of the calling process, and that of all servers.
 """
 
 import argparse
@@ -42,9 +40,9 @@ STYLES = ("async", "threads")
 class System(NamedTuple):
     name: str
     start: Callable[[Path], AbstractContextManager[Running]]
-    """Runs it on an empty directory."""
+    """Starts the system on an empty directory."""
     api: str
-    """Whose clients it is asked with."""
+    """The client library to use."""
     source: Path = PROJECT
     """Where the callers import `kvstore` from."""
 
@@ -80,7 +78,7 @@ def redis_server(directory: Path) -> Iterator[Running]:
 def measure(system: System, cases: list[Case], seconds: float, scratch: Path) -> list[Sample]:
     with tempfile.TemporaryDirectory(dir=scratch) as place, system.start(Path(place)) as running:
         job = Job(system.api, running.address, running.pids, cases, seconds)
-        # With -m the working directory comes first in the module path.
+        # With -m, the working directory comes first in the module search path.
         printed = subprocess.check_output(
             [sys.executable, "-m", "tests.bench.callers", json.dumps(job)],
             cwd=system.source,
@@ -136,7 +134,7 @@ def main() -> None:
         scratch = Path(name)
         systems = systems_of(options, scratch)
         for number in range(options.rounds):
-            # The order turns around, so that a disk or a neighbour that gets slower favours nobody.
+            # Reverse the order in every other round, so that a machine that slows down favours no system.
             for system in systems if number % 2 == 0 else reversed(systems):
                 own = [case for case in cases if case.style != "async" or system.api != "etcd"]
                 for case, sample in zip(own, measure(system, own, options.seconds, scratch), strict=True):

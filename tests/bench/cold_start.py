@@ -1,4 +1,4 @@
-"""How long `kvctl demo` takes to found a cluster, put a key, get it and stop, on a machine that is idle:
+"""Measures how long `kvctl demo` takes to found a cluster, put a key, get it and stop, on an idle machine:
 
     python -m tests.bench.cold_start [--revision 2f8004d] [--rounds 5]
 

@@ -6,12 +6,12 @@
 Needs Go. etcd is driven by its own Go client over gRPC, and this store by Go's net/http (`load.go`). Each
 system is three processes with default settings, on the disk of `--directory` (refused if that is in memory).
 Values have 64 bytes, and keys are random and all exist. In each round every system is started on an empty
-directory, filled, measured and stopped, so that none works beside another. A call that fails ends the
+directory, filled, measured and stopped, so that no two run at the same time. A call that fails ends the
 comparison. A revision is taken from git, runs in this Python, and is compared at the same number of shards.
 
 Cases: `put`, `get` (linearizable) and `batch` (100 puts; for etcd a transaction) with 64 callers, `put-1` and
-`get-1` with one. etcd is asked at its leader. This store is asked at the leader if it has one shard, and
-otherwise at one node for the keys of all shards.
+`get-1` with one. Requests to etcd go to its leader. Requests to this store go to the leader if there is one
+shard, and otherwise all to the same node.
 """
 
 import argparse
@@ -43,7 +43,7 @@ CASES = {
     "put-1": ("put", 1),
     "get-1": ("get", 1),
 }
-"""Case to (kind of request, callers)."""
+"""Maps each case to (kind of request, number of callers)."""
 
 ETCD_PORTS = range(23_790, 23_800)
 WARM_UP_S = 0.5
@@ -54,7 +54,7 @@ class Sample(NamedTuple):
     p50_ms: float
     p99_ms: float
     cpu_us: float
-    """Processor time of all three servers for one operation: comparable also where others use the machine."""
+    """Processor time of all three servers per operation. Comparable even on a shared machine."""
 
     def __str__(self) -> str:
         latency = f"p50 {self.p50_ms:6.2f} ms  p99 {self.p99_ms:6.2f} ms"
@@ -63,7 +63,7 @@ class Sample(NamedTuple):
 
 @dataclass(frozen=True)
 class Running:
-    """A system under test: where to ask it, and its processes."""
+    """A running system under test: its address and its processes."""
 
     address: str
     pids: tuple[int, ...]
@@ -75,20 +75,20 @@ class Running:
 
 @dataclass
 class System:
-    """One thing that is compared. `api` is etcd or kvstore; `samples` are by case."""
+    """One of the compared systems. `api` is etcd or kvstore; `samples` are keyed by case."""
 
     name: str
     api: str
     start: Callable[[Path], AbstractContextManager[Running]]
-    """Runs it on an empty directory."""
+    """Starts the system on an empty directory."""
     peers: tuple["System", ...] = ()
-    """The systems that its rates are divided by."""
+    """The systems against which this system's rates are reported as ratios."""
     samples: dict[str, list[Sample]] = field(default_factory=dict)
 
 
 @contextmanager
 def etcd_cluster(binary: str, directory: Path) -> Iterator[Running]:
-    """Three members with default settings, asked at the leader."""
+    """Three members with default settings. Requests go to the leader."""
     names = ["e1", "e2", "e3"]
     client = {name: f"127.0.0.1:{ETCD_PORTS[2 * i]}" for i, name in enumerate(names)}
     peer = {name: f"http://127.0.0.1:{ETCD_PORTS[2 * i + 1]}" for i, name in enumerate(names)}
@@ -134,7 +134,8 @@ def _post(url: str, document: Any) -> Any:
 
 @contextmanager
 def our_cluster(shards: int, source: Path, directory: Path) -> Iterator[Running]:
-    """Three nodes of the source with default settings, asked at the leader, with many shards at any node."""
+    """Three nodes with default settings. Requests go to the leader, or to any node if there are many
+    shards."""
     with LocalCluster(directory, shards=shards) as cluster:
         cluster.python_path = [source]
         cluster.start()
@@ -227,7 +228,7 @@ def main() -> None:
             systems += [*older, System(f"kvstore/{shards}", "kvstore", ours, (etcd, *older))]
         for number in range(options.rounds):
             print(f"round {number + 1} of {options.rounds}", flush=True)
-            # The order turns around, so that a disk or a neighbour that gets slower favours nobody.
+            # Reverse the order in every other round, so that a machine that slows down favours no system.
             for system in systems if number % 2 == 0 else reversed(systems):
                 with tempfile.TemporaryDirectory(dir=scratch) as place, system.start(Path(place)) as running:
                     measure(load, system, running, options.cases, options.seconds)

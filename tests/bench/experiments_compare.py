@@ -1,10 +1,10 @@
-"""`Experiments.variant` beside growthbook's SDK, by hand:
+"""Compares `Experiments.variant` with growthbook's SDK:
 
     pip install -e '.[bench]'
     python -m tests.bench.experiments_compare [--users 20000] [--rounds 9]
 
 Both assign the same users in turns, to an experiment for two countries with two variants and half of the
-traffic; the medians of their processor time are compared. Growthbook's instance is kept, and told the
+traffic; the medians of their processor time are compared. Growthbook's instance is reused, and given the
 attributes of each user.
 """
 
@@ -40,7 +40,7 @@ FEATURE = {
 
 
 def ours() -> Callable[[str], Any]:
-    with Client("127.0.0.1:1") as unused:  # a closed client: nothing is asked, nothing is followed
+    with Client("127.0.0.1:1") as unused:  # closed at once, so it sends no requests
         experiments = Experiments(unused)
     experiments._copy.take(Put(EXPERIMENTS + b"button", json.dumps(DOCUMENT).encode(), 1, ""))
     experiments._whole.set()

@@ -1,10 +1,10 @@
-"""What it does to writes when very many keys are due in one second, by hand:
+"""Measures the latency of writes while very many keys expire in the same second:
 
     python -m tests.bench.expiry_load [--keys 50000] [--rate 1000] [--one-shard]
 
-Writes keys that all end at the same moment, puts other keys at a steady rate, and reports the puts' times
-before that moment, while the keys go, and how long it takes until all have gone. Puts are sent when they
-are due, whatever became of those before.
+Writes keys that all expire at the same moment, puts other keys at a steady rate, and reports the puts'
+latency before and during the expiry, and how long the expiry takes. Puts are sent on schedule, without
+waiting for earlier puts.
 """
 
 import argparse
@@ -39,7 +39,8 @@ class Figures(NamedTuple):
 
 
 class Line(asyncio.Protocol):
-    """One connection, for one put at a time: as little work as possible, so that the nodes are measured."""
+    """A minimal connection for one put at a time, so that the cost of the client does not distort the
+    result."""
 
     def __init__(self, free: "asyncio.Queue[Line]") -> None:
         self._free = free
@@ -68,14 +69,14 @@ class Line(asyncio.Protocol):
 
 
 class Puts:
-    """Puts at a steady rate, until it is stopped."""
+    """Sends puts at a steady rate until stopped."""
 
     def __init__(self, hosts: Sequence[str], rate: float) -> None:
         self._hosts = hosts
         self._rate = rate
         self.is_over = False
         self.took: list[tuple[float, float]] = []
-        """When each was due, and how long until its answer."""
+        """For each put, when it was due and how long the answer took."""
         self.failed = 0
 
     async def run(self) -> None:
@@ -101,7 +102,7 @@ class Puts:
         self.took.append((due_at, time.monotonic() - due_at))
 
     def p99_s(self, since: float, until: float) -> float:
-        """Infinite if hardly any was answered: the nodes are far behind."""
+        """Infinite if almost no put was answered, which means that the nodes are far behind."""
         times = [s for at, s in self.took if since <= at < until]
         return statistics.quantiles(times, n=100)[98] if len(times) > 1 else math.inf
 

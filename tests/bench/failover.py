@@ -1,4 +1,4 @@
-"""How long the writes of a shard stand still after `kill -9` of its leader:
+"""Measures how long a shard accepts no writes after `kill -9` of its leader:
 
     python -m tests.bench.failover [--clusters 5] [--kills 2] [--shards 16]
 

@@ -1,4 +1,4 @@
-"""What a cluster costs when it holds a million keys and when it rests, by hand:
+"""Measures the idle cost, restart time and memory of a cluster that holds a million keys:
 
     python -m tests.bench.footprint [--keys 1000000] [--shards 64] [--directory /var/tmp]
 

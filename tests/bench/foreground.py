@@ -1,4 +1,4 @@
-"""What callers of small keys feel of work in the background."""
+"""Measures how background work affects the latency of calls on small keys."""
 
 import asyncio
 import os
@@ -22,7 +22,7 @@ async def compare(
     clients: int = 8,
     rate: float = 200.0,
 ) -> None:
-    """Print how long calls take: for `seconds` alone, then for as long as `work` runs."""
+    """Print the latency of calls: first for `seconds` without `work`, then while `work` runs."""
     await asyncio.to_thread(wait_for_rest, cluster)
     async with AsyncClient(*cluster.client.values(), timeout=30) as client:
         foreground = Foreground(client, clients, rate)
@@ -39,7 +39,7 @@ async def compare(
 
 
 class Foreground:
-    """Callers that ask at a steady rate, whatever the answers take; each wait counts from when it was due."""
+    """Sends calls at a steady rate, regardless of latency. Latency counts from the time a call was due."""
 
     def __init__(self, client: AsyncClient, clients: int, rate: float) -> None:
         self._client = client
@@ -70,7 +70,7 @@ class Foreground:
 
 
 def wait_for_rest(cluster: LocalCluster) -> None:
-    """Until compactions are over and on the disk: their stalls would flatter the comparison."""
+    """Wait until compactions are finished and synced; their stalls would inflate the baseline."""
 
     def is_at_rest() -> bool:
         before = sum(cpu_s(cluster.pid(name)) for name in cluster.names)

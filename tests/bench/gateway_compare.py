@@ -1,12 +1,12 @@
-"""Processor time per request of the gateway, beside nginx and a proxy of aiohttp's server and client.
+"""Processor time per request of the gateway, compared with nginx and a proxy of aiohttp's server and client.
 
     python -m tests.bench.gateway_compare --rounds 5 --seconds 3
 
-All pass small GETs on to the same nginx on loopback, over kept connections, one process each, with an access
-log. `bare` is a route without authentication, `jwt` has a JSON Web Token and a passport, `full` a token of
-the store, a policy with `prefetch`, and a passport. They take turns in each round, so that other load on the
-machine meets all of them; the ratios are medians over the rounds. A run with an answer outside 2xx is void.
-Needs wrk and nginx.
+All pass small GETs on to the same nginx on loopback, over persistent connections, one process each, with an
+access log. `bare` is a route without authentication, `jwt` has a JSON Web Token and a passport, `full` a
+token of the store, a policy with `prefetch`, and a passport. They take turns in each round, so that other
+load on the machine affects all of them; the ratios are medians over the rounds. A run with an answer outside
+2xx is void. Needs wrk and nginx.
 """
 
 from __future__ import annotations
@@ -179,7 +179,7 @@ def measure(pid: int, url: str, headers: list[str], options: argparse.Namespace)
     """Microseconds of processor time for one request."""
     load = [f"-c{options.connections}", f"-d{options.seconds}s", *headers, url]
     if "/full/" in url:
-        # Allowances follow demand: in the first second every check goes to the store.
+        # Warm up: allowances grow with demand, so in the first second every check goes to the store.
         run_wrk(*load)
     before = cpu_s(pid)
     told = run_wrk(*load)

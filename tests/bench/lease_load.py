@@ -1,8 +1,8 @@
-"""What many renewed leases cost each node, by hand:
+"""Measures what the renewal of many leases costs each node:
 
     python -m tests.bench.lease_load [--leases 100000] [--ttl 60] [--every 20] [--body 500] [--seconds 40]
 
-Grants the leases, renews each of them every so many seconds in requests of `--body` ids, and reports the
+Grants the leases, renews each of them every `--every` seconds in requests of `--body` ids, and reports the
 processor time of each node as a share of a core and per renewal, and how long the requests took.
 """
 
@@ -25,14 +25,14 @@ GRANTS_AT_ONCE = 64
 async def grant(
     http: aiohttp.ClientSession, hosts: Sequence[str], ids: list[str], count: int, ttl_s: float
 ) -> None:
-    """Grant so many leases, and put each into `ids`."""
+    """Grant the leases, and add their ids to `ids`."""
     left = iter(range(count))
 
     async def some() -> None:
         for number in left:
             body = {"ttl": f"{ttl_s}s", "id": f"lease-{number:06d}"}
             status = 0
-            # 412: an earlier try, whose answer did not come.
+            # 412 means that an earlier attempt succeeded, but its answer was lost.
             while status not in (201, 412):
                 async with http.post(f"http://{hosts[number % len(hosts)]}/v1/leases", json=body) as reply:
                     status = reply.status
@@ -43,7 +43,7 @@ async def grant(
 
 
 class Renewals:
-    """Renews all ids that there are, evenly spread over `every_s`, until it is stopped."""
+    """Renews all leases, evenly spread over `every_s`, until stopped."""
 
     def __init__(
         self, http: aiohttp.ClientSession, hosts: Sequence[str], ids: Sequence[str], every_s: float, body: int

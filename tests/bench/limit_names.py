@@ -1,9 +1,9 @@
-"""What names that come once leave behind: memory and disk of all nodes, by hand:
+"""Measures the memory and disk space that the rate limit counters of one-time callers leave behind:
 
     python -m tests.bench.limit_names [--names 1000000] [--rounds 2] [--directory /var/tmp]
 
-In each round so many callers whom nobody has seen before are checked once, then nobody comes until all their
-counters have ended. The first round also fills caches, which have their own bounds.
+Each round checks `--names` new callers once each, then waits until all their counters have expired. The first
+round also fills caches, which have their own bounds.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ AT_ONCE = 6
 POLICY = {"by": "user", "rate": 10, "period": "minute"}
 PERIOD_S = 60
 REST_S = 90
-"""Counters are removed a few at a time, and tablets written to their files after a minute."""
+"""Counters are removed a few at a time, and tablets are flushed after a minute."""
 
 
 async def ask(connection: Connection, method: str, target: str, content: Any) -> Any:
@@ -40,7 +40,7 @@ async def ask(connection: Connection, method: str, target: str, content: Any) ->
 
 
 async def check_once(addresses: list[str], names: Iterator[str]) -> int:
-    """Check each name once; how many were refused, or could not be judged."""
+    """Check each name once; return how many checks were refused or failed."""
     batches = iter(lambda: list(itertools.islice(names, BATCH)), [])
     refused = 0
 

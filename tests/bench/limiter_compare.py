@@ -1,10 +1,10 @@
-"""`Limiter.allow` beside the moving window of `limits` in memory, by hand:
+"""Compares `Limiter.allow` with the in-memory moving window of `limits`:
 
     pip install -e '.[bench]'
     python -m tests.bench.limiter_compare [--clients 10000] [--threads 8] [--calls 40000] [--rounds 7]
 
-Both answer the same calls in turns, and the medians are compared. Processor time is what a call costs while
-the machine does other things too.
+Both answer the same calls in turns, and the medians are compared. Processor time is meaningful on a busy
+machine too.
 """
 
 import argparse
@@ -34,8 +34,8 @@ def theirs() -> Callable[[str], bool]:
 def call_us(
     allow: Callable[[str], bool], clients: list[str], threads: int, calls: int
 ) -> tuple[float, float]:
-    """Microseconds a call, on the clock and of processor time, while so many threads call. Each begins with
-    another client."""
+    """Wall-clock and processor microseconds per call from several threads, each starting at another
+    client."""
     barrier = Barrier(threads + 1)
 
     def work(number: int) -> None:

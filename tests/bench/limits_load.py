@@ -1,10 +1,11 @@
-"""Rate limits beside what they are built on: checks and puts, refusals and lease reads, batches of both.
+"""Compares rate limit checks with puts, refusals with lease reads, and batches of checks with batches of
+puts.
 
     python -m tests.bench.limits_load --clients 32 --seconds 3 --rounds 3
 
-One cluster, all measures in turn in each round, so that what else the machine does falls on all of them.
-`--check` fails unless the medians reach the shares that are promised. The time that the nodes use for one
-request says more than the rate where the processor is shared.
+Each round takes all measurements in turn on one cluster, so that other load affects them equally.
+`--check` fails unless the medians reach the promised ratios. On a shared machine, the nodes' processor time
+per request is more meaningful than the rate.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from tests.bench.processes import cpu_s
 HEADERS = {"Content-Type": "application/json", "KV-Timeout": "10s"}
 BATCH = 100
 PAIRS = (("check", "put", 0.8), ("refusal", "lease get", 0.8), ("100 checks", "100 puts", 0.5))
-"""Measure, what it is compared with, and the share of that which is promised."""
+"""(measurement, its baseline, the promised fraction of the baseline)."""
 
 
 class Ask(NamedTuple):
@@ -62,7 +63,7 @@ MEASURES: dict[str, Callable[[int], Ask]] = {
 class Measured(NamedTuple):
     per_s: float
     cpu_us: float
-    """Of all nodes together, for one request."""
+    """Processor time of all nodes together for one request."""
 
 
 async def _ask(connection: Connection, ask: Ask) -> bytes:
@@ -73,7 +74,7 @@ async def _ask(connection: Connection, ask: Ask) -> bytes:
 
 
 async def _prepare(address: str) -> None:
-    """Everybody passes by name, and nobody by key once it was used."""
+    """Set the policies: checks by name always pass, and checks by key are refused after the first."""
     connection = Connection(address)
     for name, by, rate in (("by-user", "user", 10**9), ("by-key", "key", 1)):
         policy = {

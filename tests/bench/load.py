@@ -18,7 +18,7 @@ class Measured(NamedTuple):
 
 
 class Load:
-    """`directory` keeps the programs between runs. The first build takes some minutes."""
+    """`directory` caches the built programs between runs. The first build takes some minutes."""
 
     def __init__(self, directory: Path, keys: int) -> None:
         if shutil.which("go") is None:

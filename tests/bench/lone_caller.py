@@ -1,4 +1,4 @@
-"""What one caller pays for the client and for kvctl, by hand:
+"""Measures the overhead of the client and of kvctl for a single caller:
 
     python -m tests.bench.lone_caller [--calls 2000] [--starts 30]
 

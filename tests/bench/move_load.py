@@ -1,4 +1,4 @@
-"""What callers feel of a large replica that moves to another node, by hand:
+"""Measures the latency of calls while a large replica moves to another node:
 
     python -m tests.bench.move_load [--mib 1024] [--seconds 20] [--clients 8] [--rate 200]
 
@@ -26,7 +26,7 @@ MOVE_S_MAX = 1800.0
 
 
 async def fill(client: AsyncClient, mib: int) -> None:
-    """Incompressible values under one hash tag, and so in one shard."""
+    """Write incompressible values under one hash tag, and thus to one shard."""
     left = iter(range(mib * (1 << 20) // VALUE_BYTES))
 
     async def some() -> None:
@@ -37,17 +37,17 @@ async def fill(client: AsyncClient, mib: int) -> None:
 
 
 async def move(cluster: LocalCluster, client: AsyncClient, shard: int) -> None:
-    """Send the leader's replica to the node that has none."""
+    """Move the leader's replica to the node that has no replica of the shard."""
     row = await asyncio.to_thread(cluster.get, "n1", f"/v1/shards/{shard}")
-    source, homes = row["leader"], {each["node"] for each in row["replicas"]}
-    (target,) = {*cluster.names} - homes
+    source, holders = row["leader"], {each["node"] for each in row["replicas"]}
+    (target,) = {*cluster.names} - holders
     begun = time.monotonic()
     await client.fetch("POST", f"/v1/shards/{shard}/move", {"from": source, "to": target})
-    while source in homes or target not in homes or row["moves"]:
+    while source in holders or target not in holders or row["moves"]:
         assert time.monotonic() < begun + MOVE_S_MAX, f"shard {shard} is still on its way: {row}"
         await asyncio.sleep(POLL_S)
         row = await asyncio.to_thread(cluster.get, "n1", f"/v1/shards/{shard}", 10.0)
-        homes = {each["node"] for each in row["replicas"]}
+        holders = {each["node"] for each in row["replicas"]}
 
 
 async def run(cluster: LocalCluster, options: argparse.Namespace) -> None:

@@ -1,4 +1,4 @@
-"""What the planner costs, by hand:
+"""Measures the cost of the planner:
 
     python -m tests.bench.placement [--nodes 10 100 1000]
 

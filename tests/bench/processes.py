@@ -1,4 +1,4 @@
-"""What the benches ask the kernel about the node processes."""
+"""Reads the resource usage of node processes from the kernel."""
 
 import os
 from pathlib import Path

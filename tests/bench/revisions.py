@@ -1,4 +1,4 @@
-"""Older revisions of this project, as peers of a benchmark."""
+"""Checks out older revisions of this project, for benchmarks to compare against."""
 
 import subprocess
 import tempfile
@@ -8,7 +8,7 @@ from chaos.targets.local import PROJECT
 
 
 def checked_out(revision: str, scratch: Path) -> Path:
-    """A new directory with the project's package as the revision has it."""
+    """A new directory that holds the project's package at this revision."""
     packed = subprocess.run(
         ["git", "-C", str(PROJECT), "archive", revision, "kvstore"], stdout=subprocess.PIPE, check=True
     )

@@ -1,9 +1,9 @@
-"""`AsyncSharedCache` and `AsyncNearCache` on three nodes beside redis-py on one redis-server, by hand:
+"""Compares `AsyncSharedCache` and `AsyncNearCache` on three nodes with redis-py on one redis-server:
 
     pip install -e '.[bench]'
     python -m tests.bench.shared_cache_compare [--at-once 64] [--seconds 3] [--rounds 5]
 
-In each round all of them answer callers that ask again as soon as they are answered, in turns; the medians of
+In each round the systems take turns serving callers that send requests back to back; the medians of
 the rounds' ratios are printed. Values have 64 bytes, keys are drawn from 1000. Redis keeps nothing on disk.
 Nodes, redis and callers share this machine.
 """

@@ -1,12 +1,12 @@
-"""`AsyncLimiter` on three nodes beside the moving window of `limits` on one redis-server, by hand:
+"""Compares `AsyncLimiter` on three nodes with the moving window of `limits` on one redis-server:
 
     pip install -e '.[bench]'
     python -m tests.bench.shared_limits_compare [--at-once 64] [--seconds 3] [--rounds 5]
 
-In each round all of them answer callers that ask again as soon as they are answered, in turns; the medians of
+In each round the systems take turns serving callers that send requests back to back; the medians of
 the rounds' ratios are printed. `exact` asks the cluster for each check, `in advance` has a policy with
-`prefetch` and ten clients who come often. Each is warm when it is measured: allowances follow demand by and
-by. Nodes, redis and callers share this machine.
+`prefetch` and ten frequent clients. Each limiter is warmed up first, because allowances grow gradually with
+demand. Nodes, redis and callers share this machine.
 """
 
 import argparse

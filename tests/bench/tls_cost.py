@@ -1,5 +1,4 @@
-"""What TLS and a token cost: single puts at the leader of one shard of three replicas, with and without, in
-turns.
+"""Measures what TLS and authentication add to single puts at the leader of a shard with three replicas.
 
     python -m tests.bench.tls_cost [--rounds 5] [--seconds 3] [--connections 32] [--kinds plain,token]
 
@@ -28,7 +27,7 @@ KINDS = {
     "both": {"client": FILES, "peer": FILES, "allow_plain": True},
     "token": {"client": FILES, "peer": FILES, "allow_plain": True},
 }
-"""Plain requests are allowed, for those that tell who leads."""
+"""Plain requests stay allowed, because the benchmark finds the leader without TLS."""
 
 
 def main() -> None:
@@ -55,7 +54,7 @@ def main() -> None:
             cluster.start()
             cluster.wait_until_served(60)
             if kind == "token":
-                ask_for_names(cluster)
+                enable_authentication(cluster)
         for _ in range(options.rounds):
             for kind, cluster in clusters.items():
                 samples[kind].append(measure(cluster, options.seconds, options.connections, kind != "plain"))
@@ -69,9 +68,8 @@ def main() -> None:
         print(f"{kind:<8} " + " ".join(cells))
 
 
-def ask_for_names(cluster: LocalCluster) -> None:
-    """Both TLS and a token, as a cluster has them that is switched over. Its nodes are all on this
-    machine."""
+def enable_authentication(cluster: LocalCluster) -> None:
+    """Turn on authentication in a cluster with TLS. All of its nodes are on this machine."""
     enabled = kvctl(cluster, "auth", "enable")
     assert enabled.returncode == 0, enabled.stderr
     cluster.token = enabled.stdout.strip()
@@ -80,8 +78,8 @@ def ask_for_names(cluster: LocalCluster) -> None:
 def measure(
     cluster: LocalCluster, seconds: float, connections: int, is_tls: bool
 ) -> tuple[float, float, float]:
-    """Puts per second, and what each takes of the leader's and the caller's processor time, in microseconds,
-    once all connections are made."""
+    """Puts per second, and the leader's and the caller's processor time per put in microseconds. Measured
+    after all connections are open."""
     leader = cluster.leader_of(0)
     assert leader is not None
     endpoint = cluster.client[leader]

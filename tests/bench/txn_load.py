@@ -1,14 +1,14 @@
-"""Transfers between accounts of different shards: how many a second one client does, and how many many do.
+"""Measures transfers per second between accounts on different shards, with one client and with many.
 
     python -m tests.bench.txn_load --clients 1,32 --seconds 5
     python -m tests.bench.txn_load --address 127.0.0.1:7401,127.0.0.1:7402    # nodes that run already
 
-Each client moves money between two accounts of its own (disjoint: no two transfers meet), which lie in
-different shards, by the node it is given in turn. `--hot N` has all clients share N accounts instead, so that
-they collide. `--check R` fails unless the last count of clients reaches R times the rate of the first.
+Each client moves money between two accounts of its own on different shards, so transfers never conflict. The
+clients are spread over the nodes. `--hot N` has all clients share N accounts instead, so that they collide.
+`--check R` fails unless the last count of clients reaches R times the rate of the first.
 
-One client waits for the network and the disk, many for the processor: where that is shared with others, or
-slow, the ratio says little, and the time that the nodes used for each transaction says more.
+One client is bound by the network and the disk, many clients by the processor. If the processor is shared or
+slow, look at the nodes' processor time per transaction rather than the ratio.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Measured(NamedTuple):
     p99_ms: float
     conflicts: int
     cpu_ms: float
-    """Of all nodes together, for each transaction; 0 where the nodes are not ours."""
+    """Processor time of all nodes together per transaction; 0 if the benchmark did not start the nodes."""
 
 
 def accounts(shard_map: ShardMap, client: int) -> list[str]:

@@ -1,11 +1,11 @@
-"""Many watchers on one node: how late each event arrives, whether all do, and what it costs.
+"""Measures the delay, completeness and cost of events with many watchers on one node.
 
     python -m tests.bench.watch_load --watchers 10000 --rate 1000 --seconds 20
     python -m tests.bench.watch_load --address 127.0.0.1:7401        # a node that runs already
 
 Every watcher is a connection of its own and watches one key. The events go to the keys of a tenth of them,
-in turn. `--share N` has N watchers on each key, so that each event is told N times. A value holds its number
-and when it was sent; readers and writer are one process, so that the clock is one.
+in turn. `--share N` has N watchers on each key, so that each event is delivered N times. A value holds its
+number and when it was sent; readers and writer are one process, so that they share a clock.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class Load:
         print(f"{options.watchers} watches opened in {time.perf_counter() - began:.1f} s", flush=True)
 
     async def write(self, host: str, port: int) -> float:
-        """Puts at the rate, in batches of one tick; returns the seconds that it took."""
+        """Put at the given rate, one batch per tick; return the duration in seconds."""
         options = self.options
         keys = list(self.watches)[: max(1, len(self.watches) // 10)]
         per_event = options.share
@@ -122,7 +122,7 @@ class Load:
         return time.perf_counter() - began
 
     def missing(self) -> tuple[int, int]:
-        """(events that should have arrived, watches whose events differ from what was sent)."""
+        """Return the number of expected events, and the number of watches that received other events."""
         wanted = wrong = 0
         for key, watches in self.watches.items():
             sent = self.sent.get(key, [])

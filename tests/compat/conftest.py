@@ -1,4 +1,4 @@
-"""Golden bytes: each module of tests names its file `GOLDEN` and says by `current()` what belongs there."""
+"""Golden bytes: each test module names its file in `GOLDEN`, and computes the content in `current()`."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""One peer message of each kind, in the order of their tags. Append only: the bytes of each are golden.
+"""One peer message of each kind, in the order of their tags. Append only: their bytes are golden.
 
-A kind that has got new fields since a release stays here with their defaults, and is in `GROWN` with them.
+A message that has gained fields since a release stays here with the default values of the new fields. `GROWN`
+has a sample with the new fields set.
 """
 
 from msgspec.structs import replace

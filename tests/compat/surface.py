@@ -1,4 +1,4 @@
-"""The names that programs rely on: routes, commands, Python calls, settings and metrics, each with its parts.
+"""Lists the names that programs rely on: routes, commands, Python calls, settings and metrics.
 
 At a release, `python -m tests.compat.surface > tests/compat/surface.txt` records them.
 """
@@ -78,7 +78,7 @@ def _python() -> Iterator[Entry]:
 
 
 def _parameters(function: Any) -> list[str]:
-    """`0:key` is given by position, `key` by name, and `key?` may be left out."""
+    """`0:key` is a positional parameter, `key` a keyword parameter, and `key?` an optional parameter."""
     try:
         parameters = [each for each in inspect.signature(function).parameters.values() if each.name != "self"]
     except (TypeError, ValueError):

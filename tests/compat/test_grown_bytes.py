@@ -1,4 +1,4 @@
-"""The bytes of what has got new fields since an earlier release, fixed for ever."""
+"""Golden bytes of the messages and records that have gained fields since an earlier release."""
 
 from pathlib import Path
 

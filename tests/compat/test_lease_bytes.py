@@ -1,7 +1,7 @@
-"""The bytes of leases: their ops, and every record that a tablet keeps of them.
+"""Golden bytes of leases: their ops, and their records in a tablet.
 
-A line that changes here means that a lease in somebody's tablet is read wrongly: keep reading the old form.
-With KV_REWRITE_GOLDEN=1 the file is written anew.
+If a golden line changes, leases in existing tablets would be misread: keep reading the old form.
+KV_REWRITE_GOLDEN=1 rewrites the file.
 """
 
 from pathlib import Path
@@ -33,7 +33,8 @@ OPS = {
 
 
 def sample() -> Tablet:
-    """A tablet with a living lease, one whose end is open, keys of both kinds of tie, and marks."""
+    """A tablet with a live lease, a lease whose end is unfinished, both kinds of attachment, and
+    tombstones."""
     tablet = Tablet(MemoryEngines(SimFiles()), "tablet")
     tablet.clock_ms = 5_000
     tablet.run(OPS["grant"], lease_commands.Grant(b"gone", 9_000), OPS["attach"])

@@ -1,7 +1,7 @@
-"""The bytes of every op, with and without its options, and what a tablet makes of them.
+"""Golden bytes of every op, with and without its options, and the result of applying it to a tablet.
 
-A line that changes here means that an entry in somebody's log is read wrongly, or that replicas of two
-releases would diverge: keep reading the old form. With KV_REWRITE_GOLDEN=1 the file is written anew.
+If a golden line changes, entries in existing logs would be misread, or replicas of two releases would
+diverge: keep reading the old form. KV_REWRITE_GOLDEN=1 rewrites the file.
 """
 
 from pathlib import Path
@@ -112,7 +112,7 @@ OPS = {
 
 
 def current() -> dict[str, str]:
-    """Each op as a command, what it answers, and the state hash behind it."""
+    """For each op: the encoded command, its result, and the state hash after it was applied."""
     tablet = Tablet(MemoryEngines(SimFiles()), "tablet")
     tablet.clock_ms = 5_000
     lines = {}

@@ -1,8 +1,8 @@
-"""The bytes of every peer message and of the identity file, fixed for ever.
+"""Golden bytes of every peer message and of the identity file.
 
-A line that changes here means that two versions no longer understand each other: raise `PROTOCOL`, or add
-fields at the end instead. With KV_REWRITE_GOLDEN=1 the file is written anew, but for what an earlier
-release wrote with fewer fields: that is only read, and its present bytes are in `test_grown_bytes.py`.
+If a golden line changes, two releases no longer understand each other: raise `PROTOCOL`, or append fields
+instead. KV_REWRITE_GOLDEN=1 rewrites the file, except the lines that an earlier release wrote with fewer
+fields. Those lines are only decoded; `test_grown_bytes.py` has their current encoding.
 """
 
 from pathlib import Path

@@ -1,8 +1,8 @@
-"""The bytes of commands, of every record in a tablet, of the memory engine's file and the state hash.
+"""Golden bytes of commands, of every record in a tablet, of the memory engine's file, and the state hash.
 
-A line that changes here means that tablets or entries of an older version are read wrongly, or that
-replicas of two versions would diverge: keep reading the old form, and raise `records.FORMAT` for a new one.
-With KV_REWRITE_GOLDEN=1 the file is written anew.
+If a golden line changes, tablets or entries of an older release would be misread, or replicas of two releases
+would diverge: keep reading the old form, and raise `records.FORMAT` for the new form. KV_REWRITE_GOLDEN=1
+rewrites the file.
 """
 
 from pathlib import Path

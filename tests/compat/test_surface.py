@@ -1,4 +1,4 @@
-"""No name that a release has offered to programs is gone."""
+"""Every public name of an earlier release still exists."""
 
 from pathlib import Path
 

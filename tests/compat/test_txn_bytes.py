@@ -1,7 +1,7 @@
-"""The bytes of transactions: their ops, and what a tablet keeps of one in each of its states.
+"""Golden bytes of transactions: their ops, and a tablet's records of a transaction in each state.
 
-A line that changes here means that a prepare in somebody's log is read wrongly: keep reading the old form.
-With KV_REWRITE_GOLDEN=1 the file is written anew.
+If a golden line changes, prepares in existing logs would be misread: keep reading the old form.
+KV_REWRITE_GOLDEN=1 rewrites the file.
 """
 
 from pathlib import Path

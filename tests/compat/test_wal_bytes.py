@@ -1,7 +1,7 @@
-"""The bytes of the log, fixed for ever: header, batch, and a record of every type.
+"""Golden bytes of the log: the header, a batch, and a record of every type.
 
-A line that changes here means that a node could no longer read the log it wrote before an upgrade. With
-KV_REWRITE_GOLDEN=1 the file is written anew.
+If a golden line changes, a node could no longer read the log that it wrote before an upgrade.
+KV_REWRITE_GOLDEN=1 rewrites the file.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ def test_a_batch_is_written_as_the_golden_bytes_and_read_from_them() -> None:
 
 
 def test_a_log_of_golden_bytes_is_recovered() -> None:
-    """A segment put together from the golden header and batches, as an older version left it."""
+    """The segment is built from the golden header and batches, as an older release would have written it."""
     disk = SimFiles()
     disk.mkdirs("/wal")
     capacity = 4096

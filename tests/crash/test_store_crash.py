@@ -1,4 +1,4 @@
-"""RocksDB tablets under SIGKILL: what is left is the state after some entry, and says after which one."""
+"""After SIGKILL, a RocksDB tablet holds the state after some entry, together with that entry's index."""
 
 import os
 import random
@@ -44,7 +44,7 @@ def open_machine(directory: str) -> Machine:
 
 
 def entry_at(index: int) -> Entry:
-    """The log's entry, the same in every process."""
+    """The log entry at this index, the same in every process."""
     packed = [
         commands.encode(None, [commands.put(b"k%d" % (index % 97), b"%d" % index * 20)]),
         commands.encode(RequestIdentity(b"s%d" % (index % 5), index, 0, index - 9), [commands.incr(b"n")]),
@@ -91,7 +91,7 @@ def test_pitfall_01_data_and_applied_index_agree_after_every_kill(tmp_path: Path
 
 
 def test_pitfall_01_an_index_saved_apart_from_its_data_is_found_out(tmp_path: Path) -> None:
-    """What etcd 3.5 did: the guard is that both are in one write."""
+    """The bug of etcd 3.5. The guard is that the index and the data are in one write."""
     reference = Tablet(make_engines("memory"), str(tmp_path / "reference"))
     machine = open_machine(str(tmp_path / "tablet"))
     machine.apply([entry_at(1)])

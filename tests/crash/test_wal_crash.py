@@ -1,4 +1,4 @@
-"""The log through power cuts and deaths at every step: what was acknowledged is found again."""
+"""After a power cut or a kill at any step, the log recovers everything that was acknowledged."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def _open(disk: SimFiles) -> tuple[Wal, Recovered]:
 
 
 class _Run:
-    """A log, its model, and the models that a crash at this moment may leave."""
+    """A log, its model, and the states in which a crash at this moment may leave it."""
 
     def __init__(self, seed: int) -> None:
         self.rng = Random(seed)
@@ -52,7 +52,7 @@ class _Run:
             self.act()
 
     def restart(self) -> None:
-        """Start again after a crash and take over whichever allowed state is found."""
+        """Restart after a crash, and continue from whichever allowed state was recovered."""
         self.wal, recovered = _open(self.disk)
         assert recovered.damage == []
         differences = [model.difference(recovered) for model in self.allowed]
@@ -104,7 +104,7 @@ def test_pitfall_14_replicas_come_and_go_through_crashes_without_loss_or_ghosts(
 
 @pytest.mark.parametrize("seed", few(range(6), 3))
 def test_marks_are_taken_back_whole_or_not_yet_whenever_power_fails(seed: int) -> None:
-    """The records of all replicas stay; only the mark goes, in one moment, and that for good."""
+    """The records of all replicas stay. Only the quarantine marker is removed, atomically and durably."""
     run = _Run(seed)
     for _ in range(60):
         run.act()
@@ -133,7 +133,7 @@ def test_marks_are_taken_back_whole_or_not_yet_whenever_power_fails(seed: int) -
 
 
 def _between(marked: Model, healed: Model) -> list[Model]:
-    """One of them healed, or all."""
+    """The allowed intermediate states: one replica is healed, or all are."""
     found = [healed]
     for each, replica in healed.replicas.items():
         if replica.quarantined != marked.replicas[each].quarantined:

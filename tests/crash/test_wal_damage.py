@@ -1,4 +1,4 @@
-"""Rot, lost bytes and lost files: what is hurt is named, what is not hurt is complete, nothing is silent."""
+"""Bit rot, lost bytes and lost files: recovery reports every damaged replica and restores all others."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def _check_not_silent(log: _Log, recovered: Recovered, where: object, is_last_ba
 
 
 one_in_seven = pytest.mark.parametrize("first", few(range(7), 1))
-"""All places of a log, in seven tests."""
+"""Splits all positions in a log over seven tests."""
 
 
 @one_in_seven
@@ -131,7 +131,7 @@ def test_random_rot_in_a_random_log_is_never_silent(seed: int) -> None:
         recovered, *_ = recover(disk, LOG, IDENTITY)
         is_last = any(log.is_in_last_batch(path, each) for each in range(offset, offset + count))
         if is_last and offset < log.places[path][-1][0]:
-            continue  # A stretch of batches that ends with the last: like a tear, no log can tell.
+            continue  # Damage up to the last batch is indistinguishable from a torn write.
         _check_not_silent(log, recovered, (path, offset, count), is_last)
 
 
@@ -263,7 +263,7 @@ def test_log_that_can_not_be_read_is_neither_damaged_nor_changed(error: int) -> 
 
 
 def test_pitfall_41_any_torn_last_batch_is_cut_and_every_shard_comes_back() -> None:
-    """The batch is four sectors long: every proper subset of them may be what reached the disk."""
+    """The batch is four sectors long, and any proper subset of them may have reached the disk."""
     tail: list[Record] = [entries(0, 6, payload=b"a" * 768), entries(1, 4, term=3, payload=b"t" * 700)]
     log = _Log(_three_shards()[:-1], WalSettings(segment_bytes=16384, zero_ahead_bytes=0))
     wal, _ = log.reopen()
@@ -336,7 +336,7 @@ def test_log_whose_entries_rotted_while_open_refuses_to_relocate_them() -> None:
 
 
 def test_batch_that_another_one_took_the_place_of_is_noticed() -> None:
-    """A disk that lost a write, or put it elsewhere, hands back a batch that is whole and wrong."""
+    """After a lost or misdirected write, the disk returns a batch that is intact but wrong."""
     one = _Log([[created(0), created(1)], [entries(0, 1, payload=b"one")], [entries(1, 1)]])
     two = _Log([[created(0), created(1)], [entries(0, 1, payload=b"two")], [entries(1, 1)]])
     start, end = one.places[one.paths[0]][1]

@@ -69,8 +69,8 @@ def test_failure_while_a_segment_is_made_poisons_too(step: str) -> None:
 
 
 def test_batch_whose_sync_failed_is_durable_once_a_restart_has_found_it() -> None:
-    """After the failed sync the kernel holds the pages for clean: a restart reads them, the disk does not
-    have them. What the restart finds it must write again before it counts on it."""
+    """After the failed sync the kernel marks the pages as clean, so a restart reads data that is not on disk.
+    Recovery must write that data again before relying on it."""
     disk = SimFiles()
     wal, model = _started(disk)
     disk.fail("datasync", errno.EIO)
@@ -166,7 +166,7 @@ def test_full_disk_does_not_keep_a_damaged_log_from_being_opened_and_quarantined
 
 
 def test_header_that_finds_no_space_is_taken_back() -> None:
-    """On a file system that copies on write, reserved space may turn out not to be there."""
+    """On a copy-on-write file system, a write to preallocated space can still run out of space."""
     disk = SimFiles()
     wal, model = _started(disk)
     disk.fail("write", errno.ENOSPC, path_part="wal-0000000000000002.log.new")
@@ -197,7 +197,7 @@ def test_log_of_another_node_or_cluster_is_refused_and_named() -> None:
 
 
 def _crash_copies(disk: SimFiles, wal: Wal, records: list[Record]) -> list[SimFiles]:
-    """What the disk may be after a power cut at each step of an append."""
+    """The possible states of the disk after a power cut at each step of an append."""
     copies: list[SimFiles] = []
 
     def look(_step: str, _path: str) -> None:

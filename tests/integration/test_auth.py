@@ -1,4 +1,4 @@
-"""Names come to be needed in a cluster of real processes, under load, and its callers notice nothing."""
+"""Authentication is turned on in a cluster of real processes under load, and no call fails."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_names_are_asked_for_without_a_failed_call(tmp_path: Path, monkeypatch: 
             Client(*addresses, timeout=20, token=run(cluster, "user", "add", "early", "--role", "counting")),
         )
         run(cluster, "auth", "enable", "--observe")
-        # Used at once, at nodes that have not heard of it.
+        # The credentials are used at once, at nodes that do not know them yet.
         late = Load(
             "named/late",
             Client(*addresses, timeout=20, token=run(cluster, "user", "add", "late", "--role", "counting")),

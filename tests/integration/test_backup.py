@@ -1,4 +1,4 @@
-"""Real processes: backups under transfers, restored into other shards, and restores that are killed."""
+"""Real processes: backups during transfers, restores into another number of shards, and killed restores."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_backups_under_transfers_keep_the_sum_in_any_number_of_shards(tmp_path: 
 
 @pytest.mark.slow
 def test_a_restore_that_is_killed_goes_on_and_never_serves_half(tmp_path: Path) -> None:
-    """kill -9 of kvctl and of a node, each at another moment."""
+    """Sends kill -9 to kvctl and to a node, at different moments."""
     backup, rng = str(tmp_path / "backup"), random.Random(7)
     with served_cluster(tmp_path / "source", nodes=1, shards=4) as cluster:
         with Client(*cluster.client.values(), timeout=30.0) as client:

@@ -1,4 +1,4 @@
-"""The samples for nginx and HAProxy in `deploy/`, run as they are but for their addresses."""
+"""The sample configurations for nginx and HAProxy in `deploy/`, with only their addresses changed."""
 
 import shutil
 import socket
@@ -24,7 +24,7 @@ Balancer = Callable[[list[str], Path], AbstractContextManager[int]]
 
 
 def configured(sample: str, listens: str, nodes: list[str], directory: Path) -> tuple[Path, int]:
-    """The sample with other addresses, and the port it then listens on."""
+    """The sample with the test's addresses, and the port on which it listens."""
     text = (DEPLOY / sample).read_text()
     [port] = free_ports(1)
     for old, new in zip([listens, *NODES], [f"127.0.0.1:{port}", *nodes], strict=True):
@@ -76,7 +76,7 @@ def haproxy(nodes: list[str], directory: Path) -> Iterator[int]:
 
 
 def ask(port: int, method: str, target: str, body: bytes = b"", **headers: str) -> int:
-    """The status; 0: the connection broke."""
+    """The status, or 0 if the connection broke."""
     connection = HTTPConnection("127.0.0.1", port, timeout=WAIT_S)
     try:
         connection.request(
@@ -132,7 +132,7 @@ class SilentNodes:
 def test_nginx_repeats_only_what_a_node_does_once(
     tmp_path: Path, method: str, headers: dict[str, str], may_repeat: bool
 ) -> None:
-    """By itself it repeats every PUT: one with `If-None-Match: *` succeeds, is repeated and ends in 412."""
+    """By default nginx retries every PUT: a PUT with `If-None-Match: *` would succeed, then fail with 412."""
     with SilentNodes() as nodes, nginx(nodes.addresses, tmp_path) as port:
         assert ask(port, method, "/v1/kv/a", b"1", **headers) == 502
         assert len(nodes.seen) == (3 if may_repeat else 1)
@@ -146,7 +146,7 @@ def test_haproxy_repeats_nothing_that_has_reached_a_node(tmp_path: Path) -> None
 
 
 class Callers:
-    """Ask through a balancer without a pause; `failed` is what was answered otherwise than well."""
+    """Sends requests through a load balancer without a pause; `failed` collects the unsuccessful answers."""
 
     def __init__(self, port: int, *, has_identity: bool, count: int = 4) -> None:
         self._has_identity = has_identity
@@ -189,8 +189,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 def test_a_node_stops_and_comes_back_and_no_caller_notices(
     cluster: LocalCluster, tmp_path: Path, balancer: Balancer, has_identity: bool
 ) -> None:
-    """HAProxy looks at /readyz and is gone before the node is. nginx finds out by a request, which it then
-    repeats elsewhere if that is safe."""
+    """HAProxy polls /readyz, and drops the node before it stops. nginx notices by a failed request, which it
+    retries at another node if that is safe."""
     with balancer([cluster.client[name] for name in cluster.names], tmp_path) as port:
         cluster.wait_until_served(60)
         with Callers(port, has_identity=has_identity) as callers:

@@ -1,4 +1,4 @@
-"""The Helm chart in `deploy/chart`: what it refuses, what it renders, and pods that run that."""
+"""The Helm chart in `deploy/chart`: the values it refuses, the documents it renders, and their pods."""
 
 from __future__ import annotations
 
@@ -130,7 +130,8 @@ def test_what_cannot_work_is_refused(value: str, said: str) -> None:
 def test_a_founder_without_data_joins_if_any_node_answers(
     tmp_path: Path, statuses: list[int | None], flag: str
 ) -> None:
-    """After one probe without a 200 it started as the founder that it had been, and was refused for ever."""
+    """One probe without a 200 must not make the pod start as a founder again: it would be refused for
+    ever."""
     answers = iter(statuses)
 
     class Service(BaseHTTPRequestHandler):
@@ -185,21 +186,21 @@ def kvctl(pods: Pods, *arguments: str) -> str:
 
 @pytest.mark.slow
 def test_pods_found_a_cluster_grow_it_and_replace_a_lost_volume(pods: Pods) -> None:
-    """Pods come one after the other, and names resolve late."""
+    """Pods start one after the other, and their names resolve late."""
     for number in range(3):
         pods.start("StatefulSet", "kvstore", f"kvstore-{number}")
         time.sleep(1)
-        pods.tell_names()
+        pods.update_dns()
     pods.wait("startupProbe")
     pods.wait()
     assert pods.all_pass("livenessProbe")
-    pods.tell_names()
+    pods.update_dns()
     kvctl(pods, "put", "greeting", "hello")
 
     pods.start("StatefulSet", "kvstore", "kvstore-3")
-    pods.tell_names()
+    pods.update_dns()
     pods.wait()
-    pods.tell_names()
+    pods.update_dns()
 
     service = [sys.executable, "-m", "http.server", "--directory", str(CHART), "9000"]
     with (
@@ -219,14 +220,14 @@ def test_pods_found_a_cluster_grow_it_and_replace_a_lost_volume(pods: Pods) -> N
     # A pod comes back with another address; another has lost its volume.
     assert pods.stop("kvstore-0") == 0
     pods.start("StatefulSet", "kvstore", "kvstore-0")
-    pods.tell_names()
+    pods.update_dns()
     pods.wait()
     assert pods.stop("kvstore-1") == 0
-    pods.tell_names()
+    pods.update_dns()
     shutil.rmtree(pods.directory / "kvstore-1")
     kvctl(pods, "node", "rm", "--dead", "--no-wait", "kvstore-1")
     pods.start("StatefulSet", "kvstore", "kvstore-1")
-    pods.tell_names()
+    pods.update_dns()
     pods.wait()
     nodes = [each["id"] for each in json.loads(kvctl(pods, "node", "ls", "-o", "json"))["nodes"]]
     assert [each for each in nodes if each.startswith("kvstore-1-")]

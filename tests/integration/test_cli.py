@@ -52,7 +52,7 @@ def demo() -> Iterator[Demo]:
         [*KVCTL, "demo", "--shards", "4", "-o", "jsonl"],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
-        # A new cluster spreads its leaders just while a test moves them by hand.
+        # Otherwise the balancer of a new cluster would move leaders while a test moves them by hand.
         env=environment(KVSTORE_PLACEMENT_MOVES_MAX="0"),
         cwd=ROOT,
     )
@@ -93,7 +93,7 @@ def test_a_backup_of_a_living_store_is_whole(demo: Demo, tmp_path: Path) -> None
 
 @pytest.mark.slow
 def test_a_cold_demo_runs_a_command() -> None:
-    """How long it takes is measured by `tests.bench.cold_start`."""
+    """`tests.bench.cold_start` measures how long this takes."""
     command = f"{' '.join(KVCTL)} put a 1 && {' '.join(KVCTL)} get a"
     done = subprocess.run(
         [*KVCTL, "demo", "--wait", "60s", "--exec", command],
@@ -178,7 +178,7 @@ async def test_the_asyncio_client_says_what_the_blocking_one_says(demo: Demo) ->
 
 
 def test_counters_are_exact_while_a_node_is_killed(demo: Demo) -> None:
-    """Last: the cluster of this module goes on with two nodes."""
+    """Must run last: it leaves the cluster of this module with two nodes."""
     with Client(*demo.endpoints.split(","), timeout=20.0) as client:
         before = [client.incr(f"exact/{number}").value for number in range(8)]
         os.kill(demo.nodes["n1"]["pid"], signal.SIGKILL)

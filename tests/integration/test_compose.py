@@ -60,7 +60,7 @@ class Compose:
         self._environment = {**os.environ, **published, "KVSTORE_IMAGE": "kvstore:test"}
 
     def build(self) -> None:
-        # The classic builder and the host's network: both work on engines that have no other.
+        # Use the classic builder and the host's network, because some engines support nothing else.
         subprocess.run(
             ["docker", "build", "--quiet", "--network", "host", "--tag", "kvstore:test", "."],
             cwd=ROOT,
@@ -87,7 +87,7 @@ class Compose:
         return self("ps", "--quiet", node).strip()
 
     def wait_until_ready(self) -> None:
-        """All containers are healthy by their own health check, and answer from here."""
+        """Wait until all containers pass their health check and are reachable from the test."""
         self.wait_until(lambda: all(self._is_ready(node) for node in NODES))
 
     def wait_until(self, holds: Callable[[], bool]) -> None:

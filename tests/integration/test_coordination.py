@@ -88,7 +88,8 @@ class Writer:
         self._stop.set()
 
     def judge(self, seen: list[Put]) -> None:
-        """Every acknowledged write was seen, once, in the order of its key; nothing else but maybes."""
+        """Every acknowledged write was seen once, in order per key. Any other event is of an unknown
+        outcome."""
         for key, numbers in self.acknowledged.items():
             found = [int(change.value) for change in seen if change.key == key]
             assert found == sorted(set(found)), f"{key!r}: repeated or out of order"
@@ -137,7 +138,7 @@ async def _watch_through(cluster: LocalCluster, faults: list[Callable[[str], Non
             while seen[-1].key != b"kill/last":
                 await _collect(watch, seen, 1)
         assert seen[-1].revision == last.revision
-        # The last key of another shard may come before the rest of this one.
+        # Another shard's last event may arrive before this shard's remaining events.
         async with watcher.watch(prefix="kill/", from_=watch.pos, timeout=1.0) as rest:
             seen += [change async for change in rest if isinstance(change, Put)]
         writer.judge([change for change in seen if change.key != b"kill/last"])
@@ -232,7 +233,7 @@ def test_a_holder_that_is_frozen_longer_than_its_ttl_learns_that_it_lost_the_loc
         assert process.stdout is not None
         word, fence = process.stdout.readline().split()
         assert word == "held"
-        time.sleep(3.0)  # longer than the TTL: it is renewed
+        time.sleep(3.0)  # longer than the TTL, so the lease must be renewed
         assert process.poll() is None
         process.send_signal(signal.SIGSTOP)
         with blocking(cluster) as kv, kv.lock("frozen", ttl=5.0, wait=30.0) as held:
@@ -310,7 +311,7 @@ async def test_a_lease_keeps_its_keys_alive_and_takes_them_along(cluster: LocalC
                 await asyncio.sleep(0.05)
         with pytest.raises(LeaseNotFound):
             await kv.put("tied/late", "x", lease=lease.id)
-        # One that nobody renews takes its keys along when its time is over, and not before.
+        # A lease that is not renewed expires with its keys after its TTL, and not before.
         begun = time.monotonic()
         lease = await kv.grant(3.0)
         await kv.put("tied/alone", "x", lease=lease.id)

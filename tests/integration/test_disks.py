@@ -35,12 +35,12 @@ class Disks:
             self.cluster.data[name] = disk.path / "data"
 
     def sync(self) -> None:
-        """Make everything up to now durable, whatever the nodes do."""
+        """Make all writes so far durable, whether or not the nodes have synced them."""
         for disk in self.of.values():
             disk.sync()
 
     def cut_power_of_all(self) -> None:
-        """All disks lose power at one moment, then the processes end, then power is back."""
+        """Cut the power of all disks at one moment, then end the processes, then restore the power."""
         for disk in self.of.values():
             disk.cut_power()
         for name in self.cluster.running():
@@ -64,7 +64,7 @@ def disks(tmp_path: Path) -> Iterator[Disks]:
 
 
 async def lose_power(disks: Disks, cuts: int) -> list[str]:
-    """Cut the power of all nodes under load, `cuts` times. Gives the contradictions of the history."""
+    """Cut the power of all nodes under load, `cuts` times. Returns the violations in the history."""
     cluster = disks.cluster
     cluster.start()
     await asyncio.to_thread(cluster.wait_until_served, 60)
@@ -107,7 +107,7 @@ async def test_a_store_that_forgets_to_sync_is_caught_by_the_power_cut(disks: Di
 
 
 def served_unless_noticed(cluster: LocalCluster) -> None:
-    """Tablets may have been flushed by themselves: then the nodes see what their logs lack, and say so."""
+    """If tablets were flushed meanwhile, the nodes notice that their logs lack entries, and report it."""
     for _ in range(60):
         if any(NOTICED in cluster.log(name) for name in cluster.names):
             raise TargetError(NOTICED)
@@ -178,7 +178,7 @@ async def test_a_full_disk_refuses_writes_with_507_loses_nothing_and_works_again
 
 
 def fill(directory: Path, left_bytes: int) -> Path:
-    """Take all space of a file system but `left_bytes`."""
+    """Fill a file system until only `left_bytes` are free."""
     filler = directory / "filler"
     state = os.statvfs(directory)
     with filler.open("wb") as file:
@@ -187,7 +187,7 @@ def fill(directory: Path, left_bytes: int) -> Path:
 
 
 async def write_until_refused(cluster: LocalCluster) -> list[str]:
-    """Put large values until one is refused for lack of space. Gives the keys that were accepted."""
+    """Put large values until a put is refused for lack of space. Returns the keys that were accepted."""
     accepted: list[str] = []
     for number in range(2_000):
         status = await status_of(cluster, "PUT", f"large-{number}", bytes(64 << 10))
@@ -200,7 +200,7 @@ async def write_until_refused(cluster: LocalCluster) -> list[str]:
 
 
 async def status_of(cluster: LocalCluster, method: str, key: str, body: bytes = b"") -> int:
-    """Ask any node; 0 where none answers."""
+    """The status from any node; 0 if no node answers."""
     for name in cluster.running():
         connection = Connection(cluster.client[name])
         try:

@@ -30,7 +30,7 @@ def shell(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shell]:
 
 
 class Shell:
-    """A shell in which `kvctl` is this kvctl and the cluster its default."""
+    """A shell in which `kvctl` is this tree's kvctl, and connects to the test's cluster by default."""
 
     def __init__(self, cluster: LocalCluster, directory: Path) -> None:
         self.cluster = cluster
@@ -50,12 +50,12 @@ class Shell:
         }
 
     def settle(self, example: str) -> None:
-        """What the examples take for granted."""
+        """Create the state that the examples assume."""
         with Client(*self.cluster.client.values(), timeout=20.0) as kv:
             for key in ("user/1", "config", "image", "session/1", "cfg", "visits", "stock/42", "account/ann"):
                 kv.put(key, "10")
             kv.put("account/bob", "10")
-            # An example that makes the lease finds none, the others do.
+            # The lease must be absent for an example that creates it, and present for the others.
             kv.revoke("worker-7")
             if "grant 1m --id worker-7" not in example:
                 kv.grant(600.0, "worker-7")
@@ -73,7 +73,7 @@ class Shell:
 
 
 def examples_of(command: click.Command) -> list[str]:
-    """The lines of the help's examples, without the remarks that follow after wide gaps."""
+    """The example lines of the help text, without their trailing remarks."""
     found = re.search(r"Examples:\n(.*)", command.help or "", re.DOTALL)
     assert found is not None, f"{command.name} has no examples"
     lines = [line.strip() for line in found[1].split("\n\n")[0].splitlines()]
@@ -110,7 +110,7 @@ def test_the_examples_of_the_help_run(shell: Shell, path: tuple[str, ...]) -> No
 
 
 def _fresh(example: str) -> str:
-    """Revisions and positions of an example are those of its author's cluster: put in ours."""
+    """Replace the revisions and positions in an example by those of the test's cluster."""
     revision = "$(kvctl get user/1 -o json | grep -o '\"revision\": [0-9]*' | grep -o '[0-9]*')"
     return re.sub(r"(--(?:if-)?revision) 7", rf"\1 {revision}", example)
 

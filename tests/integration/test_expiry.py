@@ -1,4 +1,4 @@
-"""Very many keys that are due in one second: they go soon, and do not hold up the writes beside them."""
+"""Very many keys that expire in the same second are deleted soon, and do not delay other writes."""
 
 import asyncio
 from pathlib import Path

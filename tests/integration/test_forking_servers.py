@@ -75,7 +75,7 @@ def address(tmp_path_factory):
 
 @contextmanager
 def served(directory, command, program, **variables):
-    """A function that asks the application."""
+    """Serve the application, and provide a function that sends it a request."""
     (directory / "app.py").write_text(program)
     environment = os.environ | {"PYTHONPATH": str(ROOT), **variables}
     with socket.create_server(("127.0.0.1", 0), backlog=256) as listener:

@@ -1,4 +1,4 @@
-"""`kvgateway` as a process: its configuration while it runs, its end, what it tells of itself."""
+"""`kvgateway` as a process: reloading its configuration, shutting down, and its logs and metrics."""
 
 from __future__ import annotations
 

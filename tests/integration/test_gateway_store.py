@@ -1,4 +1,4 @@
-"""Gateways beside a real cluster: who is let through, how often, and what happens when nodes die."""
+"""Gateways with a real cluster: authentication, rate limits, and the failure of nodes."""
 
 from __future__ import annotations
 
@@ -119,7 +119,8 @@ def test_nodes_that_die_one_by_one_and_all_at_once(tmp_path: Path) -> None:
                 cluster.start(name)
                 cluster.wait_until_served(60)
             assert set(found) == {200}
-            # First a majority, then the last: whoever is left must not make the gateway forget.
+            # Stop a majority, then the last node. A node without a quorum must not make the gateway drop its
+            # state.
             for names in (cluster.names[:2], cluster.names[2:]):
                 for name in names:
                     cluster.kill(name)

@@ -1,4 +1,4 @@
-"""TLS on both sides of a gateway: to its callers, and to a store that wants to know who asks."""
+"""TLS on both sides of a gateway: to its callers, and to a store that authenticates its clients."""
 
 import json
 import ssl
@@ -28,7 +28,7 @@ def test_callers_speak_tls_and_the_certificate_is_renewed_without_a_restart(tmp_
     made.node("gw", days=3)
     trust = ssl.create_default_context(cafile=made.ca)
     with service("users") as users, gateway(tmp_path, TLS + to(users.url)) as running:
-        # Above what is collected, so that it is streamed.
+        # The body is too large to be buffered, so it is streamed.
         upload = urllib.request.Request(f"https://127.0.0.1:{running.port}/a", bytes(9 << 20))
         with urllib.request.urlopen(upload, context=trust, timeout=WAIT_S) as answer:
             assert answer.read() == b"users"

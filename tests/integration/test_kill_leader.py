@@ -20,7 +20,7 @@ Cycle = Callable[[BusyCluster], Awaitable[float]]
 
 
 async def kill_the_leader(load: BusyCluster) -> float:
-    """Gives the seconds from the kill until its shard accepts a write again."""
+    """Returns the seconds from the kill until the leader's shard accepts a write again."""
     node, shard = await load.leader_of_busy_shard()
     load.cluster.kill(node)
     seconds = await load.seconds_until_written(shard)
@@ -30,7 +30,7 @@ async def kill_the_leader(load: BusyCluster) -> float:
 
 
 async def kill_everything(load: BusyCluster) -> float:
-    """Gives the seconds from the last start until every shard is served."""
+    """Returns the seconds from the last start until every shard is served."""
     for name in load.cluster.names:
         load.cluster.kill(name)
     load.cluster.start()
@@ -38,7 +38,7 @@ async def kill_everything(load: BusyCluster) -> float:
 
 
 async def freeze_the_leader(load: BusyCluster) -> float:
-    """Freezes it past several election timeouts, so that it wakes up believing that it leads."""
+    """Freezes the leader for several election timeouts, so that it wakes up as a stale leader."""
     node, shard = await load.leader_of_busy_shard()
     load.cluster.pause(node)
     seconds = await load.seconds_until_written(shard)
@@ -49,7 +49,8 @@ async def freeze_the_leader(load: BusyCluster) -> float:
 
 
 async def survive(cluster: LocalCluster, cycle: Cycle, cycles: int) -> list[float]:
-    """Repeat a fault under the load of 32 clients, judge the history. Gives what the cycles measured."""
+    """Repeat a fault under the load of 32 clients, and check the history. Returns each cycle's
+    measurement."""
     measured = []
     async with busy(cluster) as load:
         for _ in range(cycles):

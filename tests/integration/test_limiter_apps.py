@@ -1,5 +1,5 @@
-"""Programs that share the limits of real nodes: flask-limiter and slowapi, unmodified, in two processes, and
-ours while a node dies."""
+"""Applications that share rate limits through real nodes: unmodified flask-limiter and slowapi in two
+processes, and our own limiter while a node dies."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 @contextmanager
 def served(kind: str, directory: Path, cluster: LocalCluster, strategy: str) -> Iterator[int]:
-    """The port of an application in two processes."""
+    """Run an application in two processes, and provide its port."""
     program, command = SERVERS[kind]
     (directory / "app.py").write_text(program)
     environment = os.environ | {
@@ -142,7 +142,7 @@ def test_of_three_times_as_many_calls_at_once_exactly_the_limit_passes(
 
 
 async def in_force(address: str) -> None:
-    """Wait until a node judges by the policies: that takes up to a second after a change."""
+    """Wait until a node enforces the policies, which takes up to a second after a change."""
     async with AsyncClient(address, direct=False) as node:
         while not (await node.fetch("POST", "/v1/limits/peek", {"user": "ann"}, timeout=30))["limits"]:
             await asyncio.sleep(0.01)
@@ -153,7 +153,7 @@ async def test_the_limit_holds_while_a_node_dies(cluster: LocalCluster) -> None:
     admitted = dict.fromkeys(("ann", "bob", "eve", "joe"), 0)
 
     async def ask(limiter: AsyncLimiter, user: str) -> None:
-        """Until the limit refuses."""
+        """Send checks until the rate limit refuses one."""
         while True:
             verdict = await limiter.check(user=user)
             if not verdict.allowed and verdict.status == 429:

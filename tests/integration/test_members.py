@@ -21,7 +21,7 @@ WAIT_S = 120.0
 
 @contextmanager
 def writing(client: Client) -> Iterator[list[int]]:
-    """Counts as long as the block runs; the last value that was acknowledged."""
+    """Increments a counter while the block runs, and provides the last acknowledged value."""
     is_over, counted = threading.Event(), [0]
 
     def count() -> None:
@@ -76,7 +76,7 @@ def test_a_node_is_replaced_by_another_while_a_client_writes(tmp_path: Path) -> 
 
 
 CALL_S_MAX = 5.0
-"""An election, and a busy machine."""
+"""Allows for an election on a busy machine."""
 
 
 @pytest.mark.slow

@@ -23,7 +23,7 @@ def rows(cluster: LocalCluster) -> dict[int, dict[str, Any]]:
 
 @pytest.mark.slow
 def test_replicas_move_while_a_client_writes(tmp_path: Path) -> None:
-    # The cluster itself would spread them anew.
+    # Otherwise the balancer would move the replicas again.
     by_hand = {"placement": {"moves_max": 0}}
     with served_cluster(tmp_path, nodes=4, shards=2, settings=by_hand) as cluster:
         with Client(*cluster.client.values(), timeout=20) as client:
@@ -42,9 +42,9 @@ def test_replicas_move_while_a_client_writes(tmp_path: Path) -> None:
             writer.start()
             moved = {}
             for shard, row in rows(cluster).items():
-                homes = [each["node"] for each in row["replicas"]]
-                (target,) = set(cluster.data) - set(homes)
-                # The leader's replica: the hardest one.
+                holders = [each["node"] for each in row["replicas"]]
+                (target,) = set(cluster.data) - set(holders)
+                # Move the leader's replica, which is the hardest case.
                 arguments = ("--from", row["leader"], "--to", target, "--timeout", "60s")
                 done = kvctl(cluster, "shard", "move", str(shard), *arguments)
                 assert done.returncode == 0, done.stderr
@@ -52,9 +52,9 @@ def test_replicas_move_while_a_client_writes(tmp_path: Path) -> None:
             is_over.set()
             writer.join()
         for shard, (source, target) in moved.items():
-            homes = [each["node"] for each in rows(cluster)[shard]["replicas"]]
-            assert target in homes
-            assert source not in homes
+            holders = [each["node"] for each in rows(cluster)[shard]["replicas"]]
+            assert target in holders
+            assert source not in holders
             deadline = time.monotonic() + 20
             while any((cluster.data[source] / "tablets").glob(f"{shard}-*")):
                 assert time.monotonic() < deadline, f"the tablet of shard {shard} is still on {source}"

@@ -1,6 +1,6 @@
-"""A chaos run finds planted bugs, three on each target: otherwise that it finds nothing would prove nothing.
+"""Chaos runs find planted bugs, three on each target. Without this, a clean run would prove nothing.
 
-`pytest -m chaos tests/integration/test_mutants.py`; a target that is not available here is skipped.
+Run with `pytest -m chaos tests/integration/test_mutants.py`. Targets that are not available are skipped.
 """
 
 import subprocess
@@ -14,7 +14,7 @@ from chaos.run import OK, VIOLATION
 from chaos.targets.local import PROJECT
 
 ATTEMPTS = 3
-"""Faults and load meet by chance: a bug may need more than one run."""
+"""Faults and load are random, so finding a bug may take more than one run."""
 
 BUGS = [
     ("local", "retries-run-again", "kill-leader,pause", "counter", "2-5"),
@@ -55,7 +55,7 @@ def test_a_planted_bug_is_found(
     for attempt in range(ATTEMPTS):
         code, told = run(target, nemesis, workload, fault, tmp_path / str(attempt), mutant)
         codes.append(code)
-        # By its answers: a cluster that breaks down would be found out without any of this.
+        # The history must reveal the bug: a cluster that merely breaks down does not test the checker.
         if code == VIOLATION and "not linearizable" in told:
             return
     pytest.fail(f"{mutant} was not found; the runs ended with {codes}")

@@ -1,4 +1,4 @@
-"""Near caches beside real nodes that are killed."""
+"""Near caches with real nodes that are killed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The networks of the chaos targets do to packets what they are told, and count it. Needs root."""
+"""The networks of the chaos targets apply the requested faults to packets, and count them. Needs root."""
 
 import json
 import subprocess
@@ -47,7 +47,7 @@ class Link:
         self.network = network
 
     def carry(self, rule: dict[str, object]) -> tuple[list[int], list[float], dict[str, int]]:
-        """Numbers of the datagrams in order of arrival, how long each took, and what was counted of them."""
+        """Returns the datagrams' numbers in order of arrival, their delays, and the network's counters."""
         before = self.network.counters()
         self.network.set_links({f"{A}>{B}": rule})
         receive = [sys.executable, "-c", _RECEIVE]

@@ -1,4 +1,4 @@
-"""Without a quorum nothing is served that could be wrong, and nobody waits longer than asked."""
+"""Without a quorum, a node serves nothing that could be wrong, and no request waits beyond its timeout."""
 
 import asyncio
 import json
@@ -13,7 +13,7 @@ from tests.support.local_cluster import LocalCluster, served_cluster
 STALE = "/v1/kv/a?consistency=stale"
 DEADLINE_S = 1.5
 GRACE_S = 3.0
-"""A busy machine's. Well below the deadline of who names none."""
+"""Slack for a busy machine. Well below the default timeout of a request."""
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,5 @@
-"""A node that may open few files turns connections away, and its store never goes without."""
+"""A node with a low limit on open files sheds connections, so that its store never runs out of
+descriptors."""
 
 import shutil
 import socket
@@ -14,12 +15,12 @@ pytestmark = pytest.mark.skipif(shutil.which("prlimit") is None, reason="needs p
 
 
 VALUE_BYTES = 500_000
-"""So large that tablets write tables while the clients are there."""
+"""Large enough that tablets write new files while the clients are connected."""
 ROUNDS = 4
 
 
 class Client:
-    """A connection that stays open, as a pool's do."""
+    """A connection that stays open, like a connection in a pool."""
 
     def __init__(self, address: str) -> None:
         host, port = address.split(":")
@@ -30,7 +31,7 @@ class Client:
         self._socket.sendall(request.encode() + bytes(VALUE_BYTES))
 
     def status(self) -> int | None:
-        """None: the connection was closed to make room."""
+        """The status of a request, or None if the node has closed the connection to make room."""
         with suppress(ConnectionError):
             line = self._socket.recv(4096).split(b" ", 2)
             return int(line[1]) if len(line) > 1 else None

@@ -1,6 +1,6 @@
-"""Every block of code in the pages for users works as it is, pasted one after the other on one `kvctl demo`.
+"""Every code block in the user documentation works unchanged, run in reading order against one `kvctl demo`.
 
-The pages share the cluster in the order of reading. What a page says of a block's output is compared.
+The output of each block is compared with the output that the page shows.
 """
 
 from __future__ import annotations
@@ -45,19 +45,20 @@ LEFT_OUT = {
     "tests.bench": "measures, for minutes",
     "kvgateway --config": "runs until it is stopped",
 }
-"""Blocks with such a text, and why they are not run."""
+"""Maps a text to the reason why blocks that contain it are not run."""
 
 
 @dataclass(frozen=True)
 class Demo:
-    """`within` is what a command has to be run under to reach the cluster."""
+    """`within` is the prefix that a command needs to reach the cluster."""
 
     endpoints: tuple[str, ...]
     within: tuple[str, ...]
     environment: dict[str, str]
 
     def localized(self, text: str) -> str:
-        """The text of a page as it is, or with our ports where the demo did not get those that pages name."""
+        """The text of a page, with the demo's actual ports if it did not get the ports that the pages
+        name."""
         for number, endpoint in enumerate(self.endpoints):
             text = text.replace(f"{7401 + number}", endpoint.rpartition(":")[2])
         return text
@@ -65,7 +66,7 @@ class Demo:
 
 @pytest.fixture(scope="module")
 def own_network() -> Iterator[tuple[str, ...]]:
-    """What a command runs under to have a loopback of its own, where the ports of the pages are free."""
+    """A command prefix for a private network namespace, in which the ports of the pages are free."""
     if os.geteuid():
         yield ()
         return
@@ -86,7 +87,7 @@ def demo(own_network: tuple[str, ...], tmp_path_factory: pytest.TempPathFactory)
     home = tmp_path_factory.mktemp("home")
     curl = shutil.which("curl")
     assert curl, "the pages use curl"
-    # A stream that is cut off after the time that its command names (-m) has done what it should.
+    # A stream that curl ends after the time given with -m counts as a success.
     programs = {
         "kvctl": f'exec "{sys.executable}" -m kvstore.cli "$@"',
         "curl": f'"{curl}" "$@" || test $? -eq 28',
@@ -94,7 +95,7 @@ def demo(own_network: tuple[str, ...], tmp_path_factory: pytest.TempPathFactory)
     for name, script in programs.items():
         (home / name).write_text(f"#!/bin/sh\n{script}\n")
         (home / name).chmod(0o755)
-    # An answer that tells of an error fails the command, and with it the block.
+    # An HTTP error status fails the command, and with it the block.
     (home / ".curlrc").write_text("silent\nshow-error\nfail-with-body\n")
     environment = {
         **{name: value for name, value in os.environ.items() if not name.startswith("KVCTL_")},

@@ -1,4 +1,4 @@
-"""Real processes with RocksDB: a byte of a node's log rots, `kvctl shard rebuild` brings the replica back."""
+"""Real processes with RocksDB: a byte of a node's log is corrupted, and `kvctl shard rebuild` repairs it."""
 
 from __future__ import annotations
 

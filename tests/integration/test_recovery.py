@@ -39,7 +39,7 @@ def test_two_of_three_nodes_are_lost_under_transfers(tmp_path: Path) -> None:
                 time.sleep(0.1)
         torn = json.loads(done.stdout)["torn"]
         with Client(cluster.client["n1"], timeout=30.0) as client:
-            # A torn transfer has kept one of its two accounts right.
+            # Of a torn transfer, only one of the two accounts was updated.
             assert abs(balance(client, ACCOUNTS) - ACCOUNTS * OPENING) <= len(torn)
         assert time.monotonic() - begun < SERVED_S
         assert kvctl(cluster, "doctor", asked="n1").returncode in (0, 7)

@@ -1,5 +1,4 @@
-"""Calls of many tasks share requests to real nodes, which freeze and die: what is counted is what was
-acknowledged."""
+"""Many tasks share requests to real nodes that freeze and die. The counters match the acknowledged calls."""
 
 import asyncio
 import itertools
@@ -17,7 +16,7 @@ KEYS = [f"count/{number}" for number in range(48)]
 
 
 def shared_count(cluster: LocalCluster, name: str) -> float:
-    """Requests to the node that carried others."""
+    """The number of shared requests that the node has received."""
     with urllib.request.urlopen(cluster.url(name, "/metrics"), timeout=10) as reply:
         lines = reply.read().decode().splitlines()
     return sum(float(line.split()[-1]) for line in lines if 'op="requests"' in line)
@@ -41,7 +40,7 @@ async def test_nothing_is_counted_twice_while_nodes_freeze_and_die(tmp_path: Pat
                     await asyncio.sleep(0.01)
 
         async def more(amount: int) -> None:
-            """Wait until so many more calls have succeeded."""
+            """Wait until the given number of further calls has succeeded."""
             wanted = acknowledged.total() + amount
             while acknowledged.total() < wanted:
                 await asyncio.sleep(0.01)

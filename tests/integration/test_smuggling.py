@@ -1,6 +1,6 @@
-"""What the gateway judged is what the backend saw.
+"""Request smuggling: the backend sees exactly the requests that the gateway authorized.
 
-Raw bytes go in, and nginx and gunicorn stand behind as backends that log what they read.
+The tests send raw bytes. nginx and gunicorn are the backends, and log the requests that they read.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ FORGED = (
     "X-Rewrite-URL",
     "Proxy",
 )
-"""The gateway's own, and those by which some servers take another address, method or path."""
+"""The gateway's own headers, and headers by which some servers override the address, method or path."""
 
 NGINX = """
 daemon off; master_process off; pid {directory}/pid; error_log {directory}/errors;
@@ -78,14 +78,14 @@ def app(environ, start_response):
 
 
 class Seen:
-    """What a backend has read, request by request."""
+    """The requests that a backend has read."""
 
     def __init__(self, url: str, log: Path) -> None:
         self.url = url
         self._log = log
 
     def requests(self) -> list[dict]:
-        """Without those by which the test found out that it serves."""
+        """The requests, except the test's readiness probes."""
         found = [json.loads(line) for line in self._log.read_text("latin-1").split("\n")[:-1]]
         return [each for each in found if each["target"] != "/"]
 
@@ -155,7 +155,7 @@ async def ask(running: RunningGateway, sent: bytes) -> int:
 
 
 def compare(running: RunningGateway, seen: Seen) -> None:
-    """What the gateway let through is what the backend read, request by request, and nothing else was."""
+    """Assert that the backend read exactly the requests that the gateway let through."""
     judged = [call for call in running.calls if call.status == 200]
     until(lambda: len(seen.requests()) >= len(judged))
     for call, found in zip(judged, seen.requests(), strict=True):
@@ -169,7 +169,7 @@ def compare(running: RunningGateway, seen: Seen) -> None:
 
 HOST = b"Host: x\r\n"
 HIDDEN = b"GET /closed/secret HTTP/1.1\r\nHost: x\r\nX-Passport: forged\r\n\r\n"
-"""What somebody without a token wants a backend to read as a request of its own."""
+"""The request that a caller without a token tries to smuggle to the backend."""
 CHUNKED = b"Transfer-Encoding: chunked\r\n"
 
 FORMS = {
@@ -273,7 +273,7 @@ PIECES = (
 
 
 async def test_damaged_requests_are_read_alike(seen: Seen) -> None:
-    """Valid requests with pieces put in, taken out and doubled at random places."""
+    """Valid requests, with pieces inserted, removed and duplicated at random positions."""
     rng = Random(18)
     valid = (
         b"GET /open/a?b HTTP/1.1\r\nHost: x\r\nA: b\r\n\r\n",

@@ -33,7 +33,7 @@ def restart_one_by_one(cluster: LocalCluster) -> None:
 
 
 def is_ready(cluster: LocalCluster, name: str) -> bool:
-    """Asked in plain, as balancers do."""
+    """Probe without TLS, as load balancers do."""
     with urllib.request.urlopen(cluster.url(name, "/readyz"), timeout=2) as answer:
         return bool(answer.status == 200)
 

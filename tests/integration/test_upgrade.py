@@ -1,5 +1,4 @@
-"""A running cluster of the first release is renewed node by node, under a load whose every answer is
-checked."""
+"""A running cluster of the first release is upgraded node by node, under a load whose answers are checked."""
 
 from __future__ import annotations
 
@@ -26,7 +25,7 @@ FIRST_RELEASE = "2f8004d"
 SECOND_RELEASE = "e2f4ddf"
 WRITES_BETWEEN = 200
 WAIT_S_MAX = 5.0
-"""An election, and a few tries of the caller."""
+"""Allows for an election, and a few retries by the caller."""
 
 pytestmark = pytest.mark.slow
 
@@ -37,7 +36,7 @@ def first_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def released(revision: str, place: Path) -> Path:
-    """The program as it was released, from the history."""
+    """The first release, checked out from the git history."""
     archive = ["git", "-C", str(PROJECT), "archive", revision, "kvstore"]
     try:
         packed = subprocess.run(archive, check=True, capture_output=True).stdout
@@ -59,7 +58,7 @@ class Releases:
             self.cluster.node_environment[name] = self._first
 
     async def replace(self, name: str, *, by_first: bool = False) -> None:
-        """Stop a node and start it as the other release."""
+        """Stop a node, and start it with the other release."""
         await asyncio.to_thread(self.cluster.stop, name)
         self.cluster.node_environment[name] = self._first if by_first else {}
         self.cluster.start(name)
@@ -118,14 +117,14 @@ async def test_a_cluster_is_renewed_taken_back_and_upgraded_under_load(releases:
         cluster.start(newcomer)
         await asyncio.to_thread(wait_for_replicas, cluster, newcomer)
 
-        # Whoever goes back now is told by the old program itself, and the others go on.
+        # A downgraded node now refuses to start, and the other nodes keep running.
         await asyncio.to_thread(cluster.stop, "n3")
         releases.take_back("n3")
         cluster.start("n3")
         assert await asyncio.to_thread(cluster.wait_for_exit, "n3") == 1
         assert "has format 2" in cluster.log("n3")
 
-        # What is new: its record tells of a node that is down.
+        # A new feature: the node list has information about a node that is down.
         (down,) = [row for row in cluster.get("n1", "/v1/nodes")["nodes"] if not row["up"]]
         assert (down["id"], down["release"]) == ("n3", __version__)
         await load.acknowledge(WRITES_BETWEEN)
@@ -172,7 +171,7 @@ async def test_a_cluster_of_the_second_release_is_renewed_and_taken_back_under_l
 
 
 def use_all_that_is_new(cluster: LocalCluster) -> None:
-    """On the directories that the first release has founded."""
+    """Use the new features on data directories that the first release created."""
     made = Certificates(cluster.directory / "certs", "target")
     files = certificate_files(str(made.directory))
     for name in cluster.names:

@@ -1,7 +1,7 @@
 """A test per claim of the Raft paper (Ongaro and Ousterhout, 2014), cited as "Raft n".
 
-They speak of one server and messages; what a whole group does under faults is in
-`tests/unit/raft/test_random_network.py`. The thesis has a file of its own.
+The claims are about one server and its messages. `tests/unit/raft/test_random_network.py` tests a group under
+faults, and `test_raft_thesis.py` has the claims of the thesis.
 """
 
 import pytest

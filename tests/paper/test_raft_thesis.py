@@ -64,7 +64,7 @@ class TestMembership:
         assert group.leader.living.configuration == voters(2, 3)
 
     def test_removed_server_cannot_disrupt_the_group(self) -> None:
-        # Thesis 4.2.3: it hears no heartbeats any more, times out and asks for votes.
+        # Thesis 4.2.3: the removed server gets no more heartbeats, times out and asks for votes.
         group = Group(voters(1, 2, 3))
         group.elect(1)
         group.core(1).propose_configuration(Change(removed=(rid(3),)))

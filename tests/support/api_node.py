@@ -1,5 +1,8 @@
-"""A node as its API sees it, without consensus: real state machines in memory behind a router that applies
-each command at once, a view of a made-up cluster, and requests made by hand."""
+"""A node for tests of the API, without consensus or sockets.
+
+Real state machines run in memory behind a router that applies each command at once. The view of the cluster
+is a fake, and requests are built by hand.
+"""
 
 from __future__ import annotations
 
@@ -63,8 +66,10 @@ REPEATABLE_TXN_OPS = {
 
 
 class InstantRouter:
-    """Applies writes and answers reads in the same call. `fail` makes a shard answer with an error; `held`
-    collects calls instead of running them, to be let go in any order."""
+    """Applies writes and answers reads synchronously.
+
+    `fail` makes a shard answer with an error. `held` collects calls instead of running them, so that a test
+    can release them in any order."""
 
     def __init__(self, shard_count: int, limits: StoreLimits | None = None) -> None:
         self.shard_map = ShardMap(shard_count)
@@ -78,9 +83,9 @@ class InstantRouter:
         self.deadlines: list[float] = []
         self.staleness_s: float | None = None
         self.waiting: list[Call] = []
-        """Reads that wait, in order; `end_waits` answers them."""
+        """Waiting reads, in order of arrival; `end_waits` answers them."""
         self.terms = dict.fromkeys(self.shard_map.shards, Term(1))
-        """In which this node leads the shards."""
+        """For each shard, the term in which this node leads it."""
         engines = MemoryEngines(SimFiles())
         for shard in (*self.shard_map.shards, META_SHARD):
             machine = self.machines[shard] = Machine(engines.open(f"shard-{shard}"))
@@ -101,13 +106,13 @@ class InstantRouter:
         return self.terms[shard]
 
     def add_shortcut(self, op_code: int, shortcut: Shortcut) -> None:
-        """No other node forwards calls to this router."""
+        """Does nothing: no other node forwards calls to this router."""
 
     def on_unlogged(self, kind: type, handler: Any) -> None:
-        """No other node forwards calls to this router."""
+        """Does nothing: no other node forwards calls to this router."""
 
     def dispatch(self, call: Call) -> None:
-        """Only for calls with a shortcut."""
+        """Supports only calls that have a shortcut."""
         shortcut = call.shortcut
         assert shortcut is not None
         if not call.is_unlogged:
@@ -119,7 +124,7 @@ class InstantRouter:
 
         def answer() -> ReadAnswer:
             value = shortcut.answer(replica, call.payload, self.clock_ms)
-            # As over a peer link.
+            # Encode and decode the value, as a peer link would.
             value = msgspec.msgpack.decode(msgspec.msgpack.encode(value))
             return ReadAnswer(call.shard, value, self.clock_ms)
 
@@ -137,7 +142,7 @@ class InstantRouter:
         try:
             commands.check(command)
         except KvError as error:
-            # Not an answer for the caller: a leader checks only what other nodes send it.
+            # Fail the test instead of answering: a real leader validates only commands from other nodes.
             raise AssertionError(f"the API has let a malformed command through: {error}") from error
         identity, ops = commands.decode(command)
         assert identified == (identity is not None or all(map(_is_repeatable, ops)))
@@ -161,7 +166,7 @@ class InstantRouter:
         entry = Entry(index, Term(1), NORMAL, commands.payload(self.clock_ms, [command]))
         result = machine.apply([entry])[0][0]
         for call in [call for call in self.waiting if call.shard == shard]:
-            # The answer of one may have led to a write that answered the next.
+            # Answering an earlier call may have caused a write that already answered this call.
             if call in self.waiting:
                 self._serve_wait(call)
         return Answer(shard, result, machine.clock_ms)
@@ -182,7 +187,7 @@ class InstantRouter:
             self.waiting.remove(call)
 
     def local(self, shard: ShardId) -> None:
-        """No replica that feeds could read by themselves: they ask, as on a node without one."""
+        """There is no local replica, so feeds read through the router."""
 
     def _serve_wait(self, call: Call, *, is_over: bool = False) -> None:
         try:
@@ -198,7 +203,7 @@ class InstantRouter:
             call.finish(answer)
 
     def end_waits(self) -> None:
-        """Time passes: every wait is over."""
+        """Let all waiting reads time out."""
         for call in list(self.waiting):
             self._serve_wait(call, is_over=True)
 
@@ -213,7 +218,7 @@ class InstantRouter:
     ) -> None:
         self.calls.append((consistency, shard, query))
         self.deadlines.append(deadline)
-        # As over a peer link: what cannot travel must not be in a query or its answer.
+        # Encode and decode as a peer link would, to check that the query and its answer are serializable.
         packed = msgpack.packb(list(query))
         travelled = msgpack.unpackb(packed)
         self._run(shard, lambda: self._read(shard, travelled, consistency), done)
@@ -268,8 +273,8 @@ def _settling(promise: Promise[Any]) -> Done:
     return done
 
 
-class PaperCluster:
-    """Stands in for `NodeView` and `ClusterControl`: three nodes, of which n1 leads all shards by default."""
+class StubCluster:
+    """Replaces `NodeView` and `ClusterControl`: three nodes, of which n1 leads all shards by default."""
 
     me = NodeId("n1")
 
@@ -282,9 +287,9 @@ class PaperCluster:
         self.transfers: list[tuple[ShardId, NodeId]] = []
         self.rebuilds: list[tuple[ShardId, NodeId]] = []
         self.changes: list[tuple[str, str]] = []
-        """What nodes were asked for."""
+        """The requested changes of nodes."""
         self.moves_left = 0
-        """Replicas that a node which is to leave still has."""
+        """The number of replicas that a leaving node still holds."""
         self.rebuild_role = "learner"
         self.moves: list[tuple[ShardId, NodeId, NodeId]] = []
         self.level = 1
@@ -384,7 +389,7 @@ def _known(value: Any) -> Promise[Any]:
 
 
 def _is_repeatable(op: commands.Op) -> bool:
-    """Whether the op does the same however often it is applied, by an id of its own or doing nothing."""
+    """Whether applying the op twice is harmless, because it has its own id or changes nothing."""
     subject = OPS[op[0]].shape.__module__
     if op[0] == txn_commands.TXN:
         return all(each[0] == txn_commands.GET for branch in op[2:] for each in branch)
@@ -393,14 +398,14 @@ def _is_repeatable(op: commands.Op) -> bool:
     return subject in ("kvstore.store.locks.ops", "kvstore.store.restore.ops") or op[0] in REPEATABLE_TXN_OPS
 
 
-class PaperRuntime:
-    """As much of a runtime as the API asks for."""
+class StubRuntime:
+    """The part of a runtime that the API uses."""
 
     def __init__(self) -> None:
         self.rng = Random(1)
         self.time_s = 100.0
         self.tick_s = 0.0
-        """How much time passes between two looks at the clock, as if the work between them were slow."""
+        """How far the clock advances on each reading; simulates slow work."""
         self._turns: list[Callable[[], None]] = []
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
         self._timer_count = 0
@@ -427,7 +432,7 @@ class PaperRuntime:
         self._turns.append(run)
 
     def turn(self) -> None:
-        """Run what wants a turn of the loop, until nothing does."""
+        """Run the scheduled callbacks until none is left."""
         for _ in range(10_000):
             if not self._turns:
                 return
@@ -445,7 +450,7 @@ class PaperRuntime:
 
 
 class Reply:
-    """What a request was answered. Reading it asserts that there was exactly one answer."""
+    """The response to a request. Reading it asserts that there was exactly one response."""
 
     def __init__(self) -> None:
         self.response: Response | None = None
@@ -493,7 +498,7 @@ class Reply:
 
 
 class ListStream:
-    """Collects what is written; `room` is how many pieces it takes before it says stop."""
+    """Collects the written pieces; signals back-pressure after `room` pieces."""
 
     def __init__(self, first: bytes) -> None:
         self.pieces = [first]
@@ -524,7 +529,7 @@ def config_of(**sections: Any) -> Config:
 
 
 def access_on(router: Any, runtime: Any) -> Access:
-    """That of a node which has heard all of the meta shard."""
+    """The access state of a node whose copy of the meta shard is up to date."""
     features = Features()
     features.rise(features.supported)
     cluster_map = ClusterMap({}, ClusterSettings(3, 8))
@@ -533,12 +538,12 @@ def access_on(router: Any, runtime: Any) -> Access:
 
 
 class ApiNode:
-    """The API under test and ways to ask it."""
+    """The API under test, with methods to send requests to it."""
 
     def __init__(self, shard_count: int = 4, store: StoreLimits | None = None, **sections: Any) -> None:
         self.router = InstantRouter(shard_count, store)
-        self.view = PaperCluster(self.router.shard_map)
-        self.runtime = PaperRuntime()
+        self.view = StubCluster(self.router.shard_map)
+        self.runtime = StubRuntime()
         config = config_of(**sections)
         self.watches = Watches(
             self.router,
@@ -554,14 +559,14 @@ class ApiNode:
     def ask(
         self, method: str, target: str, body: bytes = b"", headers: dict[str, str] | None = None, **more: str
     ) -> Reply:
-        """`more` are headers too: `if_match="7"` is If-Match."""
+        """`more` holds further headers: `if_match="7"` is If-Match."""
         reply = Reply()
         self.api.handle(self.request(method, target, reply, body, headers, **more))
         self.runtime.turn()
         return reply
 
     def begin(self, method: str, target: str, content: Any, **more: str) -> Reply:
-        """As `ask_json`, without giving the loop a turn."""
+        """Like `ask_json`, but does not run the scheduled callbacks."""
         reply, headers = Reply(), {"Content-Type": "application/json"}
         self.api.handle(self.request(method, target, reply, json.dumps(content).encode(), headers, **more))
         return reply
@@ -597,7 +602,8 @@ class ApiNode:
         return reply.body if reply.status == 200 else None
 
     def problem(self, reply: Reply, status: int, code: str) -> dict[str, Any]:
-        """The document of a failed request, checked for what every one of them has."""
+        """The problem document of a failed request, after checking the fields that all such documents
+        have."""
         assert (reply.status, reply.content.get("code")) == (status, code), reply.response
         assert reply.headers["Content-Type"] == "application/problem+json"
         document = reply.content

@@ -1,8 +1,8 @@
-"""A cluster under the load of many clients, for tests that break it and then ask what became of the writes.
+"""Load from many clients, for tests that inject faults into a cluster and then check the writes.
 
-Every write is identified and repeated until its deadline, as the API promises that it happens once. The
-judgement is linearizability of everything that was answered, final reads of all keys included: it implies
-that no acknowledged write is lost and none is applied twice.
+Every write has a request identity and is retried until its deadline, since the API promises to apply it once.
+The history, including final reads of all keys, must be linearizable. This implies that no acknowledged write
+is lost and none is applied twice.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ WRITES = frozenset({"put", "delete", "incr", "cas"})
 
 
 class BusyCluster:
-    """The load. `acknowledged` counts writes that were answered well so far."""
+    """The clients of the load. `acknowledged` counts the successful writes so far."""
 
     def __init__(self, cluster: LocalCluster, clients: int, workload: str, timeout_s: float) -> None:
         self.cluster = cluster
@@ -50,7 +50,7 @@ class BusyCluster:
         await self._workload.client(caller, lambda: self._is_over, think_s=0.0)
 
     def finish(self) -> None:
-        """End the load after the operations under way."""
+        """Stop the load once the operations in progress have finished."""
         self._is_over = True
 
     async def read_everything(self) -> None:
@@ -71,14 +71,14 @@ class BusyCluster:
                 await asyncio.sleep(0.02)
 
     async def leader_of_busy_shard(self) -> tuple[str, int]:
-        """A node that leads, and one of the shards that it leads."""
+        """A leading node, and one of the shards that it leads."""
         leaders = await asyncio.to_thread(self.cluster.leaders)
         led = Counter(leader for leader in leaders.values() if leader)
         ((node, _),) = led.most_common(1)
         return node, min(shard for shard, leader in leaders.items() if leader == node)
 
     async def seconds_until_written(self, shard: int, within_s: float = 60.0) -> float:
-        """How long it takes from now until some node accepts a write to `shard`."""
+        """Seconds from now until some node accepts a write to `shard`."""
         key = self._shard_keys[shard]
         begun = asyncio.get_running_loop().time()
         async with asyncio.timeout(within_s):
@@ -89,7 +89,7 @@ class BusyCluster:
                 await asyncio.sleep(0.01)
 
     async def learn_keys(self) -> None:
-        """Find a key of each shard; must be called while the cluster is whole."""
+        """Find a key of each shard; must be called while all nodes are up."""
         node, number = self.cluster.running()[0], 0
         while len(self._shard_keys) < self.cluster.shards:
             key = f"probe-{number}"
@@ -98,7 +98,7 @@ class BusyCluster:
             number += 1
 
     def contradictions(self) -> list[str]:
-        """What cannot be true, in words; empty if every answer can be explained."""
+        """Descriptions of the violations in the history; empty if there is none."""
         verdict = check(self.history.operations)
         assert not verdict.undecided, f"could not decide {verdict.undecided}"
         found = [explanation(core_of(violation)) for violation in verdict.violations]
@@ -122,7 +122,7 @@ async def _accepts(address: str, key: str) -> bool:
 async def busy(
     cluster: LocalCluster, clients: int = 32, workload: str = "mixed", timeout_s: float = 10.0
 ) -> AsyncIterator[BusyCluster]:
-    """Load on `cluster` while inside; on leaving it ends, and all keys are read."""
+    """Keep `cluster` under load during the block; afterwards, read all keys."""
     load = BusyCluster(cluster, clients, workload, timeout_s)
     await load.learn_keys()
     try:

@@ -1,4 +1,4 @@
-"""An authority and certificates in a directory, as `kvctl cert` makes them."""
+"""An authority and certificates in a directory, as `kvctl cert` creates them."""
 
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -21,7 +21,7 @@ class Certificates:
         Path(self.ca).write_bytes(self._made.certificate)
 
     def node(self, name: str, days: int = 30, begins: int = 0, hosts: tuple[str, ...] = ()) -> PemFiles:
-        """Valid for `days`, which begin `begins` days from now."""
+        """A node certificate that is valid for `days`, starting `begins` days from now."""
         return self._write(name, days, ("127.0.0.1", "localhost", *hosts), begins)
 
     def client(self, name: str) -> PemFiles:
@@ -37,7 +37,7 @@ class Certificates:
 
 
 def signed(name, issuer=None, *, days=30, is_authority=False, for_client=False):
-    """A certificate and its key, as other authorities make them. Negative `days` have passed."""
+    """A certificate and its key, as a third-party authority issues them. Expired if `days` is negative."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
     now = datetime.now(UTC)
@@ -57,7 +57,7 @@ def signed(name, issuer=None, *, days=30, is_authority=False, for_client=False):
 
 
 def written(directory: Path, chain, authorities) -> PemFiles:
-    """What `signed` has made, as own.crt, own.key and ca.crt."""
+    """Write the output of `signed` to own.crt, own.key and ca.crt."""
     pem = serialization.Encoding.PEM
     for name, made in (("own.crt", chain), ("ca.crt", authorities)):
         (directory / name).write_bytes(b"".join(each.public_bytes(pem) for each, _ in made))

@@ -1,4 +1,4 @@
-"""Drives a plan by hand: each effect is looked at, then answered."""
+"""Drives a client's plan by hand: the test inspects each effect, then supplies its result."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ class Script:
 
 
 class WatchScript:
-    """Drives the plan of a watch by hand. What it emits is collected; the other effects are answered."""
+    """Drives the plan of a watch by hand. Collects the emitted events; the test answers the other effects."""
 
     def __init__(self, core: ClientCore, what: Watched, terms: WatchOptions, *, rng: float = 0.5) -> None:
         self.now = 0.0
@@ -145,7 +145,7 @@ class WatchScript:
         return isinstance(self._effect, Receive)
 
     def begin(self, *lines: dict[str, Any]) -> None:
-        """The node begins the stream; some lines come at once."""
+        """The node starts the stream, and sends some lines at once."""
         assert isinstance(self._effect, Open), f"expected a stream to be opened, not {self._effect}"
         self._answer(reply=Reply(200, {}, b""))
         if lines:

@@ -1,4 +1,4 @@
-"""Callers that count while a cluster is changed under them."""
+"""Clients that increment counters while a test changes the cluster."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ THREADS = 4
 
 
 class Load:
-    """Threads that count, with one client. Every call must succeed."""
+    """Threads that increment counters through one client. Every call must succeed."""
 
     def __init__(self, name: str, client: Client) -> None:
         self.counted: Counter[str] = Counter()
@@ -35,7 +35,7 @@ class Load:
                 self.counted[key] += 1
 
     def wait_for_more(self, count: int) -> None:
-        """Until that many calls more have succeeded, or one has failed."""
+        """Wait until the given number of further calls has succeeded, or a call has failed."""
         wanted = self.counted.total() + count
         while self.counted.total() < wanted and not self.failures:
             time.sleep(0.01)

@@ -1,6 +1,7 @@
-"""Run as a process in a node's place: listens, is ready at once, stops on SIGTERM. Takes a node's options.
+"""A fake node process: accepts a node's options, listens, is ready at once, and stops on SIGTERM.
 
-FAKE_NODE=crash ends with a message, FAKE_NODE=never is never ready, FAKE_NODE=stubborn ignores SIGTERM.
+With FAKE_NODE=crash it exits with a message, with FAKE_NODE=never it never becomes ready, and with
+FAKE_NODE=stubborn it ignores SIGTERM.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""A runtime with a clock that only `run` moves and threads that run in place, for tests of one part."""
+"""A runtime for unit tests: only `run` advances the clock, and work for threads runs on the caller's
+thread."""
 
 from __future__ import annotations
 
@@ -19,7 +20,7 @@ class FakeTimer:
 
 
 class FakeRuntime:
-    """Work for a thread runs when its turn in the queue of events comes, after everything before it."""
+    """Work for a thread is queued like any other event, and runs in queue order."""
 
     def __init__(self, seed: int = 0) -> None:
         self.rng = Random(seed)
@@ -52,7 +53,7 @@ class FakeRuntime:
         self.call_soon(run)
 
     def run(self, seconds: float = 0.0) -> None:
-        """Let `seconds` pass and everything that is due in them happen."""
+        """Advance the clock by `seconds`, and run all events that become due."""
         end = self.time + seconds
         while self._events and self._events[0][0] <= end:
             when, _number, timer = heapq.heappop(self._events)

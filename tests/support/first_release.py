@@ -8,7 +8,7 @@ from tests.support.live_cluster import Answer, Seen, problem
 
 
 def refuse_newer_requests(seen: Seen) -> Answer | None:
-    """For `before`. The first release has no shared requests, and does not count in slices."""
+    """A `before` hook. The first release has no shared requests, and does not count in slices."""
     if seen.target == "/v1/requests":
         return problem(404, "not-found")
     if "count_only=1" in seen.target and "cursor=" in seen.target:
@@ -17,7 +17,7 @@ def refuse_newer_requests(seen: Seen) -> Answer | None:
 
 
 def omit_ttls(seen: Seen) -> Answer | None:
-    """For `after`. In the first release, the results of a batch have no time to live."""
+    """An `after` hook. In the first release, the results of a batch have no time to live."""
     if seen.target != "/v1/batch" or "msgpack" not in seen.response.headers["Content-Type"]:
         return None
     content = msgpack.unpackb(seen.response.body)

@@ -1,4 +1,4 @@
-"""Forks as Python makes them, and as uWSGI does: without the hooks that would tell the child."""
+"""Forks as Python does, and as uWSGI does: without running the `os.register_at_fork` hooks."""
 
 import os
 import pickle
@@ -19,7 +19,7 @@ def fork_without_hooks():
 
 
 def in_child(work, fork=os.fork):
-    """What `work` returns in a forked process. It is an AssertionError if that raises or hangs."""
+    """Run `work` in a forked process and return its result. Raises AssertionError if it raises or hangs."""
     reading, writing = os.pipe()
     child = fork()
     if not child:

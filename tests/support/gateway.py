@@ -1,4 +1,4 @@
-"""A gateway in this process, and backends that say exactly what a test wants."""
+"""An in-process gateway, and backends with scripted answers."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 
 
 class Backend:
-    """Keeps the requests that it got; `answers` are given in turn, the last one for ever."""
+    """Records its requests. Sends `answers` in order, and then repeats the last answer."""
 
     def __init__(self, *answers: bytes | Answer) -> None:
         self.answers = list(answers) or [OK]
@@ -67,7 +67,7 @@ class Backend:
                 if b"Connection: close" in answer:
                     break
         except (asyncio.IncompleteReadError, ConnectionError, asyncio.CancelledError):
-            pass  # the test is over, or the gateway has gone
+            pass  # the test is over, or the gateway has disconnected
         finally:
             writer.close()
 
@@ -101,7 +101,7 @@ async def backend(*answers: bytes | Answer, tls: ssl.SSLContext | None = None) -
 
 @contextmanager
 def dead_port() -> Iterator[int]:
-    """A port of ours where nobody listens."""
+    """A local port on which nothing listens."""
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
         yield held.getsockname()[1]
@@ -113,7 +113,7 @@ class RunningGateway(Running):
         self.gateway = gateway
         self.parts = parts
         self.calls = calls
-        """Those that are over."""
+        """The completed calls."""
 
     def reconfigure(self, config: str) -> None:
         self.gateway.chain = assemble(parse(config, "gateway.yaml", {}), self.parts, None)

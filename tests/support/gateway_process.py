@@ -22,7 +22,7 @@ WAIT_S = 30.0
 
 
 class Service(ThreadingHTTPServer):
-    """Answers its own name to everything, and `jwks` to a request for that."""
+    """Answers a request for the key set with `jwks`, and every other request with its own name."""
 
     daemon_threads = True
 
@@ -31,7 +31,7 @@ class Service(ThreadingHTTPServer):
         self.name = name.encode()
         self.jwks = jwks
         self.asked: list[str] = []
-        """Paths of the requests that came."""
+        """Paths of the received requests."""
         self.last_headers: Mapping[str, str] = {}
         self.url = f"http://127.0.0.1:{self.server_port}"
 
@@ -94,7 +94,7 @@ class Process:
         return json.loads(self.admin("/readyz?verbose=1")[1])
 
     def stop(self) -> int:
-        """Without waiting for balancers."""
+        """Stop the gateway without the delay for load balancers."""
         for _ in range(2):
             self.process.send_signal(signal.SIGTERM)
             time.sleep(0.1)

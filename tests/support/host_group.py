@@ -1,6 +1,6 @@
-"""Hosts and routers of a few nodes on the simulated network, without disks, boot or housekeeping.
+"""Replica hosts and routers of a few nodes on the simulated network, without disks, boot or maintenance.
 
-Cores and machines are real; the log is a list. `tests/sim` runs whole nodes; this is for the parts.
+Raft cores and state machines are real; the log is a list. For unit tests; `tests/sim` runs complete nodes.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ FIRST = Incarnation(1)
 
 
 def ignore(*arguments: Any) -> None:
-    """Stands in for a hook that a test does not need."""
+    """A no-op for hooks that a test does not need."""
 
 
 class ListLog:
-    """A log that is a list of batches; `failure` is raised instead of the next write."""
+    """A log that is a list of batches. If `failure` is set, the next write raises it."""
 
     def __init__(self) -> None:
         self.batches: list[list[Record]] = []
@@ -53,24 +53,24 @@ class ListLog:
         self.more_to_reclaim = 0
 
     def append(self, records: Sequence[Record]) -> None:
-        self._fail_if_told()
+        self._raise_pending_failure()
         self.batches.append(list(records))
 
     def reclaim(self, needed: Any, idle: Any = ()) -> bool:
-        self._fail_if_told()
+        self._raise_pending_failure()
         self.reclaimed.append(dict(needed))
         self.idle = set(idle)
         self.more_to_reclaim -= 1
         return self.more_to_reclaim >= 0
 
-    def _fail_if_told(self) -> None:
+    def _raise_pending_failure(self) -> None:
         if self.failure is not None:
             failure, self.failure = self.failure, None
             raise failure
 
 
 class Outcome:
-    """What became of a call; `wait` runs the world until it is known."""
+    """The outcome of a call; `wait` runs the simulation until the outcome is known."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -142,7 +142,7 @@ class HostedNode:
         self.runtime.call_later(self.host.settings.tick_s, self._sweep)
 
     def stop(self) -> None:
-        """The process ends."""
+        """Simulate the end of the node's process."""
         self.host.stop()
         self.runtime.stop()
         self._group.network.leave(self.name)
@@ -156,14 +156,14 @@ class HostedNode:
 
 
 class HostGroup:
-    """Nodes n1, n2, ... that hold `shards` shards; `homes` are the nodes with replicas, by default all."""
+    """Nodes n1, n2, ... with `shards` shards. `holders` are the nodes that have replicas, by default all."""
 
     def __init__(
         self,
         nodes: int = 3,
         shards: int = 1,
         *,
-        homes: int | None = None,
+        holders: int | None = None,
         limits: ReplicaLimits | None = None,
         settings: HostSettings | None = None,
     ) -> None:
@@ -177,7 +177,7 @@ class HostGroup:
             )
             for name in names
         }
-        members = names[: homes or nodes]
+        members = names[: holders or nodes]
         configuration = Configuration(voters=tuple(replica_id(name, FIRST) for name in members))
         for name in members:
             for shard in range(shards):
@@ -198,7 +198,7 @@ class HostGroup:
         assert self.world.run_while(lambda: not condition(), limit_s), f"not within {limit_s} s"
 
     def lead(self, name: NodeId, *shards: int) -> HostedNode:
-        """Make `name` the leader of the shards (by default 0) and let everybody hear of it."""
+        """Make `name` the leader of the shards (by default 0), and wait until all nodes know the leader."""
         node = self.nodes[name]
         cores = [node.replica(shard).core for shard in shards or (0,)]
         if cores[0].is_fresh:
@@ -232,7 +232,7 @@ class HostGroup:
     # ---- the network -----------------------------------------------------------------------------
 
     def watch(self, kind: type, source: NodeId | None = None) -> list[Any]:
-        """Collects every message of that kind that is sent from now on, if told by `source` only."""
+        """Collect all messages of `kind` that are sent from now on; only those from `source`, if given."""
         seen: list[Any] = []
         before = self.network.sift
 
@@ -245,7 +245,7 @@ class HostGroup:
         return seen
 
     def part(self, name: NodeId) -> None:
-        """Nothing reaches the node, nothing leaves it."""
+        """Cut the node off from the network, in both directions."""
         others = [other for other in self.nodes if other != name]
         self.network.cut |= {(name, other) for other in others} | {(other, name) for other in others}
 

@@ -1,4 +1,4 @@
-"""The HTTP server on a real socket, and raw bytes to and from it."""
+"""The HTTP server on a real socket, and functions to exchange raw bytes with it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def echo(request: Request) -> None:
 
 
 class Running:
-    """A server under test and ways to talk to it."""
+    """A server under test, with methods to connect to it."""
 
     def __init__(self, server: HttpServer) -> None:
         self.server = server
@@ -86,14 +86,14 @@ async def read_answer(reader: asyncio.StreamReader) -> tuple[int, dict[str, str]
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    """Let the loop run until something has happened; fail if it never does."""
+    """Run the loop until the condition holds; fail after a timeout."""
     async with asyncio.timeout(20):
         while not condition():
             await asyncio.sleep(0.001)
 
 
 def reset(writer: asyncio.StreamWriter) -> None:
-    """Vanish, rather than say politely that nothing more will be sent."""
+    """Close the connection with a TCP reset instead of a FIN."""
     writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     writer.transport.abort()
 
@@ -133,7 +133,7 @@ def problem_of(answer: bytes) -> dict[str, object]:
 
 
 class Wire:
-    """A connection without a socket: `send` hands it bytes as one read, `answers` is all that it wrote."""
+    """A connection without a socket: `send` delivers bytes as one read; `answers` holds all its output."""
 
     def __init__(self, handle: Callable[[Request], None] = echo, **limits: float) -> None:
         self.server = HttpServer(handle, HttpLimits(**limits))  # type: ignore[arg-type]
@@ -144,13 +144,13 @@ class Wire:
         self.connection.connection_made(self)  # type: ignore[arg-type]
 
     def send(self, *pieces: bytes) -> bytes:
-        """Returns what was answered to these pieces."""
+        """Returns the bytes that the connection wrote in response to these pieces."""
         before = len(self.answers)
         for piece in pieces:
             self.connection.data_received(piece)
         return self.answers[before:]
 
-    # As a transport.
+    # The transport interface.
 
     def write(self, data: bytes) -> None:
         assert not self.is_closed, "nothing can be written any more"
@@ -183,7 +183,7 @@ class Wire:
 
 
 def splits(sent: bytes) -> Iterator[tuple[bytes, ...]]:
-    """The same bytes whole, cut in two at every place, and one by one."""
+    """The same bytes in one piece, split in two at every position, and byte by byte."""
     yield (sent,)
     for at in range(1, len(sent)):
         yield sent[:at], sent[at:]
@@ -191,7 +191,7 @@ def splits(sent: bytes) -> Iterator[tuple[bytes, ...]]:
 
 
 def bodies_of(answers: bytes) -> list[bytes]:
-    """The bodies of answers with a Content-Length, one behind the other."""
+    """The bodies of consecutive responses, each of which has a Content-Length."""
     found = []
     while answers:
         head, _, rest = answers.partition(b"\r\n\r\n")

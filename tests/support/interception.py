@@ -74,7 +74,7 @@ class Interceptor:
 
     def __init__(self, wake: Callable[[], None]) -> None:
         self.wake = wake
-        """Lets the nodes run what a late answer has given them to do."""
+        """Makes the nodes run the work that a delayed answer has scheduled."""
         self.seen: list[Seen] = []
         self.before: Hook | None = None
         """Runs before the API gets a request."""

@@ -8,7 +8,7 @@ from click.testing import CliRunner, Result
 
 from kvstore.cli.main import cli
 
-# Before click 8.2 stderr had to be asked for.
+# Before click 8.2, stderr is captured separately only on request.
 _APART = {"mix_stderr": False} if "mix_stderr" in inspect.signature(CliRunner).parameters else {}
 
 

@@ -30,7 +30,7 @@ def served_cluster(directory: Path, timeout_s: float = 120.0, **options: Any) ->
 def kvctl(
     cluster: LocalCluster, *arguments: str, asked: str | None = None
 ) -> subprocess.CompletedProcess[str]:
-    """Run kvctl against all nodes, or only the one `asked`."""
+    """Run kvctl against all nodes, or only against the node `asked`."""
     endpoints = cluster.client.values() if asked is None else [cluster.client[asked]]
     environment = os.environ | {"KVCTL_ENDPOINTS": ",".join(endpoints)}
     command = [sys.executable, "-m", "kvstore.cli", *arguments]

@@ -1,4 +1,4 @@
-"""File permissions that bite, also where the tests run as root, who may read everything."""
+"""Makes file permissions take effect even if the tests run as root, which may read every file."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ NOBODY = 65534
 
 @contextmanager
 def as_other_user() -> Iterator[None]:
-    """Root becomes somebody else for a moment; who is not root stays."""
+    """If the process runs as root, switch to an unprivileged user for the block."""
     is_root = os.geteuid() == 0
     if is_root:
         os.seteuid(NOBODY)
@@ -27,7 +27,7 @@ def as_other_user() -> Iterator[None]:
 
 @contextmanager
 def open_place() -> Iterator[Path]:
-    """A directory that everybody may reach and write to, unlike pytest's own."""
+    """A directory that all users may enter and write to, unlike pytest's temporary directories."""
     place = Path(tempfile.mkdtemp())
     place.chmod(0o777)
     try:

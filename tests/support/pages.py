@@ -1,7 +1,8 @@
-"""The documentation as a reader uses it: its blocks of code in order, and what they promise.
+"""Runs the code blocks of the documentation in order, and compares their output with the page.
 
-A promise is a comment that begins like a value (`# {"revision":1}`), or the block without a language
-that follows. In it `…` stands for anything, and a number that the store counts itself (`ITS_OWN`) for any.
+The expected output (a "promise") is a comment that begins like a value (`# {"revision":1}`), or the following
+block if that has no language. In a promise, `…` matches any text, and a number that the store assigns
+(`ITS_OWN`) matches any number.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ PYTHON = (sys.executable, "-m", "tests.support.python_session")
 
 @dataclass(frozen=True)
 class Block:
-    """`follows` is the text of a block without a language right behind this one."""
+    """A code block. `follows` is the text of the next block, if that is adjacent and has no language."""
 
     line: int
     language: str
@@ -36,7 +37,7 @@ class Block:
 
 
 def blocks_of(page: str) -> list[Block]:
-    """Its blocks that have a language, in order."""
+    """The page's code blocks that have a language, in order."""
     found: list[Block] = []
     end = -1
     for match in _FENCE.finditer(page):
@@ -52,7 +53,7 @@ def blocks_of(page: str) -> list[Block]:
 
 
 def commands_of(script: str) -> Iterator[str]:
-    """The commands of a shell script, as bash would read them, each with the comments behind it."""
+    """Split a shell script into commands as bash would, each with the comments that follow it."""
     gathered = ""
     lines = script.splitlines(keepends=True)
     for number, line in enumerate(lines):
@@ -66,17 +67,17 @@ def commands_of(script: str) -> Iterator[str]:
 
 def _is_whole(script: str) -> bool:
     done = subprocess.run(["bash", "-n"], input=script, capture_output=True, text=True, check=False)
-    # Of a document that is not ended bash only warns.
+    # For an unterminated here-document, bash only prints a warning.
     return done.returncode == 0 and not done.stderr
 
 
 def promises_of(text: str) -> list[str]:
-    """What the comments of a text promise to be printed."""
+    """The expected output lines that the comments of a text state."""
     return [found[1] for line in text.splitlines() if (found := _PROMISE.search(line))]
 
 
 def broken_promise(promises: Sequence[str], output: str) -> str | None:
-    """The first promise that no line of the output keeps, the lines of those before it left out."""
+    """The first promise that the output does not match, or None. Promises must match in order."""
     lines = iter(output.splitlines())
     for promise in promises:
         parts = ITS_OWN.sub(r"\1N", promise.strip()).split("…")
@@ -87,7 +88,7 @@ def broken_promise(promises: Sequence[str], output: str) -> str | None:
 
 
 class Session:
-    """An interpreter (`SHELL` or `PYTHON`) that is given one piece of code after the other."""
+    """An interpreter (`SHELL` or `PYTHON`) that runs one piece of code after the other."""
 
     def __init__(
         self,
@@ -111,7 +112,7 @@ class Session:
         os.close(reading)
 
     def run(self, text: str, limit_s: float = 60.0) -> str:
-        """What the code prints. AssertionError if it takes too long or fails, which ends the session."""
+        """Return the code's output. If it fails or times out, end the session and raise AssertionError."""
         place = self._directory / "block"
         place.write_text(text)
         self._errors.seek(0)

@@ -1,7 +1,7 @@
-"""Pods of the Helm chart as processes: as much of Kubernetes as their documents need.
+"""Runs the pods of the Helm chart as processes, emulating the parts of Kubernetes that the chart needs.
 
-Each pod has a network namespace with an address, and /etc/hosts in place of the cluster's DNS. Commands run
-as they are rendered, but for the paths of their volumes.
+Each pod has a network namespace with an address, and /etc/hosts replaces the cluster's DNS. Commands run as
+rendered, except for the paths of their volumes.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def helm(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 def rendered(**values: Any) -> dict[tuple[str, str], dict[str, Any]]:
-    """What the chart makes of `values`, by kind and name."""
+    """The chart's documents for `values`, by kind and name."""
     told = [f"--set-json={name.replace('__', '.')}={json.dumps(value)}" for name, value in values.items()]
     done = helm("template", "kvstore", str(CHART), "--namespace", NAMESPACE, *told)
     assert done.returncode == 0, done.stderr
@@ -60,7 +60,7 @@ class Pod:
         self.process = self._start()
 
     def _here(self, text: str) -> str:
-        """With the places of the volumes in the test's directory."""
+        """Replace the paths of the volumes by their paths in the test's directory."""
         longest_first = sorted(self._places, key=len, reverse=True)
         return re.sub("|".join(longest_first), lambda found: str(self._places[found[0]]), text)
 
@@ -103,8 +103,10 @@ class Pod:
 
 
 class Pods:
-    """`documents` are the chart's. A pod's name is known from the next `tell_names` on, and the Service for
-    clients leads to the pods that were ready then."""
+    """The pods of the chart's rendered `documents`.
+
+    A pod's name resolves after the next `update_dns`. The Service for clients then resolves to the pods that
+    were ready at that call."""
 
     def __init__(self, directory: Path, documents: dict[tuple[str, str], Any], program: str) -> None:
         self.directory = directory
@@ -116,7 +118,7 @@ class Pods:
         self._hosts.write_text("127.0.0.1 localhost\n")
         self.running: dict[str, Pod] = {}
         self.secrets: dict[str, Path] = {}
-        """By name, the directory that each is made from."""
+        """For each secret's name, the directory that holds its files."""
 
     def content_of(self, volume: dict[str, Any]) -> dict[str, str]:
         if "configMap" in volume:
@@ -126,12 +128,12 @@ class Pods:
         return {each["path"]: content[each["key"]] for each in secret.get("items", ())} or content
 
     def at(self, address: str) -> list[str]:
-        """What a command runs under to be in the pod with that address."""
+        """The command prefix that runs a command in the pod with this address."""
         namespace = f"--net={self._network.namespaces[address]}"
         return ["nsenter", namespace, "unshare", "--mount", "sh", "-c", _MOUNT, str(self._hosts)]
 
     def ask(self, *command: str) -> subprocess.CompletedProcess[str]:
-        """Run a command beside the pods."""
+        """Run a command in the pods' network, outside of any pod."""
         return subprocess.run(
             [*self.at(KUBELET), *command], capture_output=True, text=True, timeout=60, check=False
         )
@@ -141,13 +143,14 @@ class Pods:
         pod = self.running[name] = Pod(self, name, self._free.pop(0), template)
         return pod
 
-    def tell_names(self) -> None:
+    def update_dns(self) -> None:
         lines = ["127.0.0.1 localhost"]
         for pod in self.running.values():
             lines.append(f"{pod.address} {pod.name}.kvstore-nodes.{NAMESPACE}.svc")
             if pod.passes("readinessProbe"):
                 lines.append(f"{pod.address} kvstore.{NAMESPACE}.svc")
-        # In place, for it is mounted. Never truncated: a pod that starts just then would find no name.
+        # Overwrite in place, because the file is mounted. Never truncate it: a pod that starts at that moment
+        # could resolve no name.
         with self._hosts.open("r+") as hosts:
             hosts.write("\n".join([*lines, ""]).ljust(self._hosts.stat().st_size, "\n"))
 
@@ -163,7 +166,7 @@ class Pods:
             time.sleep(0.2)
 
     def stop(self, name: str) -> int:
-        """As Kubernetes does; the exit code. The pod's address is not used again."""
+        """Stop the pod as Kubernetes does, and return the exit code. Its address is not reused."""
         pod = self.running.pop(name)
         pod.process.terminate()
         return pod.process.wait(60)

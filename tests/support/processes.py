@@ -1,4 +1,4 @@
-"""What tests of commands ask about the processes that they start."""
+"""Inspects the child processes that the commands under test start."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def until(holds: Callable[[], object]) -> None:
 
 
 def state(process: int) -> str:
-    """The letter that `ps` shows; Z, a zombie, also for what is gone."""
+    """The state letter that `ps` shows; Z (zombie) also if the process no longer exists."""
     try:
         return Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[0]
     except OSError:
@@ -38,21 +38,21 @@ def _name(process: int) -> str:
 
 
 class Work:
-    """`script` has a shell start a process, which is the real work."""
+    """`script` is a shell command that starts a long-running child process."""
 
     def __init__(self, directory: Path) -> None:
         self._file = directory / "pid"
         self.script = f"sh -c 'echo $$ > {self._file}.new; mv {self._file}.new {self._file}; exec sleep 60'"
 
     def process(self) -> int:
-        """Wait until it is more than a shell: one that is about to start something may miss a SIGINT."""
+        """Wait for the child's `exec` and return its pid. Before the `exec`, the shell may miss a SIGINT."""
         until(self._file.exists)
         process = int(self._file.read_text())
         until(lambda: _name(process) != "sh")
         return process
 
     def then(self, act: Callable[[], object]) -> None:
-        """Act as soon as it has begun."""
+        """Call `act` in a thread as soon as the child runs."""
         threading.Thread(target=lambda: (self.process(), act()), daemon=True).start()
 
     def end(self) -> None:

@@ -1,6 +1,7 @@
-"""A Python that runs one file after the other in one module, as its prompt would: with `await` at the top.
+"""Runs Python files one after the other in one module, like the interactive prompt, with top-level `await`.
 
-The argument is the descriptor that the files' names come from. A zero byte on stdout follows each.
+The argument is the file descriptor from which the file names are read. After each file, a zero byte is
+written to stdout.
 """
 
 import ast
@@ -18,7 +19,7 @@ def main() -> None:
         for line in asked:
             name = line.rstrip("\n")
             code = compile(Path(name).read_text(), name, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
-            # Outside of the loop: what it runs may call `asyncio.run`.
+            # Run outside of the loop, because the code may call `asyncio.run`.
             done = FunctionType(code, names)()
             if code.co_flags & CO_COROUTINE:
                 runner.run(done)

@@ -1,4 +1,4 @@
-"""One Raft core on its own, with peers that are nothing but messages."""
+"""A single Raft core; the test plays its peers by sending messages."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def make_core(
     stored: Sequence[Entry] | None = None,
     **more: Any,
 ) -> Core:
-    """Restore n1 with a log of the given terms; by default past the period in which it does not vote."""
+    """Restore n1 with a log of the given terms; by default, its no-vote period after a start is over."""
     log = entries(*terms) if stored is None else tuple(stored)
     at_least = log[-1].term if log else 0
     restored = Restored(
@@ -67,14 +67,14 @@ def work(core: Core) -> list[Ready]:
 
 
 def sent(core: Core) -> list[Message]:
-    """Work, and return all messages that left."""
+    """Do the core's work, and return all messages that it sent."""
     readies, notices = _work(core)
     left = [message for ready in readies for message in (*ready.messages_now, *ready.messages_after_sync)]
     return left + notices
 
 
 def _work(core: Core) -> tuple[list[Ready], list[Message]]:
-    """What was done, and what told the commit then."""
+    """Process all Readys. Returns them, and the commit notices that the core then wants to send."""
     readies = []
     while core.has_ready():
         ready = core.take_ready()
@@ -90,14 +90,14 @@ def only(messages: Sequence[Message], kind: type[M]) -> list[M]:
 
 
 def campaign(core: Core) -> list[Message]:
-    """Let time pass until it asks for votes."""
+    """Tick until the core asks for votes."""
     core.elapsed = core.election_timeout - 1
     core.tick()
     return sent(core)
 
 
 def make_leader(*terms: int, **options: Any) -> Core:
-    """A leader of n1, n2, n3 (or `configuration`), elected with everybody's vote just now."""
+    """A leader of n1, n2, n3 (or `configuration`) that was just elected unanimously."""
     core = make_core(*terms, **options)
     peers = [peer for peer in core.configuration.members() if peer != core.me]
     campaign(core)
@@ -115,7 +115,7 @@ def make_leader(*terms: int, **options: Any) -> Core:
 
 
 def accept(core: Core, number: int, index: int | None = None, **fields: Any) -> None:
-    """n<number> answers that it matches up to `index`, by default to the end of the log."""
+    """n<number> replies that its log matches up to `index`, by default to the end of the log."""
     at = core.last_index if index is None else index
     route = {"source": rid(number), "target": core.me, "term": core.term}
     answer = {"is_rejected": False, "hint_index": 0, "hint_term": 0, "round": core.round}
@@ -138,7 +138,7 @@ def alive(core: Core, number: int, round_number: int | None = None, term: int | 
 
 
 def settled_leader(*terms: int, **options: Any) -> Core:
-    """A leader whose first entry everybody has and knows to be committed."""
+    """A leader whose first entry all followers have stored and know to be committed."""
     core = make_leader(*terms, **options)
     work(core)
     for peer in core.peers:

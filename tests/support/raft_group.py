@@ -1,4 +1,4 @@
-"""A Raft group in one test: cores, their disks and state machines, and a network that obeys the test.
+"""A Raft group for tests: cores, their disks and state machines, and a network that the test controls.
 
 Nothing happens by itself. A test ticks cores, takes Readys, completes syncs, delivers or loses messages,
 crashes and restarts replicas; after each such step every invariant is checked. A crash keeps exactly the
@@ -31,7 +31,7 @@ def voters(*numbers: int, learners: Sequence[int] = ()) -> Configuration:
 
 @dataclass
 class Machine:
-    """A state machine whose state is the list of what it applied."""
+    """A state machine whose state is the list of applied entries."""
 
     applied: LogIndex = LogIndex(0)
     term: Term = Term(0)
@@ -53,14 +53,14 @@ class Machine:
 
 @dataclass
 class Disk:
-    """What survives a crash of one replica."""
+    """The state that survives a crash of one replica."""
 
     hard_state: HardState = field(default_factory=HardState)
     entries: list[Entry] = field(default_factory=list)
     cut: SnapshotMeta = NO_SNAPSHOT
     """Where the stored log starts."""
     machine: Machine = field(default_factory=Machine)
-    """As of the last flush or installation."""
+    """The state machine as of the last flush or snapshot installation."""
 
     def write(self, ready: Ready, snapshot: Machine | None) -> None:
         if ready.installed is not None:
@@ -130,7 +130,8 @@ class Replica:
         self.fetched = None
 
     def take(self) -> Ready | None:
-        """Take a Ready: send what may leave now, start its writes, apply what is committed."""
+        """Take a Ready: send the messages that need no sync, start its writes, and apply committed
+        entries."""
         core = self.living
         ready = core.take_ready() if core.has_ready() else None
         if ready is not None:
@@ -151,7 +152,8 @@ class Replica:
         return ready
 
     def sync(self, count: int | None = None) -> int:
-        """Complete the writes of the oldest `count` Readys, all by default; their promises leave."""
+        """Complete the writes of the oldest `count` Readys (default: all), and send the messages that
+        waited."""
         done = 0
         while self.unsynced and (count is None or done < count):
             ready = self.unsynced.popleft()
@@ -168,7 +170,7 @@ class Replica:
         self.disk.machine = replace(self.machine)
 
     def compact(self, index: int) -> None:
-        """Cut the log at `index`, at most at what the flushed machine holds; on disk too."""
+        """Cut the log at `index`, in memory and on disk, but not beyond the flushed state machine."""
         core = self.living
         at = LogIndex(min(index, self.disk.machine.applied))
         term = core.log.term_at(at)
@@ -201,7 +203,7 @@ class Group:
             self.add(member)
 
     def add(self, me: ReplicaId, configuration: Configuration | None = None) -> Replica:
-        """Start an empty replica; one that joins later knows no configuration."""
+        """Start an empty replica. A replica that joins later has no configuration."""
         replica = Replica(self, me, self.first_configuration if configuration is None else configuration)
         self.replicas[me] = replica
         return replica
@@ -226,7 +228,7 @@ class Group:
         self.network.extend(messages)
 
     def audit(self, replica: Replica, committed: Iterable[Entry]) -> None:
-        """What one replica applies at an index, all apply there, and each only what is on its own disk."""
+        """Check that all replicas apply the same entry at an index, and only entries on their own disk."""
         for entry in committed:
             known = self.applied.setdefault(entry.index, entry)
             assert known == entry, f"{replica.me} applies {entry}, another applied {known}"
@@ -236,7 +238,7 @@ class Group:
             assert stored, f"{replica.me} applies {entry.index}, which is not on its disk"
 
     def check(self, replicas: Iterable[Replica] | None = None) -> None:
-        """Check every claim of the given replicas, of all living ones by default."""
+        """Check all invariants of the given replicas, by default of all running replicas."""
         cores = []
         for replica in self.living if replicas is None else replicas:
             if replica.core is not None:
@@ -252,7 +254,7 @@ class Group:
             target.core.step(message)
 
     def deliver_all(self, allows: Callable[[Message], bool] = lambda _message: True) -> int:
-        """Deliver what is under way now, in order; what is not allowed is lost."""
+        """Deliver the messages in flight, in order. Messages that the filter rejects are lost."""
         under_way, self.network = self.network, []
         for message in under_way:
             if allows(message):
@@ -260,7 +262,7 @@ class Group:
         return len(under_way)
 
     def pump(self, allows: Callable[[Message], bool] = lambda _message: True, rounds_max: int = 200) -> None:
-        """Let everybody work, sync and talk until nothing is left to do."""
+        """Let all replicas work, sync and exchange messages until nothing is left to do."""
         for _ in range(rounds_max):
             busy = False
             for replica in self.living:
@@ -276,14 +278,14 @@ class Group:
         raise AssertionError("the group does not come to rest")
 
     def tick(self, count: int = 1, *numbers: int, allows: Callable[[Message], bool] | None = None) -> None:
-        """Tick the given replicas, all living ones by default, and pump after each tick."""
+        """Tick the given replicas (default: all running replicas), and pump after each tick."""
         for _ in range(count):
             for replica in [self[number] for number in numbers] or self.living:
                 replica.living.tick()
             self.pump(allows or (lambda _message: True))
 
     def elect(self, number: int, allows: Callable[[Message], bool] | None = None) -> Core:
-        """Make one replica leader: everybody forgets whom it heard, this one runs out of patience first."""
+        """Make one replica the leader: all replicas forget their leader, and this replica times out first."""
         core = self.core(number)
         for replica in self.living:
             if replica.living.role is not Role.LEADER:

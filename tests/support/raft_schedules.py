@@ -1,4 +1,4 @@
-"""Schedules that broke other systems, replayed on bare cores. Each asserts the claim that must hold.
+"""Schedules that broke other systems, replayed on bare cores. Each asserts the property that must hold.
 
 `tests/unit/raft/test_pitfalls.py` runs them as they are, `test_pitfall_guards.py` with their guard removed.
 """
@@ -31,7 +31,7 @@ def group_led_by_n1(*numbers: int) -> Group:
 
 
 def let_promises_expire(group: Group, *numbers: int) -> None:
-    """Let the promises of some replicas expire without any of them campaigning."""
+    """Let some replicas' promises not to vote expire, without any of them campaigning."""
     for number in numbers:
         group.core(number).promise_left = 0
         group.core(number).elapsed = 0
@@ -51,7 +51,7 @@ def wins(group: Group, number: int, allows: Callable[[Message], bool]) -> bool:
 def lagging_leader_is_read_at_once() -> None:
     group = group_led_by_n1()
     group.propose(1, b"acknowledged")
-    # n2 stores the entry and n1 commits it, but the commit index reaches nobody.
+    # n2 stores the entry and n1 commits it, but no follower learns the commit index.
     group.pump(lambda message: isinstance(message, AppendRequest | AppendReply) and message.target != rid(3))
     assert group.commands(1) == (b"acknowledged",)
     group.crash(1)
@@ -89,14 +89,14 @@ def figure_8() -> None:
     group.propose(1, b"old")
     group.pump(between(1, 2))
     group.crash(1)
-    # n5 leads term 2 with n3 and n4 and writes an entry that reaches nobody.
+    # n5 leads term 2 with n3 and n4, and writes an entry that reaches no other replica.
     let_promises_expire(group, 3, 4, 5)
     elections = (VoteRequest, VoteReply)
     assert wins(
         group, 5, lambda m: isinstance(m, elections) and {m.source, m.target} <= {rid(3), rid(4), rid(5)}
     )
     group.crash(5)
-    # n1 leads term 3 and goes on with its old entry, which now is on n1, n2, n3.
+    # n1 leads term 3 and replicates its old entry, which is then on n1, n2 and n3.
     group.restart(1)
     group.core(1).ticks = group.settings.election_ticks_min
     let_promises_expire(group, 1, 2, 3)
@@ -107,7 +107,7 @@ def figure_8() -> None:
             isinstance(message, AppendRequest) and any(entry.term > 1 for entry in message.entries)
         )
 
-    assert not wins(group, 1, only_old_entries)  # it learns of term 2
+    assert not wins(group, 1, only_old_entries)  # n1 learns of term 2
     assert wins(group, 1, only_old_entries)
     for number in (2, 3):
         peer = group.core(1).progress[rid(number)]
@@ -125,7 +125,7 @@ def figure_8() -> None:
     group.pump(only_old_entries)
     assert all(group.core(number).log.term_at(2) == 1 for number in (1, 2, 3))
     assert group.core(1).commit == 1, "an entry of an older term was committed by counting"
-    # n5 comes back, wins with n3 and n4, and overwrites it.
+    # n5 comes back, wins with n3 and n4, and overwrites the old entry.
     group.crash(1)
     group.restart(5)
     group.core(5).ticks = group.settings.election_ticks_min
@@ -215,7 +215,7 @@ def replacing_a_majority() -> None:
     group.core(1).propose_configuration(Change(learners=(rid(4), rid(5))))
     group.pump()
     group.core(1).propose_configuration(Change(voters=(rid(4), rid(5)), removed=(rid(2), rid(3))))
-    # n2 stores the change, which commits it, but hears nothing of that.
+    # n2 stores the change, which commits it, but n2 does not learn of the commit.
     appends = (AppendRequest, AppendReply)
     group[1].take()
     group[1].sync()
@@ -317,7 +317,7 @@ def paused_leader_hears_that_nodes_are_alive() -> None:
     old.read(7)
     group[1].take()
     group.network.clear()
-    # The nodes answer each other, which proves nothing about this shard and term.
+    # The nodes exchange heartbeats, which proves nothing about this shard and term.
     old.hear_follower(rid(2))
     old.hear_follower(rid(3))
     group[1].take()
@@ -338,7 +338,7 @@ def node_goes_on_without_leading_this_shard() -> None:
     for core in (group.core(2), group.core(3)):
         core.step(
             HeartbeatReply(source=rid(1), target=core.me, term=Term(2), round=0)
-        )  # something of term 2 has been heard
+        )  # the follower has seen a message of term 2
     for _ in range(60):
         for number in (2, 3):
             group.core(number).hear_leader(rid(1), Term(1))

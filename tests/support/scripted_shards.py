@@ -1,4 +1,4 @@
-"""Shards that answer the ops of transactions as a test says."""
+"""Shards that give scripted answers to the ops of transactions."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from kvstore.store.results import OK, CommandResult
 from kvstore.store.txn.apply import COMMITTED, NO, YES
 from kvstore.store.txn.ops import DECIDE, PREPARE
 from kvstore.types import ShardId
-from tests.support.api_node import PaperRuntime
+from tests.support.api_node import StubRuntime
 
 X, Y, Z = ShardId(0), ShardId(3), ShardId(7)
 VOTE = [OK, YES, [True, None, None]]
 CLOCK_MS = 5_000
 
 Say = Callable[[ShardId, list[Any]], "list[Any] | KvError | None"]
-"""What a shard answers to an op; None: nothing before the deadline."""
+"""Returns a shard's scripted answer to an op, or None for the default answer."""
 
 
 def results_of(shard: ShardId, branch: bool = True) -> list[Any]:
@@ -28,9 +28,9 @@ def results_of(shard: ShardId, branch: bool = True) -> list[Any]:
 
 
 class Shards:
-    """A router whose shards say what they are told to; by default all goes well."""
+    """A router whose shards answer as scripted; by default every op succeeds."""
 
-    def __init__(self, runtime: PaperRuntime) -> None:
+    def __init__(self, runtime: StubRuntime) -> None:
         self.runtime = runtime
         self.asked: list[tuple[ShardId, list[Any], float]] = []
         self.says: Say = lambda shard, op: None

@@ -1,4 +1,4 @@
-"""Which parameters of a long table run by default."""
+"""Selects the parameters of a long table that run by default."""
 
 from __future__ import annotations
 

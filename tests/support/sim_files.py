@@ -1,10 +1,12 @@
-"""A disk in memory that does what real disks may do: `Files` for tests and the simulator.
+"""An in-memory `Files` for tests and the simulator, with the failure modes of real disks.
 
-Only what was synced is safe. `crash` cuts the power: of each file's unsynced writes a random subset
-of sectors survives, of each directory's unsynced changes a prefix. `kill` ends the process only: all that
-was written stays in the page cache and can still be lost to a later `crash`. Failures are injected with
-`fail`, a limit on space with `capacity_bytes`, rot with `flip`, a short file with `cut`, files that can not
-be reached for now with `refuse`; `on_step` is called before every change and may raise to die right there.
+Only synced data is durable. `crash` cuts the power: a random subset of the sectors of each file's unsynced
+writes survives, and a prefix of each directory's unsynced changes. `kill` ends only the process: written data
+stays in the page cache, and a later `crash` can still lose it.
+
+`fail` injects an I/O error, `capacity_bytes` limits the space, `flip` corrupts a file, `cut` truncates a
+file, and `refuse` makes paths inaccessible. `on_step` is called before every change, and may raise to crash
+there.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ SECTOR_BYTES = 512
 
 
 class Crashed(BaseException):
-    """The process is gone. No code under test may catch it."""
+    """The simulated process has died. Code under test must not catch this exception."""
 
 
 @cache
@@ -31,8 +33,10 @@ def _zeros(count: int) -> bytes:
 
 
 class _Inode:
-    """Until its first change, a file shares its zeros with all files of its size. Every node allocates a
-    reserve of megabytes that it never writes, which would take longer than the rest of its start."""
+    """Until its first change, a file shares its buffer of zeros with all files of the same size.
+
+    Every node allocates a reserve of megabytes that it never writes. Allocating that memory would take longer
+    than the rest of the node's start."""
 
     def __init__(self, size: int = 0) -> None:
         self.content: Any = _zeros(size)
@@ -56,7 +60,7 @@ class _Inode:
         self.unsynced.clear()
 
     def lose_unsynced(self) -> None:
-        """A failed sync: the kernel holds the pages for clean, though the disk never got them."""
+        """After a failed sync, the kernel marks the pages as clean although they never reached the disk."""
         self.unsynced.clear()
 
     def cut_power(self, rng: Random) -> None:
@@ -83,7 +87,7 @@ def _sectors(offset: int, count: int) -> list[tuple[int, int]]:
 
 
 class _Directory:
-    """Names as the process sees them, as the disk has them, and the changes between the two."""
+    """A directory's entries as the process sees them and as they are on disk, and the unsynced changes."""
 
     def __init__(self) -> None:
         self.names: dict[str, _Inode] = {}
@@ -132,7 +136,7 @@ class SimFile:
         try:
             self._files.step("write", self._path)
         except BaseException:
-            # A write that fails, or that a crash cuts short, may have done a part of its work.
+            # A write that fails, or that a crash interrupts, may be partly done.
             self._inode.write(offset, bytes(content[: len(content) // 2]))
             raise
         self._inode.write(offset, bytes(content))
@@ -172,7 +176,7 @@ class SimFiles:
         self.capacity_bytes = capacity_bytes
         self.on_step: Callable[[str, str], None] | None = None
         self.on_datasync: Callable[[str], None] = lambda path: None
-        """Told after each completed sync of a file: it may take its time."""
+        """Called after each completed sync of a file; may simulate the duration of the sync."""
         self.step_count = 0
         self.life = 0
         self.locked: set[str] = set()
@@ -181,10 +185,10 @@ class SimFiles:
         self._refused: dict[str, int] = {}
         self._entropy = Random(seed)
 
-    # What a test does to the disk.
+    # Fault injection.
 
     def crash(self, rng: Random) -> None:
-        """Cut the power. Open files are dead, unsynced work survives by chance."""
+        """Cut the power. Open files become unusable, and unsynced changes survive at random."""
         self.kill()
         for path in sorted(self._directories):
             self._directories[path].cut_power(rng)
@@ -193,25 +197,25 @@ class SimFiles:
                 self._directories[path].names[name].cut_power(rng)
 
     def kill(self) -> None:
-        """End the process; the page cache keeps what was written."""
+        """End the process; written data stays in the page cache."""
         self.life += 1
         self.locked.clear()
         self.on_step = None
 
     def fail(self, step: str, error: int = errno.EIO, *, after: int = 0, path_part: str = "") -> None:
-        """Let one coming step fail: `write`, `datasync`, `create`, `rename`, `sync_dir`, `remove`, `read`."""
+        """Make a future step fail: `write`, `datasync`, `create`, `rename`, `sync_dir`, `remove`, `read`."""
         self._failures.append(_Failure(step, error, after, path_part))
 
     def refuse(self, path_part: str, error: int = errno.EACCES) -> None:
-        """Let nobody at such paths until `admit`; what is open already stays so."""
+        """Deny access to the matching paths until `admit`. Files that are already open stay usable."""
         self._refused[path_part] = error
 
     def admit(self) -> None:
-        """Refuse nothing any more."""
+        """Undo `refuse`."""
         self._refused.clear()
 
     def heal(self) -> None:
-        """Forget failures that have not come yet, and refuse nothing."""
+        """Cancel the pending failures, and undo `refuse`."""
         self._failures.clear()
         self.admit()
 
@@ -272,7 +276,7 @@ class SimFiles:
                 self._failures.remove(failure)
                 raise OSError(failure.error, os.strerror(failure.error), path)
 
-    # `Files`.
+    # The `Files` interface.
 
     def create(self, path: str, allocate_bytes: int = 0) -> File:
         directory, name = self._directory(path), os.path.basename(path)

@@ -1,6 +1,6 @@
-"""A clock for tests with real sockets and short time-outs: it leaves out the time that the process stalls.
+"""A loop clock that does not count stalls of the process, for tests with real sockets and short timeouts.
 
-Client and server share one loop there. When a busy machine holds it up, neither of them was slow.
+In such tests client and server share one loop. If a busy machine stalls the loop, neither should time out.
 """
 
 from __future__ import annotations
@@ -9,11 +9,12 @@ import asyncio
 import time
 
 STEP_S_MAX = 0.01
-"""The most that passes between two looks at the clock."""
+"""The clock advances by at most this much between two readings."""
 
 
 def ignore_stalls() -> None:
-    """For the rest of the running loop's life. uvloop's timers have a clock of their own, which stays."""
+    """Patch the clock of the running loop for good. uvloop's timers have their own clock, and are
+    unaffected."""
     loop = asyncio.get_running_loop()
     if not isinstance(loop, asyncio.BaseEventLoop) or "time" in vars(loop):
         return
@@ -26,7 +27,7 @@ def ignore_stalls() -> None:
         return steady_s
 
     def keep_looking() -> None:
-        """So that waiting is not taken for a stall."""
+        """Read the clock regularly, so that idle time is not mistaken for a stall."""
         loop.call_later(STEP_S_MAX / 2, keep_looking)
 
     loop.time = now

@@ -1,4 +1,4 @@
-"""Drives `Machine` by hand: entries with running indexes in, results out."""
+"""Drives `Machine` by hand: applies entries with consecutive indexes, and returns their results."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ def make_engines(kind: str) -> Engines:
 
 
 def packed(*ops: Op) -> list[Any]:
-    """The ops as lists, for those that hold others."""
+    """The ops as lists, for nesting in another op."""
     return commands.decode(commands.encode(None, ops))[1]
 
 
 class Tablet:
-    """One replica's machine and the log it was fed with."""
+    """One replica's state machine, and the entries that were applied to it."""
 
     def __init__(self, engines: Engines, directory: str, limits: StoreLimits | None = None) -> None:
         self.engines = engines
@@ -59,11 +59,11 @@ class Tablet:
         return entry
 
     def apply(self, *packed: bytes) -> list[CommandResult]:
-        """One entry with these commands."""
+        """Apply one entry with these commands."""
         return self.machine.apply([self.entry(packed)])[0]
 
     def run(self, *ops: Op) -> list[Any]:
-        """One unidentified command of these ops in an entry of its own; its results."""
+        """Apply these ops as one command without a request identity, in its own entry; return the results."""
         return self.apply(commands.encode(None, ops))[0].results
 
     def run_as(self, identity: RequestIdentity, *ops: Op) -> CommandResult:
@@ -85,12 +85,12 @@ class Tablet:
         return answer
 
     def reopen(self) -> None:
-        """As after a clean stop."""
+        """Reopen the tablet as after a clean stop."""
         self.machine.flush()()
         self.crash()
 
     def crash(self) -> None:
-        """Lose what was not flushed."""
+        """Lose all changes that were not flushed."""
         self.machine.close()
         self.machine = Machine(self.engines.open(self.directory))
         if self.machine.is_empty:

@@ -1,4 +1,4 @@
-"""Transactions on one tablet, by hand."""
+"""Builds the ops of transactions by hand, for tests on a single tablet."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Transfers between accounts of all shards, at a steady rate, whatever happens to the nodes meanwhile."""
+"""Transfers between accounts on all shards, at a steady rate, while a test injects faults."""
 
 from __future__ import annotations
 
@@ -28,20 +28,20 @@ def open_accounts(client: Client, count: int) -> None:
 
 
 def balance(client: Client, count: int) -> int:
-    """The sum of all accounts; whoever lacks one fails here."""
+    """The sum of all accounts; fails if an account is missing."""
     found = client.get_all(*map(account, range(count)))
     assert None not in found, "an account is missing"
     return sum(int(each.value) for each in found if each is not None)
 
 
 class Transfers:
-    """Goes on in a thread of its own until the block ends."""
+    """Runs transfers in a thread until the `with` block ends."""
 
     def __init__(
         self, addresses: Sequence[str], accounts: int, per_s: float, seed: int = 1, clients: int = 16
     ) -> None:
         self.times_s: list[float] = []
-        """What each transfer took that was acknowledged."""
+        """The duration of each acknowledged transfer."""
         self._addresses = addresses
         self._accounts = accounts
         self._clients = clients
@@ -71,7 +71,7 @@ class Transfers:
         connection = Connection(self._addresses[number % len(self._addresses)])
         due = time.monotonic() + self._rng.uniform(0.0, self._pause_s)
         while not self._is_over:
-            # A slow answer is not made up for by a burst.
+            # After a slow answer, do not catch up with a burst.
             due = max(due + self._pause_s, time.monotonic())
             await asyncio.sleep(due - time.monotonic())
             source, target = self._rng.sample(range(self._accounts), 2)

@@ -7,17 +7,17 @@ from tests.support.api_node import ApiNode, Reply
 
 
 def token_of(user: str) -> str:
-    """The same each time."""
+    """The user's token, which is the same in every run."""
     return tokens.make(user, b"\x01", user.encode().ljust(20, b".")[:20])
 
 
 def as_user(user: str) -> dict[str, str]:
-    """Header of a request, as `ApiNode.ask` takes it."""
+    """The user's credentials as a request header, in the form that `ApiNode.ask` accepts."""
     return {"authorization": f"Bearer {token_of(user)}"}
 
 
 def add_user(node: ApiNode, user: str, *grants: str, by: str = "") -> None:
-    """With these grants and no others."""
+    """Add a user who has exactly these grants."""
     token = token_of(user)
     who = as_user(by) if by else {}
     role = settled(node, node.ask_json("PUT", f"/v1/roles/{user}", {"grants": grants}, **who))
@@ -35,14 +35,14 @@ def set_mode(node: ApiNode, mode: str, by: str = "root") -> None:
 
 
 def settled(node: ApiNode, reply: Reply) -> Reply:
-    """The reply, after as much time as a question to the meta shard may take."""
+    """Return the reply after waiting as long as a read of the meta shard may take."""
     if not reply.is_there:
         node.runtime.run(0.2)
     return reply
 
 
 def secured(**users: str | list[str]) -> ApiNode:
-    """A node on which requests need a name. `users`: their grants; `root` is the administrator."""
+    """A node with authentication on. `users` maps names to grants; `root` is the administrator."""
     node = ApiNode()
     add_user(node, "root", "admin")
     for name, grants in users.items():

@@ -1,5 +1,7 @@
-"""An asyncio client against a `LiveCluster` without sockets, in virtual time: what it waits for is exact, and
-costs no time."""
+"""An asyncio client that calls a `LiveCluster` without sockets, in virtual time.
+
+Waits are therefore exact, and take no real time.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ from tests.support.live_cluster import LiveCluster
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """Where everybody waits, time goes on at once."""
+    """An event loop that jumps to the next timer when all tasks wait."""
 
     def __init__(self) -> None:
         super().__init__(selectors.SelectSelector())
@@ -34,7 +36,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
 
 class VirtualConnections:
-    """In place of a client's own. `hangs(node, keys)` says which requests are never answered."""
+    """Replaces a client's connections. `hangs(node, keys)` selects the requests that are never answered."""
 
     def __init__(
         self, cluster: LiveCluster, answer_s: Callable[[], float], hangs: Callable[[str, list[bytes]], bool]
@@ -59,7 +61,7 @@ class VirtualConnections:
             return Failure(Fault.TIMED_OUT, "")
 
     async def open(self, opening: Open) -> tuple[Reply | Failure, _Stream | None]:
-        """Of `POST /v1/requests`."""
+        """Open the stream of a `POST /v1/requests`."""
         stream = _Stream()
         for number, asked in enumerate(msgpack.unpackb(opening.request.body)["requests"]):
             work = self._answer_one(self._nodes[opening.address], number, Request(**asked), stream)

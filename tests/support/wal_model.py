@@ -1,4 +1,4 @@
-"""What a log must give back: a plain model of its records, and a source of random valid ones."""
+"""A simple model of what recovery must find in a log, and a generator of random valid records."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from kvstore.wal import (
 )
 
 SMALL = WalSettings(segment_bytes=4096, reserve_bytes=4096, zero_ahead_bytes=1024, inventory_every_bytes=2048)
-"""Everything happens often: a segment holds seven sectors of batches."""
+"""Tiny sizes, so that segments fill often: a segment holds seven sectors of batches."""
 
 IDENTITY = b"cluster/n1"
 VOTERS = Configuration(voters=(ReplicaId("n1/1"), ReplicaId("n2/1"), ReplicaId("n3/1")))
@@ -118,8 +118,10 @@ class Model:
             self.replicas[each].needed = max(self.replicas[each].needed, index)
 
     def difference(self, recovered: Recovered, *, except_quarantined: bool = False) -> str | None:
-        """Why the recovered log is not this one, or None. `except_quarantined`: a replica that was reported
-        as damaged may differ, and one may be missing if the log says that it has lost track."""
+        """Describe how the recovered log differs from the model, or return None.
+
+        With `except_quarantined`, a replica that was reported as damaged may differ, and a replica may be
+        missing if recovery reports that it has lost track of replicas."""
         for each, replica in self.replicas.items():
             found = recovered.replicas.get(each)
             if except_quarantined and (
@@ -167,7 +169,7 @@ def _ranges(made: list[Entry]) -> str:
 
 
 class Chance:
-    """Random records that a host may write in the state of the model."""
+    """Generates random records that a replica host could write in the model's current state."""
 
     def __init__(self, rng: Random, shards: int = 4) -> None:
         self._rng = rng
@@ -183,7 +185,7 @@ class Chance:
         return records
 
     def needed(self, model: Model) -> dict[Key, LogIndex]:
-        """What `reclaim` is told: most hosts are up to date, some lag."""
+        """The argument for `reclaim`: most replicas are up to date, some lag."""
         needed: dict[Key, LogIndex] = {}
         for each, replica in model.replicas.items():
             if not replica.is_destroyed and self._rng.random() < 0.8:

@@ -8,7 +8,7 @@ import weakref
 import pytest
 
 from kvstore.runtime.promises import Promise, gather, sleep, spawn
-from tests.support.api_node import PaperRuntime
+from tests.support.api_node import StubRuntime
 
 
 def test_the_first_settlement_wins() -> None:
@@ -120,7 +120,7 @@ def test_gather_of_nothing_is_done() -> None:
 
 
 def test_sleep_ends_after_its_time() -> None:
-    runtime = PaperRuntime()
+    runtime = StubRuntime()
     asleep = sleep(runtime, 2.0)
     runtime.run(1.9)
     assert not asleep.is_done

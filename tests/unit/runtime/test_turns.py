@@ -2,11 +2,11 @@
 
 from kvstore.runtime.promises import spawn
 from kvstore.runtime.turns import SLICE_S, Slices, Turns
-from tests.support.api_node import PaperRuntime
+from tests.support.api_node import StubRuntime
 
 
 def test_others_get_the_loop_after_each_slice_however_many_wait():
-    runtime, events = PaperRuntime(), []
+    runtime, events = StubRuntime(), []
     turns = Turns(runtime)
 
     async def work(name):

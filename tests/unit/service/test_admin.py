@@ -197,8 +197,8 @@ class TestShards:
 class TestTransfer:
     def test_it_ends_once_the_chosen_node_leads(self, script: Script) -> None:
         view = view_of(script)
-        homes = view.routes().shards[0].replicas
-        to = next(name for name in homes if name != script.leader(0))
+        holders = view.routes().shards[0].replicas
+        to = next(name for name in holders if name != script.leader(0))
         asker = control_of(script, to)
         wait(script, asker.transfer(SHARD, to, script.process(to).runtime.now() + 5.0))
         assert script.leader(0) == to
@@ -216,8 +216,8 @@ class TestTransfer:
 
     def test_it_gives_up_at_its_deadline(self, script: Script) -> None:
         view = view_of(script)
-        homes = view.routes().shards[0].replicas
-        to = next(name for name in homes if name not in (script.leader(0), N1))
+        holders = view.routes().shards[0].replicas
+        to = next(name for name in holders if name not in (script.leader(0), N1))
         script.kill(to)
         transfer = control_of(script).transfer(SHARD, to, script.process(N1).runtime.now() + 0.5)
         with pytest.raises(NoLeader, match="before the deadline"):

@@ -52,7 +52,7 @@ def ask(group: HostGroup, documents: DocumentCopy, timeout_s: float = 2.0) -> Pr
 
 @pytest.mark.parametrize("name", [N1, N2, NodeId("n4")])
 def test_a_copy_has_what_was_there_and_hears_of_changes_within_a_second(name: NodeId) -> None:
-    group = HostGroup(nodes=4, homes=3)
+    group = HostGroup(nodes=4, holders=3)
     group.lead(N1)
     put(group, "a", "1")
     write(group, commands.put(b"other", b"x"))

@@ -26,13 +26,13 @@ def source_and_target(cluster: LiveCluster, shard: str) -> tuple[str, str]:
 @cluster_of(4, replication=3)
 def test_a_move_waits_until_the_new_replica_votes_and_the_old_is_out(run: Run, cluster: LiveCluster) -> None:
     source, target = source_and_target(cluster, "1")
-    homes = nodes_of(cluster, "1") - {source} | {target}
+    holders = nodes_of(cluster, "1") - {source} | {target}
     cluster.stop_clock()
     cluster.after = lambda seen: cluster.advance(3) if seen.method == "GET" else None
     done = run("shard", "move", "1", "--from", source, "--to", target, "-o", "json", "--timeout", "60s")
     assert done.exit_code == 0
     shown = json.loads(done.stdout)
-    assert set(shown.pop("homes")) == homes == nodes_of(cluster, "1")
+    assert set(shown.pop("homes")) == holders == nodes_of(cluster, "1")
     assert shown == {"shard": 1, "from": source, "to": target, "done": True}
     asked = [(seen.target, json.loads(seen.body)) for seen in cluster.requests("POST", "/v1/")]
     assert asked == [("/v1/shards/1/move", {"from": source, "to": target})]

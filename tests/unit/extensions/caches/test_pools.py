@@ -42,7 +42,7 @@ class CachingGroup(HostGroup):
     """Nodes with a cache `pages`; the last has no replica of the shard."""
 
     def __init__(self, **document: Any) -> None:
-        super().__init__(nodes=4, homes=3)
+        super().__init__(nodes=4, holders=3)
         self.lead(N1)
         self.caches = {}
         for name, node in self.nodes.items():

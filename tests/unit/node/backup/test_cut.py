@@ -12,13 +12,13 @@ from kvstore.runtime.promises import Promise, spawn
 from kvstore.store.results import OK
 from kvstore.store.txn.ops import PAUSE
 from kvstore.types import ShardId
-from tests.support.api_node import PaperRuntime
+from tests.support.api_node import StubRuntime
 from tests.support.scripted_shards import CLOCK_MS, Shards, X, Y, Z
 
 
 class Desk:
     def __init__(self) -> None:
-        self.runtime = PaperRuntime()
+        self.runtime = StubRuntime()
         self.shards = Shards(self.runtime)
         self.shards.shards = lambda: (X, Y, Z)  # type: ignore[attr-defined]
         self.open = {X: 0, Y: 0, Z: 0}

@@ -18,7 +18,7 @@ class Moving:
     """Shards on n1 to n3, led by n1; n4 and n5 have an empty replica of each that is still to be let in."""
 
     def __init__(self, shards: int = 1, *, is_hosted: bool = True) -> None:
-        self.group = HostGroup(5, shards, homes=3)
+        self.group = HostGroup(5, shards, holders=3)
         self.desired: tuple[NodeId, ...] | None = None
         for node in self.group.nodes.values():
             node.host.features.rise(1)

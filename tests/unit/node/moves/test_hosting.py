@@ -52,7 +52,7 @@ class Instant:
         self.timers.append(lambda: callback(*arguments))
 
 
-class PaperReplica:
+class StubReplica:
     def __init__(self, incarnation: int) -> None:
         self.shard, self.incarnation, self.me = SHARD, incarnation, ReplicaId(f"n1/{incarnation}")
         self.is_closed = False
@@ -62,7 +62,7 @@ class PaperReplica:
         self.is_closed = True
 
 
-class PaperHost:
+class StubHost:
     me = N1
     peers = (N2,)
     is_stopped = False
@@ -71,7 +71,7 @@ class PaperHost:
         self.log = Log()
         self.write_down = self.log.write_down
         self.runtime = Instant()
-        self.replicas: dict[ShardId, PaperReplica] = {}
+        self.replicas: dict[ShardId, StubReplica] = {}
         self.damaged: dict[ShardId, str] = {}
         self.damaged_replicas: dict[ShardId, ReplicaId] = {}
         self.on_message: dict[type, Any] = {}
@@ -80,7 +80,7 @@ class PaperHost:
         self.features = Features()
         self.features.rise(1)
 
-    def remove(self, replica: PaperReplica) -> None:
+    def remove(self, replica: StubReplica) -> None:
         del self.replicas[replica.shard]
 
     def send_control(self, node: NodeId, message: Any) -> None:
@@ -95,7 +95,7 @@ class Keep:
 
     def __init__(self) -> None:
         self.files = SimFiles()
-        self.host = PaperHost()
+        self.host = StubHost()
         self.tablets = Tablets(self.files, "/data", N1, MemoryEngines(self.files))
         self.tablets.prepare()
         self.forgotten: list[ShardId] = []
@@ -118,7 +118,7 @@ class Keep:
         assert replica.created.configuration == Configuration(), "who joins knows no members"
         if self.obstacles:
             raise self.obstacles.pop()
-        self.host.replicas[shard] = PaperReplica(incarnation)
+        self.host.replicas[shard] = StubReplica(incarnation)
 
     def make_directory(self, name: str) -> None:
         self.files.mkdirs(self.tablets.path(name))
@@ -186,7 +186,7 @@ def test_nothing_is_made_before_the_log_has_said_what_there_is(keep: Keep) -> No
 
 
 def test_a_healthy_replica_is_not_pushed_out(keep: Keep) -> None:
-    keep.host.replicas[SHARD] = PaperReplica(1)
+    keep.host.replicas[SHARD] = StubReplica(1)
     keep.host.hear(peer.CreateReplica(SHARD, NEW))
     assert keep.kinds() == []
     asks = peer.MembershipQuestion(SHARD, OLD)
@@ -194,7 +194,7 @@ def test_a_healthy_replica_is_not_pushed_out(keep: Keep) -> None:
 
 
 def test_a_halted_replica_gets_its_mark_with_the_creation_of_its_successor(keep: Keep) -> None:
-    halted: Any = PaperReplica(1)
+    halted: Any = StubReplica(1)
     keep.quarantine.on_halt(halted, "apply failed", False)
     assert keep.kinds() == [], "a restart may find it whole"
     assert keep.host.damaged_replicas == {SHARD: OLD}
@@ -208,7 +208,7 @@ def test_a_halted_replica_gets_its_mark_with_the_creation_of_its_successor(keep:
 
 
 def test_a_replica_that_forgot_what_it_had_acknowledged_is_marked_at_once(keep: Keep) -> None:
-    halted: Any = PaperReplica(1)
+    halted: Any = StubReplica(1)
     keep.quarantine.on_halt(halted, "contradicted", True)
     assert keep.kinds() == [Quarantined]
     keep.host.hear(peer.CreateReplica(SHARD, NEW))
@@ -218,7 +218,7 @@ def test_a_replica_that_forgot_what_it_had_acknowledged_is_marked_at_once(keep: 
 def test_the_tombstone_is_for_one_incarnation_and_its_files_go_after_it(keep: Keep) -> None:
     keep.quarantine.hold(SHARD, Incarnation(1), "rot")
     keep.quarantine.hold(SHARD, Incarnation(2), "rot again")
-    keep.host.replicas[SHARD] = PaperReplica(3)
+    keep.host.replicas[SHARD] = StubReplica(3)
     for name in ("3-1-aa", "3-1-bb", "3-2-cc", "3-3-dd", "31-1-ee"):
         keep.make_directory(name)
     assert keep.host.damaged == {SHARD: "rot again"}
@@ -237,7 +237,7 @@ def test_the_tombstone_is_for_one_incarnation_and_its_files_go_after_it(keep: Ke
 
 
 def test_a_replica_in_service_ends_by_the_word_for_this_very_incarnation(keep: Keep) -> None:
-    hosted = keep.host.replicas[SHARD] = PaperReplica(2)
+    hosted = keep.host.replicas[SHARD] = StubReplica(2)
     keep.make_directory("3-2-cc")
     for other in (OLD, THIRD, ReplicaId("n2/2")):
         keep.host.hear(peer.DestroyReplica(SHARD, other))
@@ -267,7 +267,7 @@ def test_a_leader_of_the_first_release_ends_only_what_has_a_successor(keep: Keep
     keep.quarantine.hold(SHARD, Incarnation(1), "rot")
     keep.host.hear(peer.DestroyReplica(SHARD, OLD))
     assert keep.kinds() == []
-    keep.host.replicas[SHARD] = PaperReplica(2)
+    keep.host.replicas[SHARD] = StubReplica(2)
     for other in (NEW, THIRD, ReplicaId("n2/1")):
         keep.host.hear(peer.DestroyReplica(SHARD, other))
     assert keep.kinds() == []

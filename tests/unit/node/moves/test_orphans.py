@@ -19,7 +19,7 @@ class Asked:
     """n1 leads a shard on n1 to n3; n4 is asked to destroy what nobody needs."""
 
     def __init__(self) -> None:
-        self.group = HostGroup(4, homes=3)
+        self.group = HostGroup(4, holders=3)
         for node in self.group.nodes.values():
             node.host.features.rise(1)
             node.orphans = Orphans(node.host, lambda shard: None)  # type: ignore[attr-defined]

@@ -151,7 +151,7 @@ class TestAtAReplica:
 class TestElsewhere:
     @pytest.fixture
     def group(self) -> HostGroup:
-        group = HostGroup(nodes=4, homes=3)
+        group = HostGroup(nodes=4, holders=3)
         group.lead(N1)
         return group
 

@@ -112,7 +112,7 @@ class TestWrites:
         assert forwards == []
 
     def test_a_refused_write_follows_the_leader_that_the_refusal_names(self) -> None:
-        group = HostGroup(nodes=4, homes=3)
+        group = HostGroup(nodes=4, holders=3)
         group.lead(N2)
         group[NodeId("n4")].router.hear_leader(SHARD, N1)
         forwards = sent(group, peer.ForwardWrite)
@@ -391,7 +391,7 @@ class TestLinearizableReads:
             group.read(N2, b"a", timeout_s=0.3).wait()
 
     def test_a_node_without_a_replica_has_another_read(self) -> None:
-        group = HostGroup(nodes=4, homes=3)
+        group = HostGroup(nodes=4, holders=3)
         group.lead(N1)
         group.write(NodeId("n4"), commands.put(b"a", b"1")).wait()
         forwards = sent(group, peer.ForwardRead)
@@ -404,7 +404,7 @@ class TestASilentLeader:
 
     @pytest.fixture
     def group(self) -> HostGroup:
-        group = HostGroup(nodes=4, homes=3)
+        group = HostGroup(nodes=4, holders=3)
         group.lead(N1)
         assert group.read(NodeId("n4"), b"a").wait().value is None
         assert group[NodeId("n4")].router.leader_node(SHARD) == N1
@@ -546,7 +546,7 @@ class TestStaleReads:
         assert value_of(read.wait()) == b"new"
 
     def test_a_forwarded_stale_read_is_served_by_any_home(self) -> None:
-        group = HostGroup(nodes=4, homes=3)
+        group = HostGroup(nodes=4, holders=3)
         group.lead(N1)
         group.write(N1, commands.put(b"a", b"1")).wait()
         group.run(0.5)

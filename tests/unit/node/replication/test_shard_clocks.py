@@ -167,7 +167,7 @@ def test_what_was_logged_is_where_the_next_life_goes_on() -> None:
 
 
 def test_clock_of_is_the_leader_s_or_what_was_heard_lately() -> None:
-    group = HostGroup(nodes=4, homes=3)
+    group = HostGroup(nodes=4, holders=3)
     group.lead(N1)
     group.run(5.0)
     outside = group.nodes[max(group.nodes)]

@@ -29,7 +29,7 @@ from kvstore.store.results import NOT_A_NUMBER, OK, REFUSED
 from kvstore.store.txn.apply import COMMITTED, EARLIER, IN_PROGRESS, NO, YES
 from kvstore.store.txn.ops import DECIDE, FINISH, PREPARE
 from kvstore.types import ShardId
-from tests.support.api_node import PaperRuntime
+from tests.support.api_node import StubRuntime
 from tests.support.scripted_shards import CLOCK_MS, Shards, X, Y, Z, results_of
 
 
@@ -49,7 +49,7 @@ class Ties:
 
 class Desk:
     def __init__(self) -> None:
-        self.runtime = PaperRuntime()
+        self.runtime = StubRuntime()
         self.shards = Shards(self.runtime)
         self.attachments = Ties()
         self.transactions = Transactions(self.shards, self.runtime, self.attachments)  # type: ignore[arg-type]

@@ -15,7 +15,7 @@ from kvstore.store.txn.apply import COMMITTED, NO, UNKNOWN, YES
 from kvstore.store.txn.intents import Pending
 from kvstore.store.txn.ops import ASK, DECIDE, FINISH
 from kvstore.types import ShardId, Term
-from tests.support.api_node import PaperRuntime
+from tests.support.api_node import StubRuntime
 from tests.support.scripted_shards import VOTE, Shards, X, Y, Z, results_of
 
 TXID = b"t"
@@ -27,7 +27,7 @@ class Post:
     """A node that leads a shard, X if not said, on which a transaction lies."""
 
     def __init__(self, pending: Pending, shard: ShardId = X) -> None:
-        self.runtime = PaperRuntime()
+        self.runtime = StubRuntime()
         self.shards = Shards(self.runtime)
         self.pending = {TXID: pending}
         begun = self.begun = self.runtime.time_s

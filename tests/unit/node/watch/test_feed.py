@@ -281,7 +281,7 @@ def test_a_paused_watch_keeps_its_feed(group: HostGroup) -> None:
 class TestFromAfar:
     @pytest.fixture
     def group(self) -> HostGroup:
-        group = HostGroup(nodes=4, homes=3)
+        group = HostGroup(nodes=4, holders=3)
         group.lead(N1)
         return group
 
@@ -342,7 +342,7 @@ class TestFromAfar:
 def test_every_reader_sees_the_history_of_what_it_watches(seed: int) -> None:
     """Many readers, slow ones and such that come back, over changes and moving leaders."""
     rng = Random(seed)
-    group = HostGroup(nodes=4, homes=3)
+    group = HostGroup(nodes=4, holders=3)
     group.lead(N1)
     name = rng.choice([N1, N2, N4])
     watching = Watching(group, name)
