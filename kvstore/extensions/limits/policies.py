@@ -72,9 +72,7 @@ class Policies:
         own = [parse_own_limit(each, f"limits[{number}].") for number, each in enumerate(check.limits)]
         sender, cost = caller_of(check), check.cost
         is_storage = bool(own) and all(each.name == STORAGE_NAME for each in own) and sender == Caller()
-        counters = [
-            self.counter_of(each) for each in matches(() if is_storage else self._rules.values(), sender)
-        ]
+        counters = [] if is_storage else list(map(self.counter_of, matches(self._rules.values(), sender)))
         for each in own:
             counters.append(Counter(each.name, *self.locate_own(each.name, each.subject), each.limit))
         if len(counters) > COUNTERS_MAX:

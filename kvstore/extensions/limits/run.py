@@ -134,7 +134,8 @@ class Run:
         spread = [outcome for outcome in outcomes if outcome.is_spread]
         if spread and not self._has_copies:
             await self._read(spread)
-        ops, shards, charged_spread = [], [], []
+        shards: list[ShardId] = []
+        ops, charged_spread = [], []
         for position, outcome in enumerate(outcomes):
             if outcome.error is not None or not (outcome.is_allowed or self._was_tried):
                 continue
@@ -144,11 +145,17 @@ class Run:
             by_shard: dict[ShardId, Any] = {}
             for counter in outcome.check.counters:
                 by_shard.setdefault(counter.shard, []).append(counter.packed)
-            for shard, counters in by_shard.items():
-                shards.append(shard)
-                is_kept = outcome.is_spread or self._has_copies
+            shards += by_shard
+            is_kept = outcome.is_spread or self._has_copies
+            for counters in by_shard.values():
                 ops.append(Charge(outcome.check.cost, room_bytes, counters, position, is_kept))
-        await self._scatter(ops, shards, lambda op: len(op.counters), self._charge_in)
+        if len(ops) == 1:
+            # Fast path for a single check in one shard: a `Scatter` would make it several percent slower.
+            answered: Promise[None] = Promise()
+            self._charge_in(shards[0], ops, 0, partial(answered.resolve, None))
+            await answered
+        else:
+            await self._scatter(ops, shards, lambda op: len(op.counters), self._charge_in)
         for outcome in spread:
             if not outcome.is_allowed:
                 outcome.error = None
@@ -183,7 +190,7 @@ class Run:
             if pause is not None and scatter.missing == unsent:
                 pause.resolve(None)
 
-        if len(items) <= 1 or sum(len(each.check.counters) for each in self._outcomes) <= COUNTERS_PER_ROUND:
+        if not items or sum(len(each.check.counters) for each in self._outcomes) <= COUNTERS_PER_ROUND:
             scatter.start(send)
         else:
             counts, chunks, unsent = [], [], len(items)
