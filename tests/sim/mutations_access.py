@@ -12,7 +12,7 @@ from kvstore.node.meta.cluster_map import ClusterMap
 from tests.sim.plant import planted
 
 
-@planted(24, "a token that is not in the node's copy is refused without a question")
+@planted(24, "a token missing from the node's copy of the users is refused without refreshing the copy")
 def new_token_refused() -> Iterator[None]:
     caller = Access.caller
 
@@ -23,7 +23,7 @@ def new_token_refused() -> Iterator[None]:
         yield
 
 
-@planted(24, "a node takes over the users of its start, and no change")
+@planted(24, "a node loads the users at its start and ignores later changes")
 def users_not_followed() -> Iterator[None]:
     take = ClusterMap._take
 

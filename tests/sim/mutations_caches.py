@@ -28,13 +28,13 @@ def entries_survive_the_term() -> Iterator[None]:
         yield
 
 
-@planted(23, "a late copy of a put is carried out again")
+@planted(23, "a late duplicate of a cache put is applied again")
 def late_put_carried_out() -> Iterator[None]:
     with patch.object(RecentPuts, "record", lambda *_: PutStatus.NEW):
         yield
 
 
-@planted(30, "a leader answers from its cache without asking whether it still leads")
+@planted(30, "a leader answers from its cache without confirming its leadership")
 def cached_without_lease() -> Iterator[None]:
     at_leader = Router._at_leader
 

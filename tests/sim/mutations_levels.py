@@ -12,7 +12,7 @@ from kvstore.node.features import Features
 from tests.sim.plant import planted
 
 
-@planted(2, "what is new is used as soon as the own release knows it, whatever the others run")
+@planted(2, "a node uses new features as soon as it supports them, whatever the others run")
 def levels_ignored() -> Iterator[None]:
     bar = Features._bar
 
@@ -25,7 +25,7 @@ def levels_ignored() -> Iterator[None]:
         yield
 
 
-@planted(2, "a node promises never to go back to an earlier release, and has forgotten it after a restart")
+@planted(2, "a restart forgets the minimum feature level of the data directory")
 def pledge_forgotten() -> Iterator[None]:
     encode = identity.encode_identity
 

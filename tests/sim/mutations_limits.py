@@ -22,7 +22,7 @@ from kvstore.store.results import Result
 from tests.sim.plant import planted
 
 
-@planted(23, "a check that is sent again is charged again")
+@planted(23, "a retried check is charged again")
 def retry_charged_again() -> Iterator[None]:
     charge = Run.charge
 
@@ -34,7 +34,7 @@ def retry_charged_again() -> Iterator[None]:
         yield
 
 
-@planted(23, "what another shard refused is given back by every try that hears of it")
+@planted(23, "a check that another shard refused is refunded once per attempt")
 def given_back_twice() -> Iterator[None]:
     refund = run.refund
 
@@ -46,7 +46,7 @@ def given_back_twice() -> Iterator[None]:
         yield
 
 
-@planted(23, "a check that was held up is charged after its repetition was refused")
+@planted(23, "a delayed check is charged after its retry was refused")
 def late_copy_admitted() -> Iterator[None]:
     charge = Run.charge
 
@@ -64,7 +64,7 @@ def late_copy_admitted() -> Iterator[None]:
         yield
 
 
-@planted(25, "a node that has not heard of a new policy brings a counter back to the old one")
+@planted(25, "a node with a stale policy resets a counter to the old limit")
 def older_policy_wins() -> Iterator[None]:
     evaluate = algorithms.evaluate
 
@@ -83,7 +83,7 @@ def older_policy_wins() -> Iterator[None]:
         yield
 
 
-@planted(25, "checks are judged by the clock of the replica that applies them")
+@planted(25, "checks are evaluated with the clock of the replica that applies them")
 def judged_by_own_clock() -> Iterator[None]:
     carry_out = counters.apply_charge
 

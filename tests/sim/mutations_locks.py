@@ -10,7 +10,7 @@ from kvstore.store.locks.queue import Queue
 from tests.sim.plant import planted
 
 
-@planted(44, "a lock lasts half as long as its holder was told")
+@planted(44, "a lock expires after half of its TTL")
 def lock_ends_early() -> Iterator[None]:
     set_due = Queue.set_due
 
@@ -22,7 +22,7 @@ def lock_ends_early() -> Iterator[None]:
         yield
 
 
-@planted(44, "the fence is the order in the queue, which begins anew when nobody waits")
+@planted(44, "the fence is the order in the queue, which restarts when the queue is empty")
 def fence_begins_anew() -> Iterator[None]:
     stand = Queue.result_of
 

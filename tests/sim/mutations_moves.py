@@ -18,7 +18,7 @@ from kvstore.wire import peer
 from tests.sim.plant import planted
 
 
-@planted(28, "a replica leaves when its successor comes, not when that votes")
+@planted(28, "a replica is removed when its successor is added, before the successor votes")
 def dropped_before_another_votes() -> Iterator[None]:
     following = steps.next_change
 
@@ -32,7 +32,7 @@ def dropped_before_another_votes() -> Iterator[None]:
         yield
 
 
-@planted(14, "the word that a replica is to end ends whatever replica of the shard lives there")
+@planted(14, "DestroyReplica destroys the node's replica of the shard, whatever its incarnation")
 def ended_by_shard() -> Iterator[None]:
     destroy = Hosting._on_destroy
 
@@ -46,7 +46,7 @@ def ended_by_shard() -> Iterator[None]:
         yield
 
 
-@planted(28, "a replica that is no member any more ends before a majority knows that for good")
+@planted(28, "a removed replica is destroyed before a majority has its removal on disk")
 def ended_without_proof() -> Iterator[None]:
     def at_once(self: orphans.Orphans, node: NodeId, shard: Any, member: Any) -> None:
         replica = self._host.replicas.get(shard)
@@ -57,7 +57,7 @@ def ended_without_proof() -> Iterator[None]:
         yield
 
 
-@planted(28, "who has no vote yet counts as left out")
+@planted(28, "a learner counts as removed from its group")
 def learners_ended() -> Iterator[None]:
     def without_vote(configuration: Any, replica: Any) -> bool:
         return (
@@ -74,7 +74,7 @@ def votes_without_log() -> Iterator[None]:
         yield
 
 
-@planted(20, "an incarnation is given a second time once its replica has left")
+@planted(20, "an incarnation is reused once its replica has left")
 def incarnation_given_again() -> Iterator[None]:
     following = steps.next_incarnation
 
@@ -85,7 +85,7 @@ def incarnation_given_again() -> Iterator[None]:
         yield
 
 
-@planted(2, "a node is removed while shards count on it", shows_in_growth=True)
+@planted(2, "a node is removed while shards still need it", shows_in_growth=True)
 def removed_while_needed() -> Iterator[None]:
     with patch.object(removals, "is_free", lambda node, shards, statuses: True):
         yield
@@ -97,7 +97,7 @@ def emptied_node_admitted() -> Iterator[None]:
         yield
 
 
-@planted(20, "the id of a removed node is given again", shows_in_growth=True)
+@planted(20, "the id of a removed node is reused", shows_in_growth=True)
 def id_given_again() -> Iterator[None]:
     held = membership.Membership._held
 

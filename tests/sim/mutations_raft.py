@@ -26,7 +26,7 @@ from tests.sim.plant import planted
 # --- 2, 16: which configuration is in force
 
 
-@planted(2, "a restart takes the members from the record of creation, not from the tablet")
+@planted(2, "a restart takes the members from the creation record, not from the tablet")
 def configuration_of_creation_after_restart() -> Iterator[None]:
     check = Tablets._check_or_bootstrap
 
@@ -118,7 +118,7 @@ def read_with_any_peer() -> Iterator[None]:
         yield
 
 
-@planted(39, "a broken link to the leader ends the promise to it")
+@planted(39, "a follower whose link to the leader breaks stops honouring the leader lease")
 def broken_link_ends_the_promise() -> Iterator[None]:
     def at_once(self: Core, turn: int) -> None:
         self.promise_left, self.elapsed = 0, self.election_timeout
@@ -133,13 +133,13 @@ def rest_without_a_quorum() -> Iterator[None]:
         yield
 
 
-@planted(22, "writes wait for the wave before them, however long that takes")
+@planted(22, "writes wait for the previous wave without a timeout")
 def wave_without_an_end() -> Iterator[None]:
     with patch.object(waves, "HOLD_S", 3600.0):
         yield
 
 
-@planted(6, "a lease lasts as long as the leader believes to lead")
+@planted(6, "a lease lasts as long as the leader believes that it leads")
 def lease_never_ends() -> Iterator[None]:
     def holds(self: Replica, now: float) -> bool:
         return self.led_term is not None and self.lease.until > 0
@@ -162,7 +162,7 @@ def lease_from_receipt() -> Iterator[None]:
         yield
 
 
-@planted(6, "a lease goes on after the leadership was given away")
+@planted(6, "a leader keeps its lease after transferring leadership")
 def lease_kept_after_transfer() -> Iterator[None]:
     send = leader._send_timeout_now
 
@@ -201,7 +201,7 @@ def beat_confirms_reads() -> Iterator[None]:
         yield
 
 
-@planted(6, "voters do not keep the promise that a lease rests on")
+@planted(6, "voters vote while they hear a leader, which breaks its lease")
 def votes_while_leader_is_heard() -> Iterator[None]:
     with patch.object(candidate, "_is_bound", lambda core, message: False):
         yield
@@ -323,7 +323,7 @@ def acknowledges_before_sync() -> Iterator[None]:
         yield
 
 
-@planted(11, "a sync that fails is taken for done")
+@planted(11, "a failed sync counts as successful")
 def failed_sync_ignored() -> Iterator[None]:
     append = Segment.append
 
@@ -359,7 +359,7 @@ def joint_quorum_of_new_half() -> Iterator[None]:
         yield
 
 
-@planted(20, "a quarantined replica is hosted all the same")
+@planted(20, "a quarantined replica is hosted anyway")
 def quarantine_ignored() -> Iterator[None]:
     from kvstore.node.node import Node
 

@@ -76,7 +76,7 @@ def last_entry_lost_at_restart() -> Iterator[None]:
         yield
 
 
-@planted(12, "files that can not be read for now are taken for damaged")
+@planted(12, "temporarily unreadable files are treated as damaged")
 def closed_files_taken_for_damage() -> Iterator[None]:
     opened = Tablets.open
 
@@ -107,7 +107,7 @@ def full_disk_ignored() -> Iterator[None]:
         yield
 
 
-@planted(14, "the log gives up what is applied, though the tablet has not flushed it")
+@planted(14, "the log reclaims applied entries that the tablet has not flushed")
 def log_reclaimed_before_flush() -> Iterator[None]:
     def applied(self: Maintenance, replica: Replica, bytes_max: int | None = None) -> None:
         replica.machine.durable_applied = replica.machine.applied
@@ -117,7 +117,7 @@ def log_reclaimed_before_flush() -> Iterator[None]:
         yield
 
 
-@planted(15, "a late snapshot is installed over a log that is further")
+@planted(15, "a late snapshot is installed over a newer log")
 def snapshot_over_newer_log() -> Iterator[None]:
     install = follower.install
 
@@ -173,13 +173,13 @@ def snapshot_lacks_last_write() -> Iterator[None]:
     yield from _lacks_last_write("checkpoint")
 
 
-@planted(18, "a snapshot that nobody fetches any more holds the log for ever")
+@planted(18, "an abandoned snapshot pins the log forever")
 def pins_never_end() -> Iterator[None]:
     with patch.object(SnapshotSender, "_sweep", lambda self: None):
         yield
 
 
-@planted(1, "what others have committed is applied before the own log holds it")
+@planted(1, "a replica applies committed entries before its own log has synced them")
 def applies_unsynced() -> Iterator[None]:
     with patch.object(output, "_committed_upto", lambda core: core.commit):
         yield
@@ -197,7 +197,7 @@ def sessions_ignored() -> Iterator[None]:
         yield
 
 
-@planted(23, "a restart loses what sessions have answered")
+@planted(23, "a restart loses the recorded results of sessions")
 def sessions_lost_at_restart() -> Iterator[None]:
     def nothing(self: Sessions, session_id: bytes) -> dict[int, tuple[int, int]]:
         return {}
@@ -242,7 +242,7 @@ def repeated_forward_executed() -> Iterator[None]:
         yield
 
 
-@planted(23, "a caller gets the answer of whatever entry came to stand at its index")
+@planted(23, "a caller gets the result of the entry that replaced its own at the same index")
 def answer_of_another_entry() -> Iterator[None]:
     answer = Replica._answer_writers
 
@@ -279,7 +279,7 @@ def own_clock_in_state() -> Iterator[None]:
         yield
 
 
-@planted(25, "what is removed depends on when this replica flushed")
+@planted(25, "the cleanup of sessions depends on when this replica flushed")
 def freed_by_local_flush() -> Iterator[None]:
     settle, flush = Sessions.settle, MemoryEngine.flush
     flushed: set[int] = set()
@@ -298,7 +298,7 @@ def freed_by_local_flush() -> Iterator[None]:
         yield
 
 
-@planted(37, "the promises of a batch leave when the batch is handed to the disk")
+@planted(37, "votes and acknowledgements are sent when their batch is submitted, before the sync")
 def promises_at_submit() -> Iterator[None]:
     submit = LogWriter._submit
 

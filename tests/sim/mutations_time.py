@@ -22,7 +22,7 @@ from tests.sim.plant import planted
 AHEAD_MS = 600
 
 
-@planted(3, "what is due is judged by somebody's idea of the time, not by the clock of the entry")
+@planted(3, "expiry runs ahead of the clock of the entry")
 def expires_early() -> Iterator[None]:
     carry_out = expiry.apply_expire
 
@@ -37,7 +37,7 @@ def expires_early() -> Iterator[None]:
         yield
 
 
-@planted(4, "a new leader's clock goes on from its last entry: what has passed without writes is forgotten")
+@planted(4, "a new leader resumes the shard clock from its last entry, and loses idle time")
 def idle_time_forgotten() -> Iterator[None]:
     run_clock = Replica.run_clock
 
@@ -51,13 +51,13 @@ def idle_time_forgotten() -> Iterator[None]:
         yield
 
 
-@planted(4, "a follower counts time as its leader does: after a long silence a quick crystal is ahead")
+@planted(4, "a follower ignores drift, so after a long silence a fast clock is ahead")
 def quick_crystal_believed() -> Iterator[None]:
     with patch.object(replica, "FOLLOWED_PACE", 1000):
         yield
 
 
-@planted(43, "a lease that is kept alive dies by the deadline of its grant")
+@planted(43, "a lease expires at its original deadline despite keepalives")
 def renewals_forgotten() -> Iterator[None]:
     def renew(batch: Any, op: lease_commands.Renew) -> Result:
         found = [attachments.find_lease(batch, lease_id) for lease_id in op.lease_ids]
@@ -67,13 +67,13 @@ def renewals_forgotten() -> Iterator[None]:
         yield
 
 
-@planted(43, "only who revokes a lease tells the shards of its keys; nobody follows up")
+@planted(43, "only the revoke request notifies the shards of a lease's keys, with no follow-up")
 def ends_not_followed_up() -> Iterator[None]:
     with patch.object(LeaseEnds, "sweep", lambda self: None):
         yield
 
 
-@planted(24, "a watch goes on behind what was compacted, and says nothing")
+@planted(24, "a watch silently skips compacted changes")
 def compacted_changes_left_out() -> Iterator[None]:
     def skip(self: Feed, run: LogCursor, oldest: int) -> None:
         run.at = positions.before(oldest)

@@ -20,7 +20,7 @@ from kvstore.store.txn.ops import PAUSE
 from tests.sim.plant import planted
 
 
-@planted(32, "a shard forgets which requests it has carried out as parts of transactions")
+@planted(32, "a shard forgets which requests it has applied as parts of transactions")
 def carried_out_forgotten() -> Iterator[None]:
     with patch.object(store_transactions, "_earlier", lambda batch, whose: None):
         yield
@@ -58,7 +58,7 @@ def backup_without_pin() -> Iterator[None]:
         yield
 
 
-@planted(32, "transactions begin while a backup names its revisions")
+@planted(32, "transactions begin while a backup chooses its revisions")
 def backup_without_pause() -> Iterator[None]:
     def pause(batch: Any, op: Any) -> list[Any]:
         return [0, op.length_ms > 0, batch.revision, 0]
@@ -68,7 +68,7 @@ def backup_without_pause() -> Iterator[None]:
         yield
 
 
-@planted(33, "a no that was forced is not remembered, and a late prepare is taken")
+@planted(33, "a forced no vote is forgotten, and a late prepare is accepted")
 def forced_no_forgotten() -> Iterator[None]:
     def forget(batch: Any, txid: bytes, not_after_ms: int) -> None:
         batch.intents.write(batch, txid, None)
@@ -77,7 +77,7 @@ def forced_no_forgotten() -> Iterator[None]:
         yield
 
 
-@planted(34, "keys that were only compared or read are not held")
+@planted(34, "keys that were only compared or read are not locked")
 def read_keys_not_held() -> Iterator[None]:
     hold = Intents.hold
 
@@ -88,7 +88,7 @@ def read_keys_not_held() -> Iterator[None]:
         yield
 
 
-@planted(35, "single writes pass over the locks of transactions")
+@planted(35, "single writes ignore the locks of transactions")
 def writes_pass_locks() -> Iterator[None]:
     write_head, remove = mvcc.write_head, mvcc._remove
 
@@ -110,13 +110,13 @@ def writes_pass_locks() -> Iterator[None]:
         yield
 
 
-@planted(35, "reads show what was before a transaction that is decided elsewhere")
+@planted(35, "reads return the value from before a transaction that is already decided elsewhere")
 def reads_pass_locks() -> Iterator[None]:
     with patch.object(Intents, "writers_met", lambda self, query: frozenset()):
         yield
 
 
-@planted(45, "recovery commits what it finds prepared, without asking for the votes of others")
+@planted(45, "recovery commits a prepared transaction without asking for the other votes")
 def recovery_asks_nobody() -> Iterator[None]:
     async def commit(self: Any, shard: Any, txid: bytes, pending: Any, *, force: bool) -> None:
         await self._commit(txid, pending, True)
@@ -125,7 +125,7 @@ def recovery_asks_nobody() -> Iterator[None]:
         yield
 
 
-@planted(45, "recovery drops what it finds prepared, without making anybody say no")
+@planted(45, "recovery aborts a prepared transaction without forcing a no vote")
 def recovery_drops_at_once() -> Iterator[None]:
     async def drop(self: Any, shard: Any, txid: bytes, pending: Any, *, force: bool) -> None:
         await self._abort(txid, pending)
@@ -134,7 +134,7 @@ def recovery_drops_at_once() -> Iterator[None]:
         yield
 
 
-@planted(45, "nobody ends what a dead coordinator has left")
+@planted(45, "the transactions of a dead coordinator are never resolved")
 def nobody_recovers() -> Iterator[None]:
     with patch.object(recovery.TxnResolver, "_look_at", lambda self, replica, now: None):
         yield

@@ -23,7 +23,7 @@ def put(script: Script, node: str, target: str, content: object) -> None:
 
 
 def secured() -> Script:
-    """Names are needed, and ann may read `a`."""
+    """A cluster with authentication on, in which ann may read `a`."""
     script = Script()
     script.start()
     script.cluster.headers = bearer(ROOT)

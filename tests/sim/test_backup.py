@@ -1,4 +1,4 @@
-"""What a backup reads tears no transaction, whatever is under way."""
+"""A backup never contains half of a transaction, whatever happens meanwhile."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def ask(bank: Bank, at: NodeId, method: str, target: str) -> Any:
 
 
 def backed_up(bank: Bank, at: NodeId) -> dict[str, int]:
-    """The accounts as a backup has them, read long after its cut."""
+    """The balances in a new backup, read well after its revisions were chosen."""
     shards = ask(bank, at, "POST", "/v1/backup")["shards"]
     bank.script.run(0.2)
     found = {}
@@ -46,7 +46,7 @@ def backed_up(bank: Bank, at: NodeId) -> dict[str, int]:
 
 
 def transfer_on_and_on(bank: Bank, seconds: float) -> None:
-    """From every node, between all accounts, a new one each few milliseconds."""
+    """Start a transfer every few milliseconds, from every node and between all accounts."""
     pairs = [(0, 1), (1, 2), (2, 0), (1, 0)]
     for step in range(int(seconds / 0.004)):
         at = (N1, N2, N3)[step % 3]
@@ -66,7 +66,7 @@ def test_a_backup_under_transfers_has_each_of_them_whole_or_not_at_all(seed: int
 
 @pytest.mark.slow
 def test_a_cut_that_does_not_pause_is_found_out() -> None:
-    """Who tests the test above: without the pause some backup has half a transfer."""
+    """Validates the test above: without the pause, some backup contains half a transfer."""
     for seed in range(10):
         bank = Bank(seed)
         transfer_on_and_on(bank, 1.0)
@@ -221,7 +221,7 @@ def test_the_retry_of_a_write_that_is_in_the_backup_is_not_applied_again() -> No
     retry = {"KV-Session": "ab" * 16, "KV-Sequence": "7", "KV-Since": str(old_ms)}
     refused = script.ask(N2, "POST", "/v1/kv/n?op=incr", b"", retry)
     assert (refused.status, msgspec.json.decode(refused.body)["code"]) == (504, "outcome-unknown")
-    # The clocks have jumped, and everything that rests on them goes on.
+    # The restore has moved the shard clocks ahead. Transactions and TTLs must still work.
     puts = msgspec.json.encode({"then": [{"op": "put", "key": key, "value": ""} for key in "abcdef"]})
     assert script.ask(N2, "POST", "/v1/txn", puts, JSON).status == 200
     script.run(2.0)

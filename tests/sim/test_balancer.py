@@ -1,4 +1,4 @@
-"""The cluster spreads replicas and leaders by itself while nodes come, leave and die."""
+"""The balancer spreads replicas and leaders while nodes join, leave and die."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def begin(*newcomers: NodeId) -> Script:
 
 
 def replicas(script: Script) -> Counter[NodeId]:
-    """How many each node has a vote with; empty while some shard has no leader or changes its members."""
+    """The number of voters on each node; empty while a shard has no leader or changes its members."""
     held: Counter[NodeId] = Counter()
     for shard in SHARDS:
         process = script.cluster.leader_of(shard)
@@ -103,7 +103,7 @@ def test_a_node_that_only_the_leader_does_not_reach_keeps_what_it_has() -> None:
 
 
 def damage(script: Script, name: NodeId) -> None:
-    """Start a node on a log that has rotted."""
+    """Restart a node with a flipped bit in its log."""
     script.kill(name)
     files = script.cluster.machines[name].files
     place = rot_place(files, Random(1))
@@ -127,7 +127,7 @@ def test_a_damaged_replica_is_made_anew_when_nobody_has_mended_it() -> None:
 
 
 def sleep_beside_a_node_that_is_off() -> Counter[NodeId]:
-    """n4 is off for a few seconds, and in the midst of them all the others sleep for long."""
+    """n4 is off for a few seconds, during which all other nodes are suspended for a minute."""
     script = begin(N4)
     script.run_until(lambda: replicas(script)[N4] == 3, 60.0, "n4 has its share")
     script.run(3.0)
@@ -177,7 +177,7 @@ def test_leaders_are_spread_again_after_a_restart() -> None:
 def test_a_transfer_by_hand_stays_although_the_balancer_looked_in_the_middle_of_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A shard that had no leader at one look counted as new at the next, and was handed back at once."""
+    """Regression: a shard that was leaderless in one round counted as new in the next, and moved back."""
     script = Script(shards=4, edit=lambda config: replace(config, placement=PlacementSettings()))
     script.start()
     script.run(80.0)
@@ -190,7 +190,7 @@ def test_a_transfer_by_hand_stays_although_the_balancer_looked_in_the_middle_of_
 
 
 def test_a_transfer_by_hand_is_not_forgotten_by_handing_over_the_meta_shard() -> None:
-    """The balancer gave the meta shard away, and its successor handed the other shards back at once."""
+    """Regression: the balancer gave the meta shard away, and the next balancer undid the transfers."""
     script = Script(shards=4, edit=lambda config: replace(config, placement=PlacementSettings()))
     script.start()
     script.run(80.0)
@@ -206,7 +206,7 @@ def test_a_transfer_by_hand_is_not_forgotten_by_handing_over_the_meta_shard() ->
 
 @pytest.mark.parametrize("name", [N1, N2])
 def test_the_leader_of_the_only_shard_stays(name: NodeId) -> None:
-    """It was moved a second after the start, and requests that were sent to it took a detour."""
+    """Regression: the leader was moved a second after the start, so requests to it took a detour."""
     script = Script(shards=1, edit=quick)
     script.start()
     script.lead(name, 0, META_SHARD)

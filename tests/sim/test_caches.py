@@ -69,7 +69,7 @@ def test_a_planted_bug_is_found(name: str) -> None:
 
 
 def test_a_put_that_a_node_sent_to_two_leaders_is_not_to_be_sent_anew() -> None:
-    """Seed 150: the caller sent one copy, so `session-unknown` told it that none was carried out."""
+    """Seed 150: the client had sent one copy, so it took `session-unknown` to mean "not applied"."""
     script, target = Script(), "/v1/caches/pages/k"
     script.start()
     script.lead(N1)
@@ -87,7 +87,7 @@ def test_a_put_that_a_node_sent_to_two_leaders_is_not_to_be_sent_anew() -> None:
 
 
 def test_a_put_that_finds_no_cache_is_in_doubt_while_a_copy_of_it_is_under_way() -> None:
-    """Seed 550: the copy came after the cache was made, and the history had the put as refused."""
+    """Seed 550: a duplicate arrived after the cache was created, but the put was recorded as refused."""
     script, outcomes = Script(), []
     script.start()
     client = CacheClient(script.cluster, 1, Random(1))

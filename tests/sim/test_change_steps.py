@@ -1,5 +1,7 @@
-"""Nodes join, are removed or replaced, and somebody dies at each step on the way, for a moment or for good.
-The steps of single replicas are in `test_moves.py` and `test_rebuild.py`."""
+"""Nodes join, are removed or are replaced, and at each step some node dies, briefly or permanently.
+
+The steps of single replicas are in `test_moves.py` and `test_rebuild.py`.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,7 @@ def homes_at(script: Script, node: NodeId) -> int:
 
 
 def members_at(script: Script, node: NodeId, *, voting: bool = True) -> int:
-    """How many shards have a member there, by their committed configurations."""
+    """How many shards have a voter (or a learner) on the node, by their committed configurations."""
     count = 0
     for shard in homes_of(script.cluster):
         leader = script.cluster.leader_of(shard)
@@ -52,7 +54,7 @@ def has_learners(script: Script) -> bool:
     return any(members_at(script, node, voting=False) for node in script.cluster.machines)
 
 
-# ---- what changes
+# ---- the changes
 
 
 class Change(NamedTuple):
@@ -112,7 +114,7 @@ def come_to_rest(script: Script) -> None:
 
 
 def strike(script: Script, change: Change, victim: str) -> NodeId:
-    """Whom it hits."""
+    """Choose the node that dies."""
     if victim == "the node":
         return change.subject
     leader = script.leader(META_SHARD)
@@ -142,7 +144,7 @@ def test_a_change_comes_to_its_end_though(name: str, step: str, victim: str, doe
     else:
         operator.lose(struck)
         script.run(2.0)
-    # Who was away comes back now, or two of five would be lost for good.
+    # Restart the subject of the change, or two of five nodes would be lost permanently.
     operator.start(change.subject)
     alive = {N1, N2, N3, N4, N5} | ({N6} if name == "join" else set())
     gone = ({struck} if not does_return else set()) | ({N3} if name == "removal" else set())

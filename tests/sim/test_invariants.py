@@ -1,4 +1,4 @@
-"""The checks themselves, where one of them was wrong."""
+"""Regression tests of the invariant checker itself."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.sim.script import N1, N2, N3, Script
 
 
 def test_a_new_life_of_a_node_is_not_compared_with_the_one_before(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A process may get the memory of one that was killed: what it had committed looked like taken back."""
+    """A new process may reuse the `id()` of a killed one. That once looked like a falling commit index."""
     monkeypatch.setattr(builtins, "id", lambda each: 1)
     script = Script()
     script.start(N1, N2, N3)

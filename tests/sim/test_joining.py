@@ -1,4 +1,4 @@
-"""Nodes that come into a running cluster, and those that must not."""
+"""Nodes that join a running cluster, and joins that must be refused."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_a_joined_node_starts_again_without_asking_anybody(script: Script) -> No
 
 
 def test_a_member_that_has_not_heard_of_a_new_node_listens_to_it(script: Script) -> None:
-    """The list of n3 is old: it hears nothing of the meta shard."""
+    """n3 is cut off from the meta shard, so its list of nodes is stale."""
     script.lead(N1, 0xFFFF)
     script.part(N3, N1, N2)
     assert script.join(N4) == 201

@@ -32,7 +32,7 @@ def _small_frames(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def filled(**limits: int) -> Script:
-    """One replica of one shard, so that two nodes must ask the third."""
+    """A filled shard with a single replica, so that two nodes must forward to the third."""
 
     def edit(config: Any) -> Any:
         return msgspec.structs.replace(config, limits=msgspec.structs.replace(config.limits, **limits))

@@ -42,8 +42,8 @@ def wait(cluster: SimCluster, answers: list[Response | None], limit_s: float = 4
 
 
 def test_lease_read_never_shows_less_than_a_follower_has_shown(cluster: SimCluster) -> None:
-    """Found by simulation: the followers commit what the leader's slow disk has not synced, and the leader
-    may not apply it yet. A read there must not answer from its older state while it holds the lease."""
+    """The followers commit an entry that the leader's slow disk has not synced, so the leader cannot apply it
+    yet. Although the leader holds the lease, it must not serve a read from its older state."""
     leader = cluster.leader_of(SHARD)
     assert leader is not None
     follower = next(name for name in cluster.processes if name != leader.name)

@@ -1,4 +1,4 @@
-"""Nodes that are sent away: what is refused, when the end has come, and that it is one."""
+"""Removing nodes: when a removal is refused, when it is complete, and that it is final."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_what_was_asked_of_a_node_can_be_taken_back_until_it_is_removed(script: 
 
 
 def test_a_node_that_slept_while_the_cluster_moved_away_finds_it_again(script: Script) -> None:
-    """All that n4 knows of where the meta shard is, is gone."""
+    """All nodes that n4 knows as replicas of the meta shard are removed while n4 is down."""
     written = script.fill(N1, 3)
     script.kill(N4)
     later = [NodeId(name) for name in ("n5", "n6", "n7")]

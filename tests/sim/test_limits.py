@@ -1,4 +1,4 @@
-"""Rate limits while nodes die: nearly all that may pass does, and nothing more."""
+"""Rate limits while nodes die: nearly the full limit is admitted, and never more."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ def test_three_times_the_demand_gets_nearly_the_whole_limit_while_leaders_die() 
 
 
 def test_a_check_that_was_held_up_is_not_charged_after_its_repetition_was_refused() -> None:
-    """A client asks n2, hears nothing, and is refused by n1. What n2 had sent arrives when there is room
-    again, and its caller has long gone."""
+    """A client gets no answer from n2, retries at n1 and is refused. The check that n2 had forwarded arrives
+    when the limit has room again, long after the client has gone."""
     assert spent_by_a_late_copy() == 0
 
 
@@ -65,7 +65,7 @@ def test_the_parts_of_a_request_are_taken_for_each_other_without_their_index() -
 
 
 def left_after_parts() -> set[int]:
-    """What 8 subjects have left after 40 checks each. The leader dies when some parts are charged."""
+    """The remaining budgets of 8 subjects after 40 checks each. The leader dies midway."""
     script = Script()
     script.start()
     script.lead(N1)

@@ -1,4 +1,4 @@
-"""A move yields to callers, and only to them."""
+"""A move slows down while clients are active, and only then."""
 
 import pytest
 
@@ -24,7 +24,7 @@ def copy_time_s(method=None):
             story.ask(leader, method, "/v1/kv/key-1", b"v" if method == "PUT" else b"")
             story.world.after(0.01, call)
 
-    # The first look at the rate of calls reaches back to the start: let the puts above fade from it.
+    # The first sample of the call rate covers all time since the start: let the puts above fade from it.
     story.run(10.0)
     call()
     story.run(4.0)

@@ -1,4 +1,4 @@
-"""Each rule of moves has a schedule that breaks it where its guard is taken away."""
+"""For each safety rule of moves, a schedule that fails if the rule's guard is removed."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from tests.sim.rebuild_story import SHARD
 
 
 def ask_before_anybody_knows(story: MoveStory) -> None:
-    """Who is swapped out asks its leader at the very moment at which that one alone knows. Should the leader
-    die then, the others would need the old vote to elect one of them."""
+    """The replaced replica asks about its membership while only the leader knows that the change is
+    committed. If the leader died then, the others would need the old replica's vote to elect a new one."""
     old = story.hosted(story.victim)
     assert old is not None
     story.cluster.network.sift = lambda source, target, message: None if _is_notice(message) else message
@@ -54,7 +54,7 @@ def ask_as_a_learner(story: MoveStory) -> None:
 
 
 def keep_the_learner_empty(story: MoveStory) -> None:
-    """The new home is connected, but the order to make its replica never arrives."""
+    """The target node is connected, but never receives `CreateReplica`."""
     story.cluster.network.sift = lambda source, target, message: (
         None if isinstance(message, peer.CreateReplica) else message
     )
@@ -70,7 +70,7 @@ def move_once(story: MoveStory) -> None:
 
 
 def repeat_an_order(story: MoveStory) -> None:
-    """A node gives up its replica, gets a new one, and hears of the old one's end again."""
+    """A node loses its replica, gets a new one, and then receives the old `DestroyReplica` again."""
     old = story.hosted(story.victim)
     assert old is not None
     for homes in (story.goal, story.homes):
@@ -82,7 +82,7 @@ def repeat_an_order(story: MoveStory) -> None:
 
 
 def change_your_mind_twice(story: MoveStory) -> None:
-    """A copy is begun, given up, and wanted again."""
+    """A move is started, cancelled, and started again."""
     story.wish(story.goal)
     story.until(lambda: story.hosted(story.target) is not None)
     story.wish(story.homes)
@@ -90,12 +90,12 @@ def change_your_mind_twice(story: MoveStory) -> None:
     move_once(story)
 
 
-# ---- bugs that random runs hardly come to
+# ---- bugs that random runs rarely reach
 
 
 @contextmanager
 def ended_without_another_entry() -> Iterator[None]:
-    """A leader orders the end of a replica as soon as its own configuration lacks it."""
+    """A leader destroys a replica as soon as its own configuration lacks that replica."""
 
     def at_once(self: Orphans, node: NodeId, shard: ShardId, asking: ReplicaId) -> None:
         replica = self._host.replicas.get(shard)
@@ -109,7 +109,7 @@ def ended_without_another_entry() -> Iterator[None]:
 
 @contextmanager
 def incarnation_given_twice() -> Iterator[None]:
-    """A new replica gets the number of one that had left."""
+    """A new replica reuses the incarnation of a replica that has left."""
 
     def of_members(configuration: Any) -> Any:
         return max(map(steps.incarnation_of, configuration.members())) + 1

@@ -24,7 +24,7 @@ def story() -> MoveStory:
     return MoveStory()
 
 
-# ---- the plain course
+# ---- without faults
 
 
 @pytest.mark.parametrize("is_cut", [False, True], ids=["by log", "by snapshot"])
@@ -41,7 +41,7 @@ def test_a_replica_moves_to_another_node(is_cut: bool, does_lead: bool) -> None:
 
 
 def test_an_only_replica_moves() -> None:
-    """It led, had nobody to hand over to, and stayed for ever."""
+    """Regression: the only replica led, had no peer to transfer leadership to, and never moved."""
     story = MoveStory(nodes=2, replication=1, does_victim_lead=True)
     story.wish(story.goal)
     story.check_whole()
@@ -82,7 +82,7 @@ def test_the_meta_shard_moves_likewise(story: MoveStory) -> None:
     assert story.reply(held[0], "POST", "/v1/shards/meta/move", body).status == 202
     story.until(lambda: story.hosts(META_SHARD) == sorted([*held[1:], target]))
     story.run(3.0)
-    # The node without it follows the cluster's records from elsewhere.
+    # The node that lost its meta replica now follows the cluster's records through other nodes.
     story.wish(story.goal)
     story.check_whole()
 
@@ -183,11 +183,11 @@ def test_a_move_survives_a_crash_when(step: str, fate: tuple[str, str], is_cut: 
         assert story.reply(alive, "GET", f"/v1/kv/key-{number}").body == f"needle-{number}".encode()
 
 
-# ---- what must not end
+# ---- replicas that must not be destroyed
 
 
 def test_pitfall_28_a_map_that_is_older_than_the_move_ends_nobody(story: MoveStory) -> None:
-    """The new replica hears of the old homes only, and of nobody else that votes with it."""
+    """The new replica's node sees only the old desired placement, and is cut off from the other voters."""
     story.wish(story.goal)
     story.until(story.is_over)
     others = [home for home in story.goal if home != story.target]
@@ -231,7 +231,7 @@ def test_a_node_that_left_may_come_back_as_a_later_incarnation() -> None:
 
 @pytest.mark.parametrize("method", ["PUT", "GET"])
 def test_calls_by_a_replica_that_was_left_behind_reach_the_leader_of_today(method: str) -> None:
-    """It follows the last leader that it had, until its patience ends."""
+    """The removed replica keeps following its last leader until its election timeout."""
     story = MoveStory()
     story.wish(story.goal)
     story.until(story.has_swapped)
@@ -250,7 +250,7 @@ def test_calls_by_a_replica_that_was_left_behind_reach_the_leader_of_today(metho
 
 
 def test_nothing_ends_while_no_leader_says_so() -> None:
-    """The group is cut in pieces: everybody asks, and nobody may answer."""
+    """With all links cut, every replica asks about its membership, and no node may answer."""
     story = MoveStory()
     names = story.cluster.config.node_ids()
     story.cluster.network.cut |= {(a, b) for a in names for b in names if a != b}
@@ -269,7 +269,7 @@ def test_a_wish_taken_back_ends_the_copy() -> None:
     story.check_whole()
 
 
-# ---- anything at any time
+# ---- random faults
 
 
 CORPUS = {
@@ -280,7 +280,7 @@ CORPUS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(12), *CORPUS])
 def test_moves_under_random_faults_lose_nothing(seed: int) -> None:
-    """Wishes change at any time, among crashes, cuts and a bad network; in the end the last one is met."""
+    """The desired placement changes amid crashes, cuts and a bad network; the last one is reached."""
     rng = Random(f"moves/{seed}")
     story = MoveStory(seed=2000 + seed, nodes=rng.choice((4, 5)))
     cluster, names = story.cluster, list(story.cluster.config.node_ids())

@@ -1,5 +1,5 @@
-"""While a shard or a node answers nobody, calls to the others take as long as before. In virtual time: what
-counts is who waits for whom, not how fast this machine is."""
+"""While a shard or a node is unavailable, calls to the others are as fast as before. The tests use virtual
+time, so they measure blocking between calls and not the speed of this machine."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from tests.sim.script import N1, N2, N3, Script
 SHARDS = 4
 LEADERS = {0: N1, 1: N1, 2: N2, 3: N3}
 CALLERS = 4
-"""Of each kind."""
+"""The number of callers for the failing shard, and again for the healthy shards."""
 PAUSE_S = 0.02
 
 
 class Callers:
-    """Put and get by turns at the nodes that live, some of them only in shards with an outage."""
+    """Callers that put and get at the running nodes. Half of them use only the failing shard."""
 
     def __init__(self, script: Script, bad: int) -> None:
         self._script, self._rng = script, script.world.rng
         self.times: list[float] = []
-        """Of calls to the others."""
+        """Latencies of the calls to healthy shards."""
         self.refused: list[int] = []
         keys = [f"k{number}" for number in range(60)]
         shard_of = script.cluster.shard_of
@@ -56,7 +56,7 @@ class Callers:
         )
 
     def during(self, seconds: float) -> float:
-        """The 99th percentile of the times."""
+        """Run for `seconds`, and return the 99th percentile of the latencies."""
         self.times.clear()
         self._script.run(seconds)
         assert len(self.times) > 100
@@ -81,7 +81,7 @@ def outage(kind: str) -> None:
 
 
 def _without(shard: ShardId) -> Callable[[NodeId, NodeId, peer.PeerMessage], peer.PeerMessage | None]:
-    """Its replicas hear nothing of each other."""
+    """A filter that drops all Raft messages of the shard."""
 
     def sift(_source: NodeId, _target: NodeId, message: peer.PeerMessage) -> peer.PeerMessage | None:
         return None if isinstance(message, peer.RaftMessages) and message.shard == shard else message

@@ -1,4 +1,4 @@
-"""One shard of several fails a request: the caller hears it, and the node goes on."""
+"""One of several shards fails a request: the caller gets the error, and the node keeps running."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from tests.sim.script import N1, Script
 def test_a_scan_that_one_shard_fails_before_another_answers_is_an_error_and_no_more(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Found by reading: the answer that came last raised the first one's error out of the host's loop, which
-    ended the process."""
+    """Regression: the last answer raised the first answer's error in the replica host's loop, which ended the
+    process."""
     script = Script(shards=2)
     script.start()
     script.lead(N1, 0, 1)

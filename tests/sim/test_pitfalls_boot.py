@@ -1,6 +1,6 @@
-"""Nodes that come back without what they knew, on whole clusters: bad schedules and their guards.
+"""Nodes that restart after losing their data: bad schedules on whole clusters, and their guards.
 
-Each schedule runs twice: as it ships, and with its guard taken away. It must fail then, or it proves nothing.
+Each schedule runs twice: on the real code, and with its guard removed, where it must fail.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ def test_pitfall_20_a_lost_log_is_caught_without_its_guard(monkeypatch: pytest.M
         node_that_lost_its_log_meets_one_that_lags()
 
 
-# --- 26: two emptied nodes begin a second history beside the living one
+# --- 26: two emptied nodes begin a second history beside the existing one
 
 
 def two_nodes_are_emptied_while_the_third_is_cut_off(
@@ -164,7 +164,7 @@ def _agree_among_those_who_are_there(patch: pytest.MonkeyPatch) -> None:
         create(boot, identity, [seed for seed in seeds if seed != N1], *arguments, **more)
 
     patch.setattr(Boot, "__init__", create_without_n1)
-    # It would notice that the new cluster lacks a node of the file.
+    # Disable the startup check too: it would notice that the new cluster lacks a configured node.
     patch.setattr(StartupState, "check", lambda startup_state: None)
 
 
@@ -181,7 +181,7 @@ def test_pitfall_26_a_second_history_is_caught_without_its_guard(monkeypatch: py
 
 
 def all_founders_are_emptied_while_the_cluster_lives_on_another_node(listens: bool = True) -> None:
-    """n4 has joined. It takes a second until the founders hear it."""
+    """n4 has joined. Its messages take a second to reach the emptied founders."""
     script = Script(
         edit=lambda config: replace(
             config, timeouts=replace(config.timeouts, founding_s=3.0 if listens else 0.0)
@@ -208,7 +208,7 @@ def test_emptied_founders_that_do_not_listen_first_are_caught() -> None:
         all_founders_are_emptied_while_the_cluster_lives_on_another_node(listens=False)
 
 
-# --- a node that moves before anybody has written down where it was
+# --- a node changes its address before any node has saved the old one
 
 
 def node_comes_back_elsewhere_right_after_the_founding(moves: int = 1) -> None:
@@ -229,7 +229,7 @@ def node_comes_back_elsewhere_right_after_the_founding(moves: int = 1) -> None:
 
 
 def _move(script: Script, name: NodeId, ip: str) -> None:
-    """Give a node another address in its own file, which the others do not see."""
+    """Give a node another address in its own configuration file, which the others do not see."""
     nodes = tuple(
         replace(each, client=f"{ip}:7400", peer=f"{ip}:7500") if each.id == name else each
         for each in script.cluster.config.nodes
@@ -238,7 +238,7 @@ def _move(script: Script, name: NodeId, ip: str) -> None:
 
 
 def _forget_where_everybody_was(patch: pytest.MonkeyPatch) -> None:
-    """As a crash before the book was written does, and the release that wrote it at the second start only."""
+    """Never save the addresses, like a node that crashes first or a release that saved them later."""
     patch.setattr(DataDirectory, "save_with", lambda directory, **fields: None)
 
 

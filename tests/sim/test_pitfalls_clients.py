@@ -1,6 +1,6 @@
-"""Writes that clients repeat and nodes pass on apply once: schedules on whole clusters, and their guards.
+"""Retried and forwarded writes apply once: schedules on whole clusters, and their guards.
 
-Each schedule runs twice: as it ships, and with its guard taken away. It must fail then, or it proves nothing.
+Each schedule runs twice: on the real code, and with its guard removed, where it must fail.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ def answers_are_lost_and_clients_try_again() -> None:
 
 
 def unidentified_writes_are_passed_on() -> None:
-    """They may be lost on the way, with their answers, and the network delivers frames twice."""
+    """Forwarded writes and their answers may be lost, and the network duplicates frames."""
     script = Script()
     script.start()
     script.lead(N1)
@@ -86,7 +86,7 @@ def unidentified_writes_are_passed_on() -> None:
     for _ in range(30):
         answers.append(_incr(script, N2, "n", {"KV-Timeout": "2s"}))
         script.run(0.05)
-    # The leader changes while some have no answer: whoever sends these again may do them twice.
+    # Change the leader while some writes are unanswered: resending those could apply them twice.
     script.process(N1).node.ask_transfer(script.replica(N1).shard, N3)
     script.run(5.0)
     script.mend()
@@ -253,7 +253,7 @@ def test_a_write_that_a_node_sent_twice_and_whose_record_is_gone_is_not_to_be_se
 
 
 def test_a_content_type_as_long_as_the_setting_allows_is_taken_by_every_node() -> None:
-    """The leader's check of commands had a bound of its own, of 1,024 characters."""
+    """Regression: the leader's validation of commands had its own limit of 1,024 characters."""
     limits = Limits(content_type_bytes_max=2000)
     script = Script(shards=1, edit=lambda config: msgspec.structs.replace(config, limits=limits))
     script.start()

@@ -1,6 +1,6 @@
 """Disks that lose power, fail, fill up and hang, under whole clusters: bad schedules and their guards.
 
-Each schedule runs twice: as it ships, and with its guard taken away. It must fail then, or it proves nothing.
+Each schedule runs twice: on the real code, and with its guard removed, where it must fail.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from tests.sim.guards import acknowledge_before_the_sync
 from tests.sim.script import N1, N2, N3, SHARD, Pending, Script, Tear
 
 THREAD, LOOP = 2, 1
-"""Seeds: where small batches are synced."""
+"""Seeds that sync small batches in the log's thread and on the loop, respectively."""
 
 
 def _led_by_n1(seed: int = THREAD, nodes: int = 3) -> Script:
@@ -380,7 +380,7 @@ def test_pitfall_22_a_leader_with_a_hung_disk_is_caught_without_its_guard(
 
 
 def writes_wait_behind_another_shards_write() -> None:
-    """The write that hangs is one of shard 1; what comes for shard 0 after it never gets as far as a log."""
+    """A write of shard 1 hangs, so later writes of shard 0 never even reach the log."""
     script = Script(seed=2, shards=2)
     script.start()
     script.lead(N1, 0, 1)
@@ -432,7 +432,7 @@ def leader_loses_what_its_followers_committed() -> None:
     script.send(N1, "PUT", "/v1/kv/a", b"v")
     replica = script.replica(N1)
     script.run_until(lambda: replica.core.commit > replica.core.synced, 1.0, "the followers have committed")
-    script.run(0.3)  # until the next heartbeat's pass has applied what it may
+    script.run(0.3)  # let the pass of the next heartbeat apply what it may
     script.process(N1).node.maintenance.flush(replica)
     script.run(0.2)
     script.cut_power(N1)

@@ -1,6 +1,6 @@
-"""Who may lead, and when, on whole clusters: bad schedules and their guards.
+"""Elections on whole clusters: bad schedules and their guards.
 
-Each schedule runs twice: as it ships, and with its guard taken away. It must fail then, or it proves nothing.
+Each schedule runs twice: on the real code, and with its guard removed, where it must fail.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Figure8:
         self.script.kill(N5)
 
     def c_n1_goes_on_with_the_old_entry(self) -> None:
-        """It brings the entry of its first term to n3 as well, but nothing of its new term to anybody."""
+        """n1 replicates the entry of its first term to n3 too, but no entry of its new term to any node."""
         self.script.restart(N1)
         self._only_campaigns(N1, reaches=(N2, N3))
         script = self.script
@@ -78,7 +78,7 @@ class Figure8:
         return self.script.replica(name).core.log.matches(self.old_index, self.term)
 
     def _only_campaigns(self, name: NodeId, reaches: Sequence[NodeId]) -> None:
-        """Nobody else asks for votes; `name`'s first entry in its new term reaches nobody before (d)."""
+        """Only `name` campaigns. Its first entry of the new term reaches no other node before step (d)."""
 
         def change(source: NodeId, target: NodeId, message: Message) -> Message | None:
             if isinstance(message, VoteRequest) and source != name:
@@ -103,7 +103,7 @@ def figure_8() -> None:
     figure.a_n1_reaches_only_n2()
     figure.b_n5_leads_and_reaches_nobody()
     figure.c_n1_goes_on_with_the_old_entry()
-    # What n1 has applied is what it would show; how old that is, it cannot know in this schedule.
+    # Read what n1 has applied. Pretend that it heard a leader, or it would refuse the stale read.
     script.replica(N1).heard_at = script.process(N1).runtime.now()
     shown = script.value(N1, "a", "stale")
     figure.d_n5_leads_and_overwrites()
@@ -195,7 +195,7 @@ def one_node_sees_the_other_follower_but_not_the_leader() -> None:
     script = _led_by_n1()
     term = _term(script, N1)
     script.part(N1, N3)
-    # Nothing is written, so its log is as good as anybody's.
+    # Nothing is written, so n3's log stays up to date.
     script.run(5.0)
     _goes_on_undisturbed(script, term, 5)
     script.mend()
@@ -219,7 +219,7 @@ def leader_is_heard_but_hears_nobody() -> None:
     script = _led_by_n1()
     script.cut(N2, N1)
     script.cut(N3, N1)
-    # The first must find out that n1 leads no more; the second finds the new leader.
+    # The first put makes n2 discover that n1 no longer leads; the second finds the new leader.
     script.send(N2, "PUT", "/v1/kv/a", b"lost")
     script.run_until(lambda: script.leader() in (N2, N3), 8.0, "somebody leads who is heard")
     assert script.put(N2, "a", "second").status == 200

@@ -1,6 +1,6 @@
-"""Leases over shards: no early death, no wrong key deleted, none forgotten: schedules, and their guards.
+"""Leases across shards never expire early, and delete exactly their own keys: schedules and their guards.
 
-Each schedule runs twice: as it ships, and with its guard taken away. It must fail then, or it proves nothing.
+Each schedule runs twice: on the real code, and with its guard removed, where it must fail.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ JSON = {"Content-Type": "application/json"}
 
 
 def _started() -> tuple[Script, int, int]:
-    """n1 leads the home of the lease, n2 another shard; their numbers."""
+    """n1 leads the lease's home shard, n2 the other shard. Returns the script and both shard numbers."""
     script = Script(shards=2)
     script.start()
     home = int(script.process(N1).node.router.shard_of(f"_leases/{LEASE}".encode()))
@@ -69,7 +69,7 @@ def _is_end(command: bytes) -> bool:
 def _hold_back(
     script: Script, wants: Callable[[bytes], bool]
 ) -> list[tuple[NodeId, NodeId, peer.ForwardWrite]]:
-    """Keep forwarded writes of one kind on their way; the list gets them."""
+    """Hold back the forwarded writes of one kind. The returned list receives them."""
     held: list[tuple[NodeId, NodeId, peer.ForwardWrite]] = []
 
     def sift(source: NodeId, target: NodeId, message: peer.PeerMessage) -> peer.PeerMessage | None:
@@ -83,14 +83,14 @@ def _hold_back(
 
 
 def _arrive(script: Script, held: list[tuple[NodeId, NodeId, peer.ForwardWrite]]) -> None:
-    """What was held back arrives, late."""
+    """Deliver the writes that were held back."""
     script.network.sift = None
     for source, target, message in held:
         script.process(target).node.host.frames.handlers[peer.ForwardWrite](source, message)
     script.run(1.0)
 
 
-# --- 43: a keepalive reaches home but not the shard of the lease's key
+# --- 43: a keepalive reaches the home shard but not the shard of the lease's key
 
 
 def keepalives_reach_home_only() -> None:
@@ -109,7 +109,7 @@ def keepalives_reach_home_only() -> None:
     script.check()
 
 
-# --- 43: an attach passes a revoke
+# --- 43: an attach races with a revoke
 
 
 def an_attach_is_on_its_way_while_the_lease_is_revoked() -> None:
@@ -126,7 +126,7 @@ def an_attach_is_on_its_way_while_the_lease_is_revoked() -> None:
     script.check()
 
 
-# --- 43: an end is late and meets a new grant of the same id
+# --- 43: the end of a lease arrives late and meets a new generation of the same id
 
 
 def an_end_is_late_and_meets_a_new_grant() -> None:
@@ -147,7 +147,7 @@ def an_end_is_late_and_meets_a_new_grant() -> None:
     script.check()
 
 
-# --- 43: whoever tells the shards of an end dies
+# --- 43: the node that announces the end of a lease to the shards dies
 
 
 def the_teller_dies_and_nobody_else_was_told() -> None:
@@ -170,7 +170,7 @@ def the_teller_dies_and_nobody_else_was_told() -> None:
 
 
 def _decide_without_home(patch: pytest.MonkeyPatch) -> None:
-    """As if a tied key had the lease's time to live at its put, and nobody moved it."""
+    """Give an attached key the lease's TTL as of the put, which no keepalive extends."""
 
     def claim(batch: WriteBatch, options: Any) -> Any:
         options["ttl_ms"] = 2_000
@@ -184,7 +184,7 @@ def _leave_no_marks(patch: pytest.MonkeyPatch) -> None:
 
 
 def _end_by_id(patch: pytest.MonkeyPatch) -> None:
-    """As if an end named an id and not a grant of it."""
+    """Make the end of a lease apply to its id, and not to one generation."""
 
     def apply_ended(batch: WriteBatch, op: lease_commands.Ended) -> Any:
         grants = []
@@ -202,7 +202,7 @@ def _end_by_id(patch: pytest.MonkeyPatch) -> None:
 
 
 def _tell_once(patch: pytest.MonkeyPatch) -> None:
-    """As if who revoked, or saw the expiry, told the shards and left it at that."""
+    """Only the node that revokes or expires a lease notifies the shards; no successor follows up."""
     sweep = LeaseEnds.sweep
     told: set[NodeId] = set()
 

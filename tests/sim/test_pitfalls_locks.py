@@ -1,6 +1,6 @@
-"""Nobody unknown holds a lock, and nobody waits for one that is free: schedules on whole clusters.
+"""No lock is held by a departed client, and no client waits for a free lock: schedules on whole clusters.
 
-Each schedule runs twice: as it ships, and with its guard taken away. It must fail then, or it proves nothing.
+Each schedule runs twice: on the real code, and with its guard removed, where it must fail.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def answer(script: Script, pending: Pending, limit_s: float = 7.0) -> Any:
 
 
 def take(script: Script, at: NodeId, *, limit_s: float = 7.0, **options: Any) -> dict[str, Any]:
-    """Take the lock; only a grant will do."""
+    """Acquire the lock, and assert success."""
     pending = ask_for(script, at, **options)
     content = answer(script, pending, limit_s)
     assert pending.status == 200, f"not granted: {content}"
@@ -75,7 +75,7 @@ def waiters(script: Script, at: NodeId = N1) -> int:
     return 0 if found is None else int(found[3])
 
 
-# --- 44: a waiter goes, and a late copy of its request comes
+# --- 44: a waiter leaves, and a late copy of its request arrives
 
 
 def _op_of(message: peer.PeerMessage) -> list[Any]:
@@ -83,7 +83,7 @@ def _op_of(message: peer.PeerMessage) -> list[Any]:
 
 
 def a_late_copy_of_a_waiter_s_request_arrives() -> None:
-    """The copy was made by the network, or by a node that had no answer: ENTER repeats harmlessly."""
+    """The copy comes from the network, or from a node that got no answer and may safely repeat ENTER."""
     script = started()
     held = take(script, N1)
     copies: list[peer.PeerMessage] = []
@@ -110,7 +110,7 @@ def a_late_copy_of_a_waiter_s_request_arrives() -> None:
 
 
 def _keep_no_marks(patch: pytest.MonkeyPatch) -> None:
-    """A claim without an entry is forgotten at once."""
+    """Keep no tombstones: a claim without a queue entry is forgotten at once."""
     write_claim = Queue.write_claim
 
     def write(queue: Queue, claim: bytes, old: Any, new: Any) -> None:
@@ -120,7 +120,7 @@ def _keep_no_marks(patch: pytest.MonkeyPatch) -> None:
 
 
 def _forget_not_after(patch: pytest.MonkeyPatch) -> None:
-    """Marks are kept as long as they should be, and a late ENTER is taken for a new one."""
+    """Keep tombstones for the normal time, but accept an ENTER after its `not_after` as new."""
     enter = OPS[lock_commands.ENTER]
 
     def late_is_fine(batch: WriteBatch, op: lock_commands.Enter) -> Any:
@@ -154,7 +154,7 @@ def _do_not_withdraw(patch: pytest.MonkeyPatch) -> None:
 
 
 def the_node_of_a_waiter_dies() -> None:
-    """Its entry is the next. What was granted to nobody goes to who waits behind it."""
+    """The dead waiter is next in the queue. The lock that it never picks up passes to the next waiter."""
     script = started()
     held = take(script, N1)
     ask_for(script, N3, ttl_s=3600, wait_s=300)
@@ -169,12 +169,12 @@ def the_node_of_a_waiter_dies() -> None:
 
 
 def _leave_grants_lying(patch: pytest.MonkeyPatch) -> None:
-    """A grant lasts its TTL, taken or not."""
+    """A granted lock lasts for its full TTL even if the waiter never picks it up."""
     patch.setattr(lock_queue, "PICKUP_MS", 1 << 40)
 
 
 def a_waiter_that_died_is_passed_over_later() -> None:
-    """The holder outlives the dead one's wait: then its turn never comes."""
+    """The dead waiter's wait ends before the holder releases, so it is never granted the lock."""
     script = started()
     held = take(script, N1)
     ask_for(script, N3, ttl_s=3600, wait_s=1)
@@ -194,7 +194,7 @@ def _let_waiters_stay(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(lock_queue, "LATE_MS", 1 << 40)
 
 
-# --- 44: the request comes again while its first try is given up
+# --- 44: a retry arrives while the first attempt is being withdrawn
 
 
 def a_request_comes_again_elsewhere_and_the_first_try_is_given_up() -> None:
@@ -279,7 +279,7 @@ def holders_follow_each_other_through_failovers() -> None:
 
 
 def _fence_by_a_count_of_the_queue(patch: pytest.MonkeyPatch) -> None:
-    """As if the order in the queue were the fence: it begins anew when the queue was empty."""
+    """Use the order in the queue as the fence. It restarts whenever the queue has been empty."""
     stand = Queue.result_of
 
     def by_order(queue: Queue, order: int, entry: Any) -> Any:
@@ -290,7 +290,7 @@ def _fence_by_a_count_of_the_queue(patch: pytest.MonkeyPatch) -> None:
 
 
 def test_pitfall_44_fences_only_grow_through_failovers() -> None:
-    """The other half of the claim, restoring a backup, comes with backups."""
+    """Covers failovers only, not restores from a backup."""
     holders_follow_each_other_through_failovers()
 
 
@@ -301,13 +301,13 @@ def test_pitfall_44_shows_when_fences_begin_anew(monkeypatch: pytest.MonkeyPatch
         holders_follow_each_other_through_failovers()
 
 
-# --- 40: a clock's opinion frees a lock
+# --- 40: a replica's own clock frees a lock
 
 
 def an_overdue_lock_is_held_until_an_entry_ends_it() -> None:
     script = started()
     held = take(script, N1, ttl_s=1)
-    # What would end it reaches nobody: the leader knows that it is due, and may not say so.
+    # Drop the expiry entry. The leader knows that the lock is due, but must still report it as held.
     script.sift(lambda source, target, message: not (type(message) is AppendRequest and message.entries))
     script.run(1.5)
     found = script.ask(N1, "GET", PATH)
@@ -325,7 +325,7 @@ def an_overdue_lock_is_held_until_an_entry_ends_it() -> None:
 
 
 def _hide_overdue_holders(patch: pytest.MonkeyPatch) -> None:
-    """As if a replica's own clock could say that a lock is free."""
+    """Report a lock as free as soon as it is due by the replica's own clock."""
     serve = Replica.serve
 
     def hide(replica: Replica, call: Call, staleness_s: float | None = None) -> None:

@@ -1,6 +1,6 @@
-"""Reads that must never show the past, on whole clusters: bad schedules and their guards.
+"""Reads must never be stale: bad schedules on whole clusters, and their guards.
 
-Each schedule runs twice: as it ships, and with its guard taken away. It must fail then, or it proves nothing.
+Each schedule runs twice: on the real code, and with its guard removed, where it must fail.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def _led_by_n1() -> Script:
 
 
 def _write_at(script: Script, name: NodeId, *, limit_s: float = 4.0) -> None:
-    """Once somebody but n1 leads, have a write acknowledged there."""
+    """Wait until `name` leads, and have it acknowledge a write."""
     script.run_until(lambda: script.leader() == name, limit_s, f"{name} leads")
     write = script.send(name, "PUT", "/v1/kv/a", b"new")
     script.run_until(lambda: write.is_done, 1.0, "the new leader answers")
@@ -104,7 +104,7 @@ def test_pitfall_05_a_lagging_new_leader_is_caught_without_its_guard(monkeypatch
         read_at_a_leader_that_does_not_know_what_is_committed()
 
 
-# --- 6: the process sleeps between looking at its lease and answering (etcd #20418)
+# --- 6: the process sleeps between checking its lease and answering (etcd #20418)
 
 
 def process_sleeps_in_the_middle_of_a_lease_read() -> None:
@@ -135,7 +135,7 @@ def _leaders(script: Script) -> list[NodeId]:
 
 
 def _trust_the_lease_once_looked_at(patch: pytest.MonkeyPatch) -> None:
-    """Neither is the lease looked at again after the read, nor what is committed before it."""
+    """Skip both the second check of the lease after the read, and the wait for committed entries."""
 
     def serve_lease(router: Router, replica: Replica, call: Call) -> bool:
         if not (replica.holds_lease(router._now()) and replica.core.has_committed_in_term):
@@ -260,7 +260,7 @@ def test_pitfall_06_a_leader_that_has_not_applied_is_caught_without_its_guard(
         leader_with_a_slow_disk_is_read_after_its_follower()
 
 
-# --- 30: a node that is alive confirms no read
+# --- 30: a node's heartbeat reply must not confirm a read
 
 
 def deposed_leader_hears_that_a_node_is_alive() -> None:
@@ -282,7 +282,7 @@ def deposed_leader_hears_that_a_node_is_alive() -> None:
     _write_at(script, _leaders(script)[0])
     script.world.run_until(script.process(N1).runtime.paused_until)
     assert script.replica(N1).led_term is not None, "n1 does not know yet"
-    # Its lease is over, so this read waits for a round.
+    # n1's lease has expired, so this read waits for a round.
     read = script.send(N1, "GET", "/v1/kv/a?consistency=lease")
     script.run(0.001)
     script.network.inject(N2, N1, held[0])

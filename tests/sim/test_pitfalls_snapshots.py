@@ -1,6 +1,6 @@
 """Snapshots that reach a lagging node through crashes and changes of leader: schedules and their guards.
 
-Each schedule runs twice: as it ships, and with its guard taken away. It must fail then, or it proves nothing.
+Each schedule runs twice: on the real code, and with its guard removed, where it must fail.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tests.sim.script import N1, N2, N3, Script
 
 
 def _lagging_n3() -> tuple[Script, dict[str, str]]:
-    """n3 is down, and the others' logs no longer reach back to where it is."""
+    """n3 is down, and the other nodes have compacted their logs past n3's last entry."""
     script = Script()
     script.start()
     script.lead(N1)
@@ -98,7 +98,7 @@ def test_pitfall_36_an_install_out_of_order_is_caught_without_its_guard(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     _drop_the_old_tablet_first(monkeypatch)
-    # Which of the two depends on the moment: its next start, or the one after that, finds no tablet.
+    # Depending on timing, either n3's next start or the one after finds no tablet.
     refused = "n3 does not recover from a crash before:|holds none of the tablets that the log names"
     with pytest.raises((AssertionError, DiskFailed), match=refused):
         node_crashes_at_every_step_of_an_install()
@@ -126,7 +126,7 @@ def log_is_cut_again_and_again_under_a_slow_snapshot() -> None:
 
 
 def _keep_no_log(patch: pytest.MonkeyPatch) -> None:
-    """As if memory for the log were scarce."""
+    """Compact the log as far as the pins allow, as if memory were scarce."""
 
     def log_index_before_last_bytes(maintenance: Maintenance, replica: Replica) -> None:
         index = LogIndex(replica.machine.durable_applied)

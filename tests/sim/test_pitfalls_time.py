@@ -1,6 +1,6 @@
-"""What ends by time ends in time, never early, whoever leads: schedules on whole clusters, and their guards.
+"""Keys expire on time and never early, across changes of leader: schedules on whole clusters.
 
-Each schedule runs twice: as it ships, and with its guard taken away. It must fail then, or it proves nothing.
+Each schedule runs twice: on the real code, and with its guard removed, where it must fail.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ NODES = (N1, N2, N3)
 SLOW: Edit = with_timeouts(
     tick_ms=500, heartbeat_ms=1000, election_ms_min=5_000, election_ms_max=10_000, lease_ms=2_000
 )
-"""An hour in few events."""
+"""Long timeouts, so that a simulated hour takes few events."""
 
 
 def _put_with_ttl(script: Script, key: str, ttl_s: float) -> float:
-    """Returns when, at the earliest, the key may go."""
+    """Put a key with a TTL, and return the earliest time at which it may expire."""
     asked_at = script.world.now
     response = script.ask(N1, "PUT", f"/v1/kv/{key}?ttl={ttl_s}s", b"1")
     assert response.status in (200, 201), response
@@ -41,7 +41,7 @@ def _put_with_ttl(script: Script, key: str, ttl_s: float) -> float:
 
 
 def _time_of_death(script: Script, key: str, limit_s: float) -> float:
-    """When the removal of a present key was applied by whoever leads."""
+    """Run until the current leader has applied the key's removal, and return that time."""
 
     def is_gone() -> bool:
         leader = script.cluster.leader_of(script.cluster.shard_of(key))
@@ -94,7 +94,7 @@ FAILOVERS: dict[str, Callable[[Script], float]] = {
     "four leaders die one after the other": _kill_one_after_the_other,
     "all nodes lose power": _lose_all_at_once,
 }
-"""Each returns by how much it may lengthen a life beside a few ticks."""
+"""Each failover returns the seconds by which it may lengthen a key's life, apart from a few ticks."""
 
 
 def an_hour_on_an_idle_shard(fail_over: Callable[[Script], float]) -> None:
@@ -110,7 +110,7 @@ def an_hour_on_an_idle_shard(fail_over: Callable[[Script], float]) -> None:
 
 
 def _tell_no_clocks(patch: pytest.MonkeyPatch) -> None:
-    """As if a new leader began where the last entry stopped."""
+    """Make a new leader resume the shard clock from the last entry."""
 
     def run_clock(replica: Replica, now: float) -> None:
         if not replica.core.is_leader or replica.led_term is None:
@@ -166,7 +166,7 @@ def leaders_change_faster_than_keys_die() -> None:
 
 
 def _begin_deadlines_anew(patch: pytest.MonkeyPatch) -> None:
-    """A new leader's clock begins where the last entry stopped, as if nothing had passed since."""
+    """Make a new leader resume the shard clock from the last entry, as if no time had passed since."""
     _tell_no_clocks(patch)
 
 
@@ -185,8 +185,8 @@ def test_pitfall_04_shows_when_each_leader_begins_anew(monkeypatch: pytest.Monke
 
 
 def a_leader_that_slept_knows_a_later_clock() -> None:
-    """Whoever follows it has heard of its clock late, and goes on from there: by that much its own clock is
-    behind. What it sets must not meet the sleeper's clock."""
+    """The successor learned the old leader's clock late, so its own clock is behind by that delay. Deadlines
+    that the successor sets must not be compared with the old leader's clock."""
     script = Script()
     script.start()
     script.lead(N1)
@@ -236,12 +236,12 @@ def test_pitfall_04_shows_when_the_highest_clock_counts(monkeypatch: pytest.Monk
         a_leader_that_slept_knows_a_later_clock()
 
 
-# --- 4, crystals: who was cut off for long has a clock of its own
+# --- 4, clock drift: a follower that was cut off for long has its own shard clock
 
 
 def a_quick_crystal_was_cut_off() -> None:
-    """Seed 219: a follower that hears nothing for seconds measures them by its own crystal, and by
-    as much as that is quick its clock is ahead of the leader's. Then it leads."""
+    """Seed 219: a cut-off follower measures the silence with its fast machine clock, so its shard clock gets
+    ahead of the leader's. Then it becomes leader."""
     script = Script()
     script.cluster.machines[N2].clock_rate = 1.03
     script.start()
@@ -272,7 +272,7 @@ def test_pitfall_04_shows_when_followers_count_time_as_the_leader_does(
         a_quick_crystal_was_cut_off()
 
 
-# --- 3: a leader that slept takes what others have renewed (etcd #15247 #12528)
+# --- 3: a leader that slept expires a key that was renewed meanwhile (etcd #15247 #12528)
 
 
 def a_leader_sleeps_while_another_renews() -> None:
@@ -291,7 +291,7 @@ def a_leader_sleeps_while_another_renews() -> None:
 
 
 def _expire_by_the_proposer_s_opinion(patch: pytest.MonkeyPatch) -> None:
-    """As if the command named what had to go, and followed the leadership."""
+    """Let the proposer decide what expires, and forward its command to the new leader."""
 
     def apply_expire(batch: WriteBatch, op: Expire) -> Any:
         for record_key, _ in list(batch.scan(keys.DEADLINE, keys.DEADLINE_END))[: op.limit]:
@@ -313,7 +313,7 @@ def test_pitfall_03_shows_when_the_proposer_decides(monkeypatch: pytest.MonkeyPa
         a_leader_sleeps_while_another_renews()
 
 
-# --- 40: a clock's opinion hides a key, and a failover brings it back
+# --- 40: a replica's own clock hides a key, and a failover brings it back
 
 
 def what_is_overdue_is_there_until_an_entry_removes_it() -> None:
@@ -321,7 +321,7 @@ def what_is_overdue_is_there_until_an_entry_removes_it() -> None:
     script.start()
     script.lead(N1)
     _put_with_ttl(script, "a", 1.0)
-    # The removal is proposed and reaches nobody: the leader knows that the key is due, and may not say so.
+    # Drop the expiry entry. The leader knows that the key is due, but must still return it.
     script.sift(lambda source, target, message: not (type(message) is AppendRequest and message.entries))
     script.run(1.5)
     assert script.value(N1, "a") == "1", "what is there for a write is there for a read"
@@ -335,7 +335,7 @@ def what_is_overdue_is_there_until_an_entry_removes_it() -> None:
 
 
 def _hide_what_is_overdue(patch: pytest.MonkeyPatch) -> None:
-    """As if a replica's own clock could say that a key has gone."""
+    """Report a key as absent as soon as it is due by the replica's own clock."""
     serve = Replica.serve
 
     def hide(replica: Replica, call: Call, staleness_s: float | None = None) -> None:

@@ -1,4 +1,4 @@
-"""Schedules of the list of pitfalls that are about transactions, each shown to fail without its guard."""
+"""The pitfalls of transactions: schedules on whole clusters, each shown to fail without its guard."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def _is(message: peer.PeerMessage, code: int) -> bool:
     return any(op[0] == code for op in _ops_in(message))
 
 
-# --- 32: the coordinator loses a vote and somebody else finishes
+# --- 32: the coordinator loses a vote, and another node finishes the transaction
 
 
 def one_vote_is_lost_and_a_reader_finishes() -> None:
@@ -93,7 +93,7 @@ def test_pitfall_32_second_application_is_caught_without_its_guard(monkeypatch: 
 
 
 def coordinator_is_cut_off_until_its_commit_is_forgotten(**headers: str) -> int:
-    """The status of the answer. Both shards vote yes, and the coordinator hears neither."""
+    """Both shards vote yes, and the coordinator gets neither vote. Returns the status of its answer."""
     bank = Bank()
     script = bank.script
     script.network.sift = lambda source, target, message: (
@@ -248,7 +248,7 @@ class TestPitfall33:
             schedule()
 
 
-# --- 34: what was compared expires before the decision
+# --- 34: a compared key expires before the decision
 
 
 def compared_key_is_due_before_the_decision() -> None:
@@ -358,7 +358,7 @@ def _keep_conflicts_as_results(patch: pytest.MonkeyPatch) -> None:
         return answer
 
     patch.setattr("kvstore.store.machine.apply_once", run_and_keep)
-    # As it would then be: a result, which its caller gets.
+    # With this bug the conflict is a result, so the caller gets it instead of waiting.
     patch.setattr(Replica, "_hold_write", _answer_with_the_conflict)
 
 

@@ -1,6 +1,6 @@
 """Watches lose nothing, repeat nothing and never go back: schedules on whole clusters.
 
-Each schedule runs twice: as it ships, and with its guard taken away. It must fail then, or it proves nothing.
+Each schedule runs twice: on the real code, and with its guard removed, where it must fail.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ KINDS = ("put", "delete", "expire")
 
 
 class Stream:
-    """The caller's end of a watch, `room` pieces wide."""
+    """The client's end of a watch. It applies backpressure after `room` pieces."""
 
     def __init__(
         self, script: Script, at: NodeId, query: str = "", room: int = 1_000_000, *, waits: bool = True
@@ -117,7 +117,7 @@ def numbers(start: int, end: int) -> list[str]:
     return [str(number) for number in range(start, end)]
 
 
-# --- 24: history goes while somebody is slow
+# --- 24: history is compacted while a reader is slow
 
 
 def history_goes_while_a_reader_is_slow() -> None:
@@ -135,7 +135,7 @@ def history_goes_while_a_reader_is_slow() -> None:
 
 
 def _go_on_behind_the_gap(patch: pytest.MonkeyPatch) -> None:
-    """What is compacted is passed over."""
+    """Silently skip compacted changes."""
 
     def skip(feed: Feed, run: LogCursor, oldest: int) -> None:
         run.at = positions.before(oldest)
@@ -144,7 +144,7 @@ def _go_on_behind_the_gap(patch: pytest.MonkeyPatch) -> None:
 
 
 def _read_what_is_left(patch: pytest.MonkeyPatch) -> None:
-    """The change log begins where it begins, whatever was asked for."""
+    """Answer a query for compacted changes from the start of the remaining change log."""
     answer = Changes.answer
 
     def read(query: Changes, engine: Any, meta: Any) -> Any:
@@ -193,7 +193,7 @@ def a_watch_begins_at_a_node_that_is_behind() -> None:
 
 
 def _begin_with_what_is_known_here(patch: pytest.MonkeyPatch) -> None:
-    """No index is confirmed before a watch begins."""
+    """Begin a watch without confirming a read index."""
     read = Router.read
 
     def stale(router: Router, shard: Any, query: Any, consistency: str, deadline: float) -> Any:
@@ -215,7 +215,7 @@ def readers_of_different_age_share_a_replay() -> None:
 
 
 def _tell_all_that_is_read(patch: pytest.MonkeyPatch) -> None:
-    """A part is told what its run reads, wherever it stood itself."""
+    """Deliver every event that a cursor reads to all its subscriptions, whatever their positions."""
     tell = Feed._deliver
 
     def everything(feed: Feed, run: LogCursor, events: list[Any]) -> None:
@@ -247,7 +247,7 @@ def a_watch_is_cut_amid_the_changes_of_one_revision() -> None:
 
 
 def _stand_behind_the_revision(patch: pytest.MonkeyPatch) -> None:
-    """The position of a change is that behind its whole revision."""
+    """Give each change the position after its whole revision."""
 
     def make(shard: Any, revision: int, *fields: Any) -> Event:
         return Event(shard, revision, *fields[:-1], positions.behind(revision))
@@ -256,7 +256,7 @@ def _stand_behind_the_revision(patch: pytest.MonkeyPatch) -> None:
 
 
 def _stand_before_the_revision(patch: pytest.MonkeyPatch) -> None:
-    """A position names revisions only, and a revision that is not over is not seen."""
+    """Encode only revisions in positions, so that a partly delivered revision counts as unseen."""
     patch.setattr(positions, "_packed", lambda at: positions.revision_of(at) - 1)
 
 
@@ -277,7 +277,7 @@ def a_reader_stops_and_reads_again() -> None:
 
 
 def _drop_what_does_not_fit(patch: pytest.MonkeyPatch) -> None:
-    """A watch whose reader is slow stays with the feeds, and what does not fit is dropped."""
+    """Keep a slow watcher on the live feeds, and drop the events that do not fit."""
     write = Watcher._write
 
     def pause(watcher: Watcher) -> None:
@@ -318,7 +318,7 @@ def something_happens_between_the_list_and_the_watch() -> None:
 
 
 def _name_what_is_newest(patch: pytest.MonkeyPatch) -> None:
-    """A list's position is where its shards are when it is answered, not where the list was taken."""
+    """Give a list the shards' positions at the time of the answer, not those of the list's snapshot."""
     cursor = Scan.page
 
     async def page(scan: Any, limit: int | None = None) -> Any:
@@ -334,7 +334,7 @@ def _name_what_is_newest(patch: pytest.MonkeyPatch) -> None:
 
 
 def _begin_now(patch: pytest.MonkeyPatch) -> None:
-    """A watch begins with what is newest, wherever it was asked to."""
+    """Begin every watch at the newest revision, ignoring the requested position."""
     begin = Watching.open
 
     def start(watching: Any, context: Any, plan: Any, *arguments: Any) -> Any:
@@ -344,7 +344,7 @@ def _begin_now(patch: pytest.MonkeyPatch) -> None:
 
 
 def _begin_a_little_earlier(patch: pytest.MonkeyPatch) -> None:
-    """To be sure that nothing is lost, the revision of the list is told again."""
+    """Begin a watch one revision early, so that the list's last revision is delivered again."""
     unpacked = positions._unpacked
     patch.setattr(positions, "_unpacked", lambda packed: max(0, unpacked(packed) - positions.before(1)))
 

@@ -1,4 +1,4 @@
-"""Bugs that are planted are found: a few here, all of them among the long tests."""
+"""The simulator finds the planted bugs: a few by default, all of them in the long tests."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SOON = (
     "sessions_ignored",
     "sessions_lost_at_restart",
 )
-"""Found within the first few seeds, short ones; `python -m tests.sim.planted` tells the seed of each."""
+"""Bugs that the first few short seeds find. `python -m tests.sim.planted` prints the seed for each."""
 SEEDS = range(1, 201)
 
 
@@ -55,7 +55,7 @@ def test_planted_bug_is_found_within_200_seeds(name: str) -> None:
 @pytest.mark.sim_long
 @pytest.mark.timeout(7200)
 def test_half_of_the_planted_bugs_show_without_invariants() -> None:
-    """Seed by seed, until half have shown: some never do from outside."""
+    """Run seed after seed until half of the bugs have shown. Some never show from outside."""
     hidden = dict(MUTATIONS)
     for seed in SEEDS:
         for name, mutation in list(hidden.items()):

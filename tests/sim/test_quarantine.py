@@ -53,7 +53,7 @@ def test_pitfall_29_a_damaged_replica_never_helps_to_elect(story: Story, is_last
 
 
 def forget_marks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Take the guard away: a replica goes on with what damage has left of its log."""
+    """Remove the guard: a damaged replica continues with the remains of its log."""
     careful = Wal.open
 
     def careless(*arguments: Any) -> tuple[Wal, Recovered]:
@@ -79,7 +79,7 @@ def test_pitfall_29_happens_without_the_quarantine(story: Story, monkeypatch: py
 def test_a_replica_that_its_leader_proves_wrong_is_quarantined(
     story: Story, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Damage that the log did not show is seen once the leader says what was acknowledged."""
+    """Damage that the log did not reveal is detected when the leader reports what was acknowledged."""
     with monkeypatch.context() as patched:
         forget_marks(patched)
         story.lead_elsewhere(N1)
@@ -112,7 +112,7 @@ def test_a_damaged_replica_acknowledges_nothing_and_supports_no_leader(story: St
 
 
 def test_a_copy_in_the_making_answers_no_reads_of_its_own(story: Story) -> None:
-    """An empty learner hears its leader; a stale read must not take that for knowing everything."""
+    """An empty learner hears its leader, but must not conclude that it is fresh enough for stale reads."""
     story.lose_replica()
     cut_logs(story)
     story.ask(N2, "POST", f"/v1/shards/{SHARD}/rebuild", b'{"node":"n1"}')

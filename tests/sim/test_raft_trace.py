@@ -34,13 +34,13 @@ EVENTS = {
 
 
 class Replayed:
-    """What one replica must look like by the lines read so far."""
+    """The state of one replica according to the lines read so far."""
 
     def __init__(self) -> None:
         self.seq = 0
         self.term = 0
         self.term_sent = 0
-        """Highest own term that left in a message: it is on disk."""
+        """The highest term that the replica has sent in a message, which must therefore be on disk."""
         self.last_index = 0
         self.terms: dict[int, int] = {}
         """Term of each entry that is known."""

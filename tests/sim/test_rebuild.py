@@ -249,7 +249,7 @@ def test_asking_twice_is_asking_once(story: Story) -> None:
     story.check_whole()
 
 
-# ---- what is left
+# ---- cleanup
 
 
 def test_a_destroyed_replica_leaves_neither_log_nor_directory_behind(story: Story) -> None:
@@ -296,13 +296,13 @@ def test_a_late_word_for_another_incarnation_destroys_nothing(story: Story) -> N
     story.check_whole()
 
 
-# ---- anything at any time
+# ---- random faults
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_a_rebuild_under_random_faults_loses_nothing(seed: int) -> None:
-    """Clients, crashes, cuts and a bad network all through it; at the end every voter is there and equal."""
+    """A rebuild amid clients, crashes, cuts and a bad network. In the end all voters exist and are equal."""
     story = Story(seed=1000 + seed)
     rng, cluster = Random(f"rebuild/{seed}"), story.cluster
     history = History()

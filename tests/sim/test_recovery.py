@@ -1,4 +1,4 @@
-"""Two of three nodes are lost for good, and the shards go on from what the third one has."""
+"""Two of three nodes are lost permanently, and the shards are recovered from the third node's replicas."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ N4, N5 = NodeId("n4"), NodeId("n5")
 
 
 def ask(script: Script, step: str, at: NodeId = N1, **fields: Any) -> Response | None:
-    """None: the node was lost meanwhile."""
+    """Request one step of the recovery. None if the node died meanwhile."""
     body = msgspec.json.encode({"step": step, "revision": REVISION, **fields})
     pending = script.send(at, "POST", "/v1/cluster/recover", body, JSON | {"KV-Timeout": "20s"})
     script.run_until(
@@ -40,7 +40,7 @@ def done(script: Script, step: str, at: NodeId = N1, **fields: Any) -> Any:
 
 
 def judge_anew(script: Script) -> None:
-    """Old members, and what they alone had committed, count no more."""
+    """Reset the invariant checker: the old members, and entries that only they had, no longer count."""
     script.world.after_event = ClusterInvariants(script.cluster, script.violations).after_event
 
 
@@ -50,7 +50,7 @@ def lose(script: Script, *names: NodeId) -> None:
 
 
 def recover(script: Script) -> list[Any]:
-    """All steps; the torn transactions."""
+    """Run all steps of the recovery, and return the torn transactions."""
     done(script, "take", dead=DEAD)
     judge_anew(script)
     torn: list[Any] = done(script, "settle")["torn"]
@@ -59,13 +59,13 @@ def recover(script: Script) -> list[Any]:
 
 
 def transfer_on_and_on(bank: Bank, seconds: float) -> None:
-    """One from the first account to the second, every few milliseconds, from every node."""
+    """Transfer 1 from the first account to the second every few milliseconds, from every node."""
     for step in range(int(seconds / 0.004)):
         bank.script.world.after(0.004 * step, bank.transfer, (N1, N2, N3)[step % 3], 0, 1)
 
 
 def check_sum(bank: Bank, torn: list[Any]) -> None:
-    """Whatever the transfers have come to, only the torn ones have changed the sum, by one each."""
+    """Check that only the torn transfers have changed the sum, by one each."""
     amounts = {bank.accounts[0]: -1, bank.accounts[1]: 1}
     missing = sum(amounts[key] for each in torn for key in each["keys"])
     assert all(each["certain"] for each in torn)
@@ -91,7 +91,7 @@ def test_all_shards_go_on_from_the_copies_that_are_left(seed: int) -> None:
 
 
 def leave_behind(script: Script, shard: int) -> None:
-    """Nothing that is written in the shard reaches n1 any more."""
+    """Stop replicating the shard's entries to n1."""
 
     def lose_appends(source: NodeId, target: NodeId, message: peer.PeerMessage) -> peer.PeerMessage | None:
         is_lost = (
@@ -111,7 +111,7 @@ def test_the_sum_is_wrong_by_what_is_named_as_torn_and_nothing_else(seed: int) -
     script = bank.script
     transfer_on_and_on(bank, 1.0)
     script.run(0.4)
-    # n1 leads the first account's shard, and so knows all of it.
+    # n1 leads the first account's shard, so it has all of that shard's entries.
     leave_behind(script, 1)
     script.run(0.3)
     lose(script, N2, N3)
@@ -229,7 +229,7 @@ def test_nodes_that_are_added_get_their_replicas() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_shards_that_have_kept_their_majority_go_on_meanwhile(seed: int) -> None:
-    """Five nodes, two lost: transactions reach from shards that lost it into others that did not."""
+    """Two of five nodes are lost. Transactions span shards with and without a surviving majority."""
     script = Script(seed=seed, nodes=5, shards=8, replication=3)
     script.start()
     shard_of = script.process(N1).node.router.shard_of

@@ -1,6 +1,6 @@
 """Whole clusters under random faults: a few seeds by default, many behind `-m sim_long`.
 
-A failure prints the command that replays it. Its seed then joins the corpus, with its story.
+A failure prints the command that replays it. Add its seed to `CORPUS`, with a description of the bug.
 """
 
 from __future__ import annotations
@@ -31,13 +31,12 @@ CORPUS = {
     1489: "a snapshot was dropped as unused while its receiver waited for its pace: a shard stood still",
     1737: "a killed process left its identity to the page cache, and the next one's power cut took it",
 }
-"""Seeds that failed once. Whatever changes in the product moves a seed, so each story has a test of its own
-too."""
+"""Seeds that once failed. Any change of the product alters a seed's run, so each bug has its own test too."""
 RARE = (82, 89)
-"""They come to what seeds 1 to 50 do not: a changed or rebuilt group, a damaged copy, a full disk."""
+"""Seeds that reach what 1 to 50 do not: a changed or rebuilt group, a damaged replica, a full disk."""
 SEEDS = sorted({*range(1, 51), *CORPUS, *RARE})
 QUICK_SEEDS = (3, 5)
-"""Again among those of `-m slow`."""
+"""The seeds of the default suite. They run again with `-m slow`."""
 
 LONG_SEEDS, SEEDS_PER_TEST = 2000, 50
 
@@ -84,7 +83,7 @@ def test_watches_of_several_keys_get_every_change_through_faults(monkeypatch: py
 
 
 def test_every_module_of_a_node_runs_here_or_is_listed_as_replaced() -> None:
-    """In a process of its own, where no other test has loaded anything."""
+    """Lists the modules in a fresh process, into which no other test has imported anything."""
     listing = (
         "import pkgutil, sys, kvstore, tests.sim.scenario\n"
         "for module in pkgutil.walk_packages(kvstore.__path__, 'kvstore.'):\n"
@@ -111,7 +110,7 @@ def _trace(seed: int, hash_seed: int) -> subprocess.Popen[bytes]:
 
 @pytest.mark.slow
 def test_same_seed_same_trace_in_any_process() -> None:
-    """Also where sets of strings are in another order: a replay needs no luck."""
+    """Even with another PYTHONHASHSEED, which changes the order of sets of strings."""
     runs = [_trace(seed, hash_seed) for seed, hash_seed in ((3, 1), (3, 2), (4, 1))]
     traces = [run.communicate()[0].decode().splitlines() for run in runs]
     assert [run.returncode for run in runs] == [0, 0, 0]

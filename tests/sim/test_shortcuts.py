@@ -1,4 +1,4 @@
-"""What makes a node fast must not make it wrong: each schedule holds, and fails with its planted bug."""
+"""Optimizations must not break correctness: each schedule passes, and fails with its planted bug."""
 
 from __future__ import annotations
 

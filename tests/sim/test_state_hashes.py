@@ -1,4 +1,4 @@
-"""Running replicas compare their state hashes, and a difference is reported with what to do."""
+"""Running replicas compare their state hashes, and a difference is reported with advice."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def started() -> Script:
 
 
 def diverge(script: Script, node: NodeId) -> None:
-    """Damage one record behind the store's back. The next write of that key keeps it as an old version."""
+    """Corrupt one record directly in the engine. The next write of the key copies it into an old version."""
     script.world.after_event = lambda: None
     machine = script.replica(node).machine
     machine._engine.write({b"hk0": machine._engine.get(b"hk0")[:-1] + b"!"})

@@ -1,4 +1,4 @@
-"""A transaction's coordinator dies at each step of it; what it left behind comes to an end by itself."""
+"""A coordinator dies at each step of a transaction, and the cluster resolves the transaction by itself."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_transfer_whose_coordinator_dies_happens_whole_or_not_at_all(
     for step in range(1, 200):
         bank, answer, was_killed = _transfer_with_a_death(step, victim, accounts, who)
         if who:
-            # Another node is asked at once, while the dead one's prepares are still there.
+            # Retry at another node at once, while the dead coordinator's prepares still exist.
             other = N2 if victim == N1 else N1
             again = bank.transfer(other, *accounts, KV_Timeout="8s", **who)
             bank.script.run_until(lambda again=again: again.is_done, 9.0, "the retry is answered")  # type: ignore[misc]
@@ -105,7 +105,7 @@ def test_everybody_dies_after_the_votes() -> None:
 
 
 def test_slow_participant_keeps_the_others_waiting_and_then_all_agree() -> None:
-    """One shard has no quorum: nobody can know what it voted."""
+    """One shard has no quorum, so no node can learn its vote."""
     bank = Bank()
     script = bank.script
     bank.transfer(N3, KV_Timeout="1s")
@@ -120,7 +120,7 @@ def test_slow_participant_keeps_the_others_waiting_and_then_all_agree() -> None:
 
 
 def test_cut_off_coordinator_comes_back_to_a_decision() -> None:
-    """It is cut off with its votes in hand; the others have decided when it returns."""
+    """The coordinator is cut off after the prepares. The other nodes have decided when it returns."""
     bank = Bank()
     script = bank.script
     answer = bank.transfer(N3, KV_Timeout="8s")

@@ -1,4 +1,4 @@
-"""What a node gives back after a burst of writes, and when it does not."""
+"""When a node releases memory after a burst of writes, and when it does not."""
 
 from kvstore.node.disk.trim import TrimSettings
 from tests.sim.script import N1, N2, N3, Script
