@@ -1,4 +1,4 @@
-"""Programs that are run by hand, and rarely: whatever they import from here must still be there."""
+"""The benchmarks are rarely run, so this checks that their imports from the project still work."""
 
 import sys
 from importlib import import_module
@@ -9,7 +9,7 @@ import pytest
 
 BENCH = Path(__file__).parents[1] / "bench"
 RIVALS = ("cachebox", "etcd3gw", "growthbook", "redis", "redis.asyncio")
-"""Modules of the extra `bench`. Stand-ins for them let the imports of this project be checked everywhere."""
+"""Modules of the extra `bench`. They are stubbed, so that the test also runs without that extra."""
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in BENCH.glob("*.py")))

@@ -106,12 +106,12 @@ def test_the_gateway_of_the_compose_file_fits_its_services() -> None:
     named = {address.partition(":")[0] for address in settings.store}
     named |= {url.split("/")[2].partition(":")[0] for each in settings.backends.values() for url in each.urls}
     assert named <= set(services)
-    # Who asks for the nodes gets the nodes only.
+    # Without a profile, only the nodes are started.
     assert {name for name, each in services.items() if "profiles" not in each} == {"n1", "n2", "n3"}
 
 
 def test_one_service_of_the_compose_file_builds_the_image_of_all() -> None:
-    """Builds of one tag that run side by side fail with "image already exists"."""
+    """Concurrent builds of the same tag fail with "image already exists"."""
     services = yaml.safe_load((DEPLOY.parent / "docker-compose.yml").read_text())["services"]
     assert [name for name, each in services.items() if "build" in each] == ["n1"]
     assert len({each["image"] for each in services.values()}) == 1

@@ -1,4 +1,4 @@
-"""`OsFiles` on a real disk and `SimFiles` in memory keep the same promises, and what may break, breaks."""
+"""`OsFiles` on a real disk and `SimFiles` in memory meet the same contract, and `SimFiles` injects faults."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Whatever belongs to a process is judged by the pid, whether the fork runs Python's hooks or not.
+"""Per-process state detects a fork by the pid, whether or not the fork runs Python's hooks.
 
-Each story runs in a process of its own, away from the threads of the cluster."""
+Each scenario runs in its own process, away from the threads of the cluster.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is installed with the package is what its code uses, and the service file fits the settings."""
+"""The declared dependencies match the package's imports, and the service file matches the settings."""
 
 import ast
 import configparser

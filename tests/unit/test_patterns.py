@@ -137,7 +137,7 @@ def test_a_pattern_is_hidden_if_earlier_ones_cover_all_of_it(earlier, later, is_
 
 
 def test_earlier_patterns_that_begin_differently_are_not_tried(monkeypatch):
-    """A gateway asks this for each of its routes, at every start and change."""
+    """A gateway makes this check for each of its routes, at every start and reload."""
     tried = []
     monkeypatch.setattr(Pattern, "covers", lambda self, _: tried.append(self.text))
     assert not Pattern("/a/b").is_hidden_by([Pattern("/x/*"), Pattern("POST /a/*"), Pattern("/a/c")])

@@ -1,4 +1,4 @@
-"""The cache of one process."""
+"""The in-process cache."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvstore.errors import InvalidArgument
 
 @pytest.fixture
 def clock(monkeypatch):
-    """Seconds that go by only when a test says so."""
+    """A clock that only the test advances."""
     now = [1000.0]
     monkeypatch.setattr(caches.time, "monotonic", lambda: now[0])
     return now
@@ -68,7 +68,7 @@ def test_what_is_no_weight():
 
 
 def waiters(cache, key, count):
-    """Wait until so many have come to the load of the key, besides the one who loads."""
+    """Wait until the given number of callers wait for the key's load, not counting the caller that loads."""
     load = cache._loads._loads[key]
     while len(load._condition._waiters) + len(load._done_callbacks) < count:
         threading.Event().wait(0.001)

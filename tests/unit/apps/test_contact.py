@@ -1,4 +1,4 @@
-"""When the cluster is taken to be away, by a clock of the test."""
+"""When the cluster is considered unreachable, on a clock that the test controls."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_an_election_is_waited_for_once():
 
 
 class Cluster:
-    """Drives a plan against nodes that `answer` says everything of."""
+    """Drives a plan against nodes whose responses come from `answer`."""
 
     def __init__(self, answer):
         self.now, self.sent = 100.0, []

@@ -1,4 +1,4 @@
-"""The middlewares before real frameworks: a request is counted by the pattern of its handler."""
+"""The middlewares in real web frameworks: a request is counted under the route pattern of its handler."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ from kvstore.limiter.policy import parse_policy
 from kvstore.limiter.subject import caller
 
 ROUTES = ("/hello", "/café", "/files/{name}/raw")
-"""Each handler names its route in the field `Route` of its answer, by its number."""
+"""Each handler returns the index of its route in the response header `Route`."""
 
 
 class Counter(BlockingLimiter):
-    """Admits all, and keeps the subjects that a policy by endpoint counts."""
+    """Admits every request, and records the subjects that a per-endpoint policy would count."""
 
     def __init__(self, *patterns):
         policy = parse_policy({"by": "endpoint", "rate": "9/hour", "endpoints": list(patterns)})
@@ -81,7 +81,7 @@ urlpatterns = [
 
 def django_app(make):
     if not django.conf.settings.configured:
-        # Without a time zone and logging of its own, Django leaves this process as it is.
+        # Without its own time zone and logging settings, Django changes no global state of this process.
         django.conf.settings.configure(
             ROOT_URLCONF=__name__, USE_TZ=False, TIME_ZONE=None, LOGGING_CONFIG=None
         )

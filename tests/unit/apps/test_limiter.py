@@ -1,4 +1,4 @@
-"""The limiter of one process."""
+"""The in-process limiter."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvstore.errors import InvalidArgument
 
 @pytest.fixture
 def clock(monkeypatch):
-    """Seconds that go by only when a test says so."""
+    """A clock that only the test advances."""
     now = [1000.0]
     monkeypatch.setattr(limiter.time, "monotonic_ns", lambda: int(now[0] * 1e9))
     return now

@@ -1,4 +1,4 @@
-"""The strategies of `limits` on our storage, beside the same on its own in memory."""
+"""The strategies of `limits` on our storage, compared with the same strategies on its in-memory storage."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ def test_all_counters_at_once_are_not_cleared(cluster):
 
 @pytest.fixture(params=["kvstore", "async+kvstore"])
 def limiter_of(cluster, request):
-    """Makes a function that calls a method of a strategy, of either kind."""
+    """Returns a function that calls a method of a strategy, whether the strategy is sync or async."""
     storage = storage_from_string(uri_of(cluster, request.param))
     with asyncio.Runner() as runner:
 

@@ -1,4 +1,4 @@
-"""The three middlewares, each before an application of its kind, and whom they count."""
+"""The ASGI, WSGI and aiohttp middlewares, and how they identify the caller to count."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LIMIT = parse_limit({"rate": "2/minute"})
 
 
 class Judge(BlockingLimiter):
-    """Limits each caller to two a minute, in this process. Keeps what it was asked."""
+    """Limits each caller to two requests a minute, in this process, and records the checks."""
 
     def __init__(self):
         self.limiter = Limiter("2/minute")
@@ -208,7 +208,7 @@ async def test_a_leaky_bucket_holds_requests_back(before, monkeypatch):
     assert slept == [0.25]
 
 
-# What only one of them has.
+# Features of a single middleware.
 
 
 async def test_a_websocket_is_refused_before_it_is_open():

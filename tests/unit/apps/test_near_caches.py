@@ -1,4 +1,4 @@
-"""Keys of the store in a program's memory."""
+"""Near caches: copies of the store's keys in a program's memory."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ def cluster():
 
 @pytest.fixture
 def other(cluster):
-    """Another program."""
+    """The client of another program."""
     with Client(*cluster.endpoints) as client:
         yield client
 
 
 @pytest.fixture
 def clock(monkeypatch):
-    """Seconds that the near cache believes to have gone by besides the real ones."""
+    """Seconds that are added to the near cache's clock."""
     more = [0.0]
     real = near_caches.claim_s
     monkeypatch.setattr(near_caches, "claim_s", lambda: real() + more[0])
@@ -38,7 +38,7 @@ def clock(monkeypatch):
 
 
 class Driven:
-    """A near cache whose calls are carried out one by one, also if they have to be awaited."""
+    """A blocking wrapper around a near cache, sync or async."""
 
     def __init__(self, near, client, run):
         self.near, self.client, self._run = near, client, run
@@ -59,7 +59,7 @@ class Driven:
 
 @pytest.fixture(params=["blocking", "asyncio"])
 def make(request, cluster):
-    """Make a near cache on a client of its own."""
+    """Create a near cache with its own client."""
     opened = []
 
     async def awaited(made):
@@ -82,7 +82,7 @@ def make(request, cluster):
 
 
 def begin_outage(cluster, *nears):
-    """The store refuses every request, and the clients of these near caches give up soon."""
+    """Make the store refuse every request, and shorten the timeouts of these near caches' clients."""
     cluster.before = lambda seen: problem(503, "unavailable")
     for each in nears:
         each.client._driver.timeout_s = 0.1

@@ -122,7 +122,8 @@ class TestInMemory:
 
     @pytest.mark.parametrize("is_lost", [False, True])
     def test_a_put_goes_on_when_the_leader_changes(self, cluster, kv, is_lost):
-        """As new if none of its copies came before. Else what is there goes, for it may be older."""
+        """The put is stored if no copy of it arrived before. Otherwise the entry is removed: it may be
+        stale."""
         pages, expected = SharedCache(kv, "pages"), None if is_lost else b"3"
         pages.put("k", "1")
         # Back at the same node, the put reaches a leader of a later term without a wrong route.
@@ -278,7 +279,7 @@ def test_a_function_is_forgotten_behind_its_wrappers(kv):
         shop.forget(lambda article: north(article), "tea")
 
 
-# Loads that are overtaken.
+# Loads that a concurrent change overtakes.
 
 
 def test_a_call_after_a_put_does_not_get_what_an_earlier_load_brings(cluster, kv):

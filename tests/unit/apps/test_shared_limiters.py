@@ -1,4 +1,4 @@
-"""`AsyncLimiter(kv)` and `Limiter(kv)` against the contract's routes."""
+"""`AsyncLimiter(kv)` and `Limiter(kv)` against a cluster's rate limit routes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def cluster():
 
 @pytest.fixture(params=["async", "blocking"])
 def shared(cluster, request):
-    """`check` of both kinds, for tests that ask one thing after another."""
+    """The `check` of the async or the blocking limiter, for tests that make one check at a time."""
     if request.param == "blocking":
         with Client(*cluster.endpoints) as kv:
             yield Limiter(kv).check
@@ -152,7 +152,7 @@ def test_without_leave_to_read_the_policies_the_cluster_judges_each_check(cluste
 
 
 def test_a_forked_process_goes_on_by_itself(cluster):
-    """As servers do that load an application before they fork."""
+    """Some servers load the application first, and then fork their workers."""
     cluster.put_policy("all", {"by": "all", "rate": "2/minute"})
     with Client(*cluster.endpoints) as kv:
         limiter = Limiter(kv)
@@ -165,7 +165,7 @@ def test_a_forked_process_goes_on_by_itself(cluster):
     assert child.exitcode == 11
 
 
-# Together.
+# Concurrent checks.
 
 
 async def test_checks_of_the_same_time_share_requests(cluster):
@@ -226,7 +226,7 @@ async def test_a_wrong_check_is_no_fault_of_the_others(cluster):
     assert found[2].allowed
 
 
-# In advance.
+# Allowances that are fetched in advance.
 
 
 async def test_frequent_requests_are_paid_for_in_advance(cluster):
@@ -292,12 +292,12 @@ def test_what_is_remembered_is_bounded():
     assert table.get(1) is None
 
 
-# Without the cluster.
+# Outages of the cluster.
 
 
 @pytest.fixture
 def outage(monkeypatch, cluster):
-    """Begins when it is called, and ends when it is called again. Meanwhile the limiter gives up soon."""
+    """A function that starts an outage, and ends it on the next call. The limiter's timeouts are short."""
     monkeypatch.setattr(contact, "ASK_GAP_S", 0.05)
     silence_s = contact.SILENCE_S
 

@@ -1,4 +1,4 @@
-"""The files of a backup: no byte of them can change or lack unnoticed. And the rests of who makes one."""
+"""Backup files, in which every changed or missing byte is detected, and the pacing of a backup."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A put is carried out once, or known to be too old to tell."""
+"""A put is applied at most once, or is recognized as too old to deduplicate."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_what_began_before_the_term_is_too_old_and_so_is_any_other_date() -> Non
 
 
 def test_no_put_is_new_twice_however_many_come_between() -> None:
-    """The first copy is sent at any date, the others come at any time after it."""
+    """The first copy is sent in any epoch, and its duplicates arrive at any later time."""
     rng, term, puts_max = Random(1), RecentPuts(1, 5), 5
     sent: list[tuple[int, int]] = []
     done = set()

@@ -1,4 +1,4 @@
-"""The description of a cache, as people and programs write it."""
+"""Parsing the definition of a cache."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What a cache keeps, and for how long."""
+"""Which entries a cache keeps, and for how long."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What goes first when a cache is full."""
+"""Which entry each policy evicts when a cache is full."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_lfu_forgets_how_popular_something_was_once():
 
 
 class SieveAsPublished:
-    """One queue, the oldest first, and a hand that moves through it."""
+    """Reference SIEVE: one queue, oldest entry first, and a hand that moves through it."""
 
     def __init__(self, capacity):
         self.capacity, self.queue, self.used, self.hand = capacity, [], set(), 0

@@ -1,4 +1,5 @@
-"""Linearizability by trying every order: slow, obvious, and written without the checker's code."""
+"""A reference checker of linearizability that tries every order. Slow, and independent of the real
+checker."""
 
 import random
 from collections.abc import Iterator, Sequence
@@ -8,7 +9,7 @@ from typing import Any
 from chaos.history import Operation
 
 Cell = tuple[str | None, int | None, int]
-"""Value, revision (None: not told by anyone yet), and the revision that it must exceed."""
+"""Value, revision (None if no answer has revealed it yet), and a bound that the revision must exceed."""
 
 
 def is_linearizable(history: Sequence[Operation]) -> bool:
@@ -39,7 +40,7 @@ def _explains(order: Sequence[Operation], position: int, cells: dict[str, Cell])
 
 
 def _after(operation: Operation, cells: dict[str, Cell]) -> Iterator[dict[str, Cell]]:
-    """The worlds after the operation, none if its answer cannot be given in this one."""
+    """The possible states after the operation; empty if its answer is impossible in this state."""
     argument, result = operation.argument or {}, operation.result
     if operation.kind == "scan":
         if operation.outcome == "unknown":
@@ -134,7 +135,7 @@ def _run(
         if current is not None:
             return _at_revision(key, current, cells)
         if "if_revision" in argument and value is not None and cells[key][1] is None:
-            return cells  # its revision was never told, so it may well be another one
+            return cells  # the revision was never revealed, so it may differ
         return cells if _precondition(argument, key, cells) is None else None
     world = _precondition(argument, key, cells)
     if world is None:
@@ -172,7 +173,7 @@ def _precondition(argument: dict[str, Any], key: str, cells: dict[str, Cell]) ->
 
 
 class World:
-    """A correct store that answers in one order; its histories are linearizable by construction."""
+    """A correct, sequential store, whose histories are linearizable by construction."""
 
     def __init__(self, rng: random.Random, tells_revisions: bool, numbers: bool) -> None:
         self.rng = rng

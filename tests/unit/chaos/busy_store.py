@@ -8,10 +8,9 @@ from chaos.history import Operation
 
 
 def busy_history(operations: int, keys: int, clients: int, unknown: float, seed: int) -> list[Operation]:
-    """Each client does one operation after the other; each takes effect at a moment inside its interval.
+    """Each client runs one operation at a time, and each operation takes effect within its interval.
 
-    `unknown` is the share of operations whose answer is lost; every second of those took effect.
-    """
+    `unknown` is the share of operations whose answer is lost. Half of those operations take effect."""
     rng = random.Random(seed)
     ready = [(rng.random() / 100, client) for client in range(clients)]
     heapq.heapify(ready)

@@ -1,4 +1,4 @@
-"""An HTTP server that answers as told, and remembers what arrived."""
+"""An HTTP server that gives scripted answers, and records its requests."""
 
 import asyncio
 import json
@@ -22,7 +22,7 @@ class Answer(NamedTuple):
 
 
 HANG_UP = Answer(0)
-"""Read the request, then close without a word."""
+"""Read the request, then close the connection without answering."""
 
 Script = Callable[[Arrived], Answer]
 

@@ -1,4 +1,4 @@
-"""The bank's judge: what it lets pass, and each kind of wrong answer that it must see."""
+"""The bank checker accepts correct histories, and detects each kind of wrong answer."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Rules for the kernel: each where it bites, and what is counted belongs to a link again."""
+"""The kernel rules for network faults: where each rule applies, and how its counters map back to links."""
 
 import struct
 from collections import Counter

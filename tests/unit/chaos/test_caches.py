@@ -1,4 +1,4 @@
-"""The checker of caches: it finds what is wrong, and nothing in what is right."""
+"""The cache checker detects violations, and accepts correct histories."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_found_is(name: str) -> None:
 
 
 def general(number: int, operation: Operation) -> Operation:
-    """The same for the general checker, to which a miss is a write that nobody else sees."""
+    """The same history for the general checker, in which a miss is a write that no other client sees."""
     kind, argument = operation.kind.removeprefix("cached-"), operation.argument
     if kind == "get" and operation.result is None:
         kind, argument = "put", {"value": f"nothing {number}"}

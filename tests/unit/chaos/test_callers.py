@@ -1,4 +1,4 @@
-"""What a client of the chaos runs may claim about an operation, from the answers that it got."""
+"""Which outcome a chaos client may record for an operation, given the answers that it received."""
 
 import json
 
@@ -12,7 +12,7 @@ WRITTEN = Answer(201, {"revision": 7, "version": 1, "created": True}, {"KV-Clock
 
 
 def in_turn(*answers: Answer) -> Script:
-    """The answers one after the other, the last one for ever."""
+    """Give the answers in order, then repeat the last answer."""
     remaining = list(answers)
     return lambda arrived: remaining.pop(0) if len(remaining) > 1 else remaining[0]
 

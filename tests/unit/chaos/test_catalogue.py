@@ -1,4 +1,4 @@
-"""Which faults go with which target, and that every scenario names only what exists."""
+"""Which faults each target supports, and that scenarios refer only to existing names."""
 
 import shlex
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""A violation is explained by as few operations as can contradict each other."""
+"""A violation is explained by a minimal set of contradicting operations."""
 
 from chaos.checkers.explain import core_of, describe, explanation
 from chaos.checkers.linearizability import check

@@ -1,4 +1,4 @@
-"""Histories survive the disk, and what never came back stays open."""
+"""Histories can be saved and loaded, and unanswered operations stay open."""
 
 from pathlib import Path
 

@@ -1,4 +1,5 @@
-"""Faults by strace: what counts is that the call was tampered with, not that we saw the tracer."""
+"""A fault injected by strace counts only if a system call was tampered with, not if strace merely
+attached."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""The checker of what ends by time sees each way to get it wrong, and nothing else."""
+"""The checker of TTLs and leases detects each kind of violation, and accepts correct histories."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The checker of rate limits: it finds what is wrong, and nothing in what is right."""
+"""The rate limit checker detects violations, and accepts correct histories."""
 
 from __future__ import annotations
 

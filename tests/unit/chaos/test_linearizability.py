@@ -1,4 +1,4 @@
-"""The checker accepts what some order explains, and nothing else."""
+"""The checker accepts a history exactly if some order of its operations explains it."""
 
 import copy
 import time

@@ -1,4 +1,4 @@
-"""The checker of locks: it finds what is wrong, and nothing in what is right."""
+"""The lock checker detects violations, and accepts correct histories."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Verdicts: a run that tested nothing is inconclusive, never good."""
+"""Verdicts of chaos runs: a run that tested nothing is inconclusive, and never passes."""
 
 import random
 from collections import Counter
@@ -107,7 +107,7 @@ class Reading(Workload):
 
 
 class Silent(Cluster):
-    """Nodes with which nothing ever happens."""
+    """A cluster stub whose nodes always run and log nothing."""
 
     def is_running(self, name: str) -> bool:
         return True
@@ -120,7 +120,7 @@ class Silent(Cluster):
 
 
 class Scripted(Nemesis):
-    """A fault whose tool fails, or whose node does not do what it must."""
+    """A fault whose tool fails, or whose node does not react as required."""
 
     kind = "scripted"
     error: Exception = OSError("no such tool")

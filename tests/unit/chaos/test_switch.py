@@ -1,4 +1,4 @@
-"""What the switch does to packets, and that it counts it."""
+"""The faults that the switch applies to packets, and its counters."""
 
 import random
 

@@ -1,4 +1,4 @@
-"""The judge of watches: it finds what is lost, repeated, reordered or different."""
+"""The watch checker detects lost, repeated, reordered and altered events."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Workloads are found by their files, and each is complete."""
+"""Workloads are discovered from their files, and each workload is complete."""
 
 import pkgutil
 from collections import Counter

@@ -16,7 +16,7 @@ Run = Callable[..., Result]
 
 
 def cluster_of(node_count: int, **options: Any) -> pytest.MarkDecorator:
-    """Mark a test whose `cluster` has these arguments."""
+    """A marker that passes these arguments to the test's `cluster` fixture."""
     make = partial(LiveCluster, node_count, **options)
     return pytest.mark.parametrize("cluster", [make], indirect=True, ids=[f"{node_count} nodes"])
 
@@ -30,7 +30,7 @@ def work(tmp_path: Path) -> Iterator[Work]:
 
 @pytest.fixture
 def cluster(request: pytest.FixtureRequest) -> Iterator[LiveCluster]:
-    """One node, or what the test asks for with `cluster_of`."""
+    """A cluster of one node, unless the test is marked with `cluster_of`."""
     with getattr(request, "param", LiveCluster)() as made:
         yield made
 

@@ -1,4 +1,4 @@
-"""What is an option and what only looks like one."""
+"""Distinguishing options from arguments that only look like options."""
 
 import click
 import pytest

@@ -1,4 +1,4 @@
-"""Durations and where settings come from."""
+"""Parsing durations, and the sources of the global settings."""
 
 from pathlib import Path
 

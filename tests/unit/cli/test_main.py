@@ -182,8 +182,8 @@ def test_completion_offers_commands() -> None:
 def test_one_shot_commands_load_little_and_nothing_heavy(
     cluster: LiveCluster, command: str, found: int
 ) -> None:
-    """They must start in under 150 ms; aiohttp alone takes longer. Counted, for a clock would tell more about
-    the machine: Python and click come to about 94 modules, ours to 34."""
+    """Commands must start in under 150 ms; importing aiohttp alone takes longer. The test counts modules,
+    because a timing would depend on the machine: about 94 for Python and click, and 34 of ours."""
     code = (
         "import sys; already = set(sys.modules); from kvstore.cli.main import cli\n"
         f"try: cli({command.split()}, prog_name='kvctl')\n"

@@ -1,4 +1,4 @@
-"""No option or argument is dropped or misread without a word."""
+"""No option or argument is silently dropped or misread."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Forms of output."""
+"""The output formats."""
 
 import json
 

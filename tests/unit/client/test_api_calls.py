@@ -1,4 +1,4 @@
-"""Which request each operation is."""
+"""The HTTP request that each operation sends."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""What callers hand in."""
+"""Validation and conversion of the callers' arguments."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Methods that are written once look like ordinary methods of each client."""
+"""The methods that both clients share look like ordinary methods of each client."""
 
 import inspect
 from unittest.mock import AsyncMock, create_autospec

@@ -1,4 +1,4 @@
-"""Batches: dividing, results of their own, and parts that need several attempts."""
+"""Batches: splitting them into parts, results per operation, and retries of parts."""
 
 import asyncio
 from collections.abc import Callable
@@ -240,7 +240,7 @@ def test_an_empty_key_is_refused_when_it_is_added() -> None:
         Batch().put("", "1")
 
 
-# Of both clients, on real sockets.
+# Both clients, on real sockets.
 
 
 def send_with(kind: str, cluster: LiveCluster, fill: Callable[[Batch], None], **options: Any) -> Batch:

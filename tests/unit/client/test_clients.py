@@ -1,4 +1,4 @@
-"""Both clients against servers on real sockets: one set of claims for the two drivers."""
+"""The blocking and the asyncio client against servers on real sockets, with the same tests for both."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from tests.support.live_cluster import Answer, Drop, LiveCluster, Seen, problem
 
 
 class Blocking:
-    """Runs the asyncio client call by call, so that one test text serves both."""
+    """A blocking wrapper around the asyncio client, so that the same test serves both clients."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, client: AsyncClient) -> None:
         self._loop, self.client = loop, client
@@ -186,7 +186,7 @@ def test_a_node_that_counts_only_whole_is_asked_so(kv: Any, cluster: LiveCluster
     cluster.fill(MANY)
     cluster.before = refuse_newer_requests
     assert kv.count(prefix="p/") == 1203
-    # The first slice comes from an upgraded node, the rest is asked of a node that is not.
+    # The first slice comes from an upgraded node, the rest from a node of the first release.
     cluster.before = lambda seen: None if seen.target.endswith("cursor=") else refuse_newer_requests(seen)
     assert kv.count(prefix="p/") == 1203
     assert any(cursors_of(cluster))
@@ -335,7 +335,7 @@ def test_a_write_that_is_never_answered_ends_unknown_within_its_deadline(
 
 
 def test_a_write_that_is_lost_with_a_kept_connection_may_have_happened(kv: Any, cluster: LiveCluster) -> None:
-    """Whatever the nodes say of the copies that follow."""
+    """The outcome stays unknown, whatever the nodes answer to the retries."""
     kv.put("k", "1")
 
     def lose_then_refuse(seen: Seen) -> Answer | None:
@@ -405,7 +405,7 @@ def test_errors_carry_the_request_id(kv: Any, cluster: LiveCluster) -> None:
     assert caught.value.request_id == cluster.seen[-1].response.headers["KV-Request-Id"]
 
 
-# What only one of them has to do.
+# Behaviour that is specific to one of the clients.
 
 
 def test_threads_share_one_client(cluster: LiveCluster) -> None:
@@ -447,7 +447,7 @@ def test_a_forked_child_takes_a_session_of_its_own(cluster: LiveCluster) -> None
 def test_a_signals_handler_may_use_the_client_that_it_interrupts(
     cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also where it strikes while the client thinks. In a child, which may hang for ever."""
+    """Even if the signal arrives in the client's own code. Runs in a child process, as a failure hangs."""
     child = os.fork()
     if child == 0:
         faulthandler.dump_traceback_later(3.0, exit=True, file=open(os.devnull, "w"))  # noqa: SIM115
@@ -478,7 +478,7 @@ def test_an_idle_connection_that_the_server_closed_is_not_an_error(cluster: Live
 
 
 async def test_a_cancelled_call_drops_its_connection(cluster: LiveCluster) -> None:
-    """A connection with an answer on its way must never serve another caller (redis-py #2665)."""
+    """A connection with a pending answer must never serve another caller (redis-py #2665)."""
     release, arrived = threading.Event(), threading.Event()
 
     def hold(seen: Seen) -> Answer | None:

@@ -1,4 +1,4 @@
-"""Single calls that are made at the same time, of both clients, on real sockets and of groups alone."""
+"""Coalescing of concurrent single calls: both clients on real sockets, then groups and lanes in isolation."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ Calls = list[tuple[str, tuple[Any, ...], dict[str, Any]]]
 
 
 def together(kind: str, cluster: LiveCluster, calls: Calls, timeout: float = 10.0) -> list[Any]:
-    """Outcomes of calls by method, arguments and options, made at the same moment by one client that has
-    fetched its routes."""
+    """Make the calls (method, arguments, options) concurrently, on one client that has fetched its routes.
+    Returns their outcomes."""
     if kind == "blocking":
         with (
             Client(*cluster.endpoints, timeout=timeout) as client,
@@ -63,7 +63,7 @@ def together(kind: str, cluster: LiveCluster, calls: Calls, timeout: float = 10.
 
 
 def hold_first(cluster: LiveCluster, method: str, seconds: float = 0.2) -> None:
-    """The first request to a key takes its time, so that others gather behind it."""
+    """Delay the first request for a key, so that other calls queue up behind it."""
     first = threading.Event()
 
     def before(seen: Seen) -> Answer | None:
@@ -105,7 +105,7 @@ def test_error_of_one_call_is_not_that_of_others(kind: str, cluster: LiveCluster
 async def test_calls_do_not_wait_for_a_slow_answer(
     kind: str, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Else they would also get their turn when the slow attempt is given up.
+    # Otherwise the queued calls would also be sent when the slow attempt times out.
     for module in ("plan", "coalesce"):
         monkeypatch.setattr(f"kvstore.client.{module}.ATTEMPT_S_MIN", 30.0)
     is_held, is_overtaken = threading.Event(), threading.Event()
@@ -218,7 +218,7 @@ def test_the_thread_that_signals_interrupt_sends_for_nobody_else(cluster: LiveCl
 
 
 def alone_and_together(kind: str, cluster: LiveCluster, *call: Any, **options: Any) -> tuple[Any, Any]:
-    """What a call comes to by itself, and behind another to the same shard."""
+    """The outcome of a call when it is sent alone, and when it queues behind a call to the same shard."""
     name, *args = call
     [alone] = together(kind, cluster, [(name, tuple(args), options)])
     hold_first(cluster, "GET", 0.05)
@@ -284,11 +284,11 @@ async def test_program_of_a_call_or_two_sends_each_alone(cluster: LiveCluster) -
     assert len(cluster.requests("PUT", "/v1/kv/one")) == 5
 
 
-# A group by itself.
+# A group in isolation.
 
 
 class Outcome:
-    """A waiter."""
+    """A waiter that records the outcome of its call."""
 
     def __init__(self) -> None:
         self.value: Any = None
@@ -367,7 +367,7 @@ def test_group_is_full_of_many_calls_or_of_large_ones() -> None:
     assert large.is_full
 
 
-# Lanes by themselves.
+# Lanes in isolation.
 
 
 def sent(lanes: Lanes[Group], *shards: int, now: float) -> InFlight[Group]:

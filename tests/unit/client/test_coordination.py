@@ -1,4 +1,4 @@
-"""Leases, locks and offices: the plans that take and keep them, and until when they surely hold."""
+"""Leases, locks and elections: the plans that acquire and renew them, and how long they are safely held."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def keeping(ttl_s: float = 9.0) -> tuple[Stage, Claim]:
 
 
 def giving_back(late_s: float, *, has_token: bool) -> Stage:
-    """Of a claim for 9 s, that long after it was made."""
+    """Release a claim with a TTL of 9 s, the given time after it was made."""
 
     def make(stage: Stage) -> Generator[Any, Event, None]:
         claim = Claim(keep_lease("L"), 9.0, 0.0, lambda: late_s, has_token=has_token)
@@ -116,7 +116,7 @@ def taking(ttl_s: float = 9.0, wait_s: float = 5.0, timeout_s: float = 5.0) -> t
     return Stage(make), made[0]
 
 
-# Keeping.
+# Renewing.
 
 
 def test_a_lease_whose_time_ran_out_is_not_given_back_as_its_id_may_be_anothers() -> None:
@@ -198,7 +198,7 @@ def test_a_claim_that_was_given_back_is_not_lost() -> None:
     assert not claim.is_lost
 
 
-# Taking.
+# Acquiring.
 
 
 def test_a_lock_is_asked_for_with_the_rest_of_its_wait() -> None:

@@ -52,7 +52,7 @@ def kv(cluster: LiveCluster) -> Iterator[Client]:
 
 
 def cut_off(cluster: LiveCluster) -> None:
-    """From now on no renewal arrives."""
+    """From now on, no renewal reaches the cluster."""
 
     def refuse(seen: Seen) -> Answer | None:
         if "keepalive" in seen.target:
@@ -66,7 +66,7 @@ def cut_off(cluster: LiveCluster) -> None:
 
 
 def assert_all_in_order(cluster: LiveCluster, changes: list[Any]) -> None:
-    """Of the puts to w/0 … w/19. A watch keeps the order within each shard, not between shards."""
+    """Check the events of the puts to w/0 … w/19. A watch keeps the order only within each shard."""
     watched = [change.key for change in changes if isinstance(change, Put)]
     written = [b"w/%d" % number for number in range(20)]
     assert sorted(watched, key=cluster.map.shard_of) == sorted(written, key=cluster.map.shard_of)
@@ -384,7 +384,7 @@ async def test_a_block_that_is_cancelled_while_it_gives_back_gives_back_all_the_
 
 
 def blocks(kv: Any) -> list[Callable[[], Any]]:
-    """What a block gives back at its end."""
+    """The kinds of `with` block that release something on exit."""
     return [lambda: kv.lock("jobs", ttl=60), lambda: kv.elect("svc", "me", ttl=60), lambda: kv.grant(60)]
 
 
@@ -432,7 +432,7 @@ def test_a_thread_that_is_interrupted_as_it_leaves_a_block_gives_back(
 def test_a_lock_whose_holder_never_gets_to_leave_its_block_is_given_back(
     kv: Client, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An exception of a signal's handler may strike before the first step of the block's end."""
+    """A signal handler may raise an exception before the first statement of `__exit__`."""
 
     def struck(held: Held, *_: object) -> None:
         raise KeyboardInterrupt
@@ -468,7 +468,7 @@ def test_a_lock_whose_first_renewal_fails_is_given_back(kv: Client, cluster: Liv
     def hold_back(seen: Seen) -> Answer | None:
         if seen.method == "POST" and not first.is_set():
             first.set()
-            time.sleep(1.1)  # longer than a sixth of the TTL: from when it holds must be asked
+            time.sleep(1.1)  # over a sixth of the TTL, so the client must ask when its hold began
             cut_off(cluster)
         return None
 

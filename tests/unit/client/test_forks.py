@@ -1,4 +1,4 @@
-"""Processes that are forked while a client is at work."""
+"""Forking a process while a client is in use."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def status_of(child: int) -> int:
 
 
 def in_child(work: Callable[[], bool]) -> bool:
-    """Whether it was true in a forked process."""
+    """Whether the function returns true in a forked process."""
     child = os.fork()
     if child:
         return status_of(child) == 0

@@ -1,4 +1,4 @@
-"""HTTP/1.1 as the clients speak it."""
+"""The clients' implementation of HTTP/1.1."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""Calls to what is in order wait no longer because others call what is not. In virtual time, which makes the
-times exact."""
+"""Calls to healthy shards are not slowed down by calls to failed shards. Virtual time makes the times
+exact."""
 
 from __future__ import annotations
 
@@ -28,8 +28,10 @@ def test_calls_to_others_keep_their_times(outage: str, callers: int, pause_s: fl
 async def times(
     cluster: LiveCluster, outage: str, callers: int, pause_s: float
 ) -> tuple[list[float], list[float]]:
-    """How long calls to shards in order took, before and while shard 0, or the node that leads half of the
-    shards, answers nobody. As many others call that."""
+    """Latencies of calls to healthy shards, before and during an outage.
+
+    The outage hits shard 0, or the node that leads half of the shards. As many other callers call the failed
+    part."""
     loop, rng = asyncio.get_running_loop(), random.Random(1)
     keys = [[cluster.key_of_shard(shard, f"{number}/") for number in range(10)] for shard in range(SHARDS)]
     bad = [keys[0]] if outage == "shard" else keys[::2]

@@ -1,4 +1,4 @@
-"""How a call goes over its attempts, driven by hand."""
+"""The plan of a call and its retries, driven by hand."""
 
 import math
 from typing import Any
@@ -46,7 +46,7 @@ def get(core: ClientCore | None = None, timeout_s: float = 5.0) -> Script:
     return Script(core or known_core(), api_calls.get("key").as_call(), timeout_s)
 
 
-# Where it goes.
+# Routing.
 
 
 def test_the_first_call_fetches_the_routes_and_then_asks_the_leader() -> None:
@@ -149,7 +149,7 @@ def test_stale_reads_are_spread_over_all_replicas() -> None:
     assert asked == set(ENDPOINTS)
 
 
-# Identity.
+# Request identity.
 
 
 def test_all_attempts_of_a_write_carry_one_identity() -> None:
@@ -234,7 +234,7 @@ def test_a_write_the_store_cannot_date_has_an_unknown_outcome_if_it_may_have_bee
         script.problem(504, "outcome-unknown", reason="session-unknown")
 
 
-# What a failure means.
+# Failures and their outcomes.
 
 
 def test_a_refusal_is_raised_at_once_with_its_facts() -> None:
@@ -367,7 +367,7 @@ def test_an_answer_that_makes_no_sense_counts_as_lost() -> None:
         exhaust(script, lambda: script.reply(200, {"revision": "x"}))
 
 
-# Time.
+# Timeouts.
 
 
 def test_the_server_is_given_less_time_than_the_caller_has() -> None:
@@ -523,7 +523,7 @@ def script_shard(core: ClientCore) -> int:
 
 
 def exhaust(script: Script, answer: Any) -> None:
-    """Answer every request alike, until the call ends."""
+    """Give every request the same answer, until the call ends."""
     while True:
         if script.is_sleeping:
             script.wake()

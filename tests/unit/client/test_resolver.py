@@ -1,4 +1,4 @@
-"""Names of nodes, where looking them up takes its time."""
+"""Resolving the names of nodes when look-ups are slow."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ from tests.support.live_cluster import LiveCluster
 
 
 class SlowNames:
-    """In place of the system's look-up: names are answered when the test says so, never by themselves. So
-    whatever ends before that did not wait for them, on a slow machine too."""
+    """Replaces the system's resolver: a look-up finishes only when the test releases it.
+
+    A call that ends earlier cannot have waited for the look-up, even on a slow machine."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.may_answer = threading.Event()

@@ -1,4 +1,4 @@
-"""Which node to ask."""
+"""Choosing the node for a request."""
 
 import pytest
 

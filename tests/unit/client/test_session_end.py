@@ -1,4 +1,4 @@
-"""The last request of a client."""
+"""The request with which a closing client ends its session."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def written(core: ClientCore, shard: int = 2) -> None:
 
 
 def told(core: ClientCore) -> Send | None:
-    """The request of the end_session; its answer is lost."""
+    """The request that ends the session. Its answer is lost."""
     plan = end_session(core)
     try:
         effect = next(plan)
@@ -89,7 +89,7 @@ def test_it_is_said_once() -> None:
     assert told(core) is None
 
 
-# On sockets.
+# On real sockets.
 
 
 def acknowledged(cluster: LiveCluster) -> list[Seen]:

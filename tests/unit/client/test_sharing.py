@@ -1,4 +1,5 @@
-"""Calls to several shards of one node share requests, and nothing else: both clients, on real sockets."""
+"""Calls to several shards of one node share a request, but stay independent. Both clients, on real
+sockets."""
 
 from __future__ import annotations
 
@@ -40,7 +41,7 @@ def cluster() -> Iterator[LiveCluster]:
 
 
 def together(kind: str, cluster: LiveCluster, calls: Calls, timeout: float = 10.0) -> list[Any]:
-    """Outcomes of calls made at the same moment. For threads another call goes first, which they wait for."""
+    """Outcomes of concurrent calls. With threads, an extra call goes first so that they queue behind it."""
     if kind == "asyncio":
 
         async def run() -> list[Any]:
@@ -67,12 +68,12 @@ def together(kind: str, cluster: LiveCluster, calls: Calls, timeout: float = 10.
 
 
 def keys_of(cluster: LiveCluster) -> list[str]:
-    """One of each shard."""
+    """One key of each shard."""
     return [cluster.key_of_shard(shard).decode() for shard in range(SHARDS)]
 
 
 def shared(cluster: LiveCluster) -> list[list[dict[str, Any]]]:
-    """What was asked in each shared request."""
+    """The inner requests of each shared request."""
     return [msgpack.unpackb(seen.body)["requests"] for seen in cluster.requests("POST", "/v1/requests")]
 
 
@@ -128,7 +129,7 @@ def test_a_slow_shard_holds_up_no_other(kind: str, cluster: LiveCluster) -> None
             assert [each.value for each in await asyncio.gather(*map(client.incr, others))] == [1] * len(
                 others
             )
-            # Those who come later don't wait for it either.
+            # Later calls do not wait for the slow shard either.
             assert [each.value for each in await asyncio.gather(*map(client.incr, others))] == [2] * len(
                 others
             )
@@ -155,7 +156,7 @@ def test_a_stream_cut_in_the_middle_applies_nothing_twice(kind: str, cluster: Li
     cuts = iter([True])
 
     def after(seen: Seen) -> Answer | None:
-        """The increment has happened; its answer, and what is behind it in the stream, is lost."""
+        """The increment was applied, but its answer and the rest of the stream are lost."""
         is_write = seen.method == "POST" and seen.target != "/v1/requests"
         if is_write and (lost in seen.target or lost.encode() in seen.body) and next(cuts, False):
             raise Drop

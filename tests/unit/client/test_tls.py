@@ -1,4 +1,4 @@
-"""Clients of nodes that speak TLS: whom they believe, where they go, and what they never do."""
+"""Clients with TLS: which certificates they trust, which nodes they use, and no fallback to plain text."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_a_name_that_the_certificate_lacks_is_not_believed(cluster: LiveCluster,
 
 
 def test_what_asks_for_tls_never_goes_in_plain(made: Certificates) -> None:
-    """Keys that a plain node leads are reached through the others."""
+    """Keys that a node without TLS leads are reached through the other nodes."""
     with (
         LiveCluster(3, Certificate(made.node("n1")).accepting(), plain=["n2"]) as cluster,
         Client(cluster.endpoints[0], tls=made.ca) as client,

@@ -1,4 +1,4 @@
-"""Transactions: what is asked, how the answer reads, what an optimistic one compares."""
+"""Transactions: their requests, their results, and the compares of an optimistic transaction."""
 
 from __future__ import annotations
 

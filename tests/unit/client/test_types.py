@@ -1,4 +1,4 @@
-"""What type checkers say of programs that use the clients."""
+"""The types that type checkers infer in programs that use the clients."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ blocking: Reader = Client("a:1")  # wrong: assignment
 def test_correct_uses_pass_and_wrong_ones_are_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     program = tmp_path / "program.py"
     program.write_text(PROGRAM)
-    monkeypatch.chdir(ROOT)  # with the settings there, and what mypy has learnt by checking the project
+    monkeypatch.chdir(ROOT)  # use the project's mypy settings and cache
     report, trouble, _ = api.run([str(program)])
     found = re.findall(r"program\.py:(\d+): error: .*\[([\w-]+)\]", report)
     expected = [

@@ -1,4 +1,4 @@
-"""The plan of a watch: where it goes on, when it gives up, and that nothing is lost or repeated."""
+"""The plan of a watch: where it resumes, when it gives up, and that no event is lost or repeated."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_a_stream_that_is_cut_goes_on_at_another_node_from_the_last_position_han
     first = script.emitted[:]
     assert first == [Progress("p0")]
     script.lines(put(1), put(2))
-    script.chunk(b'{"type":"put","key":"cfg/3","va')  # a line that is cut is no line
+    script.chunk(b'{"type":"put","key":"cfg/3","va')  # an incomplete line is discarded
     script.cut()
     assert isinstance(script.effect, Open)
     assert script.open.request.target.endswith("from=p2")

@@ -1,4 +1,4 @@
-"""YAML as people write it: what a value means in its place, and what is refused with its line."""
+"""Hand-written YAML: how values are converted to their setting's type, and errors with line numbers."""
 
 import pytest
 

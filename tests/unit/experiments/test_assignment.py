@@ -1,4 +1,4 @@
-"""Who gets which variant."""
+"""Assigning variants to users."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvstore.experiments.fnv import fnv1a32
 
 USERS = [f"user_{number}" for number in range(20_000)]
 CHI2_99 = 148.2
-"""With 99 degrees of freedom chance alone exceeds it once in a thousand times."""
+"""The critical value of chi-squared for 99 degrees of freedom and p = 0.001."""
 
 
 def experiment(name="button", **document):

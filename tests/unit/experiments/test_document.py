@@ -1,4 +1,4 @@
-"""Experiments as people write them."""
+"""Parsing the documents that define experiments."""
 
 from __future__ import annotations
 

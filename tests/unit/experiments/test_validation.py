@@ -1,4 +1,4 @@
-"""Experiments that cannot work as they are written."""
+"""Validation refuses experiments that cannot work."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which URL gets a request, what opens a breaker, who keeps a place, and what the log says of it."""
+"""Backends: choosing a URL, the circuit breaker, the limit on concurrent requests, and their log lines."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def closing_after(begun: bytes):
 
 
 async def listen(running) -> tuple[int, asyncio.StreamWriter]:
-    """The status of an answer that is left running."""
+    """Return the status of a response whose body is still being streamed."""
     reader, writer = await running.connect()
     writer.write(get())
     return status_of(await reader.readuntil(b"\r\n\r\n")), writer

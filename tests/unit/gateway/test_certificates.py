@@ -1,4 +1,4 @@
-"""A gateway warns before any of its certificates or authorities ends."""
+"""A gateway warns before any of its certificates or authorities expires."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""`kvgateway --check` refuses what cannot start, and what would start without doing what it says."""
+"""`kvgateway --check` refuses configurations that cannot start, or that would not work as written."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def page(path, section="/x"):
 
 @pytest.fixture
 def check(tmp_path, capsys, monkeypatch):
-    """Takes what differs from a good file, and gives the exit code and the standard error."""
+    """Check a valid file with the given changes; returns the exit code and the standard error."""
     monkeypatch.setattr(main.logging, "basicConfig", lambda **_: None)
     monkeypatch.setattr(server, "raise_limit", lambda _: None)
     (tmp_path / "jwks.json").write_text(json.dumps({"keys": [SECRET_KEY]}))
@@ -131,7 +131,7 @@ async def test_a_change_that_cannot_be_built_leaves_the_running_gateway_as_it_wa
     running = server.Server(source, load(source))
     chain, targets = running._gateway.chain, running._parts.registry.targets
     file.write_text(json.dumps(GOOD | {"backends": {"b": {"urls": ["http://other"]}}}))
-    monkeypatch.setattr("kvstore.gateway.assembly.Chain", None)  # its last step fails
+    monkeypatch.setattr("kvstore.gateway.assembly.Chain", None)  # the last step of the check fails
     await running._load_again(True, (None, None))
     assert (running._gateway.chain, running._parts.registry.targets) == (chain, targets)
     assert "the configuration was not reloaded" in running._readiness().warnings[0]

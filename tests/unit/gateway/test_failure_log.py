@@ -1,4 +1,4 @@
-"""Warnings about something that may fail with every request."""
+"""Warnings about a failure that may recur with every request."""
 
 import logging
 

@@ -1,4 +1,4 @@
-"""Heads of answers: what is understood, what passes on, what is refused."""
+"""The heads of backend responses: which fields are parsed, forwarded or refused."""
 
 from __future__ import annotations
 

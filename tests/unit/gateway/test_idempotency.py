@@ -1,4 +1,4 @@
-"""Requests with an Idempotency-Key: done once, and answered as often as they come."""
+"""A request with an Idempotency-Key is executed once, and every retry gets the same answer."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def cluster():
 
 @asynccontextmanager
 async def keeping(cluster, *said, wall=None):
-    """A gateway that keeps answers, before a backend that gives `said` in turn."""
+    """A gateway that stores answers, in front of a backend that gives `answers` in order."""
     store = Store(cluster.endpoints)
     try:
         async with backend(*said) as behind:
@@ -189,14 +189,14 @@ async def test_each_caller_has_a_bound(cluster, monkeypatch):
     async with keeping(cluster, CREATED) as running:
         assert status_of(await running.exchange(request())) == 201
         await settled(running)
-        # There was no room for the answer, but the request is not done again.
+        # There was no room to store the answer, but the request is still not executed again.
         assert await code_of(running) == (409, "not-replayable")
         assert await code_of(running, key="k2") == (429, "rate-limited")
         assert status_of(await running.exchange(request(secret=SECRETS[1]))) == 201
 
 
 async def test_a_gateway_that_has_no_store_begins_nothing():
-    """It was started without one, and the file names one since."""
+    """The gateway was started without a store, and a store was added to its configuration later."""
     async with backend(CREATED) as behind:
         config = (
             f"store: ['127.0.0.1:1']\nbackends: {{b: {{urls: ['{behind.url}']}}}}\njwt: {{keys: x}}\n"

@@ -1,4 +1,4 @@
-"""Who asks: JSON Web Tokens in, passports out."""
+"""Identifying the caller: the gateway verifies JSON Web Tokens, and sends passports to backends."""
 
 from __future__ import annotations
 
@@ -240,7 +240,8 @@ def published(*keys):
 
 @asynccontextmanager
 async def with_issuer(*answers):
-    """A gateway whose keys come from a URL: gives the status for a token, and the issuer."""
+    """A gateway that fetches its keys from a URL. Provides a function from token to status, and the
+    issuer."""
     loop = asyncio.get_running_loop()
     keys = JwtKeys(lambda url: Target(loop, url, Breaker(99, 0, 0)), loop.time, loop.call_later)
     async with backend(*answers) as issuer, backend() as behind:

@@ -1,4 +1,4 @@
-"""Who is let through how often: by address, by token, by the policies of the cluster."""
+"""The gateway's rate limits: by address, by token, and by the policies of the cluster."""
 
 from __future__ import annotations
 

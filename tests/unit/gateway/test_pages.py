@@ -1,4 +1,4 @@
-"""Pages from several backends: each section for itself, all under one budget."""
+"""Pages composed from several backends: sections fail independently, and share one time budget."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ async def test_page_fails_with_a_required_section():
 
 
 async def trickling(reader, writer):
-    """Never so silent that its connection gives up: only the page's budget ends it."""
+    """Sends often enough to avoid the connection's timeout, so only the page's budget ends the request."""
     writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 100000\r\n\r\n")
     while True:
         writer.write(b" ")
@@ -89,7 +89,7 @@ async def trickling(reader, writer):
 async def test_section_over_the_budget_is_no_failure_of_its_backend(answer, caplog):
     async with backend(answer) as slow:
         config = page({"slow": slow.url}, "a: {backend: slow, path: /a}")
-        # Two places: sections that nobody waits for must not keep them from later pages.
+        # With only two slots, abandoned sections must not block later pages.
         async with gateway(config.replace("']}", "'], timeout: 1h, concurrent: 2}")) as running:
             codes = [content_of(await running.exchange(get("/home", LAST)))["a"]["code"] for _ in range(6)]
             assert codes == ["backend-timeout"] * 6

@@ -1,4 +1,4 @@
-"""What becomes of requests and answers on their way through, on real connections."""
+"""Proxying of requests and responses, on real connections."""
 
 from __future__ import annotations
 
@@ -228,7 +228,7 @@ async def test_post_is_never_sent_twice_and_get_is_once_more():
 
     async with backend(OK, hang_up, OK, hang_up, OK) as behind, gateway(to(behind.url)) as running:
         reader, writer = await running.connect()
-        for _ in range(2):  # the second on a kept connection that breaks
+        for _ in range(2):  # the second request reuses a connection that breaks
             writer.write(get())
             assert (await read_answer(reader))[0] == 200
         assert len(behind.requests) == 3
@@ -265,7 +265,7 @@ async def test_breaker_opens_after_failures_and_closes_after_a_probe():
         assert headers["retry-after"] == "1"
         assert [each.code for each in running.calls[-2:]] == ["circuit-open"] * 2
         await asyncio.sleep(0.11)
-        writer.write(get() * 3)  # side by side: one of them is the probe
+        writer.write(get() * 3)  # concurrent requests, one of which is the probe
         assert [(await read_answer(reader))[0] for _ in range(3)] == [200, 503, 503]
         writer.write(get())
         assert (await read_answer(reader))[0] == 200
@@ -354,7 +354,7 @@ async def test_request_that_comes_back_is_a_loop():
 async def test_backend_that_closes_idle_connections_costs_no_post():
     async def one_answer(reader, writer):
         writer.write(OK)
-        writer.close()  # without having said so
+        writer.close()  # without a `Connection: close` header
 
     async with backend(one_answer) as behind, gateway(to(behind.url)) as running:
         reader, writer = await running.connect()

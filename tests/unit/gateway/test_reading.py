@@ -1,4 +1,4 @@
-"""gateway.yaml and the environment: what is taken, and how mistakes are named."""
+"""Reading gateway.yaml and the environment, and the error messages for mistakes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The steps that only decide: paths, callers, traces, routes, fields, breaker."""
+"""The steps that need no I/O: paths, callers, traces, routes, header fields and the breaker."""
 
 from __future__ import annotations
 
@@ -175,7 +175,7 @@ def test_breaker_lets_one_probe_through_and_survives_a_lost_one():
         assert breaker.wait_s(now) == 0
         breaker.fail(now)
     assert breaker.wait_s(2) == 10
-    breaker.fail(5)  # sent before it opened
+    breaker.fail(5)  # a request that was sent before the breaker opened
     breaker.succeed(6)
     assert breaker.wait_s(7) == 5
     assert breaker.wait_s(12) == 0

@@ -1,4 +1,4 @@
-"""What a gateway tells of its requests: the access log and the metrics."""
+"""The gateway's access log and metrics."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tokens of the store: their records, and whom the gateway lets through by them."""
+"""Gateway tokens in the store: their records, and the requests that they authorize."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def cluster():
 
 @asynccontextmanager
 async def protected(cluster, wall_s=lambda: NOW):
-    """A gateway that asks for tokens, its store, and the backend behind it."""
+    """A gateway that requires tokens, its store, and its backend."""
     store = Store(cluster.endpoints)
     try:
         async with backend() as behind:

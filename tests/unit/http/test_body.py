@@ -1,4 +1,5 @@
-"""Where a request's body ends, whatever reads its bytes come in, and that nothing of it outlives it."""
+"""The end of a request's body is found however its bytes are split, and nothing leaks into the next
+request."""
 
 from __future__ import annotations
 
@@ -15,7 +16,7 @@ CHUNKED = b"PUT /a HTTP/1.1\r\n" + HOST + b"Transfer-Encoding: chunked\r\n\r\n"
 
 
 def fed(body: Body, pieces: tuple[bytes, ...]) -> tuple[bytes, bytes]:
-    """The content, and what was left for the next request."""
+    """Returns the body, and the bytes that are left for the next request."""
     rest = b""
     for piece in pieces:
         taken = 0 if body.is_complete else body.feed(piece, 0)
@@ -57,7 +58,7 @@ def test_chunks_that_another_server_could_read_differently_are_refused(sent: byt
 
 
 async def test_a_trailer_field_is_no_header_of_the_next_request() -> None:
-    """However the bytes are split: behind a proxy, the next request may be somebody else's."""
+    """However the bytes are split. Behind a proxy, the next request may come from another user."""
     seen: list[Request] = []
 
     def keep(request: Request) -> None:

@@ -303,7 +303,7 @@ async def test_a_stream_to_http_1_0_ends_the_connection_and_nothing_runs_beside_
 
 @pytest.mark.parametrize("seed", range(50))
 async def test_whatever_crosses_a_stop_all_that_was_read_is_answered_in_order(seed: int) -> None:
-    """Pieces of requests, answers in any order, pauses of the reader, and somewhere among them the stop."""
+    """Interleaves pieces of requests, answers in any order, pauses of the reader, and the server's stop."""
     rng = Random(seed)
     waiting: list[Request] = []
 

@@ -1,4 +1,4 @@
-"""A head whose fields are known is read as the parser would read it."""
+"""The fast path for heads with known fields gives the same result as the parser."""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""The door to aiohttp's parser: a version that works differently is named before a node serves."""
+"""The adapter to aiohttp's parser detects an incompatible version of aiohttp before a node serves."""
 
 from __future__ import annotations
 

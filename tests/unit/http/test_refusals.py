@@ -1,4 +1,4 @@
-"""What a stranger may send and must not get away with, as raw bytes on a real socket."""
+"""Malformed and hostile requests are refused. The tests send raw bytes over a real socket."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""TLS on the client port: the same server behind it, and what plain requests are told there."""
+"""TLS on the client port, and the response to plain requests on that port."""
 
 from __future__ import annotations
 
@@ -156,7 +156,7 @@ def test_who_has_said_all_still_gets_the_answer(
 
 
 async def close_a_half(port: TlsPort, made: Certificates, version: ssl.TLSVersion) -> None:
-    """Python's own streams can not close a half of a TLS connection: this peer is made by hand."""
+    """Python's streams cannot half-close a TLS connection, so this test drives TLS by hand."""
     context = client_context(made.ca)
     context.maximum_version = version
     waiting: list[Request] = []
@@ -208,7 +208,7 @@ async def test_a_clients_certificate_is_optional_and_judged(
         writer.write(get())
         assert (await read_answer(reader))[0] == 200
         writer.close()
-        # With TLS 1.3 a client hears of it only when it reads.
+        # With TLS 1.3, a client learns that its certificate was refused only when it reads.
         foreign = client_context(made.ca, strange.certificate, strange.key)
         foreign.maximum_version = ssl.TLSVersion.TLSv1_2
         with pytest.raises((ssl.SSLError, ConnectionError)):

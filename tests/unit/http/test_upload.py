@@ -1,4 +1,4 @@
-"""Bodies that are taken while they arrive."""
+"""Request bodies that the handler consumes while they arrive."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LARGE = 300_000
 
 
 class Taker:
-    """Takes bodies at a pace that the test sets, and answers with their length."""
+    """Consumes bodies at a pace that the test sets, and answers with their length."""
 
     def __init__(self) -> None:
         self.requests: list[Request] = []

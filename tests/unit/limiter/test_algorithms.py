@@ -1,4 +1,4 @@
-"""Each algorithm against a plain list of what it admitted, whose every period is counted."""
+"""Checks each algorithm by listing its admissions, and counting them in every period."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ quick = settings(max_examples=80, deadline=None, derandomize=True)
 requests = st.lists(
     st.tuples(st.one_of(st.just(0), st.integers(0, 5), st.integers(0, 90)), st.integers(1, 4)), max_size=40
 )
-"""Times between requests (many stand still), and costs."""
+"""Pairs of the time since the previous request (often zero) and the cost."""
 
 
 def run(limit, arrivals, state=None):
-    """What was admitted, as (time, cost, delay)."""
+    """The admitted requests, as (time, cost, delay)."""
     admitted = []
     times = accumulate((gap for gap, _ in arrivals), initial=START_MS)
     next(times)
@@ -43,7 +43,7 @@ def run(limit, arrivals, state=None):
 
 
 def most_in_a_period(admitted, period_ms):
-    """Every period that could hold the most begins with an admission."""
+    """The fullest period begins with an admission, so only such periods are counted."""
     return max(
         (sum(cost for at, cost, *_ in admitted if start <= at < start + period_ms) for start, *_ in admitted),
         default=0,
@@ -91,7 +91,7 @@ def test_a_sliding_log_refuses_only_what_would_exceed_the_rate(limit, arrivals):
 
 
 def test_a_log_goes_on_for_years():
-    """Its times are kept in 32 bits, which are over after 49 days."""
+    """The log stores times in 32 bits, which wrap around after 49 days."""
     day_ms = 86_400_000
     limit, state = Limit(Algorithm.SLIDING_LOG, 31, 31 * day_ms), None
     for day in range(400):
@@ -146,7 +146,7 @@ def test_a_state_may_go_when_it_ends_and_not_before(limit, arrivals):
 @quick
 @given(limits(), requests, requests, st.integers(1, 12), st.integers(1, 12))
 def test_a_change_of_the_rate_forgets_nothing(old, before, after, rate, burst):
-    """What both admit in a period is within the promise of the higher numbers."""
+    """The admissions under both rates together stay within the bound of the higher rate."""
     new = Limit(old.algorithm, rate, old.period_ms, burst if old.burst else 0, revision=1)
     state, now_ms, admitted = None, START_MS, []
     for limit, arrivals in ((old, before), (new, after)):
@@ -217,7 +217,7 @@ def test_a_cost_above_the_whole_limit_is_refused_whatever_the_state(algorithm):
 @quick
 @given(limits(), requests, st.data())
 def test_what_is_given_back_lets_no_period_admit_more(limit, arrivals, data):
-    """A charge given back was admitted nowhere: all others stay within the promise."""
+    """A refunded charge does not count as admitted; all other charges stay within the bound."""
     state, now_ms, admitted = None, START_MS, []
     for gap, cost in arrivals:
         now_ms += gap
@@ -227,7 +227,7 @@ def test_what_is_given_back_lets_no_period_admit_more(limit, arrivals, data):
         if admitted and data.draw(st.integers(0, 3)) == 0:
             at_ms, cost = admitted.pop(data.draw(st.integers(0, len(admitted) - 1)))
             state = refund(state, now_ms, limit, cost, at_ms)
-    # The first request of a fixed window may be the one that was given back.
+    # The first request of a fixed window may be the refunded request.
     most = most_ever(limit) + (limit.algorithm is Algorithm.FIXED_WINDOW)
     assert most_in_a_period(admitted, limit.period_ms) <= most
 
@@ -320,7 +320,7 @@ def test_how_much_is_spent(algorithm):
     ],
 )
 def test_states_keep_their_bytes(algorithm, body):
-    """They are stored: a change needs an algorithm number of its own."""
+    """States are stored on disk, so a new encoding needs a new algorithm number."""
     limit = Limit(algorithm, 9, 1000, 8 if algorithm in BUCKETS else 0, revision=7)
     _, state = evaluate(None, START_MS, limit, 2)
     _, state = evaluate(state, START_MS + 100, limit, 1)

@@ -1,4 +1,4 @@
-"""Admissions taken in advance: how many, for how long, and what that can admit at most."""
+"""Allowances: their size, their lifetime, and the bound on what they can admit."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def test_what_is_held_is_spent_within_its_life():
     st.lists(st.tuples(st.integers(0, 12), st.integers(0, 2), st.integers(1, 6)), max_size=120),
 )
 def test_any_period_admits_at_most_the_limit_and_what_may_be_out(algorithm, prefetch, arrivals):
-    """Three processes that take as much as they get, and spend it as late as they may."""
+    """Three processes fetch the largest allowances that they can, and spend them as late as allowed."""
     limit = Limit(algorithm, 20, 100, 20 if algorithm is Algorithm.TOKEN_BUCKET else 0)
     state = outstanding = None
     processes = [Allowance(life_ms(limit, prefetch)) for _ in range(3)]

@@ -1,4 +1,4 @@
-"""Counters in memory: bounded, forgetful of the idle, never of those near their limit."""
+"""In-memory counters are bounded. Idle counters are evicted, but never counters near their limit."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Clock:
         self.now_ms = 5
 
         self.meanwhile = None
-        """What another thread does between the look at a counter and its charge."""
+        """Simulates another thread that runs between reading a counter and charging it."""
 
     def __call__(self):
         meanwhile, self.meanwhile = self.meanwhile, None
@@ -100,7 +100,7 @@ def test_when_all_are_above_half_a_newcomer_is_judged_and_not_remembered(clock):
 
 
 def test_a_log_above_half_of_its_limit_has_the_room_to_grow(clock):
-    """However full it is: what was admitted is always counted."""
+    """An admitted request is always counted, however full the memory is."""
     counters, limit = counters_of(clock, 40_000), Limit(Algorithm.SLIDING_LOG, 1000, 1000)
     names = [f"name-{number}" for number in range(5)]
     for name in names:

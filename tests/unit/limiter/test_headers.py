@@ -1,4 +1,4 @@
-"""The headers of an answer."""
+"""The rate limit headers of a response."""
 
 from __future__ import annotations
 

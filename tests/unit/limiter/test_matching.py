@@ -1,4 +1,4 @@
-"""Whom a policy counts, as whom, and by which numbers."""
+"""Which requests a policy counts, under which subject, and with which limit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Policies as people write them, and what is said to those that can't be meant."""
+"""Parsing policies, and the error messages for invalid policies."""
 
 from __future__ import annotations
 

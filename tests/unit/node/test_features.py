@@ -1,5 +1,4 @@
-"""What needs which feature level: all that is sent or written has its row, and what is not in force stays
-here."""
+"""Every message and record has a feature level, and a node uses none above the cluster's level."""
 
 from __future__ import annotations
 
@@ -34,7 +33,7 @@ def rows(part: str) -> list[Any]:
     ],
 )
 def test_whatever_is_sent_or_written_stands_once_in_the_table(part: str, known: Iterable[Any]) -> None:
-    """A new one belongs to a new level: the releases in use do not know it."""
+    """A new message or record needs a new level, because released versions do not know it."""
     assert sorted(map(str, rows(part))) == sorted(map(str, known))
 
 
@@ -68,7 +67,7 @@ def test_no_node_has_a_record_in_the_meta_shard_below_level_1() -> None:
 
 @pytest.fixture
 def coming(monkeypatch: pytest.MonkeyPatch) -> Features:
-    """At a level before increments and time to live."""
+    """Simulates a level that has neither increments nor TTLs yet."""
     later = features.Level("9.9", ops=(commands.INCR, "ttl_ms"), queries=("scan",))
     monkeypatch.setattr(features, "LEVELS", (LEVELS[0], later))
     return Features()

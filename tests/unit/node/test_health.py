@@ -1,4 +1,4 @@
-"""When a node asks to be sent nothing, when to be restarted, and when only to be looked at."""
+"""When a node reports that it is not ready, that it needs a restart, or only a warning."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.sim.script import N1, N2, N3, Script
 
 @pytest.fixture
 def script() -> Script:
-    """Four nodes that have long got to know each other. n4 has its own part of the shards."""
+    """Four nodes in a settled cluster. n4 holds its share of the shards."""
     script = Script(nodes=4, shards=4)
     script.start()
     script.run(1.0)
@@ -40,7 +40,7 @@ def warned(script: Script, name: NodeId = N1) -> dict[str, str]:
 
 
 def hang(script: Script, name: NodeId, seconds: float) -> None:
-    """The next write of the log takes so long, and there is one."""
+    """Start a write to the log that hangs for the given time."""
     disk, node = script.cluster.machines[name].disk, script.process(name).node
     disk.hung_until, disk.hung_lane = script.world.now + seconds, "wal"
     node.host.log.add([], None)
@@ -123,7 +123,8 @@ class TestLeaders:
         assert set(failed(script)) == {"leaders_known"}
 
     def test_a_shard_without_a_majority_takes_no_node_out(self, script: Script) -> None:
-        """Every node that holds a replica of it is in the same state, and all serve the other shards."""
+        """All nodes with a replica of that shard are in the same state, and they still serve the other
+        shards."""
         host = script.process(N1).node.host
         lost = next(shard for shard in host.replicas if shard != META_SHARD)
         for name in (N2, N3, NodeId("n4")):
@@ -135,7 +136,7 @@ class TestLeaders:
         assert warned(script)["leaders_known"] == f"no leader known for shards [{lost}]"
 
     def test_after_a_start_it_waits_for_all_of_them(self, script: Script) -> None:
-        """Whoever restarts one node after the other goes by this."""
+        """A rolling restart relies on this."""
         node = script.process(N1).node
         replica = next(iter(node.host.replicas.values()))
         replica.core.leader = None

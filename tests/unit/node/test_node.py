@@ -1,4 +1,4 @@
-"""A whole node but for its sockets: its life, its first boot, what it does with orders from others."""
+"""A complete node without sockets: start and stop, first boot, and orders from other nodes."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ class TestLife:
     def test_a_node_that_may_not_read_its_files_says_so_in_one_line_and_writes_nothing(
         self, script: Script, part: str
     ) -> None:
-        """Wrong permissions at one start once cost all nodes all their replicas, for good."""
+        """Regression: wrong file permissions at one start made all nodes lose all their replicas."""
         written = script.fill(N1, 3)
         script.run(0.5)
         for process in script.cluster.processes.values():
@@ -176,7 +176,7 @@ class TestLife:
 
 class TestFirstBoot:
     def test_replicas_are_in_the_log_before_the_identity_says_member(self) -> None:
-        """Else a member whose log lacks them could not be told from one that has lost its log."""
+        """Otherwise a member whose log lacks the replicas would look like a member that has lost its log."""
         script = Script()
         script.start()
         for name in (N1, N2, N3):
@@ -202,7 +202,8 @@ class TestFirstBoot:
         assert not script.damaged()
 
     def test_a_founding_that_was_cut_off_leaves_nothing_to_one_with_another_file(self) -> None:
-        """Its replicas in the log once led alone beside the new cluster's."""
+        """Regression: replicas of the interrupted founding stayed in the log, and led beside the new
+        cluster."""
         script = Script(shards=2)
         final = script.cluster.config
         script.cluster.config = msgspec.structs.replace(final, nodes=final.nodes[:1], replication=1, shards=4)

@@ -1,4 +1,4 @@
-"""What the configuration means for each part of a node."""
+"""The settings that each part of a node derives from the configuration."""
 
 from kvstore.config import Config, parse_config
 from kvstore.node.settings_of import host_settings, raft_settings
@@ -14,13 +14,13 @@ def test_a_lease_is_as_long_as_configured() -> None:
 
 
 def test_a_lease_ends_before_a_promise_that_is_counted_in_coarse_ticks() -> None:
-    """A voter may count a tick at once, and then waits for two of three only."""
+    """A voter's first tick may come at once, so three ticks may last only two intervals."""
     coarse = "tick_ms: 300, heartbeat_ms: 300, election_ms_min: 900, election_ms_max: 1800, lease_ms: 700"
     assert host_settings(with_timeouts(coarse)).lease_s < 0.6
 
 
 def test_a_voter_with_coarse_ticks_outwaits_the_lease_of_a_leader_with_fine_ones() -> None:
-    """The setting changes node by node, and no node tells others its own."""
+    """The tick interval is changed node by node, and nodes do not exchange it."""
     fine = "election_ms_min: 900, election_ms_max: 1800, lease_ms: 700"
     coarse = f"tick_ms: 300, heartbeat_ms: 300, {fine}"
     promise = raft_settings(with_timeouts(coarse))

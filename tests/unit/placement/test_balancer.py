@@ -1,4 +1,4 @@
-"""The next steps toward a plan: in which order, and what they wait for."""
+"""The next steps toward a planned placement: their order, and what they wait for."""
 
 from collections.abc import Mapping
 from typing import Any

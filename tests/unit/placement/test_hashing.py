@@ -36,7 +36,7 @@ def test_tag_of_a_hostile_key_takes_linear_time() -> None:
 
 
 def test_tokens_never_change_between_versions() -> None:
-    # Written down from mmh3 x64-128, seed 0, first half: another value would lose every stored key.
+    # Values from mmh3 x64-128, seed 0, first half. With another hash, no stored key would be found.
     assert token_of(b"") == 0
     assert token_of(b"a") == 0x85555565F6597889
     assert token_of(b"user/123456") == 0xCA9D6998C45E2DED

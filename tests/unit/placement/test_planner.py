@@ -230,7 +230,7 @@ def test_replication_can_grow_without_moving_what_is_there() -> None:
 
 
 def test_a_founding_of_release_0_1_0_is_placed_as_it_was() -> None:
-    # Over clusters of all shapes: hosts, zones and weights that do not come out even.
+    # Clusters of many shapes, with hosts, zones and weights that do not divide evenly.
     digest = hashlib.sha256()
     for count in (1, 2, 3, 4, 7, 12, 40):
         for hosts, zones in ((count, 1), (count, 3), (max(1, count // 2), 2), (2, 2)):
@@ -244,8 +244,8 @@ def test_a_founding_of_release_0_1_0_is_placed_as_it_was() -> None:
 
 
 def test_placement_of_a_known_cluster_never_changes_between_versions() -> None:
-    # Seeds compute this apart from each other at the first boot: another answer of another version is a
-    # configuration that differs.
+    # Seeds compute this placement independently at the first boot. If two releases disagreed on it, their
+    # seeds would found different configurations.
     placement = plan(nodes_on_own_hosts(4))
     assert [placement[ShardId(number)] for number in range(4)] == [
         ("n3", "n2", "n1"),

@@ -168,7 +168,7 @@ def test_committed_change_that_is_not_applied_forbids_an_election() -> None:
 
 
 def test_second_change_in_the_log_proves_that_the_first_is_committed() -> None:
-    # The commit index written with it may be lost, the conclusion is not.
+    # The stored commit index may be lost, but the commit can still be inferred from the log.
     core = make_core(stored=[_change(1), _change(2)], commit=0)
     assert core.commit == 1
     core.elapsed = core.election_timeout
@@ -283,7 +283,7 @@ def test_no_vote_while_a_leader_is_heard(pre: bool) -> None:
 
 
 def test_stray_higher_term_does_not_void_the_promise() -> None:
-    # The leader of term 1 may serve reads on a lease that rests on this replica's silence.
+    # The leader of term 1 may serve reads under a lease that relies on this replica not voting.
     core = make_core(1)
     core.step(beat(1))
     vote(core, 3, granted=False, term=7)
@@ -359,8 +359,9 @@ def test_commit_in_a_vote_counts_only_where_the_entry_is_held() -> None:
 
 
 def test_only_voter_of_a_new_configuration_finds_out_that_it_is_in_force() -> None:
-    # n1 alone stays a voter. It commits the change and crashes before it has written that; n2 and n3 are
-    # learners by now, hold more entries and so refuse it in the old configuration, but may not lead.
+    # Only n1 stays a voter. It commits the change, and crashes before it persists the commit. n2 and n3 are
+    # now learners and cannot lead, but they have more entries, so they refuse n1 their votes in the old
+    # configuration.
     group = Group(voters(1, 2, 3))
     group.elect(1)
     group.core(1).propose_configuration(Change(learners=(rid(2), rid(3))))

@@ -218,7 +218,7 @@ def test_hand_over_that_came_before_a_change_was_applied_is_followed_after_it() 
 
 
 def test_hand_over_tells_of_a_committed_change_so_that_the_election_is_not_given_up() -> None:
-    """The heir asked for votes first, learnt from them that the change was committed, and nobody led."""
+    """Regression: the successor campaigned first and only then learnt of the commit, so no replica led."""
     core = settled_leader()
     core.propose_configuration(Change(removed=(rid(1),)))
     follower = make_core(stored=core.log.between(0, 2), commit=1, term=1)

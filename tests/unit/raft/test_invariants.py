@@ -1,4 +1,4 @@
-"""The checks must not only pass: each is shown to notice what it is there for."""
+"""Each invariant check detects the violation that it exists for."""
 
 from collections.abc import Callable
 

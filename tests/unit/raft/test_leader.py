@@ -145,7 +145,7 @@ def test_answer_of_a_stranger_or_beyond_the_log_is_ignored() -> None:
 def test_refusal_steps_back_over_a_whole_term() -> None:
     core = make_leader(1, 1, 3, 3, 3)
     work(core)
-    # n2 has 1 1 2 2 2: the leader has nothing of term 2, so all of it and all of term 3 is skipped.
+    # n2 has 1 1 2 2 2. The leader has no entry of term 2, so it skips all entries of terms 2 and 3.
     reject(core, 2, 5, hint=(5, 2))
     peer = core.progress[rid(2)]
     assert (peer.state, peer.next) == (ProgressState.PROBE, 3)

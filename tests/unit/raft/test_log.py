@@ -113,7 +113,7 @@ def test_completion_of_overwritten_entries_counts_for_nothing() -> None:
 
 
 def test_completion_counts_for_nothing_even_if_an_equal_entry_came_back() -> None:
-    # The disk will in between be without it, until the third write lands.
+    # The entry is missing from the disk until the third write completes.
     log = log_of(1)
     log.append(entries(1, first=2))
     take(log, 1)

@@ -1,4 +1,5 @@
-"""Each schedule fails when its guard is taken away: a test that passes without would prove nothing."""
+"""Each schedule fails when its guard is removed. A schedule that passed without the guard would prove
+nothing."""
 
 from collections.abc import Callable
 

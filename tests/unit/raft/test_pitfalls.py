@@ -1,6 +1,6 @@
-"""Bugs that other systems paid for, and bad schedules, as far as they concern the consensus core.
+"""Known bugs of other systems, and dangerous schedules, that concern the Raft core.
 
-`test_pitfall_guards.py` shows that each schedule fails when its guard is taken away.
+`test_pitfall_guards.py` shows that each schedule fails when its guard is removed.
 """
 
 import pytest
@@ -140,8 +140,8 @@ def test_pitfall_19_one_change_at_a_time() -> None:
 def test_pitfall_19_interrupted_change_and_a_later_one_do_not_split_the_group(
     first: Change, second: Change
 ) -> None:
-    # The published schedules (add/remove, remove/remove, add/add): n1 starts a change that reaches nobody,
-    # n2 leads and makes another, n1 returns and campaigns with whoever it had in mind.
+    # The published schedules (add/remove, remove/remove, add/add): n1 starts a change that reaches no other
+    # replica, n2 leads and makes another change, and n1 returns and campaigns in its own configuration.
     group = group_led_by_n1(1, 2, 3, 4)
     group.add(rid(5), Configuration())
     group.core(1).propose_configuration(first)
@@ -171,7 +171,7 @@ def test_pitfall_21_replica_that_hears_only_followers_deposes_nobody() -> None:
 
 def test_pitfall_21_leader_that_is_not_heard_back_makes_way() -> None:
     group = group_led_by_n1()
-    # n1 reaches everybody, nobody reaches n1: without check-quorum it would block the group for ever.
+    # n1 can send but not receive. Without check-quorum it would block the group for ever.
     for _ in range(60):
         group.tick(1, allows=lambda message: message.target != rid(1))
     assert group.leader is not None
@@ -188,7 +188,7 @@ def test_pitfall_29_forgotten_replica_commits_nothing_with_late_answers() -> Non
 
 
 def test_pitfall_29_new_incarnation_does_not_vote_for_the_damaged_one() -> None:
-    # n1 and n2 hold a committed entry that n3 lacks. n2's log rots; its node comes back as n2/2. n1 dies.
+    # n1 and n2 hold a committed entry that n3 lacks. n2's log is corrupted, and it returns as n2/2. n1 dies.
     group = group_led_by_n1()
     group.propose(1, b"committed")
     group.pump(between(1, 2))

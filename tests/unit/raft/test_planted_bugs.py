@@ -1,4 +1,4 @@
-"""The random network is worth its time: it finds bugs planted in the core within its usual seeds."""
+"""The random network finds bugs that are planted in the core, within its default seeds."""
 
 from collections.abc import Callable
 

@@ -55,7 +55,7 @@ def test_voter_that_was_never_heard_counts_as_zero() -> None:
 
 
 def _brute_outcome(voters: list[int], votes: dict[int, bool]) -> VoteOutcome:
-    """Won in every completion of the missing votes, lost in every one, or pending."""
+    """The election is won (or lost) if it is won (or lost) however the missing votes fall; else pending."""
     missing = [voter for voter in voters if voter not in votes]
     results = set()
     for completion in product([True, False], repeat=len(missing)):

@@ -66,7 +66,7 @@ class Chaos:
         self.heal()
 
     def step(self) -> list[Replica]:
-        """Do something; return the replicas that it has touched."""
+        """Take a random step; return the replicas that it affected."""
         draw = self.random.random()
         if draw < self.crash_rate:
             return [self.crash_or_restart()]
@@ -98,7 +98,7 @@ class Chaos:
         return self.random.choice(self.group.living)
 
     def pick_leader(self) -> Replica:
-        """Mostly who leads, or takes itself for the leader; now and then anybody."""
+        """Usually a replica that believes it leads; now and then any replica."""
         leaders = [replica for replica in self.group.living if replica.living.is_leader]
         return self.random.choice(leaders) if leaders and self.random.random() < 0.8 else self.pick()
 
@@ -147,12 +147,12 @@ class Chaos:
 
     def read(self, replica: Replica) -> None:
         self.next_context += 1
-        # Everything that anybody has applied so far was acknowledged: the read must see it.
+        # Every entry that any replica has applied counts as acknowledged, so the read must see it.
         self.read_floor[self.next_context] = max(self.group.applied, default=0)
         replica.living.read(self.next_context)
 
     def change_weather(self) -> None:
-        """Calm, a partition in two sides, single links cut one way, or the leader alone; and slow disks."""
+        """Pick new faults: none, a two-way partition, one-way cuts or an isolated leader; and slow disks."""
         ids = sorted(self.group.replicas)
         kind = self.random.choice(self.weathers)
         leader = self.group.leader
@@ -222,7 +222,7 @@ class Chaos:
         return me
 
     def fetch_snapshot(self, replica: Replica) -> None:
-        """Serve what leaders asked for, and install what was offered, each only now and then."""
+        """At random, provide the snapshots that leaders requested, and install the offered snapshots."""
         for source, target in self.group.wanted:
             leader = self.group.replicas[source]
             if leader.core is not None and leader.machine.applied:

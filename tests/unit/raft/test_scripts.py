@@ -1,7 +1,7 @@
-"""Each golden script of `tests/raft_scripts/` prints what it says.
+"""Each golden script of `tests/raft_scripts/` prints its recorded output.
 
-After an intended change, `RAFT_SCRIPTS_REWRITE=1 pytest tests/unit/raft/test_scripts.py` rewrites them. The
-difference is reviewed like code: every changed line must be understood.
+After an intended change, `RAFT_SCRIPTS_REWRITE=1 pytest tests/unit/raft/test_scripts.py` rewrites the
+scripts. Review the difference like code: every changed line must be understood.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""The asyncio runtime: order per lane, errors to `done`, hung work in sight."""
+"""The asyncio runtime keeps the order within a lane, passes errors to `done`, and reports hung work."""
 
 import asyncio
 import threading

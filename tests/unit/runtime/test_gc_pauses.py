@@ -1,4 +1,4 @@
-"""What the garbage collector costs."""
+"""Measuring the pauses of the garbage collector."""
 
 from __future__ import annotations
 

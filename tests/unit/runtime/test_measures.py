@@ -1,4 +1,4 @@
-"""The plain numbers behind the metrics."""
+"""The plain counters from which metrics are exported."""
 
 from __future__ import annotations
 

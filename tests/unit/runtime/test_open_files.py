@@ -1,4 +1,4 @@
-"""Files for the store first, then for connections. A real node runs short in `tests/integration`."""
+"""File descriptors go to the store first, then to connections. `tests/integration` tests a real node."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_no_more_is_given_away_than_there_is(files: int, tablets: int) -> None:
 
 
 def test_too_few_files_to_open_the_tablets_are_no_share_at_all() -> None:
-    """4096 shards need more than 24,000 files before anything is in them."""
+    """4096 shards need more than 24,000 files even when they are empty."""
     assert share(20_000, 4097, 2, 16_384) is None
     assert share(64_000, 4097, 2, 16_384) is not None
     assert files_advised(4097, 2, 16_384) > 200_000

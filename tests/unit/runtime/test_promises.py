@@ -129,7 +129,8 @@ def test_sleep_ends_after_its_time() -> None:
 
 
 def test_finished_run_is_freed_at_once():
-    """Left to the garbage collector, what requests used would be cold memory each time."""
+    """If runs were left to the garbage collector, each request would use memory that is not in the CPU
+    cache."""
 
     class Used:
         pass

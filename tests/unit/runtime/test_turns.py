@@ -1,4 +1,4 @@
-"""Long work takes turns."""
+"""Long-running work yields to the event loop."""
 
 from kvstore.runtime.promises import spawn
 from kvstore.runtime.turns import SLICE_S, Slices, Turns

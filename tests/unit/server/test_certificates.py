@@ -1,4 +1,4 @@
-"""A node's own certificates: found beside cluster.yaml, read again, and warned of."""
+"""A node's certificates: found next to cluster.yaml, reloaded, and reported before they expire."""
 
 import logging
 import time

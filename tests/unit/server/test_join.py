@@ -1,4 +1,4 @@
-"""`kvstored --join` as a process: it finds out what it was not told, and goes on when it is started again."""
+"""`kvstored --join` as a process: it discovers the missing settings, and resumes after a restart."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ N2 = NodeId("n2")
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Process]:
-    """Of one node."""
+    """A cluster of one node."""
     node = Process(tmp_path, "history: {revisions: 7}")
     with node.running() as process:
         node.wait_until_ready(process)
@@ -93,7 +93,7 @@ def test_a_node_without_certificates_does_not_enter_where_nodes_speak_only_tls(t
 
 @pytest.fixture
 def restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    """Of n2, with more text in its file, while a node of `cluster` answers."""
+    """Restart n2 with more text in its configuration file, while a node of `cluster` answers."""
 
     def configuration(more="", certificates=None, cluster="demo"):
         nodes = [{"id": f"n{n}", "client": f"a:{n}", "peer": f"b:{n}"} for n in (1, 2)]

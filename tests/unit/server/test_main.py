@@ -1,4 +1,4 @@
-"""The command line of a node: what is wrong is said before anything is started."""
+"""The command line of a node: mistakes are reported before anything is started."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def config(tmp_path: Path) -> Path:
 
 
 def started(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str, str]]:
-    """What `server.run` is called with instead of running."""
+    """Replaces `server.run`, and records its arguments."""
     calls: list[tuple[str, str, str]] = []
 
     def run(config: Config, me: str, data: str) -> int:

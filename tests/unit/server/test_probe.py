@@ -18,7 +18,7 @@ def node() -> Iterator[LiveCluster]:
 
 
 def probe(directory: Path, node: LiveCluster, announced: str = "", bind: str = "") -> int:
-    """Its exit code, for a node that announces and listens on these hosts."""
+    """The probe's exit code, for a node that announces and listens on these hosts."""
     host, _, port = node.endpoints[0].partition(":")
     config = directory / "cluster.yaml"
     bound = f', bind: "{bind}"' if bind else ""

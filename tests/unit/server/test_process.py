@@ -1,4 +1,4 @@
-"""One node as a process of its own: it serves, stops cleanly, and says why it can't. Sockets are real."""
+"""A node as a real process: it serves, stops cleanly, and reports why it cannot start."""
 
 from __future__ import annotations
 
@@ -178,7 +178,7 @@ def test_sighup_does_not_end_a_node(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("program", ["kvstore.node", "kvstore.gateway"])
 def test_sighup_does_not_end_a_start(tmp_path: Path, program: str) -> None:
-    """The configuration is a pipe, so that the signal comes while it is read."""
+    """The configuration file is a pipe, so that the signal arrives while the node reads it."""
     os.mkfifo(file := tmp_path / "config")
     options = ["--node", "n1"] if program == "kvstore.node" else []
     with subprocess.Popen(

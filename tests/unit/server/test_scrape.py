@@ -1,4 +1,4 @@
-"""What a scrape finds on a node that has been used."""
+"""The metrics that a scrape returns after a node has served requests."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.sim.script import N1, N2, N3, Script
 
 
 class Watched(Number):
-    """Tells a 0 that somebody has set from one that nobody ever touched."""
+    """Distinguishes a measure that was set to 0 from a measure that was never set."""
 
     __slots__ = ("_value", "is_fed")
 

@@ -182,7 +182,7 @@ class TestShards:
         assert rows[META_SHARD].start == ""
 
     def test_the_newest_leader_is_believed(self, script: Script) -> None:
-        """A deposed one that was cut off does not know it yet."""
+        """A deposed leader that is cut off still claims to lead."""
         name, shard = _a_follower(script)
         leader = script.leader(shard)
         assert leader is not None

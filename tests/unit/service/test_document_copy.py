@@ -1,4 +1,5 @@
-"""Copies of documents, over real replicas: whole before they count, up to date, and never older again."""
+"""Copies of documents, over real replicas: used only when complete, kept up to date, and never rolled
+back."""
 
 from __future__ import annotations
 

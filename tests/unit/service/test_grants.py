@@ -52,7 +52,7 @@ async def in_batch(service: Service, context: Any, *ops: Any) -> Any:
 
 
 def bulk(service: Service, context: Any, *puts: Put) -> Any:
-    """As a port does it: what the short way declines goes the general way."""
+    """Like a port: a batch that the fast path declines takes the general path."""
     if not service.batches.try_puts_then(context, puts, lambda done: None):
         return in_batch(service, context, *puts)
 

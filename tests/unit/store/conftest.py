@@ -14,7 +14,7 @@ def engines(request: pytest.FixtureRequest) -> Engines:
 
 @pytest.fixture
 def make_tablet(tmp_path: Path) -> Iterator[MakeTablet]:
-    """Makes tablets on the memory engine, or on the one named, and closes them."""
+    """Creates tablets on the named engine (default: memory), and closes them after the test."""
     made: list[Tablet] = []
 
     def make(kind: str = "memory", limits: StoreLimits | None = None) -> Tablet:

@@ -41,7 +41,7 @@ def random_op(rng: random.Random) -> Op:
 
 
 def random_timed_op(rng: random.Random, writer: Tablet) -> Op:
-    """What ends by the clock, and what carries that out."""
+    """A random op that sets a deadline, or that expires due deadlines."""
     name, claim = b"_locks/%d" % rng.randrange(3), b"%016d" % rng.randrange(6)
     until_ms = writer.clock_ms + rng.choice([0, 5_000, 20_000])
     match rng.randrange(9):
@@ -63,7 +63,8 @@ def random_timed_op(rng: random.Random, writer: Tablet) -> Op:
 
 
 def random_lease_op(rng: random.Random, writer: Tablet) -> Op:
-    """Grants, ties and ends of few ids, of grants that exist and that do not."""
+    """A random op that grants, attaches or ends, on a few lease ids and on existing or unknown
+    generations."""
     lease, generation = b"l%d" % rng.randrange(3), rng.randrange(1, 12)
     match rng.randrange(9):
         case 0 | 1:
@@ -211,7 +212,8 @@ def test_pitfall_25_one_log_on_three_stores_with_different_timing_stays_equal(
 def test_pitfall_25_a_replica_that_compacts_by_limits_of_its_own_is_found_out(
     make_tablet: MakeTablet,
 ) -> None:
-    """The guard is that limits come from the tablet: a machine that used its node's would diverge."""
+    """The guard is that the bounds come from the tablet. With its node's own bounds a replica would
+    diverge."""
     honest, other = make_tablet(limits=LIMITS), make_tablet(limits=LIMITS)
     log = random_log(3, 400, make_tablet(limits=LIMITS))
     other.machine.limits = StoreLimits()

@@ -1,4 +1,4 @@
-"""What `Engine` promises, on every implementation."""
+"""The contract of `Engine`, tested on every implementation."""
 
 import shutil
 import threading
@@ -105,7 +105,7 @@ def test_what_was_flushed_is_there_after_reopening(engines: Engines, directory: 
 def test_what_was_not_flushed_is_gone_after_a_crash(
     engines: Engines, engine: Engine, directory: str, tmp_path: Path
 ) -> None:
-    """The engine must have no log of its own: the Raft log is the only one that is paid for."""
+    """The engine must have no write-ahead log: only the Raft log should pay for syncs."""
     fill(engine, "a")
     engine.flush()
     fill(engine, "b")

@@ -1,4 +1,4 @@
-"""History against a model: every revision that is kept reads as it was, and nothing below."""
+"""History against a model: every retained revision reads as it was, and older revisions are refused."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ Change = tuple[int, int, bytes, bytes | None]
 
 
 class Model:
-    """All states and all changes that ever were."""
+    """Records every state and every change."""
 
     def __init__(self) -> None:
         self.states: list[dict[bytes, bytes]] = [{}]
         self.changes: list[Change] = []
 
     def follow(self, tablet: Tablet, state: dict[bytes, bytes], kind: int) -> None:
-        """The tablet was changed to `state`, by one revision or none."""
+        """Record that the tablet is now in `state`, after one revision or none."""
         before = self.states[-1]
         revision = len(self.states)
         if tablet.machine.revision < revision:
@@ -109,7 +109,7 @@ def test_pitfall_24_what_is_kept_is_whole_and_what_is_not_is_refused(
 @settings(max_examples=15, deadline=None)
 @given(seed=st.integers(0, 1 << 32))
 def test_a_watcher_that_reads_now_and_then_misses_nothing_or_is_told(seed: int) -> None:
-    """As a watch does: from where it stood, until it is told that this is gone."""
+    """Like a watch, the reader continues from its position until that position is reported as compacted."""
     rng = Random(seed)
     tablet = Tablet(make_engines("memory"), "t", StoreLimits(history_revisions=rng.choice((2, 8, 30))))
     model, at = Model(), 1
@@ -134,12 +134,12 @@ def test_a_watcher_that_reads_now_and_then_misses_nothing_or_is_told(seed: int) 
 
 
 def _refuse_nothing(patch: pytest.MonkeyPatch) -> None:
-    """Reads below the compaction point answer with what is left."""
+    """Planted bug: reads below the compaction point return the remaining data."""
     patch.setattr(history, "readable", lambda meta, revision: meta.revision if revision is None else revision)
 
 
 def _say_too_little_is_gone(patch: pytest.MonkeyPatch) -> None:
-    """The compaction point is that of the record that was removed, not of the oldest one kept."""
+    """Planted bug: the compaction point is that of the removed record, not of the oldest retained record."""
     compact = Compaction.step
 
     def step(compaction: Compaction, batch: WriteBatch, changed: int) -> None:

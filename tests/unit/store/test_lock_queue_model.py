@@ -36,7 +36,7 @@ class Waiter(msgspec.Struct):
 
 
 class Past(msgspec.Struct):
-    """What is remembered of a claim without an entry."""
+    """What the model remembers of a claim that has no queue entry."""
 
     void: int
     over: int
@@ -58,7 +58,7 @@ class Model:
         return self.queue[0].fence if self.queue else 0
 
     def grant(self) -> None:
-        """The first holds from now on."""
+        """Grant the lock to the first waiter."""
         self.revision += 1
         self.queue[0].fence = self.revision
         self.fences.append(self.revision)

@@ -128,7 +128,7 @@ class TestFailure:
     def test_why_an_apply_failed_decides_what_becomes_of_the_node(
         self, tablet: Tablet, monkeypatch: pytest.MonkeyPatch, failure: type[Fatal]
     ) -> None:
-        """Damage is this replica's own; too many open files end the process, and the next one goes on."""
+        """Damage affects only this replica. Too many open files stop the process, and a restart recovers."""
 
         def refuse(writes: Mapping[bytes, bytes | None]) -> None:
             raise failure("no luck")
@@ -250,7 +250,8 @@ class TestCheckpoint:
     def test_pitfall_17_the_index_is_read_from_the_copy_itself(
         self, make_tablet: MakeTablet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """The replica goes on while the copy is made: its own index in memory says nothing about it."""
+        """The replica keeps applying while the copy is made, so its index in memory may differ from the
+        copy's."""
         tablet = make_tablet("rocks")
         tablet.put(b"a", b"")
         engine = tablet.machine._engine
@@ -365,7 +366,7 @@ VALUE = st.binary(max_size=3) | st.integers(-5, 5).map(lambda number: b"%d" % nu
 
 
 class AgainstModel(RuleBasedStateMachine):
-    """A machine on RocksDB beside a plain dict; flushes, restarts and entry sizes must not show."""
+    """Compares a machine on RocksDB with a plain dict; flushes, restarts and entry sizes must not matter."""
 
     @initialize()
     def start(self) -> None:

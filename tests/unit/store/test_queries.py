@@ -157,7 +157,7 @@ def test_pages_of_changes_never_split_a_revision(tablet: Tablet) -> None:
 
 
 def test_pitfall_24_changes_from_the_compaction_point_include_its_deletion(make_tablet: MakeTablet) -> None:
-    """The oldest readable revision may be a deletion: it must still be told, and one below must say so."""
+    """A deletion at the oldest readable revision is still returned, and an older revision is refused."""
     tablet = make_tablet(limits=StoreLimits(history_revisions=0))
     tablet.put(b"a", b"1")
     tablet.put(b"b", b"1")

@@ -1,4 +1,5 @@
-"""Exactly once: what a retry gets, what is forgotten and when, and that nothing happens twice."""
+"""Exactly-once writes: the result of a retry, when results are forgotten, and that nothing is applied
+twice."""
 
 from typing import Any
 
@@ -48,7 +49,7 @@ def test_a_retry_within_the_same_entry_gets_the_first_answer(tablet: Tablet) -> 
 
 
 def test_a_refused_condition_is_a_recorded_result(tablet: Tablet) -> None:
-    """A retry must not succeed where the first try was told no."""
+    """A retry must not succeed if the first attempt was refused."""
     identity = RequestIdentity(SESSION, 1)
     assert tablet.run_as(identity, commands.put(b"a", b"1", if_revision=9)).results == [[1, 0]]
     tablet.put(b"a", b"x")
@@ -289,7 +290,8 @@ def test_mirrors_are_dropped_when_there_are_many_and_nothing_changes(
 
 
 def test_pitfall_38_each_write_applies_exactly_once(make_tablet: MakeTablet) -> None:
-    """One shard's part: gaps left by other shards, many one-shot clients, a request split at a failover."""
+    """As one shard sees it: sequence gaps, many one-shot clients, and a request that is split at a
+    failover."""
     tablet = make_tablet("rocks", StoreLimits(session_share_bytes_max=1 << 30))
     for sequence in (1, 4, 9):
         incr_as(tablet, sequence)

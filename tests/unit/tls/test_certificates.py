@@ -1,4 +1,4 @@
-"""Certificates from files: what is taken, what is refused, and what a change does."""
+"""Loading certificates from files: which are accepted or refused, and reloading after a change."""
 
 import logging
 import ssl

@@ -1,5 +1,7 @@
-"""A socket under TLS closes while there is something to write. A node stops for any error that it does not
-expect, so these must be expected."""
+"""The socket under a TLS connection closes while there is data to write.
+
+A node stops on any unexpected error, so the resulting errors must be handled.
+"""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -46,7 +48,7 @@ def test_a_dialled_link_that_breaks_does_not_stop_the_node(tmp_path):
         loop, reported, fatal = asyncio.get_running_loop(), [], []
         loop.set_exception_handler(lambda _, context: reported.append(context))
         async with connected(tmp_path) as (socket, dialling, _):
-            socket.set_protocol(asyncio.Protocol())  # TLS has not heard of the end yet
+            socket.set_protocol(asyncio.Protocol())  # the TLS layer does not learn of the close yet
             socket.abort()
             await asyncio.sleep(0)
             dialling.write(b"late")

@@ -1,4 +1,4 @@
-"""A batch is found whole, or its damage is."""
+"""A batch is either read intact or reported as damaged."""
 
 import pytest
 from hypothesis import given, settings

@@ -1,4 +1,4 @@
-"""The dump shows what is there, marks what is damaged, and touches nothing."""
+"""The dump shows the log's records, marks damage, and changes no file."""
 
 from typing import Any
 

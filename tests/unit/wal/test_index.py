@@ -1,4 +1,4 @@
-"""The index knows what is alive and where; it refuses what a log can't take."""
+"""The index tracks the live records and their locations, and refuses invalid records."""
 
 import pytest
 
@@ -20,7 +20,7 @@ from tests.support.wal_model import created, entries, hard_state, installed, key
 
 
 class _Noted(Index):
-    """An index that is told of batches of one record each, 512 bytes long."""
+    """An index that is fed batches of one record each, 512 bytes long."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""Segments go when nobody needs them; what little is needed moves on first."""
+"""A segment is deleted when no replica needs it. If few of its records are needed, they are copied first."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class _Log:
         self.model.apply(list(records))
 
     def fill(self, shard: int, count: int, payload_bytes: int = 400) -> None:
-        """Entries that only take up room."""
+        """Append entries that only take up space."""
         for _ in range(count):
             last = self.model.replicas[key(shard)].last
             self.append(entries(shard, last + 1, payload=bytes(payload_bytes)))

@@ -1,4 +1,4 @@
-"""Every record comes back as it was written; what makes no sense is refused."""
+"""Every record decodes as it was written, and invalid records are refused."""
 
 import msgspec
 import pytest

@@ -1,4 +1,4 @@
-"""What records mean in the order they are read, also in orders that only damage or copying can make."""
+"""Replaying records in log order, including orders that only damage or copying can produce."""
 
 from __future__ import annotations
 

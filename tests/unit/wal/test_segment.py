@@ -1,4 +1,4 @@
-"""Headers bind a segment to its place and owner; appends keep ahead of unwritten space."""
+"""A segment's header binds it to its position and owner; appends stay ahead of unwritten space."""
 
 import msgspec
 import pytest

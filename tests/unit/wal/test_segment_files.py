@@ -1,4 +1,4 @@
-"""Making, retiring and reserving files survives being cut short."""
+"""Creating, retiring and reserving segment files is safe against a crash at any step."""
 
 import errno
 

@@ -1,4 +1,4 @@
-"""The client API's encodings: what they accept, what they refuse, and that nothing else ever escapes."""
+"""The client API's encodings: what they accept and refuse, and that they raise no unexpected exception."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Containers as other languages and systems write them."""
+"""Request bodies as other languages and systems encode them."""
 
 from __future__ import annotations
 

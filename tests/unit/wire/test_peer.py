@@ -1,4 +1,4 @@
-"""Frames between nodes: whatever is sent arrives equal, whatever is not a frame is refused."""
+"""Frames between nodes decode to what was sent, and malformed frames are refused."""
 
 from contextlib import suppress
 from typing import Any, get_args

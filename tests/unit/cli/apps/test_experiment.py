@@ -1,4 +1,4 @@
-"""kvctl experiment: documents by name, and what a user gets."""
+"""kvctl experiment: managing experiments by name, and showing a user's variant."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""kvctl gateway token: records that the store keeps, and a secret that is shown once."""
+"""kvctl gateway token: the stored records, and the secret that is shown only once."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""kvctl limit: documents by name, and checks."""
+"""kvctl limit: managing policies by name, and running checks."""
 
 from __future__ import annotations
 

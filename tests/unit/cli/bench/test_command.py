@@ -1,4 +1,4 @@
-"""bench: the figures, the checks, the load."""
+"""kvctl bench: its report, its checks, and the load that it generates."""
 
 import json
 import os

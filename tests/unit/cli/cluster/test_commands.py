@@ -55,7 +55,7 @@ WITH_A_SPARE_NODE = cluster_of(4, replication=3, placement=PlacementSettings())
 
 @pytest.fixture
 def quick(cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A second passes in the cluster between two looks of kvctl."""
+    """Advance the cluster's clock by a second between two polls of kvctl."""
     monkeypatch.setattr(node, "POLL_S", 0.001)
     cluster.after = lambda seen: cluster.advance(1) if seen.target == "/v1/nodes" else None
 

@@ -1,4 +1,4 @@
-"""init: what it writes is what a node reads."""
+"""kvctl init writes a configuration that a node can read."""
 
 from pathlib import Path
 

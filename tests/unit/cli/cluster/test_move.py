@@ -1,4 +1,4 @@
-"""shard move: one request, then looking until the replica has moved."""
+"""kvctl shard move sends one request, then polls until the replica has moved."""
 
 import json
 
@@ -17,7 +17,7 @@ def nodes_of(cluster: LiveCluster, shard: str) -> set[str]:
 
 
 def source_and_target(cluster: LiveCluster, shard: str) -> tuple[str, str]:
-    """A node with a replica of the shard, and the node without one."""
+    """A node that has a replica of the shard, and the node that has none."""
     holders = nodes_of(cluster, shard)
     [spare] = set(cluster.names) - holders
     return min(holders), spare

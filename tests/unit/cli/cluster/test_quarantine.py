@@ -1,4 +1,4 @@
-"""quarantine lift and quarantine lost, on data directories made here."""
+"""kvctl quarantine lift and quarantine lost, on data directories that the tests build."""
 
 import json
 import os
@@ -23,7 +23,7 @@ DENIED = "tablet {} does not open: cannot open tablet {}: Permission denied"
 
 @pytest.fixture
 def data(tmp_path: Path) -> Path:
-    """Shard 0 and the meta shard were taken out by mistake, shard 1 for damage."""
+    """Shard 0 and the meta shard were quarantined by mistake, shard 1 for real damage."""
     held = DataDirectory.open(OsFiles(), str(tmp_path), "c", NodeId("n1"))
     log, _ = Wal.open(
         OsFiles(), str(tmp_path / "wal"), WalSettings(segment_bytes=1 << 16), held.identity.directory

@@ -1,4 +1,4 @@
-"""shard rebuild: one request, then looking until the new replica votes."""
+"""kvctl shard rebuild sends one request, then polls until the new replica votes."""
 
 import json
 

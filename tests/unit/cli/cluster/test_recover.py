@@ -17,7 +17,7 @@ TORN = {"txn": "00ff", "done": [1], "lost": [0], "keys": ["account-7"], "certain
 
 
 class Steps:
-    """Answers the steps and keeps them."""
+    """Answers the requests for recovery steps, and records them."""
 
     def __init__(self, cluster: LiveCluster, lost: list[Any] = LOST, torn: list[Any] | None = None) -> None:
         self.seen: list[dict[str, Any]] = []

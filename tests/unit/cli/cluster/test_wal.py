@@ -1,4 +1,4 @@
-"""wal dump, on a log written here."""
+"""kvctl wal dump, on a log that the test writes."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""demo: processes that start, are waited for, and are gone however it ends. The nodes are stand-ins."""
+"""kvctl demo starts its nodes, waits for them, and stops them however it exits. The nodes are fakes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ FAKE_NODE = (sys.executable, str(ROOT / "tests" / "support" / "fake_node.py"))
 
 @pytest.fixture
 def scratch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """Where demo makes its directories; they must be gone at the end."""
+    """The parent of the demo's directories, which must be empty after the test."""
     monkeypatch.setattr(demo, "NODE_COMMAND", FAKE_NODE)
     monkeypatch.setattr(demo, "STOP_S", 0.3)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
@@ -53,7 +53,7 @@ def running(scratch: Path) -> list[int]:
 
 
 def assert_gone(scratch: Path) -> None:
-    """The kernel tells children of their parent's death a moment later."""
+    """Polls, because the kernel signals the children a moment after their parent has died."""
     deadline = time.monotonic() + 30
     while running(scratch) and time.monotonic() < deadline:
         time.sleep(0.01)
@@ -142,7 +142,7 @@ def test_a_shard_count_that_is_no_power_of_two_is_wrong_usage(scratch: Path) -> 
 
 
 def start(scratch: Path, *arguments: str) -> subprocess.Popen[str]:
-    """Run a demo as a process of its own."""
+    """Run a demo in a separate process."""
     code = (
         "import sys, tempfile; from kvstore.cli.demo import command as demo;"
         "from kvstore.cli.main import main;"

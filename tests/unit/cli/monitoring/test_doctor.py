@@ -1,4 +1,4 @@
-"""doctor: each check with what makes it fail, and the command around them."""
+"""kvctl doctor: the conditions under which each check fails, and the command itself."""
 
 from __future__ import annotations
 
@@ -157,7 +157,7 @@ def test_a_quantile_of_nothing_is_none() -> None:
 
 
 def script_metrics(cluster: LiveCluster, text: str) -> None:
-    """The figures of disks, files and the loop belong to a process, which these nodes do not have."""
+    """Fake the metrics of disks, files and the loop, because these nodes are not real processes."""
     cluster.before = lambda seen: Answer(200, raw=text.encode()) if seen.target == "/metrics" else None
 
 

@@ -1,4 +1,4 @@
-"""What `doctor` says of the patterns in stored policies and tokens."""
+"""The findings of `kvctl doctor` about the patterns in stored policies and tokens."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def client(cluster):
 
 
 def put_policy(cluster, name, *patterns):
-    """As an earlier release stored it: the API now refuses a pattern that cannot match."""
+    """Store a policy as an earlier release did. The API now refuses a pattern that cannot match."""
     policy = {"by": "ip", "rate": "1/hour", "endpoints": patterns}
     cluster.fill({f"_limits/{name}".encode(): json.dumps(policy).encode()})
 

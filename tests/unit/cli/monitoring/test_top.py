@@ -1,4 +1,4 @@
-"""top: rates between two looks."""
+"""kvctl top: rates between two samples."""
 
 from __future__ import annotations
 

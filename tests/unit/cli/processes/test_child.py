@@ -1,4 +1,4 @@
-"""Commands that are run on somebody's behalf: signals reach all of them, and nothing is left behind."""
+"""Child commands of kvctl: signals reach all their processes, and no process is left behind."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ while True:
 
 
 class Terminal:
-    """A terminal whose shell runs a command as its job, and after each stop goes on with it by Return."""
+    """A terminal whose shell runs a command as a job, and resumes the stopped job when Return is pressed."""
 
     def __init__(self, command: str) -> None:
         self._keys, ours = os.openpty()

@@ -1,4 +1,4 @@
-"""kvctl cert: files that a cluster can use, and mistakes that are told."""
+"""kvctl cert writes files that a cluster can use, and reports mistakes."""
 
 import json
 import stat

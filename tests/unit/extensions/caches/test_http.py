@@ -1,4 +1,4 @@
-"""The routes of caches, over memory that answers at once."""
+"""The routes of caches, over in-memory pools behind a router that answers at once."""
 
 from __future__ import annotations
 

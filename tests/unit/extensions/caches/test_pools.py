@@ -1,4 +1,4 @@
-"""Entries in the memory of leaders, over real replicas: a get shows the last put, or nothing."""
+"""Cache entries in the memory of leaders, over real replicas: a get returns the last put, or a miss."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ BYTES_MAX = 4 << 20
 
 
 class CachingGroup(HostGroup):
-    """Nodes with a cache `pages`; the last has no replica of the shard."""
+    """Nodes with a cache `pages`. The last node has no replica of the shard."""
 
     def __init__(self, **document: Any) -> None:
         super().__init__(nodes=4, holders=3)
@@ -54,7 +54,7 @@ class CachingGroup(HostGroup):
         self.make(**document)
 
     def make(self, **document: Any) -> None:
-        """Write the cache's document, and let all nodes hear of it."""
+        """Write the cache's document, and wait until all nodes have it."""
         value = msgspec.json.encode({"capacity": "64KiB"} | document)
         self.revision = self.write(N1, commands.put(b"_caches/pages", value)).wait().result.results[0][1]
         for name in self.nodes:
@@ -64,7 +64,7 @@ class CachingGroup(HostGroup):
         self, name: NodeId, *ops: CacheOp, identity: CacheIdentity | None = None, timeout_s: float = 5.0
     ) -> Outcome:
         outcome, node, caches = Outcome(self.world), self.nodes[name], self.caches[name]
-        # As the API does.
+        # Wait for the copy of the documents, as the API does.
         known = spawn(caches.copy.until_complete(node.now + timeout_s))
         self.run_until(lambda: known.is_done and caches.by_name["pages"].revision >= self.revision)
         caches.send(SHARD, CacheRequest("pages", self.revision, ops, identity), node.now + timeout_s, outcome)
@@ -77,7 +77,7 @@ class CachingGroup(HostGroup):
     def put(
         self, name: NodeId, value: bytes, key: bytes = b"k", identity: CacheIdentity | None = None
     ) -> list[Any]:
-        """The epoch, whether it is a repetition, and the result."""
+        """Returns the epoch, whether the put was a duplicate, and the result."""
         epoch, is_repeated, [result] = self.ask(name, CachedPut(key, value), identity=identity).wait().value
         return [epoch, is_repeated, list(result)]
 
@@ -95,7 +95,7 @@ def test_any_node_puts_and_gets_by_one_message_to_the_leader(group: CachingGroup
     assert len(asked) == 3 + 3 * 4
     assert group.ask(N2, CachedDelete(b"k")).wait().value[2] == [[OK, True]]
     assert [group.get(name) for name in group.nodes] == [None] * 4
-    # Nothing of it goes to a log.
+    # Cache operations write nothing to the log.
     assert len(group[N1].log.batches) == written
 
 
@@ -109,7 +109,7 @@ def test_a_new_leader_has_nothing_and_the_old_one_serves_no_more(group: CachingG
     assert group.get(N3) is None
     group.put(N3, b"new")
     group.run(3.0)
-    # The one came while the lease still ran, the other was never carried out.
+    # The get arrived while the leader lease still held. The put of b"lost" was never applied.
     assert late.wait().value[2][0][1] == b"old"
     with pytest.raises(caches_module.KvError):
         lost.wait()
@@ -201,7 +201,7 @@ def test_a_change_of_the_document_and_its_end_reach_the_leader(group: CachingGro
 
 
 def test_a_leader_that_has_not_heard_of_the_cache_waits_for_the_news(group: CachingGroup) -> None:
-    """The node that was asked has it, for there it was made."""
+    """The node that receives the request knows the cache, because the cache was created there."""
     request = CacheRequest("fresh", 0, (CachedPut(b"k", b"v"),))
     outcome = Outcome(group.world)
     group.caches[N1].on_forwarded(peer.ForwardCached(1, SHARD, request, 0), group[N1].now + 5, outcome)
@@ -244,8 +244,8 @@ def test_what_no_term_can_reach_makes_room(group: CachingGroup) -> None:
 @pytest.mark.parametrize("policy", few(["lru", "lfu", "fifo", "sieve"], 1))
 @pytest.mark.parametrize("size", [0, 1000])
 def test_memory_stays_below_the_capacity(policy: str, size: int) -> None:
-    """Of sizes, not of time: all that Python allocates while entries come and go, times to live included."""
-    # Python's tables have just grown when they have so many entries: they are emptiest then.
+    """Measures all memory that Python allocates while entries are added and evicted, including their TTLs."""
+    # At this number of entries Python's hash tables have just grown, and so waste the most memory.
     entries_max, rng = 1400, Random(1)
     capacity = entries_max * weight_of(b"key-%020d" % 0, b"x" * size)
     group = CachingGroup(capacity=capacity, policy=policy, ttl="1h")

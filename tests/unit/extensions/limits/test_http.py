@@ -127,7 +127,7 @@ def test_policies_of_several_shards_are_charged_all_or_none(node: ApiNode) -> No
 
 
 def test_what_another_shard_refuses_after_all_is_given_back_once(node: ApiNode) -> None:
-    """Two checks see the last admission of a user; their addresses' counters are charged by both."""
+    """Two checks see the last admission of a user, and each charges the counter of its address."""
     user, ip = apart(node)
     policy(node, "by-user", by="user", rate=1)
     policy(node, "by-ip", by="ip", rate=5, algorithm="fixed-window")
@@ -138,7 +138,7 @@ def test_what_another_shard_refuses_after_all_is_given_back_once(node: ApiNode) 
         headers = {"KV-Session": "s", "KV-Sequence": str(number)}
         replies.append(node.ask_json("POST", "/v1/limits/check", {"user": user, "ip": ip}, **headers))
     while node.router.held:
-        # Both look before either is charged.
+        # Both checks read the counters before either is charged.
         held, node.router.held = node.router.held, []
         for go in held:
             go()
@@ -351,7 +351,7 @@ def test_peek_knows_the_rate_of_its_own_that_a_subject_has(node: ApiNode) -> Non
 
 @pytest.mark.parametrize("route", ["peek", "reset"])
 def test_a_subject_that_a_policy_does_not_count_is_refused(node: ApiNode, route: str) -> None:
-    """It would always be said to have spent nothing."""
+    """Otherwise the answer would always be that the subject has spent nothing."""
     policy(node, by=["user", "ip"])
     for subject in ("user:ann", ["ip:10.0.0.1", "user:ann"], "all"):
         reply = node.ask_json("POST", f"/v1/limits/{route}", {"policy": "api", "subject": subject})
@@ -453,7 +453,7 @@ def test_until_a_node_has_all_policies_it_judges_nobody(node: ApiNode) -> None:
 
 
 def test_a_retry_gets_each_verdict_under_its_own_policy_in_whatever_order_they_came(node: ApiNode) -> None:
-    """Seed 10: nodes kept policies in the order of their last change, and a retry swapped two verdicts."""
+    """Regression (seed 10): nodes ordered policies by their last change, and a retry swapped two verdicts."""
     policy(node, "a", rate=3)
     policy(node, "b", rate=50)
     identity = {"KV_Session": "s", "KV_Sequence": "1"}

@@ -1,4 +1,4 @@
-"""The revisions that a backup reads at, from shards that answer as the test says."""
+"""Choosing the revisions at which a backup reads, against shards with scripted answers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The first-boot agreement: scripted cases, and an explorer that loses, repeats, crashes and wipes."""
+"""The first-boot agreement: scripted cases, and a random search with loss, duplicates, crashes and wipes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PLAN = (ShardPlan(ShardId(0), (ReplicaId("n1/1"), ReplicaId("n2/1"), ReplicaId("
 
 
 class Life:
-    """One data directory of one node, from empty to wiped."""
+    """One data directory of one node, from its creation until it is wiped."""
 
     def __init__(self, node: NodeId, number: int) -> None:
         self.node = node
@@ -32,7 +32,7 @@ class Life:
 
 
 class Seeds:
-    """Seeds, their disks, and every message that is on its way."""
+    """The seeds, their disks, and the messages in flight."""
 
     def __init__(self, seed: int = 0, kind: type[Boot] = Boot) -> None:
         self.rng = Random(seed)
@@ -45,12 +45,12 @@ class Seeds:
         self.boot: dict[NodeId, Boot | None] = dict.fromkeys(SEEDS)
         self.persisting: dict[NodeId, DirectoryIdentity] = {}
         self.refusals: dict[NodeId, NodeIdTaken] = {}
-        """Processes that ended because the cluster knows their node."""
+        """The errors of processes that exited because the cluster already knows their node id."""
         self.flying: list[tuple[NodeId, NodeId, BootState]] = []
         self.facts: dict[NodeId, dict[str, object]] = {node: dict(FACTS) for node in SEEDS}
         self.cut: Callable[[NodeId, NodeId], bool] = lambda source, target: False
         self.supported = dict.fromkeys(SEEDS, SUPPORTED)
-        """The feature level of the release that each seed is started with next."""
+        """For each seed, the feature level of the release that it runs from its next start."""
         for node in SEEDS:
             self.wipe(node)
 
@@ -60,7 +60,7 @@ class Seeds:
 
     def start(self, node: NodeId) -> None:
         facts = self.facts[node]
-        # A release below what its directory has pledged refuses it.
+        # A release below the directory's minimum feature level refuses to run on it.
         supported = max(self.supported[node], self.life[node].durable.min_level)
         self.boot[node] = self.kind(
             self.life[node].durable,
@@ -150,7 +150,7 @@ class Seeds:
     # ---- schedules ---------------------------------------------------------------------------------
 
     def settle(self, rounds: int = 120) -> None:
-        """No more faults: tick, sync and deliver in order until everything stands still."""
+        """Without further faults, tick, sync and deliver in order until nothing changes."""
         self.flying.clear()
         self.refusals.clear()
         for _ in range(rounds):
@@ -168,7 +168,7 @@ class Seeds:
                 self.deliver(0)
 
     def chaos(self, steps: int, wipes: int) -> None:
-        """Anything in any order; now and then a node is cut off or its disk is slow for a while."""
+        """Random steps in random order. Now and then a node is cut off, or its disk is slow for a while."""
         rng = self.rng
         cut_off: NodeId | None = None
         slow: NodeId | None = None
@@ -313,7 +313,7 @@ def test_a_seed_that_stored_the_proposal_and_was_down_is_promoted_by_a_members_w
 
 
 def test_seeds_emptied_while_no_member_exists_take_part_in_another_founding() -> None:
-    """Not under the old id: for all that the others know, the cluster may have been founded."""
+    """The new founding needs a new cluster id: the other seeds cannot rule out that the first succeeded."""
     seeds = started()
     seeds.cut = lambda source, target: seeds.life[source].durable.stage == PROPOSED and source != N1
     for _ in range(5):
@@ -332,7 +332,7 @@ def test_seeds_emptied_while_no_member_exists_take_part_in_another_founding() ->
 
 
 def test_a_founder_that_never_heard_of_the_founding_gives_its_id_to_no_other_cluster() -> None:
-    """n1 and n3 were removed and emptied since; the cluster may live on other nodes."""
+    """n1 and n3 have since been removed and wiped; the cluster may still exist on other nodes."""
     seeds = started()
     seeds.cut = lambda source, target: target == N2 and seeds.life[N2].durable.stage == PROPOSED
     seeds.settle(5)
@@ -417,8 +417,8 @@ def test_pitfall_26_two_emptied_seeds_never_start_a_second_history_without_the_t
 
 
 def test_pitfall_26_a_late_seed_and_an_emptied_one_wait_for_the_member_that_is_cut_off() -> None:
-    """n1 and n2 form the cluster and acknowledge, n3 holds the proposal only; n2's disk is emptied and
-    n1 cut off. n3 must not take the new n2 for the one that accepted."""
+    """n1 and n2 form the cluster and acknowledge, while n3 has only the proposal. Then n2's disk is wiped and
+    n1 is cut off. n3 must not mistake the new n2 for the n2 that accepted."""
     seeds = started()
     seeds.cut = lambda source, target: target == N3 and seeds.life[N3].durable.stage == PROPOSED
     for _ in range(5):
@@ -438,8 +438,8 @@ def test_pitfall_26_a_late_seed_and_an_emptied_one_wait_for_the_member_that_is_c
 
 
 def test_pitfall_26_a_member_promoted_during_a_later_ballot_does_not_vouch_for_an_emptied_seed() -> None:
-    """n3 is a member and n2 becomes one by its word, after n2 had promised a second ballot to n1. n3's disk
-    is emptied, the new n3 promises too, and n1 proposes with it. Neither n1 nor n2 may let it in."""
+    """n3 is a member, and makes n2 a member after n2 has promised a second ballot to n1. n3's disk is wiped,
+    the new n3 promises too, and n1 proposes with it. Neither n1 nor n2 may admit the new n3."""
     seeds = started()
     seeds.cut = lambda source, target: (
         target != N3 and source != N1 and seeds.life[source].durable.stage in (PROPOSED, MEMBER)
@@ -571,7 +571,7 @@ def test_pitfall_26_no_schedule_of_losses_crashes_and_wipes_makes_two_clusters(b
 
 
 class AnyRelease(Seeds):
-    """Each start may be of this release or of the one before."""
+    """Each start runs either this release or the previous release."""
 
     def start(self, node: NodeId) -> None:
         self.supported[node] = self.rng.choice((0, SUPPORTED))
@@ -593,7 +593,7 @@ def test_no_schedule_of_releases_makes_a_cluster_that_a_seed_cannot_follow(block
 
 
 class TakesAnyDirectory(Boot):
-    """The mistake: an emptied seed's new directory counts for its old one."""
+    """Planted bug: a wiped seed's new directory is accepted in place of its old directory."""
 
     def _has_accepted(self, node: NodeId, proposal: Proposal) -> bool:
         heard = self._heard.get(node)
@@ -613,7 +613,7 @@ class TakesAnyDirectory(Boot):
 
 
 class MintsForSome(Boot):
-    """The mistake: a majority of the seeds is enough to begin."""
+    """Planted bug: a majority of the seeds is enough to begin."""
 
     def _obstacle(self, node: NodeId) -> str | None:
         return None if self._ticks > 12 and node in self._heard else super()._obstacle(node)

@@ -1,4 +1,4 @@
-"""What is written down between membership and the first word of a replica."""
+"""What a node persists after it becomes a member, and before its replicas send their first message."""
 
 from __future__ import annotations
 

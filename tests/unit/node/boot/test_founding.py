@@ -1,4 +1,4 @@
-"""What holds for a member, whatever its cluster.yaml says today."""
+"""The founding settings bind a member, even if its cluster.yaml has changed since."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a data directory is, and every way in which it is refused."""
+"""The identity of a data directory, and every reason for which a directory is refused."""
 
 from pathlib import Path
 from random import Random
@@ -130,8 +130,8 @@ def test_a_first_write_that_was_torn_leaves_an_empty_directory(tmp_path: Path) -
 
 
 def test_what_a_killed_process_wrote_outlives_a_power_cut_of_the_next_one() -> None:
-    """Seed 1737: killed before its first sync of the directory, started again, made its log, lost power.
-    The directory held a log and no identity, and no start took it again."""
+    """Regression (seed 1737): a node was killed before it first synced the directory, restarted, created its
+    log, and lost power. The directory had a log but no identity, so every later start refused it."""
     files = SimFiles()
     files.fail("sync_dir", path_part="/data")
     with pytest.raises(OSError, match="/data"):

@@ -1,4 +1,4 @@
-"""The first boot on a runtime and real data directories: persist before saying, one callback at the end."""
+"""The first boot on a runtime and real data directories: persist before sending, and call back once."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SEEDS = (N1, N2, N3)
 
 
 class Cluster:
-    """Three seeds on one runtime; a stopped one neither hears nor speaks."""
+    """Three seeds on one runtime. A stopped seed neither receives nor sends messages."""
 
     def __init__(self, root: Path) -> None:
         self.root = root

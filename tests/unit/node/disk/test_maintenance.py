@@ -1,4 +1,5 @@
-"""Housekeeping: when tablets are flushed, how far logs are cut, what a full or dead disk does."""
+"""Disk maintenance: when tablets are flushed, how far logs are cut, and the effects of a full or dead
+disk."""
 
 from __future__ import annotations
 
@@ -18,7 +19,7 @@ FIRST = Incarnation(1)
 
 
 class Kept:
-    """One node with a keeper that nobody has started yet."""
+    """One node whose maintenance has not been started yet."""
 
     def __init__(self, shards: int = 1, **settings: Any) -> None:
         self.group = HostGroup(nodes=1, shards=shards)

@@ -1,4 +1,4 @@
-"""Which directory belongs to which replica, and what of a data directory must not be trusted."""
+"""Which tablet directory belongs to which replica, and which parts of a data directory are not trusted."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class Shelf:
         self.tablets.prepare()
 
     def put_tablet(self, name: str, upto: int) -> None:
-        """A tablet that holds everything up to that entry, durably."""
+        """Create a flushed tablet that holds all entries up to the given index."""
         machine = Machine(self.engines.open(self.tablets.path(name)))
         machine.bootstrap(FOUNDERS)
         machine.apply(entries(1, upto))
@@ -163,7 +163,7 @@ class TestDebris:
 
 
 class TestChecking:
-    """What stops a start before anything is written."""
+    """Problems that stop a start before anything is written."""
 
     CUT = RecoveredReplica(created=created("0-1-aa"), first=LogIndex(4))
     YOUNG = RecoveredReplica(created=created("1-1-bb", 1))
@@ -201,7 +201,7 @@ class TestChecking:
         with pytest.raises(DirectoryRefused, match=refusal):
             tablets.check(Recovered(replicas={key(0): self.CUT}), is_member=True)
         with pytest.raises(DirectoryRefused, match=refusal):
-            tablets.open_engine("/data/tablets/0-1-aa")  # as a snapshot of a node with that engine
+            tablets.open_engine("/data/tablets/0-1-aa")  # like a snapshot from a node with that engine
 
 
 class TestOpening:
@@ -262,7 +262,7 @@ class TestOpening:
 
     @pytest.mark.parametrize("error", [errno.EACCES, errno.EMFILE, errno.EIO])
     def test_a_tablet_that_can_not_be_read_for_now_proves_no_damage(self, shelf: Shelf, error: int) -> None:
-        """Wrong permissions once took every replica of a cluster out for good."""
+        """Regression: wrong file permissions quarantined every replica of a cluster."""
         shelf.put_tablet("0-1-aa", 5)
         shelf.files.refuse("0-1-aa", error)
         with pytest.raises(Fatal, match=os.strerror(error)) as refused:

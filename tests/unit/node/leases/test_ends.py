@@ -1,4 +1,4 @@
-"""Home's leader tells the shards of an ended lease, until all have acknowledged."""
+"""The leader of a lease's home shard notifies the other shards of the lease's end, until all acknowledge."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When a leader looks for what is due: at once, paced, one at a time, and only a leader."""
+"""Expiry of due deadlines: prompt, paced, one command at a time, and only on a leader."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ def test_pitfall_03_an_expire_never_travels_to_another_node() -> None:
     _fill(group, 1, 1_000)
     forwarded = group.watch(ForwardWrite)
     group.part(N1)
-    # It proposes, and nobody hears; then it loses its leadership with the command in its hands.
+    # The leader's proposal reaches no follower, and it loses leadership while the command is pending.
     group.run(1.5)
     group.run_until(lambda: group[N1].replica().led_term is None)
     group.network.cut.clear()

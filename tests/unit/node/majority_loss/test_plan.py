@@ -1,4 +1,4 @@
-"""Which copy a shard goes on from."""
+"""Choosing the surviving copy from which a shard is recovered."""
 
 from __future__ import annotations
 

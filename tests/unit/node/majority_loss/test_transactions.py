@@ -1,4 +1,4 @@
-"""What becomes of transactions when some shards have lost what they had committed."""
+"""The outcome of transactions after some shards have lost committed entries."""
 
 from __future__ import annotations
 

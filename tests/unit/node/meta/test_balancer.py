@@ -1,4 +1,4 @@
-"""What the balancer may write over."""
+"""Which desired placements the balancer may overwrite."""
 
 from kvstore.node.meta.balancer import _new_record
 from kvstore.node.meta.cluster_map import DesiredPlacement, decode_placement, encode

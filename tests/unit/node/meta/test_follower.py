@@ -1,4 +1,4 @@
-"""Every node's copy of the meta shard's records: it follows them, and remembers them over a restart."""
+"""Every node follows the meta shard's records, and keeps its copy of them across a restart."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def test_a_node_reads_all_pages_of_the_meta_shard(script: Script, monkeypatch: p
 
 
 def test_a_wish_that_is_not_in_a_new_scan_is_forgotten(script: Script) -> None:
-    """The node has missed the deletion, and the history that has it is gone."""
+    """The node has missed the deletion, and the history that contains it has been compacted."""
     node = script.process(without_meta(script)).node
     node.cluster_map.desired_placements[SHARD] = DesiredPlacement((N1,))
     node.map_follower._failed(Compacted("the history is gone"))

@@ -1,4 +1,4 @@
-"""The cluster's feature level: where it stands, who follows it, and how it is raised without a way back."""
+"""The cluster's feature level: where it is stored, how nodes follow it, and how it is raised irreversibly."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def renew(script: Script, name: NodeId, supported: int = 1) -> None:
 
 @pytest.fixture
 def old() -> Script:
-    """A cluster that was founded by a release without levels. n1 has been renewed."""
+    """A cluster that was founded by a release without feature levels. n1 has been upgraded."""
     script = Script(nodes=4)
     for machine in script.cluster.machines.values():
         machine.supported = 0
@@ -119,7 +119,7 @@ def test_the_level_reaches_every_node_and_its_disk(old: Script) -> None:
 
 
 def test_a_restarted_node_goes_by_the_level_before_its_replicas_are_open() -> None:
-    """Requests come as soon as it listens: it answered that there are no rate limits."""
+    """Regression: requests arrive as soon as a node listens, and it answered that it had no rate limits."""
     script = Script()
     script.start()
     script.run(1.0)
@@ -134,7 +134,7 @@ def test_a_level_that_is_heard_of_before_the_replicas_are_open_reaches_the_disk_
         renew(old, name)
     assert upgrade(old)[0] == 200
     old.kill(N1)
-    # As if it had been off when the level rose, and now waits for an older promise before it hosts.
+    # As if the node was down when the level rose, and now waits out an older promise before hosting.
     held = DataDirectory.open(old.cluster.machines[N1].files, "/data", "sim", N1)
     assert held.identity.accepted is not None
     held.save_with(accepted=replace(held.identity.accepted, level=0), election_ms=2000)
@@ -145,7 +145,8 @@ def test_a_level_that_is_heard_of_before_the_replicas_are_open_reaches_the_disk_
 
 
 def test_who_has_pledged_cannot_go_back_while_the_level_is_still_being_raised(old: Script) -> None:
-    """The check is old when the level is written. What a node promised in between is on its disk."""
+    """The check of the releases is stale by the time the level is written, so each node first persists its
+    minimum feature level."""
     for name in (N2, N3, NodeId("n4")):
         renew(old, name)
     old.network.sift = lambda source, target, message: (

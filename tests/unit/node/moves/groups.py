@@ -1,4 +1,4 @@
-"""Configurations of a shard on a few nodes, in short."""
+"""A short notation for the configuration of a shard."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ N1, N2, N4 = NodeId("n1"), NodeId("n2"), NodeId("n4")
 
 
 def group(voters: str, learners: str = "", outgoing: str = "") -> Configuration:
-    """`"n1/1 n2/1"` and so on."""
+    """Build a configuration from strings like `"n1/1 n2/1"`."""
     return Configuration(
         voters=tuple(map(ReplicaId, sorted(voters.split()))),
         outgoing=tuple(map(ReplicaId, sorted(outgoing.split()))),

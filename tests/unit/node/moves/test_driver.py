@@ -1,4 +1,4 @@
-"""Leaders on their way from one configuration to the next."""
+"""How a leader drives its shard from one configuration to the next."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ N4, N5 = NodeId("n4"), NodeId("n5")
 
 
 class Moving:
-    """Shards on n1 to n3, led by n1; n4 and n5 have an empty replica of each that is still to be let in."""
+    """Shards on n1 to n3, led by n1. n4 and n5 have an empty replica of each shard that is not a member
+    yet."""
 
     def __init__(self, shards: int = 1, *, is_hosted: bool = True) -> None:
         self.group = HostGroup(5, shards, holders=3)

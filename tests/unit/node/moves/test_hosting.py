@@ -1,4 +1,4 @@
-"""What a node does on the word of shard leaders: new replicas, the end of old ones."""
+"""A node creates and destroys replicas on the orders of shard leaders."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Log:
 
 
 class Instant:
-    """As much of a runtime as is asked for: threads are done at once, timers when a test says so."""
+    """A minimal runtime: work for threads runs at once, and timers fire when the test triggers them."""
 
     def __init__(self) -> None:
         self.timers: list[Any] = []
@@ -91,7 +91,7 @@ class StubHost:
 
 
 class Keep:
-    """A node on paper, with its log and its tablets' disk."""
+    """A stub node, with its log and the disk of its tablets."""
 
     def __init__(self) -> None:
         self.files = SimFiles()
@@ -307,7 +307,7 @@ def test_debris_goes_but_nothing_that_a_damaged_replica_left(keep: Keep, is_trac
         keep.make_directory(name)
     keep.tablets.remove_debris(recovered_with(has_lost_track=is_trackless), [])
     kept = ["1-1-aa", "2-1-aa", "2-1-old", "3-2-aa"]
-    # A log that lost track cannot say that an unknown replica never was.
+    # A log that has lost track of replicas cannot prove that an unknown replica never existed.
     assert keep.files.list("/data/tablets") == (kept + ["4-1-aa"] if is_trackless else kept)
 
 

@@ -1,4 +1,4 @@
-"""Wishes by hand: what is taken, what is refused and why."""
+"""Manual changes of a desired placement: which are accepted, and which are refused and why."""
 
 from __future__ import annotations
 

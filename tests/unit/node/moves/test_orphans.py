@@ -1,4 +1,4 @@
-"""Who may order the end of a replica, and when."""
+"""Orphaned replicas: which node may order their destruction, and when."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ QUESTION = peer.MembershipQuestion(SHARD, STRANGER)
 
 
 class Asked:
-    """n1 leads a shard on n1 to n3; n4 is asked to destroy what nobody needs."""
+    """n1 leads a shard on n1 to n3. n4 is the node that is ordered to destroy its orphans."""
 
     def __init__(self) -> None:
         self.group = HostGroup(4, holders=3)
@@ -46,7 +46,7 @@ def test_the_leader_ends_a_stranger_once_one_more_entry_is_committed(asked: Aske
 
 
 def test_without_a_quorum_nobody_ends(asked: Asked) -> None:
-    """What a deposed leader knows of members may be older than the replica that asks."""
+    """A deposed leader's configuration may be older than the replica that asks."""
     for home in (N2, N3):
         asked.group.network.cut |= {(home, N1), (N1, home)}
     asked.ask()
@@ -90,7 +90,7 @@ def test_only_who_hears_no_leader_asks(asked: Asked) -> None:
 
 
 def test_now_and_then_a_replica_asks_everybody(asked: Asked) -> None:
-    """Neither what it knows of its group nor the map need name the present leader."""
+    """Both the replica's own configuration and the cluster map may lack the current leader."""
     targets: set[NodeId] = set()
 
     def look(sender: NodeId, target: NodeId, message: peer.PeerMessage) -> peer.PeerMessage | None:
@@ -112,7 +112,7 @@ def test_who_knows_that_it_is_out_asks_and_hides_no_later_leader(asked: Asked) -
     replica.core.propose_configuration(Change(removed=(ReplicaId("n3/1"),)))
     asked.leader.host.mark_dirty(replica)
     asked.group.run_until(lambda: node.replica().is_left_out)
-    # What it heard last must not hide who leads now.
+    # The last leader that the replica knew must not hide the current leader.
     node.replica().core.leader = ReplicaId("n2/1")
     assert node.router.leader_node(SHARD) is None
     node.router.hear_leader(SHARD, N1)

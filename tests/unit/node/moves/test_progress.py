@@ -1,4 +1,4 @@
-"""What people are told of moves."""
+"""How the progress of moves is reported to operators."""
 
 from __future__ import annotations
 

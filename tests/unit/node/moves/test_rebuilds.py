@@ -1,4 +1,4 @@
-"""What a request for a rebuild may be about."""
+"""Which replicas a rebuild request may name."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The next step of a move or rebuild, read off a configuration."""
+"""The next step of a move or rebuild, derived from a configuration."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.unit.node.moves.groups import JOINT, LEARNING, NEW, OLD, SWAPPED, THI
 
 
 class Sees:
-    """All is well, but for what a test says."""
+    """A view in which all replicas are healthy, unless a test overrides it."""
 
     def __init__(self, *, dead: str = "", slow: str = "", hopeless: str = "", me: str = "n2/1") -> None:
         self.me = ReplicaId(me)
@@ -86,7 +86,7 @@ def test_of_several_that_are_to_leave_a_dead_one_goes_first_and_the_leader_last(
 
 
 def test_an_only_voter_leaves_when_its_successor_votes_beside_it() -> None:
-    """It leads, and could hand over to nobody: the move stood still for ever."""
+    """Regression: the only voter leads and had no successor to hand over to, so the move never finished."""
     alone = Sees(me="n1/1")
     assert next_change(group("n1/1", "n2/2"), desired("n2"), alone) == votes("n2/2")
     both = group("n1/1 n2/2")
@@ -191,7 +191,7 @@ def test_only_a_configuration_that_is_settled_leaves_anybody_out() -> None:
 NODES = [NodeId(f"n{number}") for number in range(1, 7)]
 WISHES = st.lists(st.sampled_from(NODES), min_size=3, max_size=3, unique=True)
 EVENTS = st.one_of(WISHES, st.sampled_from(NODES), st.none())
-"""A new wish; a node whose replica is lost and asked to be rebuilt; a step of the leader."""
+"""A new desired placement, a rebuild request for a node's lost replica, or a step of the leader."""
 
 
 def applied(configuration: Configuration, change: Change) -> Configuration:

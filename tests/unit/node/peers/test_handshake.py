@@ -1,4 +1,4 @@
-"""Who is believed, and which address wins."""
+"""The handshake: which peers are accepted, and which of a peer's addresses wins."""
 
 import pytest
 

@@ -24,7 +24,7 @@ PATIENT = LinkSettings(retry_min_s=0.01, retry_max_s=0.05, silence_s=3600)
 
 
 class Node:
-    """One end, with everything it was told."""
+    """One end of the links; records all callbacks."""
 
     def __init__(
         self, node: NodeId, cluster: str = "demo", settings: LinkSettings = QUICK, epoch: int = 7
@@ -104,7 +104,7 @@ async def test_a_peer_is_looked_for_where_the_seed_list_says_too_and_the_problem
 
 
 async def test_a_removed_node_is_dialled_when_it_calls() -> None:
-    """It is told by that link. Without the call, the next try would be an hour away."""
+    """The removed node learns of its removal over that link. Otherwise the next dial would be in an hour."""
     rarely = LinkSettings(retry_min_s=3600, retry_max_s=3600, retry_removed_s=3600)
     a, gone, back = Node(N1, settings=rarely), Node(N2), Node(N2)
     a.handshake.cluster_id = back.handshake.cluster_id = b"a" * 16
@@ -359,7 +359,7 @@ async def test_a_second_link_from_the_same_peer_replaces_the_first() -> None:
 
 
 async def test_a_call_that_was_meant_for_another_node_leaves_the_link_alone() -> None:
-    """n2 has the address that n3 had, where n1 goes on looking for n3."""
+    """n2 now has the former address of n3, which n1 keeps dialling to reach n3."""
     a, b = Node(N1), Node(N2)
     await b.listen()
     async with running(a):

@@ -1,4 +1,4 @@
-"""Members whose settings differ: who is named, and who counts towards a lease."""
+"""Members whose settings differ: which are reported, and which count towards a leader lease."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def config(timeouts: str = "", rest: str = "") -> Config:
 
 
 def heard(theirs: Config) -> PeerSettings:
-    """What a node with the default settings makes of n2, which runs `theirs`."""
+    """The view that a node with default settings has of n2, which runs with `theirs`."""
     settings = PeerSettings(config(), N1)
     settings.hear_hash(N2, config_hash(theirs))
     settings.hear_facts(N2, as_text(agreed_facts(theirs)))

@@ -1,4 +1,4 @@
-"""TLS between nodes: who is let in, and what both sides say of who is not."""
+"""TLS between nodes: which peers are accepted, and what both sides log about a refusal."""
 
 import logging
 from pathlib import Path
@@ -45,7 +45,7 @@ async def test_frames_of_any_size_go_both_ways(made: Certificates) -> None:
 
 
 async def refused(a: Node, b: Node, caplog: pytest.LogCaptureFixture) -> tuple[str, str]:
-    """What each side says of the other."""
+    """The messages that both sides log about the refusal."""
     with caplog.at_level(logging.WARNING):
         async with running(a, b):
             await until(lambda: N2 in a.links.problems and N1 in b.links.problems)

@@ -1,4 +1,4 @@
-"""Whose quarantine may be taken back, whose never, and what a cluster is like after that."""
+"""Which quarantines may be lifted, and the state of the cluster afterwards."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class Stopped:
         machine.flush()()
 
     def flip(self, needle: bytes) -> None:
-        """Rot in the middle of the log."""
+        """Corrupt the middle of the log."""
         for name in self.files.list("/data/wal"):
             offset = self.files.read(f"/data/wal/{name}").find(needle)
             if offset >= 0:
@@ -142,7 +142,7 @@ def test_a_replica_that_never_flushed_is_whole_by_its_log_alone(node: Stopped) -
 def test_who_was_taken_out_for_damage_never_comes_back_however_whole_it_looks(
     node: Stopped, reason: str
 ) -> None:
-    """What damage took from the log shows no more once the damaged segment is gone."""
+    """Once the damaged segment is deleted, nothing shows which entries the log has lost."""
     node.log(Quarantined(*KEY, reason))
     assert node.judge().objection == "it was taken out for damage, and the loss may not be visible"
 
@@ -232,7 +232,7 @@ def script() -> Iterator[Script]:
 
 
 def quarantine_as_once(script: Script, monkeypatch: pytest.MonkeyPatch, *names: NodeId) -> None:
-    """It took tablets that it might not read for damaged ones."""
+    """Quarantine as an earlier release did, which mistook unreadable tablets for damaged tablets."""
 
     def misjudge(self: Tablets, key: Any, replica: Any, *more: Any) -> None:
         name = replica.created.directory

@@ -1,4 +1,4 @@
-"""A call is answered once; what its deadline means depends on how far it came."""
+"""A call is answered once. The error at its deadline depends on how far the call got."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def test_live_expires_what_is_late_drops_what_is_answered_and_keeps_the_order() 
 
 
 def test_a_doubtful_write_is_never_called_undone() -> None:
-    """An earlier attempt may still take effect, whatever became of the last one."""
+    """An earlier attempt may still take effect, whatever the outcome of the last attempt."""
     refused, expired, broken = Caller(), Caller(), Caller()
     for caller in (refused, expired, broken):
         call = make_call(caller)

@@ -1,4 +1,4 @@
-"""Followers learn of commits promptly where somebody reads, and at no cost where nobody does."""
+"""Followers with readers learn of commits promptly; other followers cost no extra messages."""
 
 import pytest
 

@@ -30,7 +30,7 @@ def test_all_quiet_shards_share_one_beat_and_send_nothing_else() -> None:
     group = _quiet(shards=8)
     sent = group.network.counts["sent"]
     heartbeats = _beats_of_n1(group)
-    # To two peers every 100 ms; all three nodes do, and each frame brings a reply along.
+    # A beat to two peers every 100 ms. All three nodes send beats, and each frame also carries a reply.
     assert 18 <= len(heartbeats) <= 22
     assert group.network.counts["sent"] - sent <= 3 * 22
     acked_at = group[N1].heartbeats.acked_at
@@ -162,7 +162,7 @@ def test_a_quiet_shard_serves_at_once_when_asked() -> None:
 
 
 def test_a_round_trip_is_timed_without_the_time_that_its_reply_was_kept_back() -> None:
-    """A reply with nothing to say leaves with the next beat, up to a whole interval later."""
+    """An empty reply is sent with the next beat, up to a full interval later."""
     group = _quiet()
     group.run(5.0)
     times = group[N1].heartbeats.round_trip_seconds

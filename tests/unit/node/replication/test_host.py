@@ -1,4 +1,4 @@
-"""The loop over dirty shards: what shares a sync, what waits for it, what a failure takes down."""
+"""The replica host's loop: which writes share a sync, what waits for the sync, and what a failure stops."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ class TestFeatureLevel:
 
 
 def watch_steps(node: HostedNode) -> list[str]:
-    """What the node does from now on for others to wait for, in order."""
+    """Record, in order, the node's steps that other nodes wait for."""
     steps: list[str] = []
     send, append, apply = node.transport.send, node.log.append, node.replica().machine.apply
 
@@ -212,7 +212,7 @@ class TestPass:
         group.lead(N1)
         group.write(N1, commands.put(b"a", b"1")).wait()
         group.run_until(lambda: group[N2].replica().core.synced == group[N1].replica().core.last_index)
-        # Somebody looks at each apply, so that none is put off.
+        # With a listener on every apply, no apply is deferred.
         group[N2].host.on_applied[SHARD] = lambda: None
         steps = watch_steps(group[N2])
         group.write(N1, commands.put(b"a", b"2"))
@@ -463,8 +463,8 @@ class TestLeases:
         assert not replica.holds_lease(node.now)
 
     def test_pitfall_06_a_confirmed_round_extends_the_lease_once(self, group: HostGroup) -> None:
-        """Regression (seed 273): whatever made a leader's core ready dated its confirmed round anew, so that
-        a leader that woke from a pause gave itself a lease by taking a write."""
+        """Regression (seed 273): every Ready of a leader reset the time of its confirmed round, so a leader
+        that woke from a pause extended its own lease by accepting a write."""
         group.run(3.0)
         replica = group[N1].replica()
         assert replica.core.quiet, "its newest round was answered long ago"

@@ -1,4 +1,4 @@
-"""What a leader's lease counts from."""
+"""The moment from which a leader lease is counted."""
 
 from __future__ import annotations
 

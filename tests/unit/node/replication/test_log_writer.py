@@ -1,4 +1,4 @@
-"""Group commit: what becomes one batch, who hears of it, and what a failing disk does."""
+"""Group commit: which writes form a batch, which callbacks run, and the effects of a failing disk."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.fake_runtime import FakeRuntime
 
 
 class Disk:
-    """Writes take as long as the clock is told to move meanwhile."""
+    """A fake log whose writes advance the clock by a set time."""
 
     def __init__(self, runtime: FakeRuntime) -> None:
         self.batches: list[list[Record]] = []
@@ -32,7 +32,7 @@ class Disk:
 
 
 class Desk:
-    """A writer with its disk and everything it says."""
+    """A log writer with its disk; records the writer's callbacks."""
 
     def __init__(self, inline_sync_s: float = 0.0) -> None:
         self.runtime = FakeRuntime()

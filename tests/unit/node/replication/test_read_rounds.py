@@ -1,4 +1,4 @@
-"""Reads on their way to an index."""
+"""Reads that wait for a read index."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Waiting reads: parked where they were confirmed, woken by what is applied, wherever the caller asked."""
+"""Waiting reads are parked on the node that confirmed them, and woken by applied entries."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One replica: its queue, entries and waiting callers. A core of one voter commits what it has synced."""
+"""One replica: its queue, entries and waiting callers. With a single voter, a synced entry is committed."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Caller:
 
 
 class Desk:
-    """A replica, driven by hand. `take` does what a host does in a pass; syncs complete at once."""
+    """A replica, driven by hand. `take` does one pass of the replica host; syncs complete at once."""
 
     def __init__(self, core: Core | None = None, limits: ReplicaLimits = ReplicaLimits()) -> None:  # noqa: B008
         self.rerouted: list[Call] = []
@@ -63,7 +63,7 @@ class Desk:
         )
         self.core = core
         if core.applied_index:
-            # The machine follows what `work` has done with the core alone.
+            # Bring the machine up to date, since `work` has advanced only the core.
             machine.apply(core.log.between(0, core.applied_index))
         self.entries: list[Entry] = []
 
@@ -164,7 +164,7 @@ class TestWrites:
         assert isinstance(caller.error, Overloaded)
 
     def test_writes_wait_in_order_while_leadership_is_handed_over(self) -> None:
-        """Regression: they were routed back into the very queue they came from, for ever."""
+        """Regression: the writes were routed back into the same queue, in an endless loop."""
         core = settled_leader()
         desk = Desk(core)
         core.transfer_leadership(core.peers[0].replica)

@@ -1,4 +1,4 @@
-"""Idle replicas get no ticks, and nobody can tell."""
+"""Idle replicas get no ticks, without any visible change of behaviour."""
 
 import pytest
 

@@ -1,4 +1,5 @@
-"""Where an operation goes, what may be sent twice, and what a read may be answered from."""
+"""Routing: where an operation is sent, which operations may be resent, and which replica may answer a
+read."""
 
 from __future__ import annotations
 
@@ -51,7 +52,7 @@ def sent(group: HostGroup, kind: type, source: NodeId | None = None) -> list[Any
 
 
 def drop(group: HostGroup, kind: type) -> list[Any]:
-    """Lose messages of a kind from now on; collects them."""
+    """From now on, drop and collect all messages of a kind."""
     lost: list[Any] = []
     before = group.network.sift
 
@@ -169,7 +170,8 @@ class TestWrites:
     def test_pitfall_23_a_repeated_frame_of_a_write_without_identity_is_done_once(
         self, group: HostGroup
     ) -> None:
-        """Regression: the network may deliver a frame twice, and nothing but its id tells."""
+        """Regression: the network may deliver a frame twice, and only the frame's id reveals the
+        duplicate."""
         forward = peer.ForwardWrite(77, SHARD, commands.encode(None, [INCR]), False, 1000)
         group.deliver(N2, N1, forward)
         group.deliver(N2, N1, forward)
@@ -182,7 +184,8 @@ class TestWrites:
         assert count(group) == 2, "ids are per sender"
 
     def test_a_repeated_frame_with_identity_is_no_second_try(self, group: HostGroup) -> None:
-        """Of two copies one may be refused and the other done: the caller would be told that nothing was."""
+        """If one copy were refused and the other applied, the caller would wrongly be answered "not
+        applied"."""
         replies = sent(group, peer.ForwardReply)
         command = commands.encode(RequestIdentity(b"session", 1), [INCR])
         group[N1].replica().limits = ReplicaLimits(queue_ops_max=0)
@@ -233,7 +236,7 @@ class TestWrites:
 
 
 class TestOtherReleases:
-    """What another node passes on may come from a release that knows more, or less."""
+    """A forwarded call may come from a newer or an older release."""
 
     @pytest.mark.parametrize(
         "op", [[99, b"a"], [1, b"a", b"v", {"from_the_future": 1}], [1, b"a"], [3, b"n", "1", None, None]]
@@ -400,7 +403,7 @@ class TestLinearizableReads:
 
 
 class TestASilentLeader:
-    """A stopped process keeps its links; only its silence tells."""
+    """A frozen process keeps its links open, so only its silence reveals the failure."""
 
     @pytest.fixture
     def group(self) -> HostGroup:
@@ -589,7 +592,7 @@ class TestSweeping:
 
 
 class TestCharges:
-    """Of rate limits: what would be refused costs no log entry."""
+    """Charges of rate limits: a charge that would be refused costs no log entry."""
 
     @pytest.fixture(autouse=True)
     def _upgraded(self, group: HostGroup) -> None:

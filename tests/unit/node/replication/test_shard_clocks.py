@@ -1,4 +1,4 @@
-"""Shard clocks on a node: run on by followers, told in beats, logged, and never ahead."""
+"""Shard clocks are advanced by followers, sent in heartbeats, logged, and never ahead of the leader's."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ def test_a_write_that_does_not_end_is_stuck_after_the_limit() -> None:
 
 
 def test_a_process_that_was_stopped_is_not_stuck() -> None:
-    """Woken after a minute, it finds the write under way that it was stopped in."""
+    """The process is frozen for a minute during a write, which is still in progress when it resumes."""
     patience = StallDetector(limit_s=30.0, period_s=1.0)
     assert not patience.is_over(0.5)
     assert not patience.is_over(60.0)

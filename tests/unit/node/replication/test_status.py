@@ -1,4 +1,4 @@
-"""What nodes tell each other for people: all that answer in time, and no waiting for the rest."""
+"""Collecting the status of all nodes for operators, without waiting for nodes that do not answer in time."""
 
 from __future__ import annotations
 

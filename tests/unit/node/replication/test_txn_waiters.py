@@ -1,4 +1,4 @@
-"""Calls that wait for transactions: which go on when, and what they are told at their deadline."""
+"""Calls that wait for transactions: when they resume, and their answer at the deadline."""
 
 from typing import Any
 
@@ -18,7 +18,7 @@ SHARD = ShardId(0)
 
 
 class Told:
-    """What one caller was answered."""
+    """Records the answer to one call."""
 
     def __init__(self) -> None:
         self.answers: list[Any] = []
@@ -35,7 +35,7 @@ class Told:
 
 @pytest.fixture
 def intents() -> Intents:
-    """`t` is prepared and holds the key `a` alone."""
+    """`t` is prepared, and holds the key `a` exclusively."""
     made = Intents(MemoryEngines(SimFiles()).open("t"))
     made._set(b"a", KeyLock(True, (b"t",)))
     made.pending[b"t"] = Pending(0, [[0, 9]], [True, None, None], False)

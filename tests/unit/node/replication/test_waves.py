@@ -1,4 +1,4 @@
-"""Writes leave together while many are under way, and at once while few are."""
+"""Writes are sent together while many are in flight, and at once while few are."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from tests.support.host_group import N1, N2, HostGroup, result_of
 
 
 def after_a_wave_of(count: int):
-    """The wave has left n2, and is not answered yet."""
+    """n2 has sent a wave of writes that is not answered yet."""
     group = HostGroup()
     group.lead(N1)
     group.network.faults.delay_low = group.network.faults.delay_high = 0.002

@@ -1,4 +1,4 @@
-"""When a snapshot is made, for whom, what may be installed, and when the old tablet goes."""
+"""When and for which replica a snapshot is made, when it is installed, and when the old tablet is deleted."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def snapshots(script: Script, name: NodeId = N1) -> SnapshotHost:
 
 
 def cut_log(script: Script, *names: NodeId) -> None:
-    """Flush tablets and cut logs as far as that allows."""
+    """Flush the tablets, and cut the logs as far as possible."""
     for name in names:
         script.process(name).node.maintenance.flush(script.replica(name))
     script.run(0.1)
@@ -47,12 +47,12 @@ def cut_log(script: Script, *names: NodeId) -> None:
 
 
 def lag(script: Script, name: NodeId = N3) -> None:
-    """The node lacks what the others' logs no longer hold."""
+    """Make the node miss entries that the other nodes have cut from their logs."""
     script.part(name)
     script.fill(N1, 3, prefix="late")
     script.run(0.2)
     cut_log(script, N1, N2)
-    # A silent peer is not offered a snapshot; it is heard again once the network is whole.
+    # A silent peer is not offered a snapshot, so the peer must be heard again after the partition heals.
 
 
 def count_checkpoints(script: Script, name: NodeId = N1) -> list[str]:
@@ -126,7 +126,8 @@ class TestMaking:
         assert snapshots(script, N2).pins() == {}, "only a leader makes them"
 
     def test_pitfall_18_a_newer_checkpoint_replaces_one_that_pins_too_much(self, script: Script) -> None:
-        """n3 fetches slowly while the others write on: the log since then must not grow for ever."""
+        """n3 fetches slowly while writes continue. The log after the checkpoint must not grow without
+        bound."""
         maintenance = script.process(N1).node.maintenance
         maintenance._settings = replace(maintenance._settings, pinned_log_bytes_max=500)
         made = count_checkpoints(script)
@@ -187,7 +188,7 @@ class TestInstalling:
     ) -> None:
         lag(script)
         [old] = tablets(script, N3)
-        # The record waits for the log's thread; meanwhile the machine is the new one already.
+        # The record waits for the log's thread, while the new machine is already in use.
         script.cluster.machines[N3].disk.hung_lane = "wal"
         script.mend()
         script.run_until(lambda: len(tablets(script, N3)) == 2, 5.0, "the snapshot arrives")

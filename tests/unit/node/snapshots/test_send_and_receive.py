@@ -38,7 +38,7 @@ def meta_at(index: int, term: int = 3) -> SnapshotMeta:
 
 
 class Wire:
-    """Carries frames between the nodes; `fate` decides the delays of each (none: lost)."""
+    """Carries frames between the nodes. `fate` returns a frame's delays, one per copy; none means loss."""
 
     def __init__(self, runtime: FakeRuntime) -> None:
         self.runtime = runtime
@@ -196,7 +196,7 @@ def test_either_end_yields_to_its_callers(tmp_path: Path, busy: NodeId) -> None:
 
 @pytest.mark.parametrize("busy", [LEADER, FOLLOWER])
 def test_a_snapshot_that_writes_have_outrun_stops_yielding(tmp_path: Path, busy: NodeId) -> None:
-    """Else a shard that is written faster than the yielding pace would never arrive."""
+    """Otherwise the snapshot of a shard that is written faster than the reduced pace would never finish."""
     transfer = Transfer(tmp_path, busy=busy)
     for index in (40, 50):
         transfer.offer(index, contents_of(index, 100_000))
@@ -528,12 +528,12 @@ def test_two_fetches_share_the_pace_and_both_arrive(tmp_path: Path) -> None:
 
 
 SLOW = SnapshotSettings(chunk_bytes=1000, window_chunks=4, bytes_per_s=100, keep_s=4.0)
-"""A chunk takes longer than an unused snapshot is kept."""
+"""At this pace, one chunk takes longer than an unused snapshot is kept."""
 
 
 def test_a_receiver_that_waits_for_its_pace_still_wants_the_snapshot(tmp_path: Path) -> None:
-    """Seed 1489: a follower whose rate allowed a chunk every 2.6 s never got a snapshot that was kept for
-    2 s, and when another node failed its shard stood still."""
+    """Regression (seed 1489): a follower whose rate allowed a chunk every 2.6 s never got a snapshot that was
+    kept for 2 s, so its shard stalled when another node failed."""
     transfer = Transfer(tmp_path, SLOW)
     transfer.offer(40, contents_of(1, 3_500))
     transfer.fetch(40)

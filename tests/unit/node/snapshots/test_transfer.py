@@ -1,4 +1,4 @@
-"""What both ends of a snapshot transfer share."""
+"""The code that the sender and the receiver of a snapshot share."""
 
 import pytest
 

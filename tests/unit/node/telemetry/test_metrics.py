@@ -1,4 +1,4 @@
-"""Counting and its export."""
+"""A node's metrics and their export."""
 
 from __future__ import annotations
 

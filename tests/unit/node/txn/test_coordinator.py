@@ -1,4 +1,4 @@
-"""The coordinator against shards that answer as the test says."""
+"""The transaction coordinator, against shards with scripted answers."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from tests.support.scripted_shards import CLOCK_MS, Shards, X, Y, Z, results_of
 
 
 class Ties:
-    """Leases whose homes say what the test wants."""
+    """Leases whose home shards give scripted answers."""
 
     def __init__(self) -> None:
         self.error: KvError | None = None
@@ -61,7 +61,7 @@ class Desk:
         seconds: float = 5.0,
         lease: bytes | None = None,
     ) -> Promise[CommittedTxn]:
-        """A put on each shard, in the order given; time goes on until well past the deadline."""
+        """Put a key on each shard, in the given order, and run until well past the deadline."""
         plan = TxnPlan()
         for shard in shards or (X, Y):
             plan.add_op(shard, True, commands.put(b"k%d" % shard, b"", lease=lease))
@@ -136,7 +136,7 @@ def test_vote_that_came_after_all_is_a_vote(desk: Desk) -> None:
 
 
 def test_no_after_a_lost_answer_may_be_anything(desk: Desk) -> None:
-    """The first copy of the prepare may have been taken: only what a shard has recorded is final."""
+    """The first copy of the prepare may have been accepted. Only an outcome recorded by a shard is final."""
     desk.shards.is_silent = lambda shard, op: shard == Y and desk.runtime.time_s < 101.5
     desk.shards.says = lambda shard, op: Overloaded("full") if shard == Y and op[0] == PREPARE else None
     assert isinstance(desk.run(X, Y).error, OutcomeUnknown)
@@ -247,7 +247,7 @@ class TestIdentified:
 
     @pytest.mark.parametrize("said", [[OK, IN_PROGRESS], NoLeader("gone")])
     def test_earlier_try_that_does_not_end_is_no_conflict(self, desk: Desk, said: Any) -> None:
-        """It was carried out on one shard: nobody may be told that nothing happened."""
+        """The earlier attempt was applied on one shard, so the caller must not be answered "not applied"."""
 
         def says(shard: ShardId, op: list[Any]) -> Any:
             if op[0] != PREPARE:

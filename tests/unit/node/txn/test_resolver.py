@@ -1,4 +1,4 @@
-"""What a leader does about transactions that its shard holds, against shards that answer as the test says."""
+"""How a leader resolves the prepared transactions of its shard, against shards with scripted answers."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ COMMITTED_HERE = Pending(0, PREPARED.participants, None, True)
 
 
 class Post:
-    """A node that leads a shard, X if not said, on which a transaction lies."""
+    """A node that leads a shard (by default X) with a prepared transaction."""
 
     def __init__(self, pending: Pending, shard: ShardId = X) -> None:
         self.runtime = StubRuntime()
@@ -47,7 +47,7 @@ class Post:
         self.runtime.run(seconds)
 
     def begin(self, txid: bytes) -> float:
-        """One more is prepared, now."""
+        """Prepare another transaction now."""
         now = self.runtime.time_s
         self.pending[txid] = PREPARED._replace(since_ms=int((now - self.begun) * 1000))
         return now
@@ -57,7 +57,7 @@ class Post:
 
 
 def says(**answers: list[Any]) -> Any:
-    """Answers to ASK by shard; a commit and an abort are confirmed."""
+    """Script each shard's answer to ASK. Commits and aborts are confirmed."""
     by_shard = {ShardId(int(name[1:])): answer for name, answer in answers.items()}
     return lambda shard, op: by_shard.get(shard) if op[0] == ASK else None
 
@@ -213,7 +213,7 @@ def test_asking_that_takes_long_is_not_begun_so_early() -> None:
 
 
 def test_asking_in_vain_counts_as_asking_that_takes_long() -> None:
-    """Or nodes that are too busy to answer are asked more the busier they are."""
+    """Otherwise nodes that are too busy to answer would get more requests the busier they are."""
     post = Post(PREPARED)
     post.shards.is_silent = lambda shard, op: shard == Y
     post.run(3.0)

@@ -1,4 +1,4 @@
-"""Feeds over real replicas: live, behind, ahead, slow, from afar; nothing lost, repeated or reordered."""
+"""Feeds over real replicas lose, repeat and reorder no event: for live, lagging, slow and remote readers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ EVERYTHING = Interest(None, b"")
 
 
 class Reader:
-    """A caller's end of a stream: takes `room` pieces, then says stop until `drain`."""
+    """The caller's end of a stream. Signals back-pressure after `room` pieces, until `drain`."""
 
     def __init__(self, room: int = 1_000_000) -> None:
         self.room = room
@@ -74,7 +74,7 @@ class Watching:
     def open(
         self, interest: Interest = EVERYTHING, revision: int | None = None, room: int = 1_000_000, **more: Any
     ) -> tuple[Watcher, Reader]:
-        """A watch from behind `revision`, by default from now."""
+        """Open a watch for the changes after `revision`, by default from now."""
         reader = Reader(room)
         leader = self.group.leader()
         assert leader is not None
@@ -340,7 +340,7 @@ class TestFromAfar:
 
 @pytest.mark.parametrize("seed", range(6))
 def test_every_reader_sees_the_history_of_what_it_watches(seed: int) -> None:
-    """Many readers, slow ones and such that come back, over changes and moving leaders."""
+    """Many readers, some slow and some reconnecting, while keys change and leaders move."""
     rng = Random(seed)
     group = HostGroup(nodes=4, holders=3)
     group.lead(N1)

@@ -1,4 +1,4 @@
-"""All watches of a node: progress spread over time, many written to in turns, an orderly end."""
+"""All watches of a node: progress lines are spread over time, writes take turns, and shutdown is orderly."""
 
 from __future__ import annotations
 

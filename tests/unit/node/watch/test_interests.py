@@ -1,4 +1,4 @@
-"""Who is found for a key, and what the log's reader is asked for."""
+"""Finding the watchers of a key, and the ranges that are requested from the change log."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Positions: sealed and opened again, ordered as the changes are, refused when they are not ours."""
+"""Watch positions survive encoding, sort like their changes, and are refused if they are from another
+store."""
 
 from __future__ import annotations
 
@@ -57,7 +58,7 @@ def test_what_was_sealed_but_is_no_position_is_refused(content: list[Any]) -> No
 
 
 def test_a_position_of_a_store_with_other_shards_is_compacted() -> None:
-    """It was restored into this one."""
+    """The position is from the store whose backup was restored into this store."""
     for sealed in (seal_all([behind(1), behind(2)]), seal_one(ShardId(99), behind(4))):
         with pytest.raises(Compacted):
             unseal(sealed, SHARDS, SHARDS[:1])

@@ -1,4 +1,4 @@
-"""Acknowledging without writing: what a client sends before it goes."""
+"""Acknowledgements without a write, which a client sends when it closes."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def acknowledge(node: ApiNode, shards: Any, sequence: int = 9, **more: str) -> R
 
 
 def kept(node: ApiNode) -> int:
-    """Results that all shards keep."""
+    """The results that all shards store for retries."""
     found = 0
     for machine in node.router.machines.values():
         found += len(list(machine._engine.scan(keys.RESULT, keys.SESSION)))

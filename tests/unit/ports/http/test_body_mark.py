@@ -1,4 +1,5 @@
-"""Requests with an Idempotency-Key leave a mark that every repetition meets."""
+"""A request with an Idempotency-Key stores a marker with its body's hash, against which retries are
+checked."""
 
 from __future__ import annotations
 
@@ -15,7 +16,7 @@ MARK = [commands.DELETE_RANGE, b"", b"\x00"]
 
 
 def _marks(node: ApiNode) -> list[tuple[ShardId, Any]]:
-    """Where marks were written, and by which identity."""
+    """The shards to which markers were written, and their request identities."""
     written = [(shard, command) for kind, shard, command in node.router.calls if kind == "write"]
     return [(shard, identity) for shard, (identity, ops) in written if list(map(list, ops)) == [MARK]]
 

@@ -1,4 +1,4 @@
-"""Routing, the cluster's pages, the operators' pages, and the description of it all."""
+"""Dispatching requests, the cluster and monitoring routes, and their OpenAPI description."""
 
 from __future__ import annotations
 
@@ -346,7 +346,7 @@ def test_references_of_the_description_lead_somewhere(node: ApiNode) -> None:
 
 
 def test_described_parameters_are_the_ones_that_are_accepted(node: ApiNode) -> None:
-    """What a handler refuses as unknown must not be described, and the other way round."""
+    """A handler accepts exactly the parameters that are described."""
     for operation in node.api.routes:
         target = re.sub(r"\{\w+\}", "1", operation.path)
         for parameter in operation.parameters:
@@ -358,7 +358,7 @@ def test_described_parameters_are_the_ones_that_are_accepted(node: ApiNode) -> N
 
 
 def test_handlers_run_without_a_server_or_a_loop(node: ApiNode) -> None:
-    """The simulator makes requests by hand: nothing on the way may need asyncio."""
+    """The simulator builds requests by hand, so no handler may need asyncio."""
     answered: list[Request] = []
 
     class Sink:

@@ -1,4 +1,4 @@
-"""What the routes of policies, experiments and caches share: whole lists, and bounds."""
+"""Behaviour common to the routes of policies, experiments and caches: complete lists, and size limits."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ KINDS = {
 
 
 def store(node, key, text):
-    """As an earlier run of the node has left it."""
+    """Store documents directly, as if an earlier run of the node had written them."""
     command = commands.encode(None, [commands.put(key.encode(), text.encode())])
     node.router.write(node.router.shard_of(key.encode()), command, False, 1)
 

@@ -1,4 +1,4 @@
-"""Clients that others generate from the OpenAPI document write what they were given and read it back."""
+"""Clients that third-party tools generate from the OpenAPI document can write values and read them back."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What every route, and every operation inside of one, needs where requests need a name."""
+"""The grant that each route, and each operation within a route, needs when authentication is on."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PACKED = {"Content-Type": "application/msgpack"}
 
 
 class Row(NamedTuple):
-    """One request, the grant that it needs and one that is beside it."""
+    """One request, the grant that it needs, and a similar grant that is not enough."""
 
     target: str
     grant: str
@@ -107,7 +107,7 @@ ROWS: dict[str, Row] = {
     "cached_delete": Row("/v1/caches/pages/a", "cache pages", "cache page"),
     "metrics": Row("/metrics", "metrics", "limit"),
     "txn": Row("/v1/txn", "write app/", "write apq/", {"then": [OP]}),
-    # Each of their operations is refused by itself: see below.
+    # The operations of these routes are authorized one by one; see the tests below.
     "incr": Row("/v1/kv/app/1?op=incr", ANY_USER),
     "batch": Row("/v1/batch", ANY_USER, None, {"ops": [OP]}),
     "requests": Row(

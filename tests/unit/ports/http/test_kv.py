@@ -510,7 +510,7 @@ def test_repeated_write_of_a_session_is_answered_from_its_record(node: ApiNode) 
 
 
 def test_pitfall_23_writes_repeated_after_lost_answers_apply_once(node: ApiNode) -> None:
-    """Requests and answers are lost at random; the client repeats until it hears."""
+    """Requests and answers are lost at random; the client retries until it gets an answer."""
     rng = Random(23)
     for sequence in range(1, 200):
         identity = {"kv_session": "s1", "kv_sequence": str(sequence), "kv_acked_below": str(sequence)}

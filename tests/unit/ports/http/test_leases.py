@@ -1,4 +1,4 @@
-"""Leases over HTTP: what is granted, renewed, shown, revoked and tied."""
+"""Leases over HTTP: granting, renewing, showing and revoking them, and attaching keys."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def keys_here_and_elsewhere(node: ApiNode, lease: str) -> tuple[str, str]:
 
 
 def make_the_next_tie_late(node: ApiNode, then: Any = lambda: None) -> None:
-    """Its not-after has passed when the put arrives."""
+    """Make the next put arrive after the `not_after` deadline of its attachment."""
     leases = node.api.service.backend.leases
 
     async def late(*arguments: Any) -> Any:
@@ -69,7 +69,7 @@ def make_the_next_tie_late(node: ApiNode, then: Any = lambda: None) -> None:
 
 
 def expire_all(node: ApiNode) -> None:
-    """What the leaders' drivers do when time has come, at home."""
+    """Expire the due leases on their home shards, as the leaders would."""
     for shard in node.router.shards():
         node.router._apply(shard, commands.encode(None, [commands.expire(1, 100)]))
 
@@ -259,19 +259,19 @@ def test_home_is_told_of_a_shard_once(node: ApiNode) -> None:
 
 
 def test_what_home_said_is_not_used_beyond_the_end_of_the_lease(node: ApiNode) -> None:
-    """Seed 43: a client was told of the end, and then let tie a key to the lease by what was known before."""
+    """Regression (seed 43): a client saw a lease end, and a node's cache still let it attach a key."""
     grant(node, "1s", id="mine")
     elsewhere = keys_here_and_elsewhere(node, "mine")[1]
     assert node.ask("PUT", f"/v1/kv/{elsewhere}?lease=mine", b"1").status == 201
     node.router.clock_ms += 1_000
     node.runtime.run(1.0)
-    # Only home: its shards have not been told.
+    # Apply on the home shard only: the shards of the keys are not notified yet.
     node.router._apply(home(node, "mine"), commands.encode(None, [commands.expire(1, 100)]))
     node.problem(node.ask("PUT", f"/v1/kv/{elsewhere}?lease=mine", b"2"), 404, "lease-not-found")
 
 
 def test_pitfall_43_the_late_end_of_a_revoked_grant_spares_the_keys_of_the_next(node: ApiNode) -> None:
-    """Seed 17: a node remembered the old grant, and an acknowledged put was deleted with it."""
+    """Regression (seed 17): a node cached the old generation, whose end then deleted an acknowledged put."""
     grant(node, id="mine")
     elsewhere = keys_here_and_elsewhere(node, "mine")[1]
     shard = node.router.shard_of(elsewhere.encode())

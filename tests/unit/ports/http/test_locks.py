@@ -1,4 +1,4 @@
-"""Locks and elections over HTTP: taking, waiting, holding, giving up, and what nobody may write."""
+"""Locks and elections over HTTP: acquiring, waiting, holding, giving up, and their write-protected keys."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def ops_of(node: ApiNode) -> list[int]:
 
 
 def ask_and_keep(node: ApiNode, wait: str = "5s", ttl: str = "10s", **more: str) -> tuple[Request, Reply]:
-    """A request for the lock whose caller may go."""
+    """Request the lock, and keep the request so that the test can disconnect its caller."""
     reply = Reply()
     body = b'{"ttl":"%b","wait":"%b"}' % (ttl.encode(), wait.encode())
     headers = {"Content-Type": "application/json"} | {name.replace("_", "-"): more[name] for name in more}
@@ -96,7 +96,7 @@ def test_after_its_wait_a_request_is_withdrawn_and_409(node: ApiNode) -> None:
 def test_what_was_granted_at_the_last_moment_is_kept(node: ApiNode) -> None:
     first = taken(take(node))
     waits = take(node, wait="5s")
-    # Released, and its wait over, before it heard of that.
+    # The lock is released and the wait times out, before the waiter learns of the release.
     waiting, node.router.waiting = node.router.waiting, []
     assert node.ask("DELETE", f"{JOBS}/{first['token']}").status == 200
     for call in waiting:

@@ -1,4 +1,4 @@
-"""`GET /v1/kv/{key}?wait=`: held while the answer would tell the caller nothing new."""
+"""`GET /v1/kv/{key}?wait=` is held until there is a change that the caller has not seen."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""POST /v1/shards/{id}/move: what it takes, what it answers."""
+"""POST /v1/shards/{id}/move: its parameters and answers."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Routes that change who is in the cluster."""
+"""The routes that add and remove nodes."""
 
 from __future__ import annotations
 

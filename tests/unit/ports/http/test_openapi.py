@@ -1,4 +1,4 @@
-"""The OpenAPI document says what the node takes and answers: clients are generated from it."""
+"""The OpenAPI document matches the node's requests and answers, since clients are generated from it."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_operations_are_described_with_the_fields_that_are_understood(document: 
 
 
 def test_values_are_described_as_bytes_of_any_type(document: Any) -> None:
-    """A generator that reads `*/*` or `text` sends them as JSON, quotes and all."""
+    """Given `*/*` or `text`, a generated client would send values as JSON, including the quotes."""
     key = document["paths"]["/v1/kv/{key}"]
     for part in (key["put"]["requestBody"], key["get"]["responses"]["200"]):
         assert part["content"] == {

@@ -1,4 +1,4 @@
-"""A batch of plain puts goes a shorter way; nobody may be able to tell."""
+"""The fast path for a batch of plain puts behaves exactly like the general path."""
 
 from __future__ import annotations
 

@@ -473,7 +473,7 @@ def test_scan_equals_a_sorted_dict(
 
 
 def test_a_cursor_of_a_store_with_other_shards_is_compacted() -> None:
-    """It was restored into this one."""
+    """The cursor is from the store whose backup was restored into this store."""
     cursor = filled(9).ask("GET", "/v1/kv?limit=2").content["next"]
     node = ApiNode(shard_count=2)
     node.problem(node.ask("GET", f"/v1/kv?cursor={cursor}"), 410, "compacted")

@@ -1,4 +1,4 @@
-"""POST /v1/shards/{id}/rebuild: what it takes, what it answers."""
+"""POST /v1/shards/{id}/rebuild: its parameters and answers."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Several requests in one: each is answered by itself, as soon as it can be."""
+"""POST /v1/requests: each inner request is answered separately, as soon as possible."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def ask(node: ApiNode, *requests: dict[str, Any]) -> Reply:
 
 
 def answers(reply: Reply) -> dict[int, tuple[int, bytes, bytes]]:
-    """Status, header lines and body by the number of the request, in the order in which they came."""
+    """Status, header lines and body for each request number, in order of arrival."""
     assert reply.status == 200, reply.response
     unpacker = msgpack.Unpacker()
     for piece in [reply.body] if reply.stream is None else reply.stream.pieces:

@@ -36,7 +36,7 @@ def done(node: ApiNode, name: str, restore_id: bytes = b"backup", **fields: Any)
 
 
 def filled(node: ApiNode) -> bytes:
-    """Gives the id of the restore."""
+    """Fill the store, and return the id of the restore."""
     begun = done(node, "begin", revision=REVISION)
     assert begun["state"] == "filling"
     restore_id: bytes = begun["id"]

@@ -47,13 +47,13 @@ def incr(key: str, by: int = 1, **more: Any) -> dict[str, Any]:
 
 
 def is_clean(node: ApiNode) -> bool:
-    """Nothing is held, and nothing is left to be brought to its end."""
+    """Whether no key is held and no transaction is unfinished."""
     intents = [machine.intents for machine in node.router.machines.values()]
     return not any(each.locks or each.pending for each in intents)
 
 
 def spread(node: ApiNode, count: int, name: str = "k") -> list[str]:
-    """Keys of so many shards."""
+    """Keys on the given number of different shards."""
     found: dict[int, str] = {}
     number = 0
     while len(found) < count:
@@ -232,7 +232,7 @@ def test_snapshot_read_spans_all_shards(node: ApiNode) -> None:
 
 
 def hold(node: ApiNode, key: str) -> None:
-    """Another transaction holds the key."""
+    """Make another transaction hold the key."""
     machine = node.router.machines[node.router.shard_of(key.encode())]
     limit = int(machine.clock_ms) + 30_000
     parts = ([], [commands.put(key.encode(), b"theirs")], [])
@@ -333,7 +333,8 @@ def test_transaction_whose_lease_is_gone_changes_nothing(node: ApiNode, count: i
 
 @pytest.mark.parametrize("count", [1, 3])
 def test_transaction_asks_again_for_a_lease_that_was_granted_anew(node: ApiNode, count: int) -> None:
-    """What this node knows of the first grant would be refused: it has ended everywhere."""
+    """The node has cached the lease's first generation, which has ended on all shards and would be
+    refused."""
     keys = spread(node, count)
     ops = [put(key, lease="mine") for key in keys]
     for _ in range(2):

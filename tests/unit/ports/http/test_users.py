@@ -1,4 +1,4 @@
-"""Users on a node: who is known when, what of an answer they see, and what goes on while that changes."""
+"""Users on a node: when a node knows them, which parts of an answer they see, and changes during requests."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from tests.support.users import add_user, as_user, secured, set_mode, settled, t
 
 
 def write_elsewhere(node: ApiNode, directory: Directory) -> None:
-    """Another node changes the users, and this one is not told yet."""
+    """Change the users as another node would, without updating this node's copy."""
     node.router._apply(
         META_SHARD, commands.encode(None, [commands.put(ACCESS_KEY, directories.encode(directory))])
     )
 
 
 def tell(node: ApiNode) -> None:
-    """Now it is told."""
+    """Update this node's copy of the users."""
     machine = node.router.machines[META_SHARD]
     item = machine.query(["get", ACCESS_KEY, None])
     node.access._map.take([(ACCESS_KEY, item[0])], item[1] + 1)
@@ -217,7 +217,7 @@ def test_changes_are_told_with_who_and_from_where_and_without_secrets(
 
 
 def mixed_store(*grants: str) -> ApiNode:
-    """Keys of users between those that the cluster keeps, of which there are more than a page."""
+    """Users' keys, interleaved with more than a page of reserved keys."""
     node = secured(ann=list(grants))
     for kept in RESERVED_PREFIXES[:1] + RESERVED_PREFIXES[4:5]:
         for number in range(60):
@@ -348,7 +348,7 @@ def test_a_lease_is_its_makers_and_one_from_before_is_whoever_comes_first() -> N
     assert [row["status"] for row in many.content["results"]] == [403, 200, 404, 200]
     assert node.ask("PUT", "/v1/leases/anns/keepalive", **as_user("root")).status == 200
     assert node.ask("DELETE", "/v1/leases/anns", **as_user("ann")).status == 200
-    # The id is free again, for anybody.
+    # The lease id is free again for any user.
     assert node.ask_json("POST", "/v1/leases", {"ttl": "60s", "id": "anns"}, **as_user("bob")).status == 201
     assert node.ask("PUT", "/v1/leases/anns/keepalive", **as_user("bob")).status == 200
 

@@ -1,4 +1,4 @@
-"""`GET /v1/watch`: every line of the contract, over a node that reads its shards from afar."""
+"""The contract of `GET /v1/watch`, on a node without local replicas."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def told(reply: Reply) -> list[tuple[Any, ...]]:
 
 
 def by_key(events: list[tuple[Any, ...]]) -> dict[str, list[Any]]:
-    """Order is kept in each key; over shards there is none."""
+    """Group the events by key, because there is no order across shards."""
     found: dict[str, list[Any]] = {}
     for kind, key, value in events:
         found.setdefault(key, []).append((kind, value))

@@ -1,4 +1,4 @@
-"""Counters of rate limits in a tablet: charged all or none, once, bounded, and gone when they are over."""
+"""Rate limit counters in a tablet: charged atomically and once, bounded in size, and deleted on expiry."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def expire(tablet: Tablet) -> int:
 
 
 def record_count(tablet: Tablet) -> int:
-    """Records of counters, their room and deadlines."""
+    """The number of records for counters, their space accounting and their deadlines."""
     return sum(1 for start in (b"a", b"b", b"d") for _ in tablet.machine._engine.scan(start, start + b"\xff"))
 
 

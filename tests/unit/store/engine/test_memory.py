@@ -1,4 +1,4 @@
-"""The memory engine's file: what a crash, rot or a full disk does to it."""
+"""The memory engine's file after a crash, corruption or a full disk."""
 
 import errno
 from random import Random
@@ -33,7 +33,8 @@ def test_a_checkpoint_survives_a_power_cut() -> None:
 
 
 def test_what_is_opened_is_on_disk_whoever_wrote_it() -> None:
-    """The log is cut by what an opened tablet holds; who wrote that may have been killed before its sync."""
+    """The log is cut up to an opened tablet's index, and the tablet's writer may have died before its
+    sync."""
     for seed in range(20):
         files = SimFiles(seed)
         engine = MemoryEngines(files).open("tablets/t")

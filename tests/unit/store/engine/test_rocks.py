@@ -1,4 +1,4 @@
-"""What is particular to RocksDB: no log of its own, quiet, errors translated at the border."""
+"""Specifics of the RocksDB engine: no write-ahead log, little output, and translated errors."""
 
 import os
 import resource
@@ -64,7 +64,7 @@ def test_a_tablet_opened_twice_is_refused(engines: RocksEngines, tmp_path: Path)
 
 @pytest.mark.parametrize("reverse", [False, True])
 def test_a_damaged_block_ends_no_scan_silently(engines: RocksEngines, tmp_path: Path, reverse: bool) -> None:
-    """The binding's own iteration stops there as if nothing followed."""
+    """The binding's own iterator stops at a damaged block as if it had reached the end."""
     engine = engines.open(str(tmp_path / "t"))
     engine.write({b"%04d" % number: b"x" * 100 for number in range(500)})
     engine.flush()
@@ -93,7 +93,7 @@ def test_a_missing_table_is_not_opened_as_if_it_were_empty(engines: RocksEngines
 
 @pytest.fixture
 def tablet(engines: RocksEngines) -> Iterator[Path]:
-    """A tablet with data, where other users may go."""
+    """A tablet with data, in a directory that other users may access."""
     with open_place() as place:
         engine = engines.open(str(place / "t"))
         engine.write({b"%04d" % number: b"x" * 100 for number in range(500)})
@@ -133,7 +133,7 @@ def test_neither_is_a_tablet_for_which_there_are_too_few_descriptors(
 def test_a_tablet_closes_on_a_full_disk_too(
     engines: RocksEngines, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Closing flushes once more; the node's clean stop is none the worse if that fails."""
+    """Closing flushes once more. A failure of that flush must not spoil the node's clean stop."""
 
     class Full:
         def close(self) -> None:

@@ -1,4 +1,5 @@
-"""Slices of the change log: complete, in order, whole revisions, with the values of their time."""
+"""Slices of the change log are complete and ordered, never split a revision, and have the values of the
+time."""
 
 from __future__ import annotations
 

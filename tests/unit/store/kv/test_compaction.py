@@ -1,4 +1,4 @@
-"""When history is forgotten, and that nothing else is."""
+"""When history is compacted, and that compaction removes nothing else."""
 
 import pytest
 
@@ -69,7 +69,7 @@ def test_work_per_entry_is_bounded_and_catches_up(make_tablet: MakeTablet) -> No
 
 
 def test_compaction_leaves_nothing_behind(make_tablet: MakeTablet) -> None:
-    """Marks and large old versions go with the change that they belong to."""
+    """Version markers and large old versions are deleted with their change record."""
     tablet = make_tablet(limits=StoreLimits(history_revisions=0))
     for number in range(40):
         tablet.put(b"a", b"x" * 5000)

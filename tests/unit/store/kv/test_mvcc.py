@@ -1,4 +1,4 @@
-"""Every op, judged by its results and by what reads see afterwards."""
+"""Every op, checked by its results and by later reads."""
 
 from typing import Any
 
@@ -228,7 +228,7 @@ def test_delete_range_is_bounded_without_a_limit(tablet: Tablet, monkeypatch: py
 
 
 def test_plain_puts_do_what_puts_with_options_do(make_tablet: MakeTablet) -> None:
-    """The hot loop is a second form of the same rule."""
+    """The fast path for plain puts is a second implementation of the same rule."""
     plain, spelled = make_tablet(), make_tablet()
     for number in range(200):
         key = b"k%d" % (number % 7)

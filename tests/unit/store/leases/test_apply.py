@@ -1,4 +1,5 @@
-"""Leases at home and on the shards of their keys: what each op does, early, late and twice."""
+"""Lease ops on the home shard and on the shards of attached keys, also when they come early, late or
+twice."""
 
 from __future__ import annotations
 
@@ -53,7 +54,7 @@ class Tablet:
         return [(event[2], event[1]) for event in self.ask("changes", self.machine.compacted, {})[0]]
 
     def record_kinds(self) -> set[bytes]:
-        """First bytes of what is left about leases."""
+        """The first bytes (the kinds) of the remaining records of leases."""
         return {
             key[:2] if key[:1] == b"l" else key[:1] for key, _ in self.machine._engine.scan(b"k", b"o")
         } & {

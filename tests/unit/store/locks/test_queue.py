@@ -62,7 +62,7 @@ def renew(tablet: Tablet, claim: bytes) -> list[Any]:
 
 
 def pass_ms(tablet: Tablet, ms: int) -> None:
-    """Let time pass, with a leader that carries out what is due."""
+    """Advance the clock, and expire what is due as a leader would."""
     tablet.clock_ms += ms
     tablet.run(commands.expire(tablet.term, 1000))
 
@@ -287,7 +287,7 @@ def test_giving_up_does_not_take_the_entry_of_a_later_attempt(tablet: Tablet) ->
     take(tablet, B, attempt=2, not_after_ms=first.not_after_ms + 5)
     assert give_up(tablet, B, first.not_after_ms)[4] is False
     assert holder(tablet)[3] == 1
-    # Nor does an attempt of the same moment at another node.
+    # Nor does a concurrent attempt through another node.
     assert take(tablet, B, attempt=9, not_after_ms=first.not_after_ms + 5) == [
         REFUSED,
         first.not_after_ms + 5,
@@ -296,7 +296,7 @@ def test_giving_up_does_not_take_the_entry_of_a_later_attempt(tablet: Tablet) ->
 
 
 def test_giving_up_takes_nothing_from_an_attempt_with_a_lower_not_after(tablet: Tablet) -> None:
-    """Seed 163: the second attempt came by a node that had just started and knew no clock."""
+    """Regression (seed 163): the second attempt came through a new node that did not know the shard clock."""
     assert take(tablet, A, attempt=2, not_after_ms=tablet.clock_ms + 1_000)[1] is True
     assert give_up(tablet, A, tablet.clock_ms + 30_000, attempt=1) == [OK, False, 1, 0, False]
     assert holder(tablet)[1] == 1
@@ -306,7 +306,7 @@ def test_giving_up_takes_nothing_from_an_attempt_with_a_lower_not_after(tablet: 
 
 
 def test_an_entry_goes_with_the_last_attempt_that_joined_it(tablet: Tablet) -> None:
-    """Whichever of them came first, and whoever was told of the grant."""
+    """It does not matter which attempt came first, or which attempt was answered that it holds the lock."""
     for first_to_leave in (1, 2):
         clock_ms = tablet.clock_ms
         take(tablet, A, attempt=1, not_after_ms=clock_ms + 10_000)

@@ -1,4 +1,4 @@
-"""A tablet that goes on from one copy: closed until its transactions are settled."""
+"""A tablet that is recovered from a single copy stays closed until its transactions are settled."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def test_it_goes_on_above_all_that_was_given_out(tablet: Tablet) -> None:
 
 
 def test_an_unfinished_restore_must_begin_anew(tablet: Tablet) -> None:
-    """Some of what it was told is there may be lost."""
+    """Data that the restore has already acknowledged may have been lost."""
     run(tablet, BeginRestore(b"backup", 900))
     run(tablet, Restore(b"backup", [[commands.PUT, b"a", b"1"]]))
     assert run(tablet, BeginRecovery(ID)) == [OK, EMPTYING]

@@ -1,4 +1,4 @@
-"""A tablet that is filled from a backup, and pauses of transactions, as the ops see them."""
+"""The ops that fill a tablet from a backup, and that pause transactions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keys that a transaction holds, against everything else that would touch them."""
+"""How keys that a transaction holds block every other op that would touch them."""
 
 from typing import Any
 
