@@ -75,13 +75,13 @@ def _newest_backup(backups: Path, cluster_id: str | None, age_s: float) -> Findi
         else:
             other_count += 1
     if not own:
-        rest = f" ({other_count} of other clusters, {len(unreadable)} unreadable)"
-        found = f"none in {backups}{rest if other_count or unreadable else ''}"
+        rest = f" ({other_count} from other clusters, {len(unreadable)} unreadable)"
+        found = f"no backup in {backups}{rest if other_count or unreadable else ''}"
         return Finding("backup", FAILED, found, "kvctl backup create DIR")
     created, directory, manifest = max(own, key=lambda each: each[:2])
     if lacking := incomplete(directory, manifest):
         found = (
-            f"the last one, {directory}, has {len(lacking)} missing or damaged file(s), such as {lacking[0]}"
+            f"the newest, {directory}, has {len(lacking)} missing or damaged file(s), such as {lacking[0]}"
         )
         return Finding("backup", FAILED, found, "kvctl backup create DIR")
     finding = doctor_checks.backup_age(created, datetime.now(UTC), age_s)

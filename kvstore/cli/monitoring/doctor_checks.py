@@ -63,7 +63,7 @@ def _nodes(_before: ClusterSample, now: ClusterSample) -> Finding:
     down = [node for node in _down(now) if node not in reserved]
     if down:
         return Finding(
-            "nodes", FAILED, f"down: {_first_few(down)}", "start them; their logs say why they ended"
+            "nodes", FAILED, f"down: {_first_few(down)}", "start them; their logs say why they stopped"
         )
     unseen = [
         f"{node} ({each.error})"
@@ -71,12 +71,14 @@ def _nodes(_before: ClusterSample, now: ClusterSample) -> Finding:
         if each.metrics is None and node not in reserved
     ]
     if unseen:
-        found = f"up, but not to be reached from here, so that some checks lack them: {_first_few(unseen)}"
-        return Finding("nodes", WARNING, found, "run doctor where the addresses of `kvctl node ls` are known")
+        found = f"up but unreachable from here, so some checks skip them: {_first_few(unseen)}"
+        return Finding(
+            "nodes", WARNING, found, "run doctor on a machine that reaches the addresses in `kvctl node ls`"
+        )
     if reserved:
-        step = f"start them, or give the id up: kvctl node rm {reserved[0]}"
+        step = f"start them, or release the id: kvctl node rm {reserved[0]}"
         return Finding("nodes", WARNING, f"added, but not started yet: {_first_few(reserved)}", step)
-    return Finding("nodes", OK, f"all {len(now.nodes)} answer")
+    return Finding("nodes", OK, f"all {len(now.nodes)} are up")
 
 
 def _leaders(_before: ClusterSample, now: ClusterSample) -> Finding:
@@ -91,22 +93,22 @@ def _leaders(_before: ClusterSample, now: ClusterSample) -> Finding:
     cut_off = _troubles(now, "leaders_known")
     if cut_off:
         return Finding(
-            "leaders", WARNING, _first_few(cut_off), "if it lasts, look at the network of these nodes"
+            "leaders", WARNING, _first_few(cut_off), "if this persists, check the network of these nodes"
         )
     counts = Counter(str(each["leader"]) for each in now.shards)
     shares = ", ".join(f"{node} {count}" for node, count in sorted(counts.items()))
-    return Finding("leaders", OK, f"every shard has one: {shares}")
+    return Finding("leaders", OK, f"every shard has a leader: {shares}")
 
 
 def _serving(_before: ClusterSample, now: ClusterSample) -> Finding:
     closed = [each for each in _all_troubles(now) if _name(each) == "restored"]
     if closed:
-        step = "repeat `kvctl backup restore DIR`, or give it up with `kvctl backup restore --abort`"
+        step = "repeat `kvctl backup restore DIR`, or abort it with `kvctl backup restore --abort`"
         if "recover" in _describe(closed[0]):
             step = "repeat `kvctl cluster recover` with --yes"
-        found = f"the store is closed: {closed[0].get('detail')}"
-        return Finding("serving", FAILED, found, f"unless that command still runs, {step}")
-    return Finding("serving", OK, "the store is open")
+        found = f"the store is closed to requests: {closed[0].get('detail')}"
+        return Finding("serving", FAILED, found, f"unless that command is still running, {step}")
+    return Finding("serving", OK, "the store accepts requests")
 
 
 def _replicas(_before: ClusterSample, now: ClusterSample) -> Finding:
@@ -119,7 +121,7 @@ def _replicas(_before: ClusterSample, now: ClusterSample) -> Finding:
     copying = [name for name, replica in rows if replica.get("role") == "learner"]
     waiting = [each for each in lost if each not in copying]
     if waiting:
-        step = f"look at the disk, then: kvctl shard rebuild {waiting[0]}"
+        step = f"check the disk, then: kvctl shard rebuild {waiting[0]}"
         return Finding("replicas", FAILED, f"damaged or lost (shard, node): {_first_few(waiting)}", step)
     # Roles come from a shard's leader. For leaderless shards, use the nodes' own reports of quarantine.
     damaged = [
@@ -128,7 +130,7 @@ def _replicas(_before: ClusterSample, now: ClusterSample) -> Finding:
         if _name(each) == "no_quarantine" and each.get("node") not in lost.values()
     ]
     if damaged:
-        step = "look at the disk, then: kvctl shard rebuild, or without a leader kvctl quarantine lift"
+        step = "check the disk, then: kvctl shard rebuild (if there is no leader: kvctl quarantine lift)"
         return Finding("replicas", FAILED, f"damaged: {_first_few(damaged)}", step)
     down = {*_down(now)}
     if away := [name for name, replica in rows if replica["node"] in down]:
@@ -136,7 +138,7 @@ def _replicas(_before: ClusterSample, now: ClusterSample) -> Finding:
         return Finding("replicas", WARNING, found, "start these nodes")
     if without := _leaderless(now):
         return Finding(
-            "replicas", WARNING, f"not checked for shard {_first_few(without)}", "they need a leader first"
+            "replicas", WARNING, f"not checked for shard {_first_few(without)}", "see the check `leaders`"
         )
     if copying:
         return Finding("replicas", WARNING, f"being copied (shard, node): {_first_few(copying)}", "wait")
@@ -146,7 +148,7 @@ def _replicas(_before: ClusterSample, now: ClusterSample) -> Finding:
 def _state_hashes(_before: ClusterSample, now: ClusterSample) -> Finding:
     differing = _troubles(now, "state_hash")
     if differing:
-        step = "replace the replica that differs from all others: docs/operations.md, Replicas that differ"
+        step = "replace the replica that differs from the others: docs/operations.md, Replicas that differ"
         return Finding("state hashes", FAILED, _first_few(differing), step)
     return Finding("state hashes", OK, "no replica is known to differ from the others")
 
@@ -154,8 +156,8 @@ def _state_hashes(_before: ClusterSample, now: ClusterSample) -> Finding:
 def _copies(_before: ClusterSample, now: ClusterSample) -> Finding:
     wanted = now.cluster.get("replication")
     if wanted == 1:
-        found = "replication is 1: each shard has one copy, and the loss of a disk loses its keys"
-        step = "make backups; for more copies, restore one into a cluster founded with replication: 3"
+        found = "replication is 1: each shard has one copy, so losing a disk loses data"
+        step = "take backups; for more copies, restore one into a new cluster with replication: 3"
         return Finding("copies", WARNING, found, step)
     short = []
     for shard in _all_shards(now):
@@ -163,8 +165,8 @@ def _copies(_before: ClusterSample, now: ClusterSample) -> Finding:
         if count < (wanted or 0):
             short.append(f"{shard_name(shard['id'])} has {count}")
     if short:
-        found = f"fewer replicas than the replication of {wanted}: shard {_first_few(short)}"
-        return Finding("copies", WARNING, found, "add nodes, and they get their replicas: kvctl node add")
+        found = f"fewer than the configured {wanted} replicas: shard {_first_few(short)}"
+        return Finding("copies", WARNING, found, "add nodes for the missing replicas: kvctl node add")
     return Finding("copies", OK, "every shard has all of its replicas")
 
 
@@ -183,39 +185,39 @@ def _lag(before: ClusterSample, now: ClusterSample) -> Finding:
                 behind[labels["peer"]] += int(lag)
     if behind:
         found = _first_few([f"{node} by {lag:,} entries" for node, lag in behind.most_common()])
-        step = "look at its disk, processor and network"
-        return Finding("lag", FAILED, f"falls behind: {found}", step)
+        step = "check the node's disk, CPU and network"
+        return Finding("lag", FAILED, f"falling behind: {found}", step)
     return Finding("lag", OK, "all replicas keep up")
 
 
 def _transactions(_before: ClusterSample, now: ClusterSample) -> Finding:
     old = _troubles(now, "transactions")
     if old:
-        step = "bring back the shard that they wait for: kvctl shard ls"
+        step = "restore the majority of the shard that they wait for: kvctl shard ls"
         return Finding("transactions", FAILED, f"undecided: {_first_few(old)}", step)
-    return Finding("transactions", OK, "none is undecided for long")
+    return Finding("transactions", OK, "no transaction is stuck")
 
 
 def _disk_space(_before: ClusterSample, now: ClusterSample) -> Finding:
     full = _troubles(now, "disk_space")
     if full:
-        step = "free space or delete keys; it goes on by itself"
+        step = "free up space or delete keys; writes resume automatically"
         return Finding("disk space", FAILED, f"writes are refused: {_first_few(full)}", step)
     free = {node: metrics.total("kv_disk_free_bytes") for node, metrics in now.metrics()}
     little = [f"{node} {size / 1e9:.1f} GB" for node, size in free.items() if size < FREE_BYTES_MIN]
     if little:
         return Finding(
-            "disk space", WARNING, f"little is free: {_first_few(little)}", "free space, or add some"
+            "disk space", WARNING, f"running low: {_first_few(little)}", "free up space, or enlarge the disk"
         )
-    least = f": {min(free.values()) / 1e9:,.1f} GB or more" if free else ""
-    return Finding("disk space", OK, f"enough is free{least}")
+    least = f": at least {min(free.values()) / 1e9:,.1f} GB per node" if free else ""
+    return Finding("disk space", OK, f"enough free space{least}")
 
 
 def _syncs(before: ClusterSample, now: ClusterSample) -> Finding:
     stalled = _troubles(now, "log_disk")
     if stalled:
         return Finding(
-            "syncs", FAILED, f"the log hangs: {_first_few(stalled)}", "look at the disk: SMART, kernel log"
+            "syncs", FAILED, f"log writes hang: {_first_few(stalled)}", "check the disk: SMART, kernel log"
         )
     earlier, slow, worst_s = dict(before.metrics()), [], 0.0
     for node, metrics in now.metrics():
@@ -225,20 +227,18 @@ def _syncs(before: ClusterSample, now: ClusterSample) -> Finding:
             slow.append((sync_s, f"{node} {_milliseconds(sync_s)}"))
     if slow:
         state = FAILED if worst_s > SYNC_S_STALLED else WARNING
-        found = f"p99 of a sync: {_first_few([text for _, text in sorted(slow, reverse=True)])}"
-        return Finding("syncs", state, found, "every write waits for it: give the log a faster disk")
-    return Finding("syncs", OK, f"p99 {_milliseconds(worst_s)}" if worst_s else "nothing is written just now")
+        found = f"slow log syncs, p99: {_first_few([text for _, text in sorted(slow, reverse=True)])}"
+        return Finding("syncs", state, found, "every write waits for a sync: use a faster disk")
+    return Finding("syncs", OK, f"p99 {_milliseconds(worst_s)}" if worst_s else "no writes to measure")
 
 
 def _processor(_before: ClusterSample, now: ClusterSample) -> Finding:
     lags = {node: metrics.total("kv_event_loop_lag_seconds") for node, metrics in now.metrics()}
     late = [f"{node} {_milliseconds(lag_s)}" for node, lag_s in lags.items() if lag_s > LOOP_LAG_S_MAX]
     if late:
-        step = "give these machines more processor, or the cluster more nodes"
-        return Finding(
-            "processor", WARNING, f"timers were late within the last minutes: {_first_few(late)}", step
-        )
-    return Finding("processor", OK, "timers are in time")
+        step = "give these machines more CPU, or add nodes"
+        return Finding("processor", WARNING, f"recent event loop lag: {_first_few(late)}", step)
+    return Finding("processor", OK, "no significant event loop lag")
 
 
 def _files(_before: ClusterSample, now: ClusterSample) -> Finding:
@@ -249,10 +249,8 @@ def _files(_before: ClusterSample, now: ClusterSample) -> Finding:
         and (used := metrics.total("process_open_fds")) > FILES_SHARE_MAX * limit
     ]
     if short:
-        return Finding(
-            "open files", WARNING, f"nearly all are in use: {_first_few(short)}", "raise ulimit -n"
-        )
-    return Finding("open files", OK, "enough are left")
+        return Finding("open files", WARNING, f"close to the limit: {_first_few(short)}", "raise ulimit -n")
+    return Finding("open files", OK, "well below the limit")
 
 
 def _clocks(_before: ClusterSample, now: ClusterSample) -> Finding:
@@ -261,16 +259,16 @@ def _clocks(_before: ClusterSample, now: ClusterSample) -> Finding:
     if apart_s > CLOCK_S_MAX:
         first, last = max(ahead, key=ahead.__getitem__), min(ahead, key=ahead.__getitem__)
         found = f"{first} is {apart_s:.0f} s ahead of {last}"
-        return Finding("clocks", WARNING, found, "set them by NTP: logs and certificates go by them")
-    return Finding("clocks", OK, "the nodes agree to some seconds")
+        return Finding("clocks", WARNING, found, "use NTP: log timestamps and certificate checks need it")
+    return Finding("clocks", OK, f"within {CLOCK_S_MAX:.0f} s of each other")
 
 
 def _certificates(_before: ClusterSample, now: ClusterSample) -> Finding:
     ending = _troubles(now, "certificates")
     if not ending:
-        return Finding("certificates", OK, "no node has one that expires soon")
+        return Finding("certificates", OK, "no certificate expires soon")
     invalid = [each for each in ending if EXPIRED in each or NOT_YET_VALID in each]
-    step = "renew them (kvctl cert), and take an old authority out of its file; no restart is needed"
+    step = "renew them (kvctl cert), and remove old CAs from the ca file; no restart is needed"
     return Finding("certificates", FAILED if invalid else WARNING, _first_few(invalid or ending), step)
 
 
@@ -281,13 +279,15 @@ def _versions(_before: ClusterSample, now: ClusterSample) -> Finding:
             releases.setdefault(str(each["release"]), []).append(str(each["id"]))
     if len(releases) > 1:
         found = "; ".join(f"{release}: {_first_few(nodes)}" for release, nodes in sorted(releases.items()))
-        return Finding("versions", WARNING, found, "renew the nodes of the earlier release, one at a time")
+        return Finding("versions", WARNING, found, "upgrade the nodes with the older release, one at a time")
     levels = list((now.cluster.get("feature_levels") or {}).values())
     in_force = now.cluster.get("feature_level", 0)
     if levels and None not in levels and min(levels) > in_force:
-        found = f"feature level {in_force} is in force, all nodes know {min(levels)}"
-        return Finding("versions", WARNING, found, "when no node will go back: kvctl cluster upgrade")
-    return Finding("versions", OK, ", ".join(releases) or "one")
+        found = f"the cluster is at feature level {in_force}, but all nodes support {min(levels)}"
+        return Finding(
+            "versions", WARNING, found, "once you no longer need to roll back: kvctl cluster upgrade"
+        )
+    return Finding("versions", OK, ", ".join(releases) or "no release reported")
 
 
 def _interpreters(_before: ClusterSample, now: ClusterSample) -> Finding:
@@ -310,9 +310,9 @@ def _interpreters(_before: ClusterSample, now: ClusterSample) -> Finding:
 def _settings(_before: ClusterSample, now: ClusterSample) -> Finding:
     differing = _troubles(now, "member")
     if differing:
-        step = "give all nodes the same cluster.yaml, and restart those that had another"
+        step = "give all nodes the same cluster.yaml, and restart those whose file changed"
         return Finding("settings", WARNING, _first_few(differing), step)
-    return Finding("settings", OK, "the nodes agree")
+    return Finding("settings", OK, "the same on all nodes")
 
 
 def _others(_before: ClusterSample, now: ClusterSample) -> Finding:
@@ -332,8 +332,8 @@ def _others(_before: ClusterSample, now: ClusterSample) -> Finding:
         f"{_name(each)}: {_describe(each)}" for each in _all_troubles(now) if each.get("name") not in covered
     ]
     if found:
-        return Finding("health", WARNING, _first_few(found), "see its log")
-    return Finding("health", OK, "no node complains of anything else")
+        return Finding("health", WARNING, _first_few(found), "see the node's log")
+    return Finding("health", OK, "no other problems reported")
 
 
 _CHECKS: Final[tuple[Callable[[ClusterSample, ClusterSample], Finding], ...]] = (
@@ -375,9 +375,11 @@ _NEED_TROUBLES: Final = (
 def backup_age(created: datetime, now: datetime, age_s_max: float) -> Finding:
     """Checks that the newest backup is recent enough."""
     age_s = (now - created).total_seconds()
-    found = f"the last one was begun {age_s / 3600:,.1f} h ago"
+    found = f"the newest backup was started {age_s / 3600:,.1f} h ago"
     if age_s < -BACKUP_AHEAD_S_MAX:
-        return Finding("backup", FAILED, f"the last one is dated {created}, in the future", "set the clocks")
+        return Finding(
+            "backup", FAILED, f"the newest backup is dated {created}, in the future", "check the clocks"
+        )
     if age_s > age_s_max:
         return Finding("backup", FAILED, found, "kvctl backup create DIR")
     return Finding("backup", OK, found)

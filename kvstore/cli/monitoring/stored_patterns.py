@@ -41,17 +41,17 @@ def check(client: Client) -> Finding:
         each for each in tokens if why_unmatchable(each[1])
     ]
     if unmatchable:
-        step = "write them again: `kvctl limit apply` and `kvctl gateway token import` say what is wrong"
+        step = "fix them: `kvctl limit apply` and `kvctl gateway token import` explain the errors"
         problems[f"cannot match: {_named(unmatchable)}"] = step
     if widened := [each for each in tokens if each[1].has_placeholder]:
-        step = "revoke the tokens that are not meant to open these routes"
-        problems[f"{{name}} opens any one segment: {_named(widened)}"] = step
+        step = "revoke the tokens that should not have access to these routes"
+        problems[f"{{name}} allows any single segment: {_named(widened)}"] = step
     counting = [each for each in policies if each[1].has_placeholder]
-    notes = [f"{{name}} counts any one segment: {_named(counting)}"] if counting else []
+    notes = [f"{{name}} matches any single segment: {_named(counting)}"] if counting else []
     if problems:
         steps = dict.fromkeys(problems.values())
         return Finding(CHECK, WARNING, "; ".join([*problems, *notes]), "; ".join(steps))
-    return Finding(CHECK, OK, "; ".join(["all of policies and tokens can match", *notes]))
+    return Finding(CHECK, OK, "; ".join(["all policy and token patterns can match", *notes]))
 
 
 _Parse = Callable[[str, bytes], tuple[str, tuple[str, ...]]]

@@ -134,7 +134,7 @@ def test_syncs_are_judged_by_those_of_the_moment() -> None:
     assert findings(survey(slow_once), survey(slow_once))["syncs"].state == OK
     assert findings(survey(slow_once), survey(sync_buckets(200, 50)))["syncs"].found == "p99 10 ms"
     worse = findings(survey(slow_once), survey(sync_buckets(110, 60)))["syncs"]
-    assert (worse.state, worse.found) == (WARNING, "p99 of a sync: n1 200 ms")
+    assert (worse.state, worse.found) == (WARNING, "slow log syncs, p99: n1 200 ms")
 
 
 @pytest.mark.parametrize(
@@ -169,7 +169,7 @@ def test_doctor_prints_a_line_for_each_check(
     script_metrics(cluster, HEALTHY)
     done = run("doctor")
     assert done.exit_code == 0
-    assert done.stdout.splitlines()[0].split() == ["ok", "nodes", "all", "3", "answer"]
+    assert done.stdout.splitlines()[0].split() == ["ok", "nodes", "all", "3", "are", "up"]
     script_metrics(cluster, HEALTHY.replace("5e10", "1e8"))
     assert run("doctor").exit_code == 0, "a warning is no failure"
 
@@ -197,7 +197,7 @@ def test_doctor_knows_the_age_of_the_newest_backup(
 ) -> None:
     monkeypatch.setattr(doctor, "INTERVAL_S", 0.0)
     script_metrics(cluster, HEALTHY)
-    assert "none in" in run("doctor", "--backups", str(tmp_path)).stdout
+    assert "no backup in" in run("doctor", "--backups", str(tmp_path)).stdout
     assert run("backup", "create", str(tmp_path / "monday")).exit_code == 0
     assert run("doctor", "--backups", str(tmp_path)).exit_code == 0
     (tmp_path / "broken").mkdir()
@@ -205,7 +205,7 @@ def test_doctor_knows_the_age_of_the_newest_backup(
     assert run("doctor", "--backups", str(tmp_path)).exit_code == 0
     created = datetime(2026, 1, 1, tzinfo=UTC)
     late = checkup.backup_age(created, created + timedelta(hours=3), 7200.0)
-    assert (late.state, late.found) == (FAILED, "the last one was begun 3.0 h ago")
+    assert (late.state, late.found) == (FAILED, "the newest backup was started 3.0 h ago")
 
 
 def unchecked(now: ClusterSample) -> set[str]:

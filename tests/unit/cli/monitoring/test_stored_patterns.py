@@ -40,7 +40,7 @@ def test_doctor_warns_of_widened_tokens_and_of_patterns_that_cannot_match(client
     assert (finding.state, finding.found) == (
         WARNING,
         f"cannot match: policy old '/users/:id', token {'b' * 16} 'TRACE /x'; "
-        f"{{name}} opens any one segment: token {'a' * 16} 'GET /users/{{id}}'",
+        f"{{name}} allows any single segment: token {'a' * 16} 'GET /users/{{id}}'",
     )
 
 
