@@ -193,7 +193,7 @@ def _lag(before: ClusterSample, now: ClusterSample) -> Finding:
 def _transactions(_before: ClusterSample, now: ClusterSample) -> Finding:
     old = _troubles(now, "transactions")
     if old:
-        step = "restore the majority of the shard that they wait for: kvctl shard ls"
+        step = "start the nodes of the shard that they wait for: kvctl shard ls"
         return Finding("transactions", FAILED, f"undecided: {_first_few(old)}", step)
     return Finding("transactions", OK, "no transaction is stuck")
 
