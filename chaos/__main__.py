@@ -67,7 +67,7 @@ def _parser() -> argparse.ArgumentParser:
     runs.add_argument("--mutant", default="", help="plant a known bug (chaos/mutants): the run must find it")
     runs.add_argument("--directory", type=Path, default=None, help="for data, logs, history and report.html")
     commands.add_parser("list", help="show every nemesis, what it does and what it needs")
-    checks = commands.add_parser("check", help="judge a history that an earlier run wrote")
+    checks = commands.add_parser("check", help="check a history that an earlier run wrote")
     checks.add_argument("history", type=Path)
     checks.add_argument("--workload", choices=sorted(WORKLOADS), default="mixed", help="that made it")
     return parser
@@ -160,9 +160,9 @@ def _say(text: str) -> None:
 def _print(outcome: Outcome) -> None:
     for text in (*outcome.wrong, *outcome.reasons):
         print(text)
-    told = ", ".join(f"{name} {count}" for name, count in outcome.successes.items())
+    text = ", ".join(f"{name} {count}" for name, count in outcome.successes.items())
     print(
-        f"{outcome.word}: {len(outcome.history)} operations, {len(outcome.faults)} faults; succeeded: {told}"
+        f"{outcome.word}: {len(outcome.history)} operations, {len(outcome.faults)} faults; succeeded: {text}"
     )
 
 

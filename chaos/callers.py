@@ -127,7 +127,7 @@ class Caller:
                     settled.setdefault(number, result)
             return len(settled) == len(pieces)
 
-        end = await self._ask("POST", "/v1/batch", headers, body, is_write=True, is_whole=settle)
+        end = await self._ask("POST", "/v1/batch", headers, body, is_write=True, is_complete=settle)
         results: list[Any] = [None] * len(pieces)
         if end.reply and end.reply.status == 200:
             results = json.loads(end.reply.body)["results"]
@@ -142,14 +142,14 @@ class Caller:
         argument: Any,
         method: str,
         target: str,
-        told: Callable[[Reply], Any],
+        parse: Callable[[Reply], Any],
         *,
         headers: Mapping[str, str] | None = None,
         body: bytes = b"",
         is_write: bool = True,
         conflicts: frozenset[str] = frozenset(),
     ) -> Operation:
-        """Send any request and record it as one operation. `told` extracts the result from the reply, which
+        """Send any request and record it as one operation. `parse` extracts the result from the reply, which
         may be a 404. `conflicts` lists the error codes that are valid answers to this request, as 412 always
         is: the operation is then recorded as a conflict with that code as its error."""
         operation = self._history.invoke(self.number, kind, key, argument, self._now())
@@ -159,7 +159,7 @@ class Caller:
         if end.reply:
             if "kv-clock" in end.reply.headers:
                 self._clocks[key] = end.reply.headers["kv-clock"]
-            result = told(end.reply)
+            result = parse(end.reply)
         return self._complete(operation, end, result)
 
     @property
@@ -208,8 +208,10 @@ class Caller:
         if end.reply:
             if "kv-clock" in end.reply.headers:
                 self._clocks[key] = end.reply.headers["kv-clock"]
-            told = json.loads(end.reply.body)
-            result = _picked(told, "revision", "version", "created", "deleted", "value", "current_revision")
+            content = json.loads(end.reply.body)
+            result = _picked(
+                content, "revision", "version", "created", "deleted", "value", "current_revision"
+            )
         return self._complete(operation, end, result)
 
     def _identity(self, key: str) -> dict[str, str]:
@@ -228,7 +230,7 @@ class Caller:
         body: bytes,
         *,
         is_write: bool,
-        is_whole: Callable[[Reply], bool] = lambda reply: True,
+        is_complete: Callable[[Reply], bool] = lambda reply: True,
         conflicts: frozenset[str] = frozenset(),
     ) -> End:
         deadline = self._now() + self.timeout_s
@@ -236,15 +238,15 @@ class Caller:
         may_repeat = self._is_identified or not is_write
         is_doubtful, error, attempt = False, "deadline", 0
         while (remaining := deadline - self._now()) > 0.001:
-            patience = min(remaining, ATTEMPT_S) if may_repeat else remaining
+            attempt_s = min(remaining, ATTEMPT_S) if may_repeat else remaining
             if self._node not in self._endpoints:
                 self._node = self.choose_node()
-            node, own = self._node, {**headers, "KV-Timeout": f"{int(patience * 1000)}ms"}
+            node, own = self._node, {**headers, "KV-Timeout": f"{int(attempt_s * 1000)}ms"}
             attempt += 1
             if attempt > 1 and "KV-Session" in headers:
                 own["KV-Attempt"] = str(attempt)
             try:
-                reply = await self._connected(node).request(method, target, own, body, patience + 0.5)
+                reply = await self._connected(node).request(method, target, own, body, attempt_s + 0.5)
             except NotSent as failure:
                 error = f"not sent: {failure}"
                 # The node is down. Back off, or the clients would take the CPU that its restart needs.
@@ -252,17 +254,17 @@ class Caller:
             except Lost as failure:
                 error, is_doubtful = f"lost: {failure}", is_doubtful or is_write
             else:
-                told = "" if reply.status < 300 else _code(reply)
-                if reply.status == 404 and told not in conflicts:
-                    told = ""
-                if not told or reply.status == 412 or told in conflicts:
-                    outcome: Outcome = "conflict" if told else "ok"
-                    if is_whole(reply) or not may_repeat:
-                        return End(reply, outcome, told if told in conflicts else "", node, is_doubtful)
+                code = "" if reply.status < 300 else _code(reply)
+                if reply.status == 404 and code not in conflicts:
+                    code = ""
+                if not code or reply.status == 412 or code in conflicts:
+                    outcome: Outcome = "conflict" if code else "ok"
+                    if is_complete(reply) or not may_repeat:
+                        return End(reply, outcome, code if code in conflicts else "", node, is_doubtful)
                     # Retry the batch with the same identity, for the pieces that timed out.
                     partial, is_doubtful = reply, is_doubtful or _has_doubtful_results(reply)
                 else:
-                    error = told
+                    error = code
                     if _is_final(reply):
                         if error != "disk-full":
                             self.unexpected[f"{method} {reply.status} {error}"] += 1
@@ -288,11 +290,11 @@ class Caller:
             return
         status, code = result["status"], result.get("code", "")
         if status < 300 or (status == 404 and operation.kind == "get"):
-            told = None if status == 404 else _picked(result, *_TOLD[operation.kind])
-            self._complete(operation, End(end.reply, "ok", "", end.node), told)
+            fields = None if status == 404 else _picked(result, *_RESULT_FIELDS[operation.kind])
+            self._complete(operation, End(end.reply, "ok", "", end.node), fields)
         elif status == 412:
-            told = _picked(result, "current_revision")
-            self._complete(operation, End(end.reply, "conflict", "", end.node), told)
+            fields = _picked(result, "current_revision")
+            self._complete(operation, End(end.reply, "conflict", "", end.node), fields)
         else:
             is_doubtful = end.is_doubtful or code == "outcome-unknown" or status == 500
             if status == 500:
@@ -305,7 +307,7 @@ class Caller:
         return asyncio.get_running_loop().time()
 
 
-_TOLD = {
+_RESULT_FIELDS = {
     "get": ("value", "revision"),
     "put": ("revision", "version", "created"),
     "delete": ("deleted", "revision"),

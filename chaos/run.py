@@ -26,9 +26,9 @@ from chaos.workloads import WORKLOADS
 OK, VIOLATION, INCONCLUSIVE = 0, 1, 7
 EXPLAINED_MAX = 5
 READER_TIMEOUT_S = 0.8
-BITE_S = 15.0
+EFFECT_S = 15.0
 """How long a fault is prolonged at most while it has had no effect."""
-BITE_PAUSE_S = 0.25
+POLL_S = 0.25
 RECOVERY_S = 30.0
 """Maximum wait between faults for operations to succeed again. Usually they never stopped succeeding."""
 
@@ -155,7 +155,7 @@ class _Run:
         await self._read_everything()
         for caller in (*self._callers, *self._readers):
             caller.close()
-        return await asyncio.to_thread(self._judge, heal_s)
+        return await asyncio.to_thread(self._outcome, heal_s)
 
     async def _heal(self) -> float:
         begun, heal_s = _now(), 0.0
@@ -214,11 +214,11 @@ class _Run:
                     self._say(f"{fault.kind} of {', '.join(fault.nodes)}")
                     await asyncio.sleep(self._rng.uniform(0, 0.5))
             await asyncio.sleep(self._rng.uniform(*plan.fault_s))
-            await self._wait_for_bites(begun)
+            await self._wait_for_effects(begun)
             self._rng.shuffle(begun)
             for nemesis, fault in begun:
                 self._end(nemesis, fault)
-            await self._wait_for_life()
+            await self._wait_for_recovery()
             await asyncio.sleep(self._rng.uniform(*plan.pause_s))
 
     async def _begin(self, nemesis: Nemesis) -> Fault | None:
@@ -234,19 +234,21 @@ class _Run:
             nemesis.faults[-1].proof, nemesis.faults[-1].ended = f"could not begin: {error}", _now()
         return None
 
-    async def _wait_for_bites(self, begun: list[tuple[Nemesis, Fault]]) -> None:
-        for _ in range(int(BITE_S / BITE_PAUSE_S)):
-            if await asyncio.to_thread(lambda: all(nemesis.has_bitten(fault) for nemesis, fault in begun)):
+    async def _wait_for_effects(self, begun: list[tuple[Nemesis, Fault]]) -> None:
+        for _ in range(int(EFFECT_S / POLL_S)):
+            if await asyncio.to_thread(
+                lambda: all(nemesis.has_taken_effect(fault) for nemesis, fault in begun)
+            ):
                 return
-            await asyncio.sleep(BITE_PAUSE_S)
+            await asyncio.sleep(POLL_S)
 
-    async def _wait_for_life(self) -> None:
+    async def _wait_for_recovery(self) -> None:
         """Wait until operations succeed again: new faults test nothing in a cluster that is still down."""
         first = len(self._history.operations)
-        for _ in range(int(RECOVERY_S / BITE_PAUSE_S)):
+        for _ in range(int(RECOVERY_S / POLL_S)):
             if self._done_since(first) >= self._plan.clients:
                 return
-            await asyncio.sleep(BITE_PAUSE_S)
+            await asyncio.sleep(POLL_S)
 
     def _end(self, nemesis: Nemesis, fault: Fault) -> None:
         try:
@@ -271,7 +273,7 @@ class _Run:
         self._phases.append(("final reads", begun, _now()))
         self._say(f"read {len(reads)} keys or groups at the end")
 
-    def _judge(self, heal_s: float) -> Outcome:
+    def _outcome(self, heal_s: float) -> Outcome:
         verdict = check(self._history.operations)
         unexpected: Counter[str] = Counter()
         for caller in (*self._callers, *self._readers):
@@ -289,7 +291,7 @@ class _Run:
             wrong=self._wrong + self._differing_replicas(),
             troubles=self._troubles,
         )
-        judge(outcome)
+        evaluate(outcome)
         return outcome
 
     def _differing_replicas(self) -> list[str]:
@@ -298,7 +300,7 @@ class _Run:
         return sorted(set(re.findall(r"shard \w+: the state on [^:]*", logs)))
 
 
-def judge(outcome: Outcome) -> None:
+def evaluate(outcome: Outcome) -> None:
     """Add the violations, and the reasons why the run is inconclusive, to `outcome`."""
     violations = outcome.verdict.violations
     for violation in violations[:EXPLAINED_MAX]:
@@ -320,14 +322,14 @@ def judge(outcome: Outcome) -> None:
                 f"only {outcome.successes.get(phase, 0)} operations succeeded in {phase!r}"
             )
     outcome.reasons += outcome.troubles
-    outcome.reasons += _toothless(outcome.plan.nemeses, outcome.faults)
+    outcome.reasons += _ineffective(outcome.plan.nemeses, outcome.faults)
     failed = [item for item in outcome.history if item.invoked >= _begin_of(outcome, "final reads")]
     unread = sum(item.outcome not in ("ok", "conflict") for item in failed)
     if unread:
         outcome.reasons.append(f"{unread} of {len(failed)} final reads got no answer")
 
 
-def _toothless(kinds: Sequence[str], faults: Sequence[Fault]) -> list[str]:
+def _ineffective(kinds: Sequence[str], faults: Sequence[Fault]) -> list[str]:
     """Report kinds of faults that had no effect at least half of the time. Occasional misses are normal, for
     example a lossy link to a node that is down."""
     found = []
@@ -335,8 +337,8 @@ def _toothless(kinds: Sequence[str], faults: Sequence[Fault]) -> list[str]:
         own = [fault for fault in faults if fault.kind == kind]
         if not own:
             found.append(f"{kind} never happened")
-        elif 2 * sum(bool(fault.bites) for fault in own) < len(own) + 1:
-            found.append(f"{kind} did nothing {sum(not fault.bites for fault in own)} of {len(own)} times")
+        elif 2 * sum(bool(fault.effects) for fault in own) < len(own) + 1:
+            found.append(f"{kind} did nothing {sum(not fault.effects for fault in own)} of {len(own)} times")
     return found
 
 

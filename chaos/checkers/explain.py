@@ -39,11 +39,11 @@ def _jump_of_a_counter(operations: Sequence[Operation]) -> list[Operation] | Non
     gives increments an unknown outcome, and enough of those explain almost any value."""
     increments: dict[int, Operation] = {}
     for operation in operations:
-        told = operation.result or {}
+        result = operation.result or {}
         if operation.outcome != "ok" or operation.kind not in ("incr", "get"):
             return None
-        if operation.kind == "incr" and "revision" in told:
-            increments[told["revision"]] = operation
+        if operation.kind == "incr" and "revision" in result:
+            increments[result["revision"]] = operation
     for earlier, later in pairwise(sorted(increments)):
         before, after = increments[earlier], increments[later]
         if after.result["value"] - after.argument["by"] != before.result["value"]:
@@ -122,8 +122,8 @@ def describe(operation: Operation) -> str:
         operation.outcome
     ]
     if operation.kind == "get":
-        told = "absent" if result is None else _told(result)
-        return f"get {operation.key} -> {told if operation.outcome == 'ok' else answer}"
+        value = "absent" if result is None else _result_text(result)
+        return f"get {operation.key} -> {value if operation.outcome == 'ok' else answer}"
     if operation.kind in ("put", "cas"):
         condition = "".join(
             f" {name}={argument[name]}"
@@ -137,8 +137,8 @@ def describe(operation: Operation) -> str:
         call = f"delete {operation.key}"
     else:
         call = f"{operation.kind} {msgspec.json.encode(operation.argument).decode()}"
-    return f"{call} -> {answer}{_told(result) if result else ''}".rstrip()
+    return f"{call} -> {answer}{_result_text(result) if result else ''}".rstrip()
 
 
-def _told(result: dict[str, object]) -> str:
+def _result_text(result: dict[str, object]) -> str:
     return " ".join(f"{name}={value}" for name, value in result.items() if value is not None)

@@ -43,7 +43,7 @@ class Life:
 
 
 @dataclass
-class Kept:
+class TrackedKey:
     life: Life
     is_gone: bool = False
     """A read has found the key absent."""
@@ -59,14 +59,14 @@ def check_lives(history: Iterable[Operation], ahead: Ahead = lambda now: 0.0) ->
     for operation in history:
         if operation.kind in KINDS:
             by_client.setdefault(operation.process, []).append(operation)
-    return [fault for own in by_client.values() for fault in _Judge(ahead).faults(own)]
+    return [fault for own in by_client.values() for fault in _ClientChecker(ahead).faults(own)]
 
 
-class _Judge:
+class _ClientChecker:
     def __init__(self, ahead: Ahead) -> None:
         self._ahead = ahead
         self._leases: dict[str, Life] = {}
-        self._keys: dict[str, Kept] = {}
+        self._keys: dict[str, TrackedKey] = {}
         self._faults: list[str] = []
 
     def faults(self, operations: list[Operation]) -> list[str]:
@@ -74,10 +74,10 @@ class _Judge:
             if operation.outcome in ("ok", "conflict"):
                 getattr(self, f"_{operation.kind}")(operation)
             elif operation.outcome == "unknown":
-                self._lose_sight(operation)
+                self._stop_tracking(operation)
         return self._faults
 
-    def _lose_sight(self, operation: Operation) -> None:
+    def _stop_tracking(self, operation: Operation) -> None:
         """Stop tracking the target of an operation of unknown outcome, which may apply at any time or
         never."""
         if operation.kind in ("grant", "renew", "revoke"):
@@ -134,7 +134,7 @@ class _Judge:
     def _keep(self, operation: Operation) -> None:
         ttl_s, lease = operation.argument.get("ttl_s"), operation.argument.get("lease")
         if lease is None:
-            self._keys[operation.key] = Kept(Life(operation.invoked + ttl_s * (1 - DRIFT)))
+            self._keys[operation.key] = TrackedKey(Life(operation.invoked + ttl_s * (1 - DRIFT)))
             return
         life = self._leases.get(lease)
         if life is None:
@@ -147,7 +147,7 @@ class _Judge:
             self._say(operation, f"tied to lease {lease}, which has ended")
         else:
             life.keys.add(operation.key)
-            self._keys[operation.key] = Kept(life)
+            self._keys[operation.key] = TrackedKey(life)
 
     def _look(self, operation: Operation) -> None:
         kept = self._keys.get(operation.key)

@@ -27,7 +27,7 @@ ADMITTED_SHARE = 0.95
 """Share of the limit that must be admitted under such demand, even under faults."""
 
 
-class Seen(NamedTuple):
+class Observed(NamedTuple):
     """The result of one check at one counter."""
 
     at_ms: int
@@ -41,14 +41,14 @@ class Seen(NamedTuple):
     returned: float
 
 
-class Loose(NamedTuple):
+class MaybeCharged(NamedTuple):
     """A check that may or may not have been charged."""
 
     invoked: float
     cost: int
 
 
-def told(content: dict[str, Any], windows: Collection[str] = ()) -> dict[str, Any]:
+def result_of(content: dict[str, Any], windows: Collection[str] = ()) -> dict[str, Any]:
     """Convert the answer to a check or peek into its result. `windows` names the fixed-window policies."""
     counters = {}
     for each in content["limits"]:
@@ -68,8 +68,8 @@ def told(content: dict[str, Any], windows: Collection[str] = ()) -> dict[str, An
 
 def check_limits(history: Iterable[Operation]) -> list[str]:
     """Describe each violation of sliding logs and fixed windows, counter by counter."""
-    seen: dict[tuple[str, str], list[Seen]] = {}
-    loose: dict[tuple[str, str], list[Loose]] = {}
+    seen: dict[tuple[str, str], list[Observed]] = {}
+    loose: dict[tuple[str, str], list[MaybeCharged]] = {}
     for operation in history:
         if operation.kind not in ("check", "peek") or operation.outcome == "refused":
             continue
@@ -80,10 +80,10 @@ def check_limits(history: Iterable[Operation]) -> list[str]:
         for policy, subject in subjects.items():
             counter = None if result is None else result["counters"].get(policy)
             if is_charge and (is_loose or (counter is None and operation.argument.get("has_copies"))):
-                loose.setdefault((policy, subject), []).append(Loose(operation.invoked, cost))
+                loose.setdefault((policy, subject), []).append(MaybeCharged(operation.invoked, cost))
             if result is not None and counter is not None:
                 assert operation.returned is not None, "an answer has a time"
-                one = Seen(cost=cost, is_admitted=result["allowed"] and is_charge, is_charge=is_charge,
+                one = Observed(cost=cost, is_admitted=result["allowed"] and is_charge, is_charge=is_charge,
                            returned=operation.returned, **counter)  # fmt: skip
                 seen.setdefault((policy, subject), []).append(one)
     return [
@@ -93,7 +93,7 @@ def check_limits(history: Iterable[Operation]) -> list[str]:
     ]
 
 
-def _faults(seen: list[Seen], loose: list[Loose]) -> list[str]:
+def _faults(seen: list[Observed], loose: list[MaybeCharged]) -> list[str]:
     seen.sort(key=lambda each: each.at_ms)
     admitted = [each for each in seen if each.is_admitted]
     times = [each.at_ms for each in admitted]

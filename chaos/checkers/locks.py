@@ -32,7 +32,7 @@ class Hold:
 
     fence: int
     asked: float
-    told: float
+    acquired: float
     until: float
     """The lock is certainly held before this time."""
 
@@ -103,19 +103,19 @@ def _order(holds: list[Hold]) -> list[str]:
     for hold in holds:
         if last is not None and hold.fence == last.fence:
             faults.append(f"two holders with fence {hold.fence}")
-        elif last is not None and hold.told < last.until:
+        elif last is not None and hold.acquired < last.until:
             faults.append(
-                f"fence {hold.fence} was granted by {hold.told:.3f}, fence {last.fence} lasts until "
+                f"fence {hold.fence} was granted by {hold.acquired:.3f}, fence {last.fence} lasts until "
                 f"{last.until:.3f}"
             )
         if last is None or hold.until > last.until:
             last = hold
     highest = 0
-    told = sorted(holds, key=lambda hold: hold.told)
+    in_order = sorted(holds, key=lambda hold: hold.acquired)
     place = 0
     for hold in sorted(holds, key=lambda hold: hold.asked):
-        while place < len(told) and told[place].told < hold.asked:
-            highest = max(highest, told[place].fence)
+        while place < len(in_order) and in_order[place].acquired < hold.asked:
+            highest = max(highest, in_order[place].fence)
             place += 1
         if hold.fence < highest:
             faults.append(f"fence {hold.fence} was granted after fence {highest}")
@@ -124,10 +124,10 @@ def _order(holds: list[Hold]) -> list[str]:
 
 def _renewals(operations: Sequence[Operation], holds: dict[str, Hold]) -> list[str]:
     """Check that no keepalive succeeds after a later holder has acquired the lock."""
-    by_told = sorted(holds.values(), key=lambda hold: hold.told)
-    times = [hold.told for hold in by_told]
+    in_order = sorted(holds.values(), key=lambda hold: hold.acquired)
+    times = [hold.acquired for hold in in_order]
     highest: list[int] = []
-    for hold in by_told:
+    for hold in in_order:
         highest.append(max(hold.fence, highest[-1] if highest else 0))
     faults = []
     for operation in operations:
@@ -142,15 +142,15 @@ def _renewals(operations: Sequence[Operation], holds: dict[str, Hold]) -> list[s
 
 def _looks(operations: Sequence[Operation], holds: list[Hold]) -> list[str]:
     """Check that each `holder` operation returns the fence of the certain holder, if there is one."""
-    by_told = sorted(holds, key=lambda hold: hold.told)
-    times = [hold.told for hold in by_told]
+    in_order = sorted(holds, key=lambda hold: hold.acquired)
+    times = [hold.acquired for hold in in_order]
     faults = []
     for operation in operations:
         if operation.kind != "holder" or operation.outcome != "ok":
             continue
         seen = 0 if operation.result is None else operation.result["fence"]
         before = bisect.bisect_left(times, operation.invoked)
-        for hold in by_told[max(0, before - 8) : before]:
+        for hold in in_order[max(0, before - 8) : before]:
             if _end(operation) < hold.until and seen != hold.fence:
                 faults.append(f"at {_end(operation):.3f} fence {seen} was seen, {hold.fence} holds")
     return faults

@@ -27,13 +27,13 @@ def check_watches(history: Iterable[Operation]) -> list[str]:
     """Describe each violation in the history."""
     operations = list(history)
     faults: list[str] = []
-    told: dict[tuple[str, int], tuple[Event, int]] = {}
+    delivered: dict[tuple[str, int], tuple[Event, int]] = {}
     for process in sorted({each.process for each in operations if each.kind == "watch"}):
         streams = [each for each in operations if each.kind == "watch" and each.process == process]
         events = _by_key([event for each in streams for event in (each.result or {}).get("events", ())])
         for key, own in events.items():
             faults += [f"watcher {process}, {key}: {fault}" for fault in _chain(own)]
-            faults += _agreement(process, key, own, told)
+            faults += _agreement(process, key, own, delivered)
         faults += _complete(process, streams, events, operations)
     return faults
 
@@ -74,13 +74,13 @@ def _chain(events: list[Event]) -> list[str]:
 
 
 def _agreement(
-    process: int, key: str, events: list[Event], told: dict[tuple[str, int], tuple[Event, int]]
+    process: int, key: str, events: list[Event], delivered: dict[tuple[str, int], tuple[Event, int]]
 ) -> list[str]:
     faults = []
     for event in events:
         if event[0] == GAP:
             continue
-        known, other = told.setdefault((key, event[3]), (event, process))
+        known, other = delivered.setdefault((key, event[3]), (event, process))
         if list(known) != list(event):
             faults.append(f"{key} at {event[3]}: watcher {other} was told {known}, watcher {process} {event}")
     return faults

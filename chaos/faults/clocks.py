@@ -45,18 +45,18 @@ class FakedClocks:
         """Wait until the node's Date header shows this offset. False on timeout."""
         deadline = time.monotonic() + NOTICED_S
         while time.monotonic() < deadline:
-            if abs(self._told_s(name) - seconds) < 60:
+            if abs(self._offset_s(name) - seconds) < 60:
                 return True
             time.sleep(0.1)
         return False
 
-    def _told_s(self, name: str) -> float:
+    def _offset_s(self, name: str) -> float:
         try:
             with urllib.request.urlopen(self._cluster.url(name, "/livez"), timeout=2.0) as reply:
-                told = parsedate_to_datetime(reply.headers["Date"])
+                reported = parsedate_to_datetime(reply.headers["Date"])
         except OSError:
             return float("inf")
-        return (told - datetime.now(told.tzinfo)) / timedelta(seconds=1)
+        return (reported - datetime.now(reported.tzinfo)) / timedelta(seconds=1)
 
 
 def find_library() -> Path | None:

@@ -27,8 +27,8 @@ class Unplug(Nemesis):
         network = self._containers.network_of_project()
         docker("network", "disconnect", network, self._containers.containers[name])
         fault = self._fault(now_s, name)
-        fault.bites = int(not self._containers.networks(name))
-        fault.proof = "the container had no network" if fault.bites else "it still had a network"
+        fault.effects = int(not self._containers.networks(name))
+        fault.proof = "the container had no network" if fault.effects else "it still had a network"
         return fault
 
     def end(self, fault: Fault, now_s: float) -> None:
@@ -63,14 +63,14 @@ class Isolate(Nemesis):
         (name,) = fault.nodes
         fault.ended = now_s
         try:
-            told = self._iptables(name, "--list", "--verbose", "--numeric", "--exact")
+            listing = self._iptables(name, "--list", "--verbose", "--numeric", "--exact")
             self._iptables(name, "--flush", "INPUT")
             self._iptables(name, "--flush", "OUTPUT")
         except ToolError:
             fault.proof = "its rules went with its container, which another fault ended"
             return
-        fault.bites = sum(int(packets) for packets in re.findall(r"(?m)^\s*(\d+)\s+\d+\s+DROP\s", told))
-        fault.proof = f"{fault.bites} packets dropped"
+        fault.effects = sum(int(packets) for packets in re.findall(r"(?m)^\s*(\d+)\s+\d+\s+DROP\s", listing))
+        fault.proof = f"{fault.effects} packets dropped"
 
     def _iptables(self, name: str, *arguments: str) -> str:
         inside = ["nsenter", f"--net=/proc/{self.cluster.pid(name)}/ns/net"]

@@ -42,7 +42,7 @@ class Injection:
         deadline = time.monotonic() + ATTACH_S
         while not _is_traced(self._pid):
             is_over = self._process.poll() is not None
-            if is_over and self.bites:
+            if is_over and self.effects:
                 return  # The fault killed the process before the first poll.
             if is_over or time.monotonic() > deadline:
                 raise OSError(f"strace could not attach to process {self._pid}")
@@ -60,7 +60,7 @@ class Injection:
             self._process = None
 
     @property
-    def bites(self) -> int:
+    def effects(self) -> int:
         """How many calls were tampered with so far."""
         if not self._record.exists():
             return 0

@@ -49,14 +49,14 @@ class SlowDisk(Nemesis):
         self._open[id(fault)] = injection
         return fault
 
-    def has_bitten(self, fault: Fault) -> bool:
-        return self._open[id(fault)].bites > 0
+    def has_taken_effect(self, fault: Fault) -> bool:
+        return self._open[id(fault)].effects > 0
 
     def end(self, fault: Fault, now_s: float) -> None:
         injection = self._open.pop(id(fault))
         injection.end()
-        fault.bites = injection.bites
-        fault.proof = f"{fault.bites} {fault.proof}"
+        fault.effects = injection.effects
+        fault.proof = f"{fault.effects} {fault.proof}"
         fault.ended = now_s
 
 
@@ -71,7 +71,7 @@ class FailDisk(Nemesis):
 
     def begin(self, now_s: float) -> Fault | None:
         name = self._any()
-        if name is None or len(self._whole()) < len(self.cluster.names):
+        if name is None or len(self._healthy()) < len(self.cluster.names):
             return None  # with another node down, this fault would only halt the cluster
         record = self.cluster.directory / name / f"strace-failing-{len(self.faults)}"
         injection = Injection(self.cluster.pid(name), "fdatasync", "error=EIO", record)
@@ -83,9 +83,9 @@ class FailDisk(Nemesis):
             fault = self._fault(now_s, name)
             # Wait for the node's next sync.
             deadline = time.monotonic() + EXIT_S
-            while not injection.bites and time.monotonic() < deadline:
+            while not injection.effects and time.monotonic() < deadline:
                 time.sleep(0.05)
-            if not injection.bites:
+            if not injection.effects:
                 fault.proof = "the node synced nothing meanwhile"
                 return fault
             code = self._processes.wait_for_exit(name, EXIT_S)
@@ -93,8 +93,8 @@ class FailDisk(Nemesis):
             injection.end()
         if code == 0:
             raise TargetError(f"{name} ended with code 0 after a failed sync")
-        fault.bites = injection.bites
-        fault.proof = f"{fault.bites} failed syncs, the node ended with {code}"
+        fault.effects = injection.effects
+        fault.proof = f"{fault.effects} failed syncs, the node ended with {code}"
         return fault
 
     def end(self, fault: Fault, now_s: float) -> None:
@@ -127,8 +127,8 @@ class Power(Nemesis):
         fault = self._fault(now_s, *self.cluster.names)
         for disk in self.disks.of.values():
             disk.cut_power()
-        fault.bites = sum(_is_dead(disk.path) for disk in self.disks.of.values())
-        fault.proof = f"{fault.bites} disks refused writes"
+        fault.effects = sum(_is_dead(disk.path) for disk in self.disks.of.values())
+        fault.proof = f"{fault.effects} disks refused writes"
         for name in self.cluster.running():
             self.cluster.kill(name)
         for disk in self.disks.of.values():
@@ -175,8 +175,8 @@ class ClockJump(Nemesis):
         shift_s = self.rng.choice([-86_400, -3_600, 3_600, 86_400 * 30])
         fault = self._fault(now_s, name)
         self.clocks.move(name, shift_s)
-        fault.bites = int(self.clocks.is_moved(name, shift_s))
-        fault.proof = f"its date {'moved' if fault.bites else 'did not move'} by {shift_s} s"
+        fault.effects = int(self.clocks.is_moved(name, shift_s))
+        fault.proof = f"its date {'moved' if fault.effects else 'did not move'} by {shift_s} s"
         return fault
 
     def end(self, fault: Fault, now_s: float) -> None:

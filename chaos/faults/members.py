@@ -34,14 +34,14 @@ class Resize(Nemesis):
         for name in going:
             self._remove(name)
         fault = self._fault(now_s, *going)
-        fault.bites = len(going)
+        fault.effects = len(going)
         return fault
 
     def _remove(self, name: str) -> None:
         """Request the removal like `kvctl node rm`, until some node accepts. Does not wait for its end."""
         deadline, answer = time.monotonic() + ACCEPTED_S, "no answer"
         while time.monotonic() < deadline:
-            asked = self.rng.choice(self._whole() or self.cluster.names)
+            asked = self.rng.choice(self._healthy() or self.cluster.names)
             request = urllib.request.Request(self.cluster.url(asked, f"/v1/nodes/{name}"), method="DELETE")
             try:
                 with urllib.request.urlopen(request, timeout=ANSWER_S):
@@ -54,14 +54,16 @@ class Resize(Nemesis):
             time.sleep(ASK_AGAIN_S)
         raise TargetError(f"{name} can not be removed: {answer}")
 
-    def has_bitten(self, fault: Fault) -> bool:
-        if fault.bites:
+    def has_taken_effect(self, fault: Fault) -> bool:
+        if fault.effects:
             return True
-        fault.bites = sum(state == "member" for name, state in self._states().items() if name in fault.nodes)
-        return fault.bites == len(fault.nodes)
+        fault.effects = sum(
+            state == "member" for name, state in self._states().items() if name in fault.nodes
+        )
+        return fault.effects == len(fault.nodes)
 
     def _states(self) -> dict[str, str]:
-        for name in self._whole():
+        for name in self._healthy():
             try:
                 return {row["id"]: row["state"] for row in self.cluster.get(name, "/v1/nodes")["nodes"]}
             except (OSError, json.JSONDecodeError):
@@ -69,12 +71,11 @@ class Resize(Nemesis):
         return {}
 
     def end(self, fault: Fault, now_s: float) -> None:
-        fault.proof = (
-            f"{fault.bites} nodes {'were told to go' if fault.nodes[0] in self._told() else 'joined'}"
-        )
+        verb = "were asked to leave" if fault.nodes[0] in self._departing() else "joined"
+        fault.proof = f"{fault.effects} nodes {verb}"
         fault.ended = now_s
 
-    def _told(self) -> set[str]:
+    def _departing(self) -> set[str]:
         return {*self._nodes.leaving(), *self._nodes.removed}
 
     def settle(self, timeout_s: float) -> None:

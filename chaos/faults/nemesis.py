@@ -18,7 +18,7 @@ class Fault:
     nodes: list[str]
     begun: float
     ended: float = 0.0
-    bites: int = 0
+    effects: int = 0
     """The count of measured effects; 0 means that the fault had none. `proof` describes what was counted."""
     proof: str = ""
 
@@ -38,7 +38,7 @@ class Nemesis:
         misbehaves, and OSError if a tool fails."""
         raise NotImplementedError
 
-    def has_bitten(self, fault: Fault) -> bool:
+    def has_taken_effect(self, fault: Fault) -> bool:
         """Whether the fault has had an effect yet. The run prolongs a fault until it has."""
         return True
 
@@ -54,15 +54,17 @@ class Nemesis:
         self.faults.append(fault)
         return fault
 
-    def _whole(self) -> list[str]:
+    def _healthy(self) -> list[str]:
         """The nodes that are running and not paused."""
         return [name for name in self.cluster.running() if not self.cluster.is_paused(name)]
 
     def _any(self) -> str | None:
-        whole = self._whole()
-        return self.rng.choice(whole) if whole else None
+        healthy = self._healthy()
+        return self.rng.choice(healthy) if healthy else None
 
     def _leader(self) -> str | None:
         """The leader of some shard."""
-        leading = sorted({name for name in self.cluster.leaders().values() if name in self._whole()} - {None})
+        leading = sorted(
+            {name for name in self.cluster.leaders().values() if name in self._healthy()} - {None}
+        )
         return self.rng.choice([name for name in leading if name]) if leading else self._any()

@@ -29,15 +29,15 @@ class LinkFault(Nemesis):
         self._open[id(fault)] = (self.network.break_links(links), links, before)
         return fault
 
-    def has_bitten(self, fault: Fault) -> bool:
+    def has_taken_effect(self, fault: Fault) -> bool:
         _, links, before = self._open[id(fault)]
         return self.network.packets(links, self.fates) > before
 
     def end(self, fault: Fault, now_s: float) -> None:
         handle, links, before = self._open.pop(id(fault))
         self.network.mend_links(handle)
-        fault.bites = self.network.packets(links, self.fates) - before
-        fault.proof = f"{fault.bites} packets {' or '.join(self.fates)}"
+        fault.effects = self.network.packets(links, self.fates) - before
+        fault.proof = f"{fault.effects} packets {' or '.join(self.fates)}"
         fault.ended = now_s
 
     def _choose(self) -> tuple[list[str], Links]:

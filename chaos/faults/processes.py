@@ -36,8 +36,8 @@ class Kill(Nemesis):
                 continue
             self.cluster.start(name)
             if self.cluster.pid(name) != self._before[name]:
-                fault.bites += 1
-        fault.proof = f"{fault.bites} processes replaced by new ones"
+                fault.effects += 1
+        fault.proof = f"{fault.effects} processes replaced by new ones"
         fault.ended = now_s
 
 
@@ -57,7 +57,7 @@ class KillAll(Kill):
     kind = "kill-all"
 
     def _victims(self) -> list[str]:
-        return self._whole()
+        return self._healthy()
 
 
 class Stop(Kill):
@@ -95,8 +95,8 @@ class Pause(Nemesis):
     def end(self, fault: Fault, now_s: float) -> None:
         (name,) = fault.nodes
         if self.cluster.is_running(name):
-            proof = self.cluster.stands_still(name)
-            fault.bites = int(bool(proof))
+            proof = self.cluster.pause_evidence(name)
+            fault.effects = int(bool(proof))
             fault.proof = f"{proof or 'it ran'} for {now_s - fault.begun:.1f} s"
             self.cluster.resume(name)
         fault.ended = now_s

@@ -135,8 +135,8 @@ class Bridge:
         for handle in receivers:
             poll.register(handle, select.EPOLLIN)
         while True:
-            patience_s = max(0.0, self._late[0][0] - time.monotonic()) if self._late else -1
-            for ready, _ in poll.poll(patience_s):
+            timeout_s = max(0.0, self._late[0][0] - time.monotonic()) if self._late else -1
+            for ready, _ in poll.poll(timeout_s):
                 if ready in receivers:
                     self._hold(receivers[ready])
                     continue
@@ -215,8 +215,8 @@ class Bridge:
         """The packet counts of tbf for `address`. This thread must be in that namespace."""
         counters: Counter[str] = Counter()
         narrow = self._narrow.get(address, [])
-        told = _tool("tc -statistics qdisc show dev eth0") if narrow else ""
-        for handle, dropped, held in _LIMITED.findall(told):
+        statistics = _tool("tc -statistics qdisc show dev eth0") if narrow else ""
+        for handle, dropped, held in _LIMITED.findall(statistics):
             target, _ = narrow[int(handle, 16) // 16 - 2]
             counters[f"{address}>{target} dropped"] += int(dropped)
             counters[f"{address}>{target} delayed"] += int(held)

@@ -66,7 +66,7 @@ class Cluster:
     def resume(self, name: str) -> None:
         raise NotImplementedError
 
-    def stands_still(self, name: str) -> str:
+    def pause_evidence(self, name: str) -> str:
         """The operating system's evidence that the node is paused; empty if it is running."""
         raise NotImplementedError
 

@@ -73,10 +73,10 @@ class ComposeCluster(Cluster):
 
     def resume(self, name: str) -> None:
         self.paused.discard(name)
-        if self.stands_still(name):
+        if self.pause_evidence(name):
             docker("unpause", self.containers[name])
 
-    def stands_still(self, name: str) -> str:
+    def pause_evidence(self, name: str) -> str:
         return "container paused" if self._state(name)["Paused"] else ""
 
     def is_running(self, name: str) -> bool:

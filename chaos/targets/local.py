@@ -150,8 +150,8 @@ class LocalCluster(Cluster):
         """The nodes whose removal was requested and that have not yet exited because of it."""
         for name in list(self._leaving):
             process = self._processes.get(name)
-            told = re.compile(rf"\b(it|node {name}) was removed from cluster")
-            if process is not None and process.poll() is not None and told.search(self.log(name)):
+            removal = re.compile(rf"\b(it|node {name}) was removed from cluster")
+            if process is not None and process.poll() is not None and removal.search(self.log(name)):
                 self._leaving.remove(name)
                 self.removed.append(name)
                 self.names.remove(name)
@@ -237,7 +237,7 @@ class LocalCluster(Cluster):
             if process.poll() is not None and name not in leaving:
                 raise TargetError(f"{name} ended with {process.returncode}\n{self.last_words()}")
 
-    def stands_still(self, name: str) -> str:
+    def pause_evidence(self, name: str) -> str:
         state = re.search(r"State:\s+(.*)", Path(f"/proc/{self.pid(name)}/status").read_text())
         return f"process state {state[1]}" if state and state[1].startswith("T") else ""
 

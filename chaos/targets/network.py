@@ -52,14 +52,14 @@ class Network:
             os.close(handle)
 
     def set_links(self, links: Mapping[str, Mapping[str, Any]]) -> None:
-        self._tell({"links": links})
+        self._send({"links": links})
 
     def counters(self) -> dict[str, int]:
         """Packets by `source>target fate`."""
-        found: dict[str, int] = self._tell({"counters": True})
+        found: dict[str, int] = self._send({"counters": True})
         return found
 
-    def _tell(self, command: Mapping[str, Any]) -> Any:
+    def _send(self, command: Mapping[str, Any]) -> Any:
         assert self._switch.stdin is not None
         assert self._switch.stdout is not None
         with self._lock:

@@ -136,7 +136,7 @@ class Switch:
         for device in self._devices:
             poll.register(device, select.EPOLLIN)
         while True:
-            for ready, _ in poll.poll(self._patience_s()):
+            for ready, _ in poll.poll(self._timeout_s()):
                 if ready not in self._devices:
                     line = sys.stdin.readline()
                     if not line:
@@ -146,7 +146,7 @@ class Switch:
                     self._drain(ready)
             self._deliver_late()
 
-    def _patience_s(self) -> float:
+    def _timeout_s(self) -> float:
         return max(0.0, self._late[0][0] - time.monotonic()) if self._late else -1
 
     def _obey(self, command: Mapping[str, Any]) -> Any:

@@ -82,7 +82,7 @@ async def txn(caller: Caller, compares: list[Any] | None = None, then: list[Step
         "then": [{"op": step["kind"], "key": step["key"], **(step["argument"] or {})} for step in steps],
     }
 
-    def told(reply: Reply) -> dict[str, Any]:
+    def parse(reply: Reply) -> dict[str, Any]:
         content = json.loads(reply.body)
         results = zip(steps, content["results"], strict=False)
         return {"succeeded": content["succeeded"], "results": [_picked(step, each) for step, each in results]}
@@ -93,17 +93,17 @@ async def txn(caller: Caller, compares: list[Any] | None = None, then: list[Step
         argument,
         "POST",
         "/v1/txn",
-        told,
+        parse,
         headers={"Content-Type": "application/json"},
         body=json.dumps(body).encode(),
         is_write=any(step["kind"] != "get" for step in steps),
     )
 
 
-_TOLD = {"get": ("value", "revision"), "put": ("revision", "version", "created")}
+_RESULT_FIELDS = {"get": ("value", "revision"), "put": ("revision", "version", "created")}
 
 
 def _picked(step: Step, result: dict[str, Any]) -> dict[str, Any] | None:
     if result["status"] == 404:
         return None
-    return {name: result[name] for name in _TOLD[step["kind"]]}
+    return {name: result[name] for name in _RESULT_FIELDS[step["kind"]]}

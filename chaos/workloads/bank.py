@@ -126,7 +126,7 @@ class Bank(Workload):
         *,
         is_write: bool = True,
     ) -> Operation:
-        def told(reply: Reply) -> dict[str, Any]:
+        def parse(reply: Reply) -> dict[str, Any]:
             results = json.loads(reply.body)["results"]
             return {
                 "items": {
@@ -138,7 +138,7 @@ class Bank(Workload):
 
         body = json.dumps({"then": ops}).encode()
         return await caller.call(
-            kind, "", argument, "POST", "/v1/txn", told, headers=JSON, body=body, is_write=is_write
+            kind, "", argument, "POST", "/v1/txn", parse, headers=JSON, body=body, is_write=is_write
         )
 
     # ---- shard leaders ---------------------------------------------------------------------------
@@ -176,8 +176,8 @@ class Bank(Workload):
             reply = await connection.request(method, target, JSON if body else {}, body, 2.0)
         finally:
             connection.close()
-        told: dict[str, Any] = json.loads(reply.body)
-        return told
+        content: dict[str, Any] = json.loads(reply.body)
+        return content
 
 
 def _intents(reply: Reply) -> dict[str, int]:
@@ -195,11 +195,11 @@ def _receipt(number: int) -> str:
 def _receipt_reader(number: int) -> FinalRead:
     key = _receipt(number)
 
-    def told(reply: Reply) -> dict[str, Any]:
+    def parse(reply: Reply) -> dict[str, Any]:
         if reply.status == 404:
             return {"items": {}}
         return {"items": {key: [int(reply.body), int(reply.headers["kv-revision"])]}}
 
     return lambda caller: caller.call(
-        "receipt", key, None, "GET", f"/v1/kv/{quote(key, safe='')}", told, is_write=False
+        "receipt", key, None, "GET", f"/v1/kv/{quote(key, safe='')}", parse, is_write=False
     )

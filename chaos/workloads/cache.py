@@ -54,10 +54,10 @@ class Cache(Workload):
 
 
 async def get(caller: Caller, key: str) -> Operation:
-    def told(reply: Reply) -> dict[str, str] | None:
+    def parse(reply: Reply) -> dict[str, str] | None:
         return None if reply.status == 404 else {"value": reply.body.decode()}
 
-    return await caller.call("cached-get", key, None, "GET", _path(key), told, is_write=False)
+    return await caller.call("cached-get", key, None, "GET", _path(key), parse, is_write=False)
 
 
 async def put(caller: Caller, key: str, value: str) -> Operation:

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from chaos.callers import Caller
-from chaos.checkers.limits import check_limits, check_share, told
+from chaos.checkers.limits import check_limits, check_share, result_of
 from chaos.exchange import Reply
 from chaos.history import Operation
 from chaos.workloads.base import FinalRead, Workload
@@ -61,16 +61,16 @@ async def put_policy(caller: Caller, name: str, document: dict[str, Any]) -> Ope
 
 
 async def check(caller: Caller, who: dict[str, str], cost: int = 1) -> Operation:
-    return await _judge(caller, "check", who, cost)
+    return await _request(caller, "check", who, cost)
 
 
-async def _judge(caller: Caller, kind: str, who: dict[str, str], cost: int) -> Operation:
+async def _request(caller: Caller, kind: str, who: dict[str, str], cost: int) -> Operation:
     argument = {"cost": cost, "subjects": subjects_of(who)}
     body = json.dumps({**who, "cost": cost}).encode()
     key = " ".join(who.values())
     is_charge = kind == "check"
     return await caller.call(
-        kind, key, argument, "POST", f"/v1/limits/{kind}", _told, headers=JSON, body=body, is_write=is_charge
+        kind, key, argument, "POST", f"/v1/limits/{kind}", _parse, headers=JSON, body=body, is_write=is_charge
     )
 
 
@@ -80,8 +80,8 @@ def subjects_of(who: dict[str, str]) -> dict[str, str]:
     return {policies[identity]: name for identity, name in who.items()}
 
 
-def _told(reply: Reply) -> dict[str, Any]:
-    return told(json.loads(reply.body), WINDOWS)
+def _parse(reply: Reply) -> dict[str, Any]:
+    return result_of(json.loads(reply.body), WINDOWS)
 
 
 def _revision(reply: Reply) -> int:
@@ -89,4 +89,4 @@ def _revision(reply: Reply) -> int:
 
 
 def _peeker(who: dict[str, str]) -> FinalRead:
-    return lambda caller: _judge(caller, "peek", who, 1)
+    return lambda caller: _request(caller, "peek", who, 1)

@@ -99,8 +99,8 @@ async def look(caller: Caller, name: str) -> Operation:
 def _grant(reply: Reply) -> dict[str, Any] | None:
     if reply.status != 200:
         return None
-    told = json.loads(reply.body)
-    return {"token": told["token"], "fence": told["fence"]}
+    content = json.loads(reply.body)
+    return {"token": content["token"], "fence": content["fence"]}
 
 
 def _seen(reply: Reply) -> dict[str, Any] | None:

@@ -72,15 +72,15 @@ class _Watcher:
         self.prefix = prefix
         self.position: str | None = None
         self._last: dict[str, int] = {}
-        self._told_at = 0.0
+        self._last_event_at = 0.0
         self._is_live = False
 
-    async def read(self, caller: Caller, patience_s: float, is_over: IsOver) -> None:
-        """Read one stream, until it ends or `patience_s` have passed."""
+    async def read(self, caller: Caller, duration_s: float, is_over: IsOver) -> None:
+        """Read one stream, until it ends or `duration_s` have passed."""
         operation = caller.begin("watch", self.prefix, {"from": self.position})
         loop = asyncio.get_running_loop()
         result: dict[str, Any] = {"events": [], "begun": None}
-        until = loop.time() + patience_s
+        until = loop.time() + duration_s
         await self._stream(caller, result, lambda: is_over() or loop.time() > until)
         caller.complete(operation, "ok", result)
 
@@ -90,11 +90,11 @@ class _Watcher:
         loop = asyncio.get_running_loop()
         result: dict[str, Any] = {"events": [], "begun": None, "held": held}
         until = loop.time() + CATCH_UP_S
-        self._told_at = loop.time()
+        self._last_event_at = loop.time()
 
         def is_done() -> bool:
             has_all = all(self._last.get(key, revision) >= revision for key, revision in held.items())
-            is_quiet = self._is_live and loop.time() - self._told_at > QUIET_S
+            is_quiet = self._is_live and loop.time() - self._last_event_at > QUIET_S
             return loop.time() > until or (has_all and is_quiet)
 
         while not is_done():
@@ -123,13 +123,13 @@ class _Watcher:
 
     def _take(self, line: dict[str, Any], result: dict[str, Any]) -> None:
         kind = line["type"]
-        self._is_live, self._told_at = True, asyncio.get_running_loop().time()
+        self._is_live, self._last_event_at = True, asyncio.get_running_loop().time()
         if kind == "start" and self.position is None:
             result["begun"] = asyncio.get_running_loop().time()
         elif kind == "compacted":
             result["events"].append([GAP])
         elif kind in ("put", "delete", "expire"):
-            told = [line.get(name) for name in ("key", "value", "revision", "version", "create_revision")]
-            result["events"].append([kind, *told])
+            fields = [line.get(name) for name in ("key", "value", "revision", "version", "create_revision")]
+            result["events"].append([kind, *fields])
             self._last[line["key"]] = line["revision"]
         self.position = line.get("pos", self.position)

@@ -136,7 +136,7 @@ async def test_a_node_whose_disk_fails_stops_and_says_why_and_the_cluster_goes_o
             await load.acknowledge(300)
             with Injection(cluster.pid(victim), call, "error=EIO", tmp_path / "strace") as injection:
                 code = await asyncio.to_thread(cluster.wait_for_exit, victim, 30)
-            assert injection.bites > 0
+            assert injection.effects > 0
             assert code not in (0, None)
             assert _says_why(cluster.log(victim))
             await load.acknowledge(300)

@@ -60,12 +60,12 @@ class AccessClient(Caller):
     def _send(self, method: str, target: str, content: object, done: object) -> None:
         Attempt(self, Ask(method, target, _JSON, json.dumps(content).encode()), done).send()  # type: ignore[arg-type]
 
-    def judge(self) -> list[str]:
+    def check(self) -> list[str]:
         """Check that all nodes have the same user directory."""
         known = {name: process.node.access for name, process in self.cluster.processes.items()}
         newest: Directory = max(known.values(), key=lambda each: each._as_of).directory if known else EMPTY
         behind = sorted(name for name, access in known.items() if access.directory != newest)
-        return self.wrong + [f"access: {name} judges by an old copy" for name in behind]
+        return self.wrong + [f"access: {name} has a stale copy of the users" for name in behind]
 
 
 def bearer(token: str) -> dict[str, str]:

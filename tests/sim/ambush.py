@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from tests.sim.cluster import Process
     from tests.sim.faults import Faults
 
-PATIENCE_S = 4.0
+TRAP_S = 4.0
 UNANSWERED = "unanswered"
 """A fault that only traps use: the reply to the trigger message is lost, as are later ones for a moment."""
 UNANSWERED_S = (0.2, 1.0)
@@ -95,7 +95,7 @@ class Ambush:
     def watch(self, process: Process) -> None:
         """Hook into the outgoing messages of a process."""
         host, router = process.node.host, process.node.router
-        post, write, tell = host._post_raft, router.write, host.send_control
+        post, write, send_control = host._post_raft, router.write, host.send_control
 
         def watched(replica: Replica, messages: tuple[Message, ...], **more: Any) -> None:
             post(replica, messages, **more)
@@ -108,14 +108,14 @@ class Ambush:
                 self._look_at_command(process.name, shard, command)
             return write(shard, command, *more)
 
-        def told(node: NodeId, message: Any) -> None:
-            tell(node, message)
+        def sent(node: NodeId, message: Any) -> None:
+            send_control(node, message)
             if self.trap is not None and type(message) is MOVE_MOMENTS.get(self.trap.moment):
                 trap = self._trap_for(message.shard)
                 if trap is not None and node != process.name:
                     self._go_off(trap, message.shard, process.name, node)
 
-        host.send_control = told  # type: ignore[method-assign]
+        host.send_control = sent  # type: ignore[method-assign]
         host._post_raft = watched  # type: ignore[method-assign]
         router.write = written  # type: ignore[method-assign]
 
@@ -131,7 +131,7 @@ class Ambush:
                 for _ in range(rng.choice((1, 2, 2, 3)))
             ]
         delay_s = rng.choice((0.0001, 0.0001, 0.001, 0.004, 0.03, 0.3))
-        self.trap = Trap(moment, shard, faults.world.now + PATIENCE_S, blows, delay_s)
+        self.trap = Trap(moment, shard, faults.world.now + TRAP_S, blows, delay_s)
 
     def _trap_for(self, shard: ShardId) -> Trap | None:
         trap, faults = self.trap, self.faults
@@ -165,13 +165,13 @@ class Ambush:
         if faults.is_healing:
             return
         others = [name for name in faults.cluster.config.node_ids() if name not in (source, target)]
-        whom = {"source": source, "target": target, "third": faults.rng.choice(others)}
+        victims = {"source": source, "target": target, "third": faults.rng.choice(others)}
         faults.world.note(f"trap: {trap.moment}, {trap.blows} from {source} to {target}")
         faults.cluster.states[f"trap: {trap.moment}"] += 1
         faults.hurry(shard)
-        for blow, who in trap.blows:
+        for blow, role in trap.blows:
             faults.count(f"step: {blow}")
             if blow == UNANSWERED:
                 faults.cut({(target, source)}, faults.rng.uniform(*UNANSWERED_S))
             else:
-                faults.blows[blow](whom[who])
+                faults.blows[blow](victims[role])

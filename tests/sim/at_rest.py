@@ -15,7 +15,7 @@ from kvstore.types import NodeId, ShardId, node_of
 from tests.sim.cluster import SimCluster
 
 
-def homes_of(cluster: SimCluster) -> Placement:
+def desired_nodes_of(cluster: SimCluster) -> Placement:
     """The desired nodes of each shard (at first its founders), according to the newest cluster map."""
     processes = cluster.processes.values()
     newest = max(processes, key=lambda each: each.node.cluster_map.revision, default=None)
@@ -29,17 +29,17 @@ def unrest(cluster: SimCluster) -> list[str]:
     cluster_map = max(
         (each.node.cluster_map for each in cluster.processes.values()), key=lambda each: each.revision
     )
-    homes = homes_of(cluster)
+    desired = desired_nodes_of(cluster)
     leaders: dict[ShardId, NodeId] = {}
-    complaints = [*_of_plan(cluster, cluster_map, homes)]
-    for shard, nodes in sorted(homes.items()):
+    complaints = [*_of_plan(cluster, cluster_map, desired)]
+    for shard, nodes in sorted(desired.items()):
         leader = cluster.leader_of(shard)
         if leader is None:
             complaints.append(f"shard {shard} has no leader")
         else:
             leaders[shard] = leader.name
             complaints += _of_shard(cluster, shard, nodes, leader.node.host.replicas[shard])
-    return complaints or [*_of_shares(_members(cluster_map), cluster_map, homes, leaders)]
+    return complaints or [*_of_shares(_members(cluster_map), cluster_map, desired, leaders)]
 
 
 def _members(cluster_map: ClusterMap) -> tuple[Member, ...]:
@@ -50,7 +50,7 @@ def _members(cluster_map: ClusterMap) -> tuple[Member, ...]:
     )
 
 
-def _of_plan(cluster: SimCluster, cluster_map: ClusterMap, homes: Placement) -> Iterator[str]:
+def _of_plan(cluster: SimCluster, cluster_map: ClusterMap, desired: Placement) -> Iterator[str]:
     """Check that the desired placement matches the planner's, and that the members are the running nodes."""
     members = _members(cluster_map)
     running = {member.node for member in members if not member.is_leaving}
@@ -62,27 +62,27 @@ def _of_plan(cluster: SimCluster, cluster_map: ClusterMap, homes: Placement) -> 
         members,
         replication=settings.replication,
         virtual_nodes=settings.virtual_nodes,
-        current=homes,
+        current=desired,
     )
     for shard, nodes in sorted(plan.items()):
-        if {*nodes} != {*homes[shard]}:
-            yield f"shard {shard} is wished on {sorted(homes[shard])} and planned on {sorted(nodes)}"
+        if {*nodes} != {*desired[shard]}:
+            yield f"shard {shard} is desired on {sorted(desired[shard])} and planned on {sorted(nodes)}"
 
 
 def _of_shard(
-    cluster: SimCluster, shard: ShardId, homes: tuple[NodeId, ...], leader: Replica
+    cluster: SimCluster, shard: ShardId, desired: tuple[NodeId, ...], leader: Replica
 ) -> Iterator[str]:
     """Check that exactly the desired nodes have a replica, each a voter that has caught up with the
     leader."""
     configuration = leader.core.configuration
     voters = sorted(map(node_of, configuration.voters))
-    if configuration.is_joint or configuration.learners or voters != sorted(homes):
-        yield f"shard {shard} should be on {sorted(homes)}: {configuration}"
+    if configuration.is_joint or configuration.learners or voters != sorted(desired):
+        yield f"shard {shard} should be on {sorted(desired)}: {configuration}"
     for name, process in sorted(cluster.processes.items()):
         replica = process.node.host.replicas.get(shard)
         if shard in process.node.host.damaged:
             yield f"{name} holds a damaged replica of shard {shard}"
-        elif (replica is not None) != (name in homes):
+        elif (replica is not None) != (name in desired):
             yield f"{name} {'still holds' if replica else 'lacks'} a replica of shard {shard}"
         elif replica is not None and _match(leader, replica) < leader.core.commit:
             yield f"{replica.me} of shard {shard} is behind, or no member any more"
@@ -94,12 +94,15 @@ def _match(leader: Replica, replica: Replica) -> int:
 
 
 def _of_shares(
-    members: tuple[Member, ...], cluster_map: ClusterMap, homes: Placement, leaders: Mapping[ShardId, NodeId]
+    members: tuple[Member, ...],
+    cluster_map: ClusterMap,
+    desired: Placement,
+    leaders: Mapping[ShardId, NodeId],
 ) -> Iterator[str]:
     """Check that no node exceeds its share of replicas or leaders by more than a quarter, or by one."""
     replication = min(cluster_map.settings.replication, len(members))
-    shares = fair_shares(members, len(homes), replication)
-    held, led = Counter(node for nodes in homes.values() for node in nodes), Counter(leaders.values())
+    shares = fair_shares(members, len(desired), replication)
+    held, led = Counter(node for nodes in desired.values() for node in nodes), Counter(leaders.values())
     for node, share in shares.items():
         for what, count, due in (("holds", held[node], share), ("leads", led[node], share / replication)):
             if count > max(ceil(due * LOAD_FACTOR_MAX), ceil(due) + 1):

@@ -66,5 +66,5 @@ class BackupClient(Caller):
                 self.findings.append(f"a backup has half a transfer: {names} sum up to {total}")
         self.finished()
 
-    def judge(self) -> list[str]:
+    def check(self) -> list[str]:
         return self.findings

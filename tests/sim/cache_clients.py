@@ -16,7 +16,7 @@ CACHE = "/v1/caches/pages"
 _JSON = {"Content-Type": "application/json"}
 
 
-class DatedAttempt(Attempt):
+class CacheAttempt(Attempt):
     """An attempt that also ends on cache-specific refusals. An earlier copy may still have been applied."""
 
     def _on_answer(self, response: Response | None, number: int) -> None:
@@ -44,7 +44,7 @@ class CacheClient(Caller):
         """All cache clients; set only in the client that checks their histories."""
         self.keys = ["k0", "k1", "k2"]
         self.missed: str | None = None
-        self.dates: dict[ShardId, str] = {}
+        self.epochs: dict[ShardId, str] = {}
         """The latest known cache epoch of each shard's leader."""
         self.value = 0
         self.makes_caches = True
@@ -69,19 +69,19 @@ class CacheClient(Caller):
             self.value += 1
             argument = {"value": f"{self.number}-{self.value}"}
             body = argument["value"].encode()
-            headers = {"KV-Since": self.dates.get(shard, "0")} if self.is_identified else {}
+            headers = {"KV-Since": self.epochs.get(shard, "0")} if self.is_identified else {}
         operation = self.own.invoke(self.number, f"cached-{kind}", key, argument, self.world.now)
 
         def done(outcome: Outcome, response: Response | None) -> None:
             result: dict[str, Any] | None = None
             if response is not None:
-                self.dates[shard] = response.headers.get("KV-Clock", self.dates.get(shard, "0"))
+                self.epochs[shard] = response.headers.get("KV-Clock", self.epochs.get(shard, "0"))
             if response is not None and outcome == "ok":
                 result = self._read(kind, key, response)
             self.own.complete(operation, outcome, self.world.now, result)
             self.finished()
 
-        DatedAttempt(self, Ask(kind.upper(), f"{CACHE}/{key}", headers, body), done).send()
+        CacheAttempt(self, Ask(kind.upper(), f"{CACHE}/{key}", headers, body), done).send()
 
     def _read(self, kind: str, key: str, response: Response) -> dict[str, Any] | None:
         assert response.status in (200, 404), (kind, response.status, response.body)
@@ -94,5 +94,5 @@ class CacheClient(Caller):
         self.cluster.states["cache hit"] += 1
         return {"value": response.body.decode()}
 
-    def judge(self) -> list[str]:
+    def check(self) -> list[str]:
         return check_caches(operation for client in self.crowd for operation in client.own.operations)

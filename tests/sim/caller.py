@@ -69,7 +69,7 @@ class Caller:
         """Begin the next operation."""
         raise NotImplementedError
 
-    def judge(self) -> list[str]:
+    def check(self) -> list[str]:
         """Describe the wrong answers, at the end of the run. The shared history is checked elsewhere."""
         return []
 
@@ -112,7 +112,7 @@ class Caller:
                 return leader.name
         return self.rng.choice(self.cluster.config.node_ids())
 
-    def patience_s(self) -> float:
+    def timeout_s(self) -> float:
         """The timeout of each attempt of the next operation."""
         return self.attempt_s
 
@@ -142,7 +142,7 @@ class Attempt:
         self.is_write = ask.method != "GET"
         self.ask = caller.identify(ask) if self.is_write else ask
         self.done = done
-        self.patience_s = caller.patience_s()
+        self.timeout_s = caller.timeout_s()
         self.deadline = caller.world.now + caller.deadline_s
         self.number = 0
         self.copies = 0
@@ -170,7 +170,7 @@ class Attempt:
             world.after(caller.rng.uniform(0, 6), self._arrive, caller.node(), 0)
             # The duplicate may be applied even if all other attempts are refused.
             self.was_unknown = True
-        world.after(self.patience_s + min(0.2, self.patience_s), self._on_answer, None, number)
+        world.after(self.timeout_s + min(0.2, self.timeout_s), self._on_answer, None, number)
 
     def _arrive(self, node: NodeId, number: int) -> None:
         caller, ask = self.caller, self.ask
@@ -179,7 +179,7 @@ class Attempt:
             delay = caller.rng.uniform(0.0002, 0.002)
             caller.world.after(delay, self._on_answer, response, number)
 
-        headers = ask.headers | {"KV-Timeout": f"{int(self.patience_s * 1000)}ms"}
+        headers = ask.headers | {"KV-Timeout": f"{int(self.timeout_s * 1000)}ms"}
         if "KV-Session" in headers and number + self.copies > 1:
             headers["KV-Attempt"] = str(number + self.copies)
         request = caller.cluster.request(node, ask.method, ask.target, headers, ask.body, answered)

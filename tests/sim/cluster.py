@@ -95,9 +95,9 @@ class Process:
         self._note_touched()
         self.before_add: list[Callable[[Replica], None]] = []
         """Callbacks that inspect or prepare each replica before it is added to this node."""
-        self._tell_adds()
+        self._hook_adds()
         cluster.on_process(self)
-        self._tell_roles()
+        self._hook_roles()
         self._seeds = {NodeId(each.id): each.peer for each in config.nodes}
         self.place = self._seeds[name]
         self.hello = peer.Hello(
@@ -139,7 +139,7 @@ class Process:
         host.advance = advanced  # type: ignore[method-assign]
         host._watch_role = watched  # type: ignore[method-assign]
 
-    def _tell_adds(self) -> None:
+    def _hook_adds(self) -> None:
         add = self.node.host.add
 
         def added(replica: Replica) -> None:
@@ -149,16 +149,16 @@ class Process:
 
         self.node.host.add = added  # type: ignore[method-assign]
 
-    def _tell_roles(self) -> None:
+    def _hook_roles(self) -> None:
         hooks, world = self.node.host_hooks, self.cluster.world
         on_role_change = hooks.on_role_change
 
-        def tell(replica: Replica) -> None:
+        def changed(replica: Replica) -> None:
             role = "follows" if replica.led_term is None else "leads"
             world.note(f"{self.name} {role} shard {replica.shard} in term {replica.core.term}")
             on_role_change(replica)
 
-        hooks.on_role_change = tell
+        hooks.on_role_change = changed
 
     def start(self) -> None:
         self.cluster.world.note(f"{self.name} starts")
@@ -327,8 +327,8 @@ class SimCluster:
             if machine.lives != life:
                 return
             if response is not None and response.status == 201:
-                told = msgspec.json.decode(response.body)
-                machine.config = enter(machine.files, directory, mine, b64decode(told["welcome"]))
+                answer = msgspec.json.decode(response.body)
+                machine.config = enter(machine.files, directory, mine, b64decode(answer["welcome"]))
                 self.machines[name] = self.joining.pop(name)
             directory.release()
             if machine.config is not None:
@@ -378,7 +378,7 @@ class SimCluster:
         for _lane, work in process.runtime.in_progress:
             try:
                 work()
-            except (Crashed, Exception):  # noqa: BLE001 - nobody is left to hear of it
+            except (Crashed, Exception):  # noqa: BLE001 - the process is dead, so its errors do not matter
                 self.count("work_torn")
         files.on_step = None
 

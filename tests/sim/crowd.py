@@ -182,7 +182,7 @@ def transactions(stage: Stage) -> Sequence[Caller]:
         )
         for number in (60, 61, 62, 63)
     ]
-    clients[0].is_judge = True
+    clients[0].checks_final_state = True
     attempt_s = rng.choice((ATTEMPT_S, ATTEMPT_S, 4.0))
     for client in clients:
         client.late_share = rng.choice((0.0, 0.1))

@@ -150,8 +150,8 @@ class Faults:
 
     def _is_calm(self) -> bool:
         """Whether all nodes are running and every shard has a leader."""
-        is_whole = len(self.cluster.processes) == len(self.cluster.machines)
-        return is_whole and self.cluster.has_all_leaders()
+        is_complete = len(self.cluster.processes) == len(self.cluster.machines)
+        return is_complete and self.cluster.has_all_leaders()
 
     def _calm(self) -> None:
         """End the current faults, which would interfere with the staged fault that comes next."""
@@ -541,8 +541,8 @@ class Faults:
         core = leader.node.host.replicas[shard].core
         configuration = core.configuration
         is_settled = core.has_committed_in_term and not core.log.unapplied_configurations
-        is_whole = not configuration.is_joint and not configuration.learners
-        return None if is_settled and is_whole else configuration
+        is_complete = not configuration.is_joint and not configuration.learners
+        return None if is_settled and is_complete else configuration
 
     def _mend(self) -> None:
         """Act as the operator: request rebuilds of quarantined replicas, and undo demotions after healing."""

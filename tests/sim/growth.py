@@ -27,7 +27,7 @@ from kvstore.errors import Fatal
 from kvstore.node.boot.identity import Removed
 from kvstore.node.disk.maintenance import MaintenanceSettings
 from kvstore.types import NodeId, ReplicaId, ShardId
-from tests.sim.at_rest import homes_of, unrest
+from tests.sim.at_rest import desired_nodes_of, unrest
 from tests.sim.clients import Client
 from tests.sim.cluster import Process
 from tests.sim.operator import Operator
@@ -145,13 +145,13 @@ class Growth:
             script.check()
         except (AssertionError, Fatal) as error:
             outcome.failures.append(f"{type(error).__name__}: {error}")
-        self._judge()
+        self._check_outcome()
         return outcome
 
     def _pass(self, stage: Stage) -> None:
         gone = {*stage.going, *stage.lost}
         made = len(self._made)
-        due = sum(node in gone for homes in homes_of(self._cluster).values() for node in homes)
+        due = sum(node in gone for desired in desired_nodes_of(self._cluster).values() for node in desired)
         for node in stage.lost:
             if self._is_calm:
                 self._operator.remove(node)
@@ -174,15 +174,17 @@ class Growth:
             is_over = self._world.run_while(lambda: bool(unrest(self._cluster)), REST_S, LOOK_S)
         if not is_over:
             self.outcome.failures += [f"{stage} does not come to its end", *unrest(self._cluster)]
-        due += sum(node in stage.coming for homes in homes_of(self._cluster).values() for node in homes)
+        due += sum(
+            node in stage.coming for desired in desired_nodes_of(self._cluster).values() for node in desired
+        )
         self.outcome.moved.append(len(self._made) - made)
         self.outcome.due.append(due)
 
     def _is_done(self, stage: Stage) -> bool:
         """Whether each new node has been assigned a replica, and each departing node is gone."""
-        machines, homes = self._cluster.machines, homes_of(self._cluster).values()
+        machines, desired = self._cluster.machines, desired_nodes_of(self._cluster).values()
         return not any(node in machines for node in stage.going) and all(
-            node in machines and any(node in each for each in homes) for node in stage.coming
+            node in machines and any(node in each for each in desired) for node in stage.coming
         )
 
     def _claim(self, name: NodeId) -> None:
@@ -215,7 +217,7 @@ class Growth:
 
     # ---- the verdict -----------------------------------------------------------------------------
 
-    def _judge(self) -> None:
+    def _check_outcome(self) -> None:
         outcome, operations = self.outcome, self._history.operations
         self._history.close()
         outcome.operations, outcome.simulated_s = len(operations), self._world.now
@@ -241,7 +243,9 @@ class Growth:
                 if made > MOVED_MAX * due
             ]
             if outcome.longest_write_s > CALM_WAIT_S:
-                outcome.failures.append(f"a write took {outcome.longest_write_s:.2f} s, and nobody had died")
+                outcome.failures.append(
+                    f"a write took {outcome.longest_write_s:.2f} s, although no node was killed"
+                )
 
 
 def run_seed(seed: int, *, is_calm: bool = False) -> Outcome:
@@ -258,7 +262,7 @@ def main() -> int:
         prog="python -m tests.sim.growth", description=(__doc__ or "").split("\n")[0]
     )
     parser.add_argument("--seeds", default="1-10", help="FIRST-LAST (default 1-10)")
-    parser.add_argument("--calm", action="store_true", help="nobody is killed")
+    parser.add_argument("--calm", action="store_true", help="kill no nodes")
     options = parser.parse_args()
     logging.disable(logging.CRITICAL)
     first, _, last = options.seeds.partition("-")

@@ -71,6 +71,6 @@ class Idle:
         gone = [shard for shard in sorted(self._kept) if not self._is_there(shard)]
         self.failures += [f"life of a key in idle shard {shard} ended too soon" for shard in gone]
 
-    def judge(self) -> list[str]:
+    def check(self) -> list[str]:
         left = [shard for shard in sorted(self._kept) if self._is_there(shard)]
         return self.failures + [f"life of a key in idle shard {shard} did not end in time" for shard in left]

@@ -139,7 +139,7 @@ class LeaseClient(Caller):
 
     # ---- the verdict -----------------------------------------------------------------------------
 
-    def judge(self) -> list[str]:
+    def check(self) -> list[str]:
         if not self.crowd:
             return []
         operations = [operation for client in self.crowd for operation in client.own.operations]

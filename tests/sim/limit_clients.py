@@ -6,7 +6,7 @@ import json
 from random import Random
 from typing import Any
 
-from chaos.checkers.limits import check_limits, told
+from chaos.checkers.limits import check_limits, result_of
 from chaos.history import History, Operation, Outcome
 from chaos.workloads.limit import WINDOWS, subjects_of
 from kvstore.http.messages import Response
@@ -45,23 +45,23 @@ class LimitClient(Caller):
 
         def done(outcome: Outcome, response: Response | None) -> None:
             operation.argument["has_copies"] = attempt.number + attempt.copies > 1
-            self._judged(operation, outcome, response)
+            self._record(operation, outcome, response)
 
         body = json.dumps({**who, "cost": cost}).encode()
         attempt = Attempt(self, Ask("POST", "/v1/limits/check", _JSON, body), done)
         attempt.send()
 
-    def _judged(self, operation: Operation, outcome: Outcome, response: Response | None) -> None:
+    def _record(self, operation: Operation, outcome: Outcome, response: Response | None) -> None:
         result: dict[str, Any] | None = None
         if response is not None and response.status == 501:
             # A rolling upgrade is under way.
             outcome = "refused"
         elif response is not None:
             assert response.status == 200, response.body
-            result = told(parse(response.body), WINDOWS)
+            result = result_of(parse(response.body), WINDOWS)
             self.cluster.states["check admitted" if result["allowed"] else "check refused"] += 1
         self.own.complete(operation, outcome, self.world.now, result)
         self.finished()
 
-    def judge(self) -> list[str]:
+    def check(self) -> list[str]:
         return check_limits(operation for client in self.crowd for operation in client.own.operations)

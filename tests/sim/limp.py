@@ -73,8 +73,8 @@ class Limp:
         if not self.waiting:
             return
         for shard in sorted(self.waiting):
-            whole = [name for name in self.cluster.config.node_ids() if name != self.lame]
-            self._put(shard, self.rng.choice(whole))
+            healthy = [name for name in self.cluster.config.node_ids() if name != self.lame]
+            self._put(shard, self.rng.choice(healthy))
         self.world.after(ASK_AGAIN_S, self._ask)
 
     def _put(self, shard: ShardId, name: NodeId) -> None:

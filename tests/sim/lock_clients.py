@@ -95,7 +95,7 @@ class LockClient(Caller):
         else:
             self.finished()
 
-    def judge(self) -> list[str]:
+    def check(self) -> list[str]:
         # After a clock jump, a lock may rightly expire sooner than its client measures.
         if not self.crowd or self.cluster.counts.get("clock_jumps"):
             return []

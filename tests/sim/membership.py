@@ -72,8 +72,8 @@ class Membership:
             if (shard, voter) in self._voted or process is None or not process.node.is_ready:
                 continue  # promoted again after a fault demoted it, or its node is not ready
             replica = process.node.host.replicas.get(shard)
-            is_whole = replica is not None and replica.me == voter and replica.core.last_index >= index
-            if not is_whole and shard not in process.node.host.damaged:
+            has_log = replica is not None and replica.me == voter and replica.core.last_index >= index
+            if not has_log and shard not in process.node.host.damaged:
                 raise InvariantViolated(f"{voter} votes in shard {shard} without the log from before it")
 
     def watch(self, process: Process, failures: list[str]) -> None:
@@ -113,14 +113,14 @@ def _index_of_change(replica: Replica) -> int:
     return max((entry.index for entry in applied if entry.kind == CONFIGURATION), default=log.base_index)
 
 
-def unmet_wishes(cluster: SimCluster) -> list[str]:
+def unmet_placements(cluster: SimCluster) -> list[str]:
     """Describe the shards that are not at their desired placement. At rest there must be none."""
     unmet = []
     desired_placements = max(
         (process.node.cluster_map for process in cluster.processes.values()),
         key=lambda each: each.revision,
     ).desired_placements
-    for shard, wish in sorted(desired_placements.items()):
+    for shard, desired in sorted(desired_placements.items()):
         process = cluster.leader_of(shard)
         if process is None:
             unmet.append(f"shard {shard} has no leader")
@@ -129,9 +129,9 @@ def unmet_wishes(cluster: SimCluster) -> list[str]:
         hosts: set[NodeId] = {
             name for name, each in cluster.processes.items() if shard in each.node.host.replicas
         }
-        if not {*wish.nodes} == voters == hosts:
+        if not {*desired.nodes} == voters == hosts:
             unmet.append(
-                f"shard {shard} should be on {sorted(wish.nodes)}, has members on {sorted(voters)} and "
+                f"shard {shard} should be on {sorted(desired.nodes)}, has members on {sorted(voters)} and "
                 f"replicas on {sorted(hosts)}"
             )
     return unmet

@@ -21,28 +21,28 @@ class MoveStory(Story):
         self, seed: int = 1, nodes: int = 4, *, does_victim_lead: bool = False, replication: int = 3
     ) -> None:
         super().__init__(seed, nodes=nodes, replication=replication)
-        self.wished: tuple[NodeId, ...] = ()
+        self.desired: tuple[NodeId, ...] = ()
         names = self.cluster.config.node_ids()
-        self.homes = sorted(node for node in names if self.hosted(node) is not None)
-        self.target = next(node for node in names if node not in self.homes)
+        self.start_nodes = sorted(node for node in names if self.hosted(node) is not None)
+        self.target = next(node for node in names if node not in self.start_nodes)
         leader = self.leader()
         assert leader is not None
-        self.victim = next(node for node in self.homes if (node == leader.name) == does_victim_lead)
-        self.goal = [*(node for node in self.homes if node != self.victim), self.target]
+        self.victim = next(node for node in self.start_nodes if (node == leader.name) == does_victim_lead)
+        self.goal = [*(node for node in self.start_nodes if node != self.victim), self.target]
 
-    def wish(self, homes: Sequence[NodeId]) -> None:
+    def set_placement(self, nodes: Sequence[NodeId]) -> None:
         """Write a desired placement into the meta shard, retrying until all nodes have it."""
-        self.wished = tuple(homes)
-        self._write_wish()
+        self.desired = tuple(nodes)
+        self._write_placement()
 
-    def _write_wish(self) -> None:
-        wanted, processes = DesiredPlacement(self.wished), list(self.cluster.processes.values())
+    def _write_placement(self) -> None:
+        wanted, processes = DesiredPlacement(self.desired), list(self.cluster.processes.values())
         if any(process.node.cluster_map.desired_placements.get(SHARD) != wanted for process in processes):
-            processes[0].runtime.call_soon(self._put_wish, processes[0].node, wanted)
-            self.world.after(AGAIN_S, self._write_wish)
+            processes[0].runtime.call_soon(self._put_placement, processes[0].node, wanted)
+            self.world.after(AGAIN_S, self._write_placement)
 
-    def _put_wish(self, node: Node, wanted: DesiredPlacement) -> None:
-        if wanted.nodes == self.wished:
+    def _put_placement(self, node: Node, wanted: DesiredPlacement) -> None:
+        if wanted.nodes == self.desired:
             deadline = node.runtime.now() + AGAIN_S
             spawn(node.meta_records.replace(placement_key(SHARD), lambda held: encode(wanted), deadline))
 
@@ -51,7 +51,7 @@ class MoveStory(Story):
     def is_proposed(self) -> bool:
         return f"{self.target}/" in self.proposed()
 
-    def is_told(self) -> bool:
+    def is_notified(self) -> bool:
         process = self.cluster.processes.get(self.target)
         return process is not None and process.node.quarantine.newest(SHARD) > 0
 
@@ -68,7 +68,7 @@ class MoveStory(Story):
         return not configuration.is_joint and not configuration.learners
 
     def has_swapped(self) -> bool:
-        return self.is_settled() and self.voters() == sorted(self.wished)
+        return self.is_settled() and self.voters() == sorted(self.desired)
 
     def hosts(self, shard: ShardId = SHARD) -> list[NodeId]:
         processes = self.cluster.processes.items()
@@ -76,12 +76,12 @@ class MoveStory(Story):
 
     def alive(self) -> list[NodeId]:
         """The desired nodes that are running."""
-        return sorted(node for node in self.wished if node in self.cluster.processes)
+        return sorted(node for node in self.desired if node in self.cluster.processes)
 
     def is_over(self) -> bool:
         return self.has_swapped() and self.hosts() == self.alive()
 
-    def check_whole(self) -> None:
+    def check_complete(self) -> None:
         """Check that the shard has equal replicas on its desired nodes and no remains elsewhere."""
         self.until(self.is_over)
         self.run(3.0)
@@ -92,4 +92,4 @@ class MoveStory(Story):
         for name, process in self.cluster.processes.items():
             assert process.node.host.damaged == {}
             of_shard = [tablet for tablet in self.tablets(name) if tablet.startswith(f"{SHARD}-")]
-            assert len(of_shard) <= (name in self.wished), f"{name} has {of_shard}"
+            assert len(of_shard) <= (name in self.desired), f"{name} has {of_shard}"

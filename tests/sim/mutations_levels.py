@@ -29,8 +29,8 @@ def levels_ignored() -> Iterator[None]:
 def pledge_forgotten() -> Iterator[None]:
     encode = identity.encode_identity
 
-    def without_pledge(content: identity.DirectoryIdentity) -> bytes:
+    def without_minimum_level(content: identity.DirectoryIdentity) -> bytes:
         return encode(replace(content, version=identity.VERSION))
 
-    with patch.object(identity, "encode_identity", without_pledge):
+    with patch.object(identity, "encode_identity", without_minimum_level):
         yield

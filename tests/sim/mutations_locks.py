@@ -24,10 +24,10 @@ def lock_ends_early() -> Iterator[None]:
 
 @planted(44, "the fence is the order in the queue, which restarts when the queue is empty")
 def fence_begins_anew() -> Iterator[None]:
-    stand = Queue.result_of
+    result_of = Queue.result_of
 
     def by_order(queue: Queue, order: int, entry: Any) -> Any:
-        result = stand(queue, order, entry)
+        result = result_of(queue, order, entry)
         return [*result[:2], order, *result[3:]] if result[1] else result
 
     with patch.object(Queue, "result_of", by_order):

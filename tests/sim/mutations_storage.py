@@ -80,14 +80,14 @@ def last_entry_lost_at_restart() -> Iterator[None]:
 def closed_files_taken_for_damage() -> Iterator[None]:
     opened = Tablets.open
 
-    def misjudge(self: Tablets, *arguments: Any) -> Any:
+    def as_damage(self: Tablets, *arguments: Any) -> Any:
         try:
             return opened(self, *arguments)
         except DiskFailed as error:
             raise Corrupt(str(error)) from error
 
     with (
-        patch.object(Tablets, "open", misjudge),
+        patch.object(Tablets, "open", as_damage),
         patch.object(Tablets, "check", lambda self, recovered, is_member: None),
     ):
         yield

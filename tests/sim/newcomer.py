@@ -14,7 +14,7 @@ from tests.sim.cluster import SimCluster
 SHARE = 0.3
 """Share of the runs in which a node joins."""
 NAME = NodeId("n9")
-PATIENCE_S = 3.0
+RETRY_S = 3.0
 """Timeout after which a command is retried from the start."""
 SHARE_S = (0.5, 6.0)
 """Bounds of the pause after the join, in which the new node may receive replicas."""
@@ -42,7 +42,7 @@ class Newcomer:
         if NAME in self._cluster.machines:
             self._cluster.world.after(self._rng.uniform(*SHARE_S), self._go_on)
             return
-        self._cluster.world.after(PATIENCE_S, self._join)
+        self._cluster.world.after(RETRY_S, self._join)
         if self._cluster.processes:
             self._cluster.join(NAME, self._someone(), self._on_answer)
 
@@ -69,16 +69,16 @@ class Newcomer:
 
         def ask() -> None:
             if not accepted:
-                self._cluster.world.after(PATIENCE_S, ask)
+                self._cluster.world.after(RETRY_S, ask)
                 if self._cluster.processes:
-                    headers = {"KV-Timeout": f"{int(1000 * PATIENCE_S)}ms"}
+                    headers = {"KV-Timeout": f"{int(1000 * RETRY_S)}ms"}
                     self._cluster.request(self._someone(), method, target, headers, b"", answered)
 
         ask()
 
     # ---- the verdict -----------------------------------------------------------------------------
 
-    def judge(self) -> list[str]:
+    def check(self) -> list[str]:
         """Check the outcome of the commands. Call this after healing and a rest."""
         if not self._is_on:
             return []

@@ -16,7 +16,7 @@ from kvstore.types import LogIndex, ShardId, Term
 if TYPE_CHECKING:
     from tests.sim.cluster import Process, SimCluster
 
-CRYSTAL = 0.03
+DRIFT_MAX = 0.03
 """Maximum relative difference between the rate of a machine's clock and world time."""
 SLACK_S = 0.02
 """Tolerance: clocks are sent in whole milliseconds, and are out of date when they arrive."""
@@ -29,7 +29,7 @@ class Pace:
         """When each entry was proposed, in seconds on the fastest allowed clock."""
         self._least_gains: dict[ShardId, float] = {}
         """For each shard: the smallest lead so far of its clock over the fastest allowed clock."""
-        self._judged: dict[ShardId, LogIndex] = {}
+        self._checked: dict[ShardId, LogIndex] = {}
 
     def watch(self, process: Process) -> None:
         """Record when this process proposes entries."""
@@ -42,7 +42,7 @@ class Pace:
                 first = log.last_index + 1
                 propose(now)
                 # Use the node's `now`, which is ahead of world time while the loop is blocked on the disk.
-                quickest_s = (now - runtime.offset) / runtime.rate * (1 + CRYSTAL)
+                quickest_s = (now - runtime.offset) / runtime.rate * (1 + DRIFT_MAX)
                 for index in range(first, log.last_index + 1):
                     self._proposed[replica.shard, LogIndex(index), log.last_term] = quickest_s
 
@@ -53,15 +53,15 @@ class Pace:
     def look(self, replica: Replica) -> None:
         """Check the newest applied entry, if its proposal was recorded and it has not been checked yet."""
         machine, shard = replica.machine, replica.shard
-        if machine.applied <= self._judged.get(shard, 0):
+        if machine.applied <= self._checked.get(shard, 0):
             return
-        self._judged[shard] = machine.applied
+        self._checked[shard] = machine.applied
         quickest_s = self._proposed.pop((shard, machine.applied, machine.applied_term), None)
         if quickest_s is not None:
             # Use the shard clock, not the entry's stamp: a lower stamp leaves the clock unchanged.
-            self._judge(shard, machine.applied, machine.clock_ms / 1000 - quickest_s)
+            self._check_gain(shard, machine.applied, machine.clock_ms / 1000 - quickest_s)
 
-    def _judge(self, shard: ShardId, index: LogIndex, gain: float) -> None:
+    def _check_gain(self, shard: ShardId, index: LogIndex, gain: float) -> None:
         least = self._least_gains[shard] = min(gain, self._least_gains.get(shard, gain))
         # A node whose clock has jumped may lead at any later time.
         jumped_s = sum(seconds for _at, seconds in self._cluster.clock_jumps)

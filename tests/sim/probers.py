@@ -17,10 +17,10 @@ from tests.sim.cluster import SimCluster
 
 READ_PACE_S = 0.03
 WRITE_PACE_S = 0.03
-READ_PATIENCES_S = (0.01, 0.06, 0.06)
+READ_TIMEOUTS_S = (0.01, 0.06, 0.06)
 """Short, because a waiting prober misses the later reads that might get a wrong answer."""
 WAKES_S = 0.06
-WRITE_PATIENCE_S = 0.4
+WRITE_TIMEOUT_S = 0.4
 WRITE_DEADLINE_S = 2.5
 LEASE_SHARE = 0.6
 
@@ -46,7 +46,7 @@ class Prober(Client):
         self._is_awake = False
         self.is_identified = True
         self.pace_s = WRITE_PACE_S if writes else READ_PACE_S
-        self.attempt_s, self.deadline_s = (WRITE_PATIENCE_S, WRITE_DEADLINE_S) if writes else (0.0, 0.0)
+        self.attempt_s, self.deadline_s = (WRITE_TIMEOUT_S, WRITE_DEADLINE_S) if writes else (0.0, 0.0)
 
     def start(self) -> None:
         self.cluster.probed.wake.append(self._wake)
@@ -80,6 +80,6 @@ class Prober(Client):
         path = f"/v1/kv/{key}"
         if self.writes:
             return self._choose_write(key, path)
-        self.attempt_s = self.rng.choice(READ_PATIENCES_S)
+        self.attempt_s = self.rng.choice(READ_TIMEOUTS_S)
         consistency = "?consistency=lease" if self.rng.random() < LEASE_SHARE else ""
         return "get", key, None, Ask("GET", path + consistency, {})

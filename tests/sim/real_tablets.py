@@ -169,7 +169,7 @@ class SimRocksEngines(RocksEngines):
 def copy_still(directory: str, copy: str) -> None:
     """Take a consistent copy of an open database: retry if a file changed during the copy."""
     while True:
-        before = _stand(directory)
+        before = _file_sizes(directory)
         shutil.rmtree(copy, ignore_errors=True)
         os.mkdir(copy)
         try:
@@ -178,11 +178,11 @@ def copy_still(directory: str, copy: str) -> None:
                     shutil.copyfile(join(directory, name), join(copy, name))
         except FileNotFoundError:
             continue
-        if _stand(directory) == before:
+        if _file_sizes(directory) == before:
             return
 
 
-def _stand(directory: str) -> list[tuple[str, int]]:
+def _file_sizes(directory: str) -> list[tuple[str, int]]:
     found: list[tuple[str, int]] = []
     for name in sorted(os.listdir(directory)):
         path = join(directory, name)

@@ -165,7 +165,7 @@ class Story:
         assert self.configuration().voters == (NEW, ReplicaId("n2/1"), ReplicaId("n3/1"))
         assert self.configuration().members() == self.configuration().voters
 
-    def check_whole(self) -> None:
+    def check_complete(self) -> None:
         """Check that all voters are equal and n1 has the new incarnation. There must be no writes
         meanwhile."""
         self.check_members()

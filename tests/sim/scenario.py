@@ -30,12 +30,12 @@ from tests.sim.faults import Faults
 from tests.sim.idle import Idle
 from tests.sim.invariants import ClusterInvariants
 from tests.sim.limp import LIMP_S, SETTLE_S, Limp
-from tests.sim.membership import unmet_wishes
+from tests.sim.membership import unmet_placements
 from tests.sim.newcomer import Newcomer, was_removed
-from tests.sim.pace import CRYSTAL
+from tests.sim.pace import DRIFT_MAX
 from tests.sim.promises import watch_promises
 from tests.sim.real_tablets import put_on_rocksdb
-from tests.sim.renewal import ReleaseWatch, Renewal
+from tests.sim.rolling_upgrade import ReleaseWatch, RollingUpgrade
 from tests.sim.world import World
 from tests.support.sim_files import Crashed
 
@@ -119,7 +119,7 @@ class Scenario:
         self.failures: list[str] = []
         self.faults = Faults(self.cluster, Random(f"{seed}/faults"), self._start)
         self.faults.favourite = favourite_shard(self.cluster)
-        self.renewal = Renewal(self.faults, Random(f"{seed}/renewal"))
+        self.upgrade = RollingUpgrade(self.faults, Random(f"{seed}/renewal"))
         self.newcomer = Newcomer(self.cluster, Random(f"{seed}/newcomer"))
         self.world.on_crash = self.faults.after_crash
         self.cluster.maintenance = _maintenance(Random(f"{seed}/keeper"), self.faults.profile)
@@ -165,7 +165,7 @@ class Scenario:
         """Give each clock a random start and rate. The drift is bounded, as lease reads assume."""
         for machine in self.cluster.machines.values():
             machine.clock_offset = rng.choice((0.0, rng.uniform(0, 1e7)))
-            machine.clock_rate = 1.0 + rng.uniform(-CRYSTAL, CRYSTAL)
+            machine.clock_rate = 1.0 + rng.uniform(-DRIFT_MAX, DRIFT_MAX)
 
     # ---- the run ---------------------------------------------------------------------------------
 
@@ -174,7 +174,7 @@ class Scenario:
             self._run()
         except Exception as error:
             self.failures.append(f"{type(error).__name__}: {error}")
-            self._judge_history()
+            self._check_history()
             raise
         finally:
             self.history.close()
@@ -190,7 +190,7 @@ class Scenario:
         for client in self.clients:
             client.start()
         self.faults.begin()
-        self.renewal.begin(self.fault_s)
+        self.upgrade.begin(self.fault_s)
         self.newcomer.begin(self.fault_s)
         self.world.run_until(self.world.now + self.fault_s)
         self._heal()
@@ -201,10 +201,10 @@ class Scenario:
         idle = Idle(self.faults, Random(f"{self.seed}/idle"))
         idle.begin()
         self.world.run_until(self.world.now + REST_S)
-        self.failures += self.newcomer.judge()
+        self.failures += self.newcomer.check()
         self.world.run_while(lambda: not self._has_converged(), HEAL_S, LOOK_S)
-        self.failures += [*idle.judge(), *self.renewal.judge()]
-        self._judge()
+        self.failures += [*idle.check(), *self.upgrade.check()]
+        self._check_outcome()
 
     def _has_converged(self) -> bool:
         hashes = self.cluster.state_hashes().values()
@@ -217,7 +217,7 @@ class Scenario:
     def _start(self, name: NodeId) -> None:
         if name in self.cluster.processes or name not in self.cluster.machines:
             return
-        self.renewal.before_start(name)
+        self.upgrade.before_start(name)
         self.faults.before_start(name)
         try:
             self.cluster.start(name)
@@ -272,8 +272,8 @@ class Scenario:
         elif not self.world.run_while(lambda: not self.faults.is_mended, HEAL_S, LOOK_S):
             self.failures.append("members are still missing long after healing")
         else:
-            self.world.run_while(lambda: bool(unmet_wishes(self.cluster)), HEAL_S, LOOK_S)
-            self.failures += unmet_wishes(self.cluster)
+            self.world.run_while(lambda: bool(unmet_placements(self.cluster)), HEAL_S, LOOK_S)
+            self.failures += unmet_placements(self.cluster)
 
     def _limp(self) -> None:
         """In some runs, add one permanent fault after healing (`limp.py`)."""
@@ -289,7 +289,7 @@ class Scenario:
         limp.end()
         self._heal()
 
-    def _judge_history(self) -> None:
+    def _check_history(self) -> None:
         verdict = check(self.history.operations, SEARCH_MAX)
         for violation in verdict.violations:
             self.failures.append(f"not linearizable: {violation.keys} at {violation.operation}"[:400])
@@ -297,10 +297,10 @@ class Scenario:
             self.cluster.count("undecided_partitions")
             self.world.note(f"undecided {keys}")
 
-    def _judge(self) -> None:
-        self._judge_history()
+    def _check_outcome(self) -> None:
+        self._check_history()
         for client in self.clients:
-            self.failures += client.judge()
+            self.failures += client.check()
         for shard, hashes in self.cluster.state_hashes().items():
             self.world.note(f"shard {shard} ends as {sorted(hashes.items())}")
             if len(set(hashes.values())) > 1:
@@ -309,7 +309,7 @@ class Scenario:
         for name, process in self.cluster.processes.items():
             if finding := process.node.state_hashes.findings():
                 self.failures.append(f"{name} reports {finding}")
-        self._judge_logs()
+        self._check_logs()
         damaged = {
             name: process.node.host.damaged
             for name, process in self.cluster.processes.items()
@@ -333,7 +333,7 @@ class Scenario:
                     f"tablets of shard {shard} on {other} and {name} differ at {min(different)!r}"
                 )
 
-    def _judge_logs(self) -> None:
+    def _check_logs(self) -> None:
         """Check that, after the load, no replica keeps more log in memory than the settings allow."""
         if self.cluster.maintenance is not None and self.cluster.config.snapshot.keep_s <= KEEP_S:
             self.world.run_while(lambda: bool(self._long_logs()), CUT_S, LOOK_S)

@@ -252,10 +252,10 @@ class Staged:
         if core.configuration.learners and not self.faults.give_votes_back(leader, shard):
             return "nothing"
 
-        def is_whole() -> bool:
+        def all_vote() -> bool:
             return not core.configuration.learners and not core.configuration.is_joint
 
-        self._when(is_whole, lambda: self._change_and_cut(leader, shard), 1.0, 0.01)
+        self._when(all_vote, lambda: self._change_and_cut(leader, shard), 1.0, 0.01)
         return "members_and_cut"
 
     def _change_and_cut(self, leader: Process, shard: ShardId) -> None:
@@ -293,11 +293,11 @@ class Staged:
         if leader is None:
             return "nothing"
         voters = leader.node.host.replicas[shard].core.configuration.voters
-        homes = sorted({node_of(voter) for voter in voters})
-        others = [name for name in self.cluster.config.node_ids() if name not in homes]
+        nodes = sorted({node_of(voter) for voter in voters})
+        others = [name for name in self.cluster.config.node_ids() if name not in nodes]
         if not others:
             return "nothing"
-        source, target = self.rng.choice(homes), self.rng.choice(others)
+        source, target = self.rng.choice(nodes), self.rng.choice(others)
         body = b'{"from":"%b","to":"%b"}' % (source.encode(), target.encode())
         path = f"/v1/shards/{int(shard)}/move"
         self.cluster.request(leader.name, "POST", path, {"KV-Timeout": "2s"}, body, lambda answer: None)

@@ -48,7 +48,7 @@ def test_a_new_token_is_good_at_once_and_a_removed_grant_ends_within_a_second_on
     assert statuses(script, ANN) == [404, 404, 404]
 
 
-def test_a_node_that_starts_cut_off_still_knows_who_may_do_what() -> None:
+def test_a_node_that_starts_cut_off_still_knows_users_and_grants() -> None:
     script = secured()
     script.run(2.0)
     script.kill(N1, N2, N3)
@@ -120,7 +120,7 @@ def test_a_join_token_lets_one_node_join_and_ends_with_its_start() -> None:
     assert statuses(script, token) == [401] * 3
 
 
-def test_a_new_cluster_without_users_asks_for_no_token_and_tells_its_checks_once_it_is_ready() -> None:
+def test_a_new_cluster_without_users_asks_for_no_token_and_reports_its_checks_once_ready() -> None:
     script = Script()
     script.restart(N1, N2, N3)
     waiting = {N1, N2, N3}
@@ -135,7 +135,7 @@ def test_a_new_cluster_without_users_asks_for_no_token_and_tells_its_checks_once
                 waiting.remove(name)
 
 
-def test_a_waiting_read_is_not_taken_for_a_stranger_before_the_node_has_read_the_users() -> None:
+def test_a_waiting_read_is_not_refused_as_unauthenticated_before_the_users_are_loaded() -> None:
     """Seed 669: the feature level rose while a request waited, and authentication was never on."""
     script = Script()
     script.start()

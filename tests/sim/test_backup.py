@@ -177,7 +177,7 @@ def test_a_restored_lease_is_still_its_owners() -> None:
     assert [each.status for each in revoked] == [200, 403, 200]
 
 
-def test_a_store_that_is_being_restored_serves_nobody_whatever_restarts() -> None:
+def test_a_store_that_is_being_restored_serves_no_requests_across_restarts() -> None:
     script = Script(seed=3, shards=4)
     script.start()
     rows = [[b"key%d" % number, b"1", None, b"w7" if number % 3 == 0 else None, None] for number in range(60)]
@@ -204,7 +204,7 @@ def test_a_store_that_is_being_restored_serves_nobody_whatever_restarts() -> Non
     script.run(0.5)
     assert served() == {200}, "the lease has its whole time from here on"
     script.run(3.0)
-    assert {script.get(N1, key).status for key in ("key0", "key3")} == {404}, "nobody has renewed it"
+    assert {script.get(N1, key).status for key in ("key0", "key3")} == {404}, "the lease was not kept alive"
     script.check()
 
 
@@ -251,7 +251,7 @@ def strangers_get(seed: int) -> set[int]:
 
 
 @pytest.mark.parametrize("seed", few(range(6), 1))
-def test_no_node_serves_a_stranger_what_the_backups_users_protect(seed: int) -> None:
+def test_no_node_serves_restored_data_without_authentication(seed: int) -> None:
     assert strangers_get(seed) == {401, 503}
 
 

@@ -77,15 +77,15 @@ def test_a_node_that_stays_away_is_replaced_and_gets_its_share_when_it_returns()
     script.check()
 
 
-def test_a_replica_stays_where_nobody_can_take_it_and_people_are_told() -> None:
+def test_a_replica_that_no_node_can_take_stays_and_is_reported() -> None:
     script = begin()
     script.kill(N3)
     script.run(30.0)
     assert replicas(script) == {N1: 5, N2: 5, N3: 5}
     leader = script.leader(META_SHARD)
     assert leader is not None
-    told = dict(script.process(leader).node.health.troubles())["placement"]
-    assert told == (
+    trouble = dict(script.process(leader).node.health.troubles())["placement"]
+    assert trouble == (
         "n3 keeps 5 replicas: 3 of each shard need 3 other nodes, and there are 2 (n1, n2): add a node"
     )
 
@@ -113,7 +113,7 @@ def damage(script: Script, name: NodeId) -> None:
     script.run_until(lambda: bool(script.process(name).node.host.damaged), 5.0, "it has noticed")
 
 
-def test_a_damaged_replica_is_made_anew_when_nobody_has_mended_it() -> None:
+def test_a_damaged_replica_is_rebuilt_if_no_operator_repairs_it() -> None:
     script = begin()
     written = script.fill(N1, 30)
     script.run(2.0)
@@ -152,7 +152,7 @@ def test_a_sleep_taken_for_silence_is_caught_without_its_guard(monkeypatch: pyte
 
 
 @pytest.mark.parametrize("supported", [0, SUPPORTED])
-def test_nothing_is_wished_before_the_feature_level_allows_it(supported: int) -> None:
+def test_no_placement_is_written_before_the_feature_level_allows_it(supported: int) -> None:
     script = Script(nodes=4, shards=4, edit=quick)
     for machine in script.cluster.machines.values():
         machine.supported = supported
@@ -214,7 +214,7 @@ def test_the_leader_of_the_only_shard_stays(name: NodeId) -> None:
     assert script.leader() == name
 
 
-def test_whoever_leads_the_meta_shard_next_goes_on() -> None:
+def test_the_next_leader_of_the_meta_shard_continues_balancing() -> None:
     script = begin(N4, N5)
     for _ in range(6):
         script.run(2.0)

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from chaos.checkers.caches import check_hits
-from tests.sim.cache_clients import CACHE, CacheClient, DatedAttempt, is_too_old
+from tests.sim.cache_clients import CACHE, CacheAttempt, CacheClient, is_too_old
 from tests.sim.caller import Ask
 from tests.sim.mutations import MUTATIONS
 from tests.sim.script import N1, N2, Script
@@ -55,7 +55,7 @@ def busy_cache(seed: int) -> Sequence[CacheClient]:
 def test_no_old_value_is_shown_and_nine_of_ten_gets_are_hits() -> None:
     for seed in (1, 2):
         clients = busy_cache(seed)
-        assert clients[0].judge() == []
+        assert clients[0].check() == []
         history = [operation for client in clients for operation in client.own.operations]
         assert len(history) > 1000
         assert check_hits(history) == []
@@ -65,7 +65,7 @@ def test_no_old_value_is_shown_and_nine_of_ten_gets_are_hits() -> None:
 @pytest.mark.parametrize("name", ["entries_survive_the_term", "late_put_carried_out", "cached_without_lease"])
 def test_a_planted_bug_is_found(name: str) -> None:
     with MUTATIONS[name].plant():
-        assert any(busy_cache(seed)[0].judge() for seed in range(1, 6))
+        assert any(busy_cache(seed)[0].check() for seed in range(1, 6))
 
 
 def test_a_put_that_a_node_sent_to_two_leaders_is_not_to_be_sent_anew() -> None:
@@ -93,6 +93,6 @@ def test_a_put_that_finds_no_cache_is_in_doubt_while_a_copy_of_it_is_under_way()
     client = CacheClient(script.cluster, 1, Random(1))
     client.is_identified, client.late_share = True, 1.0
     ask = Ask("PUT", f"{CACHE}/k", {}, b"v")
-    DatedAttempt(client, ask, lambda outcome, response: outcomes.append((outcome, response.status))).send()
+    CacheAttempt(client, ask, lambda outcome, response: outcomes.append((outcome, response.status))).send()
     script.run_until(lambda: bool(outcomes), 10.0, "the put ends")
     assert outcomes == [("unknown", 404)]

@@ -13,7 +13,7 @@ import pytest
 
 from kvstore.node.meta.cluster_map import DRAINING, MEMBER, REMOVED
 from kvstore.types import META_SHARD, NodeId, node_of
-from tests.sim.at_rest import homes_of, unrest
+from tests.sim.at_rest import desired_nodes_of, unrest
 from tests.sim.growth import quick
 from tests.sim.operator import Operator
 from tests.sim.script import N1, N2, N3, Script
@@ -34,14 +34,14 @@ def state_of(script: Script, node: NodeId) -> str | None:
     return None if record is None else record.state
 
 
-def homes_at(script: Script, node: NodeId) -> int:
-    return sum(node in homes for homes in homes_of(script.cluster).values())
+def desired_count(script: Script, node: NodeId) -> int:
+    return sum(node in nodes for nodes in desired_nodes_of(script.cluster).values())
 
 
 def members_at(script: Script, node: NodeId, *, voting: bool = True) -> int:
     """How many shards have a voter (or a learner) on the node, by their committed configurations."""
     count = 0
-    for shard in homes_of(script.cluster):
+    for shard in desired_nodes_of(script.cluster):
         leader = script.cluster.leader_of(shard)
         if leader is not None:
             configuration = leader.node.host.replicas[shard].core.configuration
@@ -76,7 +76,7 @@ CHANGES = {
             "its name is taken": lambda script: state_of(script, N6) is not None,
             "it has started": lambda script: N6 in script.cluster.processes,
             "it is a member": lambda script: state_of(script, N6) == MEMBER,
-            "a replica is wished there": lambda script: homes_at(script, N6) > 0,
+            "a replica is desired there": lambda script: desired_count(script, N6) > 0,
             "a replica comes": lambda script: members_at(script, N6, voting=False) > 0,
             "a replica votes": lambda script: members_at(script, N6) > 0,
         },
@@ -86,9 +86,9 @@ CHANGES = {
         lambda script, operator: operator.remove(N3),
         {
             "it is to go": lambda script: state_of(script, N3) == DRAINING,
-            "a replica is wished elsewhere": lambda script: homes_at(script, N3) < 3,
+            "a replica is desired elsewhere": lambda script: desired_count(script, N3) < 3,
             "a replica comes elsewhere": has_learners,
-            "nothing is wished there": lambda script: homes_at(script, N3) == 0,
+            "nothing is desired there": lambda script: desired_count(script, N3) == 0,
             "nothing is there": lambda script: members_at(script, N3) == 0,
             "it is removed": lambda script: state_of(script, N3) == REMOVED,
         },
@@ -98,9 +98,9 @@ CHANGES = {
         stay_away,
         {
             "it is away": lambda script: N3 not in script.cluster.processes,
-            "a replica is wished elsewhere": lambda script: homes_at(script, N3) < 3,
+            "a replica is desired elsewhere": lambda script: desired_count(script, N3) < 3,
             "a replica comes elsewhere": has_learners,
-            "nothing is wished there": lambda script: homes_at(script, N3) == 0,
+            "nothing is desired there": lambda script: desired_count(script, N3) == 0,
             "nothing is there": lambda script: members_at(script, N3) == 0,
         },
     ),

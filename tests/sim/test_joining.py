@@ -142,11 +142,11 @@ def test_a_node_may_come_to_the_addresses_of_one_that_is_gone_for_good(script: S
     assert script.ask(N1, "DELETE", "/v1/nodes/n3?dead=1").status == 202
     answer = script.ask(N1, "POST", "/v1/nodes", msgspec.json.encode(said))
     assert answer.status == 201
-    told = joining._decode(b64decode(msgspec.json.decode(answer.body)["welcome"])).settings["nodes"]
-    assert [each["id"] for each in told if each["client"] == said["client"]] in ([], ["n4"])
+    nodes = joining._decode(b64decode(msgspec.json.decode(answer.body)["welcome"])).settings["nodes"]
+    assert [each["id"] for each in nodes if each["client"] == said["client"]] in ([], ["n4"])
 
 
-def test_nobody_joins_before_all_nodes_work_at_the_feature_level() -> None:
+def test_no_node_joins_before_all_nodes_work_at_the_feature_level() -> None:
     script = Script()
     for machine in script.cluster.machines.values():
         machine.supported = 0

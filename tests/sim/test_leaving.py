@@ -34,12 +34,12 @@ def ask(script: Script, method: str, target: str, at: NodeId = N1) -> tuple[int,
     return answer.status, msgspec.json.decode(answer.body)
 
 
-def wish(script: Script, shard: ShardId, *homes: NodeId, at: NodeId = N1) -> None:
+def set_placement(script: Script, shard: ShardId, *nodes: NodeId, at: NodeId = N1) -> None:
     records, deadline = script.process(at).node.meta_records, script.world.now + 5
     written = spawn(
-        records.replace(placement_key(shard), lambda held: encode(DesiredPlacement(homes)), deadline)
+        records.replace(placement_key(shard), lambda held: encode(DesiredPlacement(nodes)), deadline)
     )
-    script.run_until(lambda: written.is_done, 5.0, "the wish is written")
+    script.run_until(lambda: written.is_done, 5.0, "the desired placement is written")
 
 
 def state_of(script: Script, name: NodeId) -> str | None:
@@ -64,7 +64,7 @@ def test_a_node_that_holds_nothing_is_removed_stops_and_stays_away(script: Scrip
     assert ask(script, "DELETE", "/v1/nodes/n4") == (200, {"moves": 0}), "asking again does no harm"
 
 
-def test_a_node_that_was_given_up_is_told_when_it_comes_back(script: Script) -> None:
+def test_a_node_that_was_removed_as_dead_learns_it_when_it_comes_back(script: Script) -> None:
     script.kill(N4)
     assert ask(script, "DELETE", "/v1/nodes/n4?dead=1") == (200, {"moves": 0})
     script.run(3.0)
@@ -88,7 +88,7 @@ def test_a_node_is_removed_when_its_replicas_have_gone_elsewhere(script: Script)
     written = script.fill(N1, 20)
     assert ask(script, "DELETE", "/v1/nodes/n3")[0] == 202
     for shard in (ShardId(0), META_SHARD):
-        wish(script, shard, N1, N2, N4)
+        set_placement(script, shard, N1, N2, N4)
     script.run_until(lambda: bool(script.exits), 20.0, "n3 stops")
     assert [(name, type(error)) for name, error in script.exits] == [(N3, Removed)]
     assert state_of(script, N3) is None
@@ -114,7 +114,7 @@ def test_a_node_that_slept_while_the_cluster_moved_away_finds_it_again(script: S
     for name in (N1, N2, N3):
         assert ask(script, "DELETE", f"/v1/nodes/{name}", at=later[0])[0] == 202
     for shard in (ShardId(0), META_SHARD):
-        wish(script, shard, *later, at=later[0])
+        set_placement(script, shard, *later, at=later[0])
     script.run_until(lambda: len(script.exits) == 3, 60.0, "the founders stop")
     script.restart(N4)
     script.run(5.0)

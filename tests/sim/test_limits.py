@@ -52,7 +52,7 @@ def test_a_check_that_was_held_up_is_charged_without_its_guard() -> None:
         assert spent_by_a_late_copy() == 1
 
 
-def test_a_request_that_is_judged_in_parts_is_charged_once_although_its_leader_dies() -> None:
+def test_a_request_that_is_evaluated_in_parts_is_charged_once_although_its_leader_dies() -> None:
     assert left_after_parts() == {100 - 40}
 
 

@@ -28,12 +28,12 @@ def copy_time_s(method=None):
     story.run(10.0)
     call()
     story.run(4.0)
-    story.wish(story.goal)
+    story.set_placement(story.goal)
     story.until(lambda: snapshots.receiver.bytes_received > 0)
     begun = story.world.now
     story.until(lambda: snapshots.installed)
     took_s = story.world.now - begun
-    story.check_whole()
+    story.check_complete()
     return took_s
 
 

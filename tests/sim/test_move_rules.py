@@ -25,13 +25,13 @@ def ask_before_anybody_knows(story: MoveStory) -> None:
     old = story.hosted(story.victim)
     assert old is not None
     story.cluster.network.sift = lambda source, target, message: None if _is_notice(message) else message
-    story.wish(story.goal)
+    story.set_placement(story.goal)
     story.until(lambda: steps.is_left_out(story.configuration(), old))
     leader = story.leader()
     assert leader is not None
     question = peer.MembershipQuestion(SHARD, old)
     leader.node.host.frames.handlers[peer.MembershipQuestion](story.victim, question)
-    story.check_whole()
+    story.check_complete()
 
 
 def _is_notice(message: peer.PeerMessage) -> bool:
@@ -41,7 +41,7 @@ def _is_notice(message: peer.PeerMessage) -> bool:
 
 def ask_as_a_learner(story: MoveStory) -> None:
     """A new replica that has not heard its leader yet asks whether it is a member."""
-    story.wish(story.goal)
+    story.set_placement(story.goal)
     story.until(lambda: story.hosted(story.target) is not None)
     learner, leader = story.hosted(story.target), story.leader()
     assert learner is not None
@@ -49,7 +49,7 @@ def ask_as_a_learner(story: MoveStory) -> None:
     leader.node.host.frames.handlers[peer.MembershipQuestion](
         story.target, peer.MembershipQuestion(SHARD, learner)
     )
-    story.check_whole()
+    story.check_complete()
     assert story.hosted(story.target) == learner
 
 
@@ -58,34 +58,34 @@ def keep_the_learner_empty(story: MoveStory) -> None:
     story.cluster.network.sift = lambda source, target, message: (
         None if isinstance(message, peer.CreateReplica) else message
     )
-    story.wish(story.goal)
+    story.set_placement(story.goal)
     story.until(lambda: bool(story.configuration().learners))
     story.run(5.0)
     assert story.target not in map(node_of, story.configuration().voters)
 
 
 def move_once(story: MoveStory) -> None:
-    story.wish(story.goal)
-    story.check_whole()
+    story.set_placement(story.goal)
+    story.check_complete()
 
 
 def repeat_an_order(story: MoveStory) -> None:
     """A node loses its replica, gets a new one, and then receives the old `DestroyReplica` again."""
     old = story.hosted(story.victim)
     assert old is not None
-    for homes in (story.goal, story.homes):
-        story.wish(homes)
+    for nodes in (story.goal, story.start_nodes):
+        story.set_placement(nodes)
         story.until(story.is_over)
     order = peer.DestroyReplica(SHARD, ReplicaId(old))
     story.process(story.victim).node.host.frames.handlers[peer.DestroyReplica](story.target, order)
-    story.check_whole()
+    story.check_complete()
 
 
 def change_your_mind_twice(story: MoveStory) -> None:
     """A move is started, cancelled, and started again."""
-    story.wish(story.goal)
+    story.set_placement(story.goal)
     story.until(lambda: story.hosted(story.target) is not None)
-    story.wish(story.homes)
+    story.set_placement(story.start_nodes)
     story.until(story.is_over)
     move_once(story)
 

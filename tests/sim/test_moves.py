@@ -33,8 +33,8 @@ def test_a_replica_moves_to_another_node(is_cut: bool, does_lead: bool) -> None:
     story = MoveStory(does_victim_lead=does_lead)
     if is_cut:
         cut_logs(story)
-    story.wish(story.goal)
-    story.check_whole()
+    story.set_placement(story.goal)
+    story.check_complete()
     assert story.process(story.target).node.snapshots.installed == int(is_cut)
     for node in story.cluster.config.node_ids():
         assert story.reply(node, "GET", "/v1/kv/key-20").body == b"needle-20"
@@ -43,22 +43,22 @@ def test_a_replica_moves_to_another_node(is_cut: bool, does_lead: bool) -> None:
 def test_an_only_replica_moves() -> None:
     """Regression: the only replica led, had no peer to transfer leadership to, and never moved."""
     story = MoveStory(nodes=2, replication=1, does_victim_lead=True)
-    story.wish(story.goal)
-    story.check_whole()
+    story.set_placement(story.goal)
+    story.check_complete()
     assert story.hosts() == [story.target]
 
 
 def test_a_move_is_one_request(story: MoveStory) -> None:
     body = msgspec.json.encode({"from": story.victim, "to": story.target})
-    homes = [story.target if node == story.victim else node for node in by_leader(story)]
+    nodes = [story.target if node == story.victim else node for node in by_leader(story)]
     answers = [story.reply(node, "POST", "/v1/shards/0/move", body) for node in (story.target, story.victim)]
     assert [answer.status for answer in answers] == [202, 202]
-    expected = {"shard": 0, "from": story.victim, "to": story.target, "homes": homes, "done": False}
+    expected = {"shard": 0, "from": story.victim, "to": story.target, "homes": nodes, "done": False}
     assert msgspec.json.decode(answers[0].body) == expected
     story.until(lambda: bool(moves(story)), 5.0)
     assert (moves(story)[0]["from"], moves(story)[0]["to"]) == (story.victim, story.target)
-    story.wished = tuple(homes)
-    story.check_whole()
+    story.desired = tuple(nodes)
+    story.check_complete()
     assert moves(story) == []
     answer = story.reply(story.target, "POST", "/v1/shards/0/move", body)
     assert (answer.status, msgspec.json.decode(answer.body)["done"]) == (200, True)
@@ -67,7 +67,7 @@ def test_a_move_is_one_request(story: MoveStory) -> None:
 def by_leader(story: MoveStory) -> list[NodeId]:
     leader = story.leader()
     assert leader is not None
-    return sorted(story.homes, key=lambda node: node != leader.name)
+    return sorted(story.start_nodes, key=lambda node: node != leader.name)
 
 
 def moves(story: MoveStory) -> list[dict[str, Any]]:
@@ -83,8 +83,8 @@ def test_the_meta_shard_moves_likewise(story: MoveStory) -> None:
     story.until(lambda: story.hosts(META_SHARD) == sorted([*held[1:], target]))
     story.run(3.0)
     # The node that lost its meta replica now follows the cluster's records through other nodes.
-    story.wish(story.goal)
-    story.check_whole()
+    story.set_placement(story.goal)
+    story.check_complete()
 
 
 @pytest.mark.parametrize(
@@ -108,14 +108,14 @@ def test_a_move_that_makes_no_sense_is_refused(
 @pytest.mark.slow
 def test_a_shard_moves_to_three_other_nodes_and_back_while_clients_write() -> None:
     story = MoveStory(nodes=6)
-    others = [node for node in story.cluster.config.node_ids() if node not in story.homes]
+    others = [node for node in story.cluster.config.node_ids() if node not in story.start_nodes]
     history = History()
     keys = [f"k{number}" for number in range(6)] + ["count-a"]
     clients = [Client(story.cluster, number, history, Random(number), keys) for number in range(6)]
     for client in clients:
         client.start()
-    for homes in (others, story.homes):
-        story.wish(homes)
+    for nodes in (others, story.start_nodes):
+        story.set_placement(nodes)
         story.until(story.is_over, 60.0)
     for client in clients:
         client.is_stopped = True
@@ -123,7 +123,7 @@ def test_a_shard_moves_to_three_other_nodes_and_back_while_clients_write() -> No
     history.close()
     assert not check(history.operations).violations
     assert sum(operation.outcome == "ok" for operation in history.operations) > 100
-    story.check_whole()
+    story.check_complete()
 
 
 # ---- crashes
@@ -131,7 +131,7 @@ def test_a_shard_moves_to_three_other_nodes_and_back_while_clients_write() -> No
 STEPS: dict[str, Callable[[MoveStory], bool]] = {
     "the learner is proposed": lambda story: story.is_proposed(),
     "the learner is committed": lambda story: bool(story.configuration().learners),
-    "the node was told": lambda story: story.is_told(),
+    "the node is notified": lambda story: story.is_notified(),
     "the new replica is hosted": lambda story: story.hosted(story.target) is not None,
     "the new replica acknowledges": lambda story: story.match_of_target() > 0,
     "the group is joint": lambda story: story.configuration().is_joint,
@@ -144,8 +144,8 @@ FATES = (
     ("leader", "is gone for good"),
     ("target", "comes back"),
     ("target", "is gone for good"),
-    ("old home", "comes back"),
-    ("old home", "is gone for good"),
+    ("old node", "comes back"),
+    ("old node", "is gone for good"),
     ("all", "comes back"),
 )
 
@@ -158,14 +158,14 @@ def test_a_move_survives_a_crash_when(step: str, fate: tuple[str, str], is_cut: 
     story = MoveStory(seed=sum(map(ord, step + victim)))
     if is_cut:
         cut_logs(story)
-    story.wish(story.goal)
+    story.set_placement(story.goal)
     story.until(lambda: STEPS[step](story))
     leader = story.leader()
     assert leader is not None
     names: dict[str, list[NodeId]] = {
         "leader": [leader.name],
         "target": [story.target],
-        "old home": [story.victim],
+        "old node": [story.victim],
         "all": list(story.cluster.config.node_ids()),
     }
     for name in names[victim]:
@@ -176,8 +176,8 @@ def test_a_move_survives_a_crash_when(step: str, fate: tuple[str, str], is_cut: 
             story.cluster.start(name)
     elif victim == "target":
         story.run(3.0)
-        story.wish(story.homes)
-    story.check_whole()
+        story.set_placement(story.start_nodes)
+    story.check_complete()
     alive = sorted(story.cluster.processes)[0]
     for number in range(40):
         assert story.reply(alive, "GET", f"/v1/kv/key-{number}").body == f"needle-{number}".encode()
@@ -186,31 +186,33 @@ def test_a_move_survives_a_crash_when(step: str, fate: tuple[str, str], is_cut: 
 # ---- replicas that must not be destroyed
 
 
-def test_pitfall_28_a_map_that_is_older_than_the_move_ends_nobody(story: MoveStory) -> None:
+def test_pitfall_28_a_map_that_is_older_than_the_move_destroys_no_replica(story: MoveStory) -> None:
     """The new replica's node sees only the old desired placement, and is cut off from the other voters."""
-    story.wish(story.goal)
+    story.set_placement(story.goal)
     story.until(story.is_over)
-    others = [home for home in story.goal if home != story.target]
-    cut = {(home, story.target) for home in others}
+    others = [node for node in story.goal if node != story.target]
+    cut = {(node, story.target) for node in others}
     story.cluster.network.cut |= cut | {(b, a) for a, b in cut}
     for name in (story.target, story.victim):
-        story.process(name).node.cluster_map.desired_placements[SHARD] = DesiredPlacement(tuple(story.homes))
+        story.process(name).node.cluster_map.desired_placements[SHARD] = DesiredPlacement(
+            tuple(story.start_nodes)
+        )
     story.run(10.0)
     assert story.hosted(story.target) is not None
     story.cluster.network.cut.clear()
-    story.check_whole()
+    story.check_complete()
 
 
-def test_a_home_that_slept_through_the_move_is_told_when_it_wakes() -> None:
+def test_a_node_that_slept_through_the_move_learns_of_it_when_it_wakes() -> None:
     story = MoveStory()
     story.stop(story.victim)
-    story.wish(story.goal)
+    story.set_placement(story.goal)
     story.until(story.has_swapped)
     for number in range(20):
         story.put(f"later-{number}", "x", story.goal[0])
     cut_logs(story)
     story.cluster.start(story.victim)
-    story.check_whole()
+    story.check_complete()
     story.stop(story.victim)
     story.cluster.start(story.victim)
     story.until(lambda: story.process(story.victim).node.is_ready)
@@ -221,9 +223,9 @@ def test_a_home_that_slept_through_the_move_is_told_when_it_wakes() -> None:
 def test_a_node_that_left_may_come_back_as_a_later_incarnation() -> None:
     story = MoveStory()
     before = story.hosted(story.victim)
-    for homes in (story.goal, story.homes):
-        story.wish(homes)
-        story.check_whole()
+    for nodes in (story.goal, story.start_nodes):
+        story.set_placement(nodes)
+        story.check_complete()
     after = story.hosted(story.victim)
     assert before is not None
     assert after == f"{story.victim}/3", "2 was the other node's"
@@ -233,7 +235,7 @@ def test_a_node_that_left_may_come_back_as_a_later_incarnation() -> None:
 def test_calls_by_a_replica_that_was_left_behind_reach_the_leader_of_today(method: str) -> None:
     """The removed replica keeps following its last leader until its election timeout."""
     story = MoveStory()
-    story.wish(story.goal)
+    story.set_placement(story.goal)
     story.until(story.has_swapped)
     leader = story.leader()
     assert leader is not None
@@ -249,32 +251,30 @@ def test_calls_by_a_replica_that_was_left_behind_reach_the_leader_of_today(metho
     assert story.hosted(story.victim) is not None
 
 
-def test_nothing_ends_while_no_leader_says_so() -> None:
+def test_no_replica_is_destroyed_without_a_leader() -> None:
     """With all links cut, every replica asks about its membership, and no node may answer."""
     story = MoveStory()
     names = story.cluster.config.node_ids()
     story.cluster.network.cut |= {(a, b) for a in names for b in names if a != b}
-    story.wish(story.goal)
+    story.set_placement(story.goal)
     story.run(10.0)
-    assert story.hosts() == story.homes
+    assert story.hosts() == story.start_nodes
     story.cluster.network.cut.clear()
-    story.check_whole()
+    story.check_complete()
 
 
-def test_a_wish_taken_back_ends_the_copy() -> None:
+def test_reverting_the_desired_placement_destroys_the_new_replica() -> None:
     story = MoveStory()
-    story.wish(story.goal)
+    story.set_placement(story.goal)
     story.until(lambda: story.hosted(story.target) is not None)
-    story.wish(story.homes)
-    story.check_whole()
+    story.set_placement(story.start_nodes)
+    story.check_complete()
 
 
 # ---- random faults
 
 
-CORPUS = {
-    205: "a copy that nobody wanted any more asked only nodes that did not lead, and barred its successor"
-}
+CORPUS = {205: "an orphaned replica asked only nodes that did not lead, and blocked its successor"}
 
 
 @pytest.mark.slow
@@ -297,7 +297,7 @@ def test_moves_under_random_faults_lose_nothing(seed: int) -> None:
         if rng.random() < 0.3:
             cut_logs(story)
         if rng.random() < 0.6:
-            story.wish(rng.sample(names, 3))
+            story.set_placement(rng.sample(names, 3))
         story.run(rng.uniform(0.0, 2.0))
         name, other = rng.sample(names, 2)
         if rng.random() < 0.5:
@@ -310,12 +310,12 @@ def test_moves_under_random_faults_lose_nothing(seed: int) -> None:
             cluster.network.cut.clear()
     faults.loss = faults.repeat = faults.reorder = 0.0
     story.until(lambda: story.leader() is not None)
-    if not story.wished:
-        story.wish(story.goal)
+    if not story.desired:
+        story.set_placement(story.goal)
     story.until(story.is_over, 60.0)
     for client in clients:
         client.is_stopped = True
     story.run(8.0)
     history.close()
     assert not check(history.operations).violations
-    story.check_whole()
+    story.check_complete()

@@ -258,7 +258,7 @@ def test_a_node_that_forgets_how_often_it_has_moved_is_lost_without_its_guard(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     _forget_where_everybody_was(monkeypatch)
-    monkeypatch.setattr(Addresses, "reconciled", lambda addresses, told: told)
+    monkeypatch.setattr(Addresses, "reconciled", lambda addresses, reported: reported)
     with pytest.raises(AssertionError, match="nobody finds it"):
         node_comes_back_elsewhere_right_after_the_founding(moves=2)
 

@@ -180,7 +180,7 @@ def follower_finds_its_log_damaged() -> None:
     _assert_kept(script, written)
     assert script.leader() == N1
     shards = script.ask(N2, "GET", "/v1/shards").body
-    assert b'"quarantined"' in shards, "nobody is told"
+    assert b'"quarantined"' in shards, "the quarantine is not reported"
     script.kill(N3)
     script.restart(N3)
     script.run(0.5)

@@ -52,7 +52,7 @@ class Figure8:
         script.run_until(lambda: self._has_old(N2), 1.0, "n2 has the entry")
         script.kill(N1)
 
-    def b_n5_leads_and_reaches_nobody(self) -> None:
+    def b_n5_leads_and_reaches_no_peer(self) -> None:
         self._only_campaigns(N5, reaches=())
         core = self.script.replica(N5).core
         self.script.run_until(lambda: core.is_leader and core.synced == core.last_index, 9.0, "n5 leads")
@@ -101,7 +101,7 @@ def figure_8() -> None:
     figure = Figure8()
     script = figure.script
     figure.a_n1_reaches_only_n2()
-    figure.b_n5_leads_and_reaches_nobody()
+    figure.b_n5_leads_and_reaches_no_peer()
     figure.c_n1_goes_on_with_the_old_entry()
     # Read what n1 has applied. Pretend that it heard a leader, or it would refuse the stale read.
     script.replica(N1).heard_at = script.process(N1).runtime.now()
@@ -204,7 +204,7 @@ def one_node_sees_the_other_follower_but_not_the_leader() -> None:
     script.check()
 
 
-def one_node_hears_nobody_and_comes_back() -> None:
+def one_node_is_deaf_and_comes_back() -> None:
     script = _led_by_n1()
     term = _term(script, N1)
     script.cut(N1, N3)
@@ -215,7 +215,7 @@ def one_node_hears_nobody_and_comes_back() -> None:
     script.check()
 
 
-def leader_is_heard_but_hears_nobody() -> None:
+def leader_is_deaf() -> None:
     script = _led_by_n1()
     script.cut(N2, N1)
     script.cut(N3, N1)
@@ -242,7 +242,7 @@ def _never_look_for_a_quorum(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(leader, "_check_quorum", lambda _core: True)
 
 
-def test_pitfall_21_a_node_that_cannot_see_the_leader_disturbs_nobody() -> None:
+def test_pitfall_21_a_node_that_cannot_see_the_leader_causes_no_election() -> None:
     one_node_sees_the_other_follower_but_not_the_leader()
 
 
@@ -255,26 +255,26 @@ def test_pitfall_21_a_node_that_cannot_see_the_leader_is_caught_without_its_guar
         one_node_sees_the_other_follower_but_not_the_leader()
 
 
-def test_pitfall_21_a_node_that_heard_nobody_disturbs_nobody_when_it_returns() -> None:
-    one_node_hears_nobody_and_comes_back()
+def test_pitfall_21_a_deaf_node_causes_no_election_when_it_returns() -> None:
+    one_node_is_deaf_and_comes_back()
 
 
 @pytest.mark.slow
 def test_pitfall_21_a_returning_node_is_caught_without_its_guard(monkeypatch: pytest.MonkeyPatch) -> None:
     _campaign_without_asking_first(monkeypatch)
     with pytest.raises(AssertionError, match="the leader was disturbed|a write had to wait"):
-        one_node_hears_nobody_and_comes_back()
+        one_node_is_deaf_and_comes_back()
 
 
-def test_pitfall_21_a_leader_that_hears_nobody_makes_way() -> None:
-    leader_is_heard_but_hears_nobody()
+def test_pitfall_21_a_deaf_leader_steps_down() -> None:
+    leader_is_deaf()
 
 
 @pytest.mark.slow
 def test_pitfall_21_a_deaf_leader_is_caught_without_its_guard(monkeypatch: pytest.MonkeyPatch) -> None:
     _never_look_for_a_quorum(monkeypatch)
     with pytest.raises(AssertionError, match="not within 8.0 s: somebody leads who is heard"):
-        leader_is_heard_but_hears_nobody()
+        leader_is_deaf()
 
 
 # --- 31: one shard loses its leader while the leader's node goes on

@@ -129,7 +129,7 @@ def an_attach_is_on_its_way_while_the_lease_is_revoked() -> None:
 # --- 43: the end of a lease arrives late and meets a new generation of the same id
 
 
-def an_end_is_late_and_meets_a_new_grant() -> None:
+def an_end_is_late_and_meets_a_new_generation() -> None:
     script, _home, other = _started()
     key = _key_on(script, other)
     _grant(script, 60.0)
@@ -150,7 +150,7 @@ def an_end_is_late_and_meets_a_new_grant() -> None:
 # --- 43: the node that announces the end of a lease to the shards dies
 
 
-def the_teller_dies_and_nobody_else_was_told() -> None:
+def the_announcing_node_dies() -> None:
     script, home, other = _started()
     key = _key_on(script, other)
     _grant(script, 2.0)
@@ -162,7 +162,7 @@ def the_teller_dies_and_nobody_else_was_told() -> None:
     script.network.sift = None
     script.run_until(script.cluster.has_all_leaders, 15.0, "all shards are led")
     script.run(4.0)
-    assert script.value(N3, key) is None, "nobody told the shard that the lease has ended"
+    assert script.value(N3, key) is None, "no node notified the shard that the lease has ended"
     script.check()
 
 
@@ -179,7 +179,7 @@ def _decide_without_home(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(attachments, "resolve", claim)
 
 
-def _leave_no_marks(patch: pytest.MonkeyPatch) -> None:
+def _leave_no_tombstones(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(lease_ends, "_write_tombstone", lambda batch, lease_id, generation: None)
 
 
@@ -201,14 +201,14 @@ def _end_by_id(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(lease_ends, "_write_tombstone", lambda batch, lease_id, generation: None)
 
 
-def _tell_once(patch: pytest.MonkeyPatch) -> None:
+def _announce_once(patch: pytest.MonkeyPatch) -> None:
     """Only the node that revokes or expires a lease notifies the shards; no successor follows up."""
     sweep = LeaseEnds.sweep
-    told: set[NodeId] = set()
+    announcers: set[NodeId] = set()
 
     def once(driver: LeaseEnds) -> None:
-        if driver._host.me == N1 or told:
-            told.add(driver._host.me)
+        if driver._host.me == N1 or announcers:
+            announcers.add(driver._host.me)
             if driver._host.me == N1:
                 sweep(driver)
 
@@ -219,11 +219,15 @@ SCHEDULES: dict[str, tuple[Callable[[], None], Remove, str]] = {
     "keepalives reach home only": (keepalives_reach_home_only, _decide_without_home, "died early"),
     "an attach passes a revoke": (
         an_attach_is_on_its_way_while_the_lease_is_revoked,
-        _leave_no_marks,
+        _leave_no_tombstones,
         "tied to a lease that had ended",
     ),
-    "a late end meets a new grant": (an_end_is_late_and_meets_a_new_grant, _end_by_id, "a late end took"),
-    "the teller dies": (the_teller_dies_and_nobody_else_was_told, _tell_once, "nobody told"),
+    "a late end meets a new grant": (
+        an_end_is_late_and_meets_a_new_generation,
+        _end_by_id,
+        "a late end took",
+    ),
+    "the announcer dies": (the_announcing_node_dies, _announce_once, "no node notified"),
 }
 
 

@@ -109,7 +109,7 @@ def a_late_copy_of_a_waiter_s_request_arrives() -> None:
     script.check()
 
 
-def _keep_no_marks(patch: pytest.MonkeyPatch) -> None:
+def _keep_no_tombstones(patch: pytest.MonkeyPatch) -> None:
     """Keep no tombstones: a claim without a queue entry is forgotten at once."""
     write_claim = Queue.write_claim
 
@@ -227,7 +227,7 @@ def _let_any_attempt_give_up(patch: pytest.MonkeyPatch) -> None:
 SCHEDULES: dict[str, tuple[Callable[[], None], tuple[Remove, ...]]] = {
     "a late copy of a waiter's request": (
         a_late_copy_of_a_waiter_s_request_arrives,
-        (_keep_no_marks, _forget_not_after),
+        (_keep_no_tombstones, _forget_not_after),
     ),
     "a caller hangs up": (a_caller_hangs_up_while_it_waits, (_do_not_withdraw,)),
     "the node of the next one dies": (the_node_of_a_waiter_dies, (_leave_grants_lying,)),
@@ -240,7 +240,7 @@ SCHEDULES: dict[str, tuple[Callable[[], None], tuple[Remove, ...]]] = {
 
 
 @pytest.mark.parametrize("name", SCHEDULES)
-def test_pitfall_44_nobody_unknown_comes_to_hold_a_lock(name: str) -> None:
+def test_pitfall_44_no_departed_client_holds_a_lock(name: str) -> None:
     SCHEDULES[name][0]()
 
 
@@ -280,10 +280,10 @@ def holders_follow_each_other_through_failovers() -> None:
 
 def _fence_by_a_count_of_the_queue(patch: pytest.MonkeyPatch) -> None:
     """Use the order in the queue as the fence. It restarts whenever the queue has been empty."""
-    stand = Queue.result_of
+    result_of = Queue.result_of
 
     def by_order(queue: Queue, order: int, entry: Any) -> Any:
-        result = stand(queue, order, entry)
+        result = result_of(queue, order, entry)
         return [*result[:2], order, *result[3:]] if result[1] else result
 
     patch.setattr(Queue, "result_of", by_order)
@@ -311,7 +311,7 @@ def an_overdue_lock_is_held_until_an_entry_ends_it() -> None:
     script.sift(lambda source, target, message: not (type(message) is AppendRequest and message.entries))
     script.run(1.5)
     found = script.ask(N1, "GET", PATH)
-    assert found.status == 200, "what is held for who wants it is held for who looks"
+    assert found.status == 200, "a read must show the lock as held while an acquire would wait"
     script.kill(N1)
     script.mend()
     script.run_until(lambda: script.leader() not in (None, N1), 15.0, "another leader")
@@ -320,7 +320,7 @@ def an_overdue_lock_is_held_until_an_entry_ends_it() -> None:
     taken = take(script, other, wait_s=4)
     assert taken["fence"] > held["fence"]
     kept = script.ask(other, "PUT", f"{PATH}/{held['token']}/keepalive")
-    assert kept.status == 404, "who lost a lock is told so"
+    assert kept.status == 404, "a keepalive of a lost lock must fail"
     script.check()
 
 
@@ -331,13 +331,13 @@ def _hide_overdue_holders(patch: pytest.MonkeyPatch) -> None:
     def hide(replica: Replica, call: Call, staleness_s: float | None = None) -> None:
         done = call.done
 
-        def judged(found: Any, error: BaseException | None) -> None:
+        def filtered(found: Any, error: BaseException | None) -> None:
             assert done is not None
             if call.payload[0] == "holder" and found.value and found.value[2] <= replica.known_clock_ms:
                 found = ReadAnswer(found.shard, None, found.clock_ms, found.staleness_s)
             done(found, error)
 
-        call.done = judged
+        call.done = filtered
         serve(replica, call, staleness_s)
 
     patch.setattr(Replica, "serve", hide)
@@ -390,9 +390,9 @@ def test_waiting_outlives_the_leader() -> None:
 
 def test_an_elected_leader_is_seen_by_a_watch_of_its_key() -> None:
     script = started()
-    office = "/v1/elections/boss"
+    election = "/v1/elections/boss"
     body = json.dumps({"value": "a", "ttl": 10}).encode()
-    first = script.ask(N2, "POST", office, body, JSON)
+    first = script.ask(N2, "POST", election, body, JSON)
     assert first.status == 200
     observer = script.send(
         N3,
@@ -401,10 +401,12 @@ def test_an_elected_leader_is_seen_by_a_watch_of_its_key() -> None:
         b"",
         {"If-None-Match": f'"{json.loads(first.body)["fence"]}"'},
     )
-    second = script.send(N1, "POST", office, json.dumps({"value": "b", "ttl": 10, "wait": 20}).encode(), JSON)
+    second = script.send(
+        N1, "POST", election, json.dumps({"value": "b", "ttl": 10, "wait": 20}).encode(), JSON
+    )
     script.run(0.5)
     assert not observer.is_done
-    script.ask(N3, "DELETE", f"{office}/{json.loads(first.body)['token']}")
+    script.ask(N3, "DELETE", f"{election}/{json.loads(first.body)['token']}")
     script.run_until(lambda: observer.is_done and second.is_done, 1.0, "both hear of it")
     assert observer.response is not None
     assert (observer.status, observer.response.body) == (200, b"b")

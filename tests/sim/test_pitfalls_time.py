@@ -109,7 +109,7 @@ def an_hour_on_an_idle_shard(fail_over: Callable[[Script], float]) -> None:
     script.check()
 
 
-def _tell_no_clocks(patch: pytest.MonkeyPatch) -> None:
+def _send_no_clocks(patch: pytest.MonkeyPatch) -> None:
     """Make a new leader resume the shard clock from the last entry."""
 
     def run_clock(replica: Replica, now: float) -> None:
@@ -135,9 +135,9 @@ def test_pitfall_42_a_ttl_of_an_hour_ends_at_one_hour_after_any_failovers(name: 
 @pytest.mark.parametrize(
     ("name", "remove"),
     [
-        ("the leader dies", _tell_no_clocks),
-        ("the leadership is handed around", _tell_no_clocks),
-        ("four leaders die one after the other", _tell_no_clocks),
+        ("the leader dies", _send_no_clocks),
+        ("the leadership is handed around", _send_no_clocks),
+        ("four leaders die one after the other", _send_no_clocks),
         ("all nodes lose power", _log_no_clocks),
     ],
 )
@@ -167,7 +167,7 @@ def leaders_change_faster_than_keys_die() -> None:
 
 def _begin_deadlines_anew(patch: pytest.MonkeyPatch) -> None:
     """Make a new leader resume the shard clock from the last entry, as if no time had passed since."""
-    _tell_no_clocks(patch)
+    _send_no_clocks(patch)
 
 
 def test_pitfall_04_a_ttl_outlasts_many_changes_of_leader() -> None:
@@ -259,7 +259,7 @@ def a_quick_crystal_was_cut_off() -> None:
     script.check()
 
 
-def test_pitfall_04_a_quick_crystal_ends_nothing_early() -> None:
+def test_pitfall_04_a_fast_clock_expires_nothing_early() -> None:
     a_quick_crystal_was_cut_off()
 
 
@@ -341,14 +341,14 @@ def _hide_what_is_overdue(patch: pytest.MonkeyPatch) -> None:
     def hide(replica: Replica, call: Call, staleness_s: float | None = None) -> None:
         done = call.done
 
-        def judged(answer: Any, error: BaseException | None) -> None:
+        def filtered(answer: Any, error: BaseException | None) -> None:
             assert done is not None
             item = answer.value if answer is not None and call.payload[0] == "get" else None
             if isinstance(item, list) and item[6] is not None and item[6] <= replica.known_clock_ms:
                 answer = ReadAnswer(answer.shard, None, answer.clock_ms, answer.staleness_s)
             done(answer, error)
 
-        call.done = judged
+        call.done = filtered
         serve(replica, call, staleness_s)
 
     patch.setattr(Replica, "serve", hide)

@@ -30,7 +30,7 @@ Remove = Callable[[pytest.MonkeyPatch], None]
 NODES = (N1, N2, N3)
 
 
-def _who(sequence: int) -> dict[str, str]:
+def _identity(sequence: int) -> dict[str, str]:
     return {"KV_Session": "d" * 32, "KV_Sequence": str(sequence)}
 
 
@@ -58,7 +58,7 @@ def one_vote_is_lost_and_a_reader_finishes() -> None:
         return message
 
     script.network.sift = lose_the_vote
-    answer = bank.transfer(N3, KV_Timeout="6s", **_who(1))
+    answer = bank.transfer(N3, KV_Timeout="6s", **_identity(1))
     bank.wait_until_held(0, 1)
     read = script.send(N1, "GET", f"/v1/kv/{bank.accounts[0]}", headers={"KV-Timeout": "3s"})
     script.run_until(lambda: read.is_done, 3.0, "the reader is answered")
@@ -68,7 +68,7 @@ def one_vote_is_lost_and_a_reader_finishes() -> None:
     script.run_until(lambda: answer.is_done, 6.0, "the coordinator learns of it")
     assert answer.status == 200, f"the coordinator did not learn that it is committed: {answer.response}"
     for at in NODES:
-        again = bank.transfer(at, KV_Timeout="6s", **_who(1))
+        again = bank.transfer(at, KV_Timeout="6s", **_identity(1))
         script.run_until(lambda again=again: again.is_done, 6.0, "the retry is answered")  # type: ignore[misc]
         assert again.status == 200, again.response
         assert "Idempotency-Replayed" in again.response.headers, "carried out again"  # type: ignore[union-attr]
@@ -116,7 +116,7 @@ def test_pitfall_32_a_commit_that_the_shards_have_forgotten_is_not_carried_out_a
 
 
 def test_pitfall_32_a_forgotten_commit_is_found_by_the_session_of_its_request() -> None:
-    assert coordinator_is_cut_off_until_its_commit_is_forgotten(**_who(1)) == 200
+    assert coordinator_is_cut_off_until_its_commit_is_forgotten(**_identity(1)) == 200
 
 
 def test_pitfall_32_a_forgotten_commit_is_not_repeated_when_shards_are_asked_in_order(
@@ -398,7 +398,7 @@ def transfers_are_tried_again_until_they_are_answered() -> None:
     script.network.sift = pass_most
     for sequence in range(1, 13):
         for attempt in range(30):
-            answer = bank.transfer(rng.choice(NODES), KV_Timeout="1500ms", **_who(sequence))
+            answer = bank.transfer(rng.choice(NODES), KV_Timeout="1500ms", **_identity(sequence))
             if sequence % 4 == 0 and attempt == 0:
                 victim = script.leader(sequence // 4 % 2) or N1
                 script.run(rng.uniform(0, 0.01))

@@ -214,14 +214,14 @@ def readers_of_different_age_share_a_replay() -> None:
     script.check()
 
 
-def _tell_all_that_is_read(patch: pytest.MonkeyPatch) -> None:
+def _deliver_all_that_is_read(patch: pytest.MonkeyPatch) -> None:
     """Deliver every event that a cursor reads to all its subscriptions, whatever their positions."""
-    tell = Feed._deliver
+    deliver = Feed._deliver
 
     def everything(feed: Feed, run: LogCursor, events: list[Any]) -> None:
         for part in run.interests.subscriptions:
             part.at = 0
-        tell(feed, run, events)
+        deliver(feed, run, events)
 
     patch.setattr(Feed, "_deliver", everything)
 
@@ -241,12 +241,12 @@ def a_watch_is_cut_amid_the_changes_of_one_revision() -> None:
     for seen in range(1, 7):
         rest = Stream(script, N2, f"?from={deletes[seen - 1]['pos']}")
         script.run(0.3)
-        told = [event["key"] for event in deletes[:seen]] + [event["key"] for event in rest.events]
-        assert told == [f"k{number}" for number in range(6)]
+        received = [event["key"] for event in deletes[:seen]] + [event["key"] for event in rest.events]
+        assert received == [f"k{number}" for number in range(6)]
     script.check()
 
 
-def _stand_behind_the_revision(patch: pytest.MonkeyPatch) -> None:
+def _position_after_the_revision(patch: pytest.MonkeyPatch) -> None:
     """Give each change the position after its whole revision."""
 
     def make(shard: Any, revision: int, *fields: Any) -> Event:
@@ -255,7 +255,7 @@ def _stand_behind_the_revision(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.node.watch.feed.Event", make)
 
 
-def _stand_before_the_revision(patch: pytest.MonkeyPatch) -> None:
+def _position_before_the_revision(patch: pytest.MonkeyPatch) -> None:
     """Encode only revisions in positions, so that a partly delivered revision counts as unseen."""
     patch.setattr(positions, "_packed", lambda at: positions.revision_of(at) - 1)
 
@@ -357,11 +357,11 @@ SCHEDULES: dict[str, tuple[int, Callable[[], None], tuple[Remove, ...]]] = {
         (_go_on_behind_the_gap, _read_what_is_left),
     ),
     "a node that is behind": (24, a_watch_begins_at_a_node_that_is_behind, (_begin_with_what_is_known_here,)),
-    "readers share": (24, readers_of_different_age_share_a_replay, (_tell_all_that_is_read,)),
+    "readers share": (24, readers_of_different_age_share_a_replay, (_deliver_all_that_is_read,)),
     "one revision": (
         24,
         a_watch_is_cut_amid_the_changes_of_one_revision,
-        (_stand_behind_the_revision, _stand_before_the_revision),
+        (_position_after_the_revision, _position_before_the_revision),
     ),
     "a slow reader": (24, a_reader_stops_and_reads_again, (_drop_what_does_not_fit,)),
     "list, then watch": (
@@ -377,7 +377,7 @@ def _named(number: int) -> list[str]:
 
 
 @pytest.mark.parametrize("name", _named(24))
-def test_pitfall_24_a_watch_is_told_every_change_once(name: str) -> None:
+def test_pitfall_24_a_watch_receives_every_change_once(name: str) -> None:
     SCHEDULES[name][1]()
 
 

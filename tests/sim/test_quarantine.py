@@ -47,7 +47,7 @@ def test_pitfall_29_a_damaged_replica_never_helps_to_elect(story: Story, is_last
     story.until(lambda: story.leader() is not None)
     story.run(2.0)
     assert story.rebuild(first, via=second).status == 202
-    story.check_whole()
+    story.check_complete()
     for number in range(81, 101):
         assert story.reply(first, "GET", f"/v1/kv/late-{number}").body == f"late-{number}".encode()
 
@@ -94,7 +94,7 @@ def test_a_replica_that_its_leader_proves_wrong_is_quarantined(
     story.run(2.0)
     assert story.hosted() is None, "no restart brings it back"
     assert story.rebuild().status == 202
-    story.check_whole()
+    story.check_complete()
 
 
 def test_a_damaged_replica_acknowledges_nothing_and_supports_no_leader(story: Story) -> None:
@@ -111,7 +111,7 @@ def test_a_damaged_replica_acknowledges_nothing_and_supports_no_leader(story: St
     assert story.leader() is None, "check-quorum counts no damaged replica"
 
 
-def test_a_copy_in_the_making_answers_no_reads_of_its_own(story: Story) -> None:
+def test_an_incomplete_replica_serves_no_reads_from_its_own_state(story: Story) -> None:
     """An empty learner hears its leader, but must not conclude that it is fresh enough for stale reads."""
     story.lose_replica()
     cut_logs(story)
@@ -122,4 +122,4 @@ def test_a_copy_in_the_making_answers_no_reads_of_its_own(story: Story) -> None:
         for consistency in ("stale", "linearizable"):
             answer = story.reply(N1, "GET", f"/v1/kv/key-20?consistency={consistency}")
             assert (answer.status, answer.body) == (200, b"needle-20")
-    story.check_whole()
+    story.check_complete()

@@ -154,7 +154,7 @@ def run(raft_trace: io.BytesIO | None) -> World:
 
 
 def write(cluster: SimCluster) -> None:
-    """Some writes at every node, whatever becomes of them."""
+    """Send some writes to every node, and ignore their outcomes."""
     for name in list(cluster.processes):
         for number in range(10):
             cluster.request(name, "PUT", f"/v1/kv/{name}-{number}", {}, b"v", lambda response: None)

@@ -18,7 +18,7 @@ from tests.sim.cluster import DATA
 from tests.sim.rebuild_story import N1, N2, N3, NEW, OLD, SHARD, WAL, Story, cut_logs
 from tests.support.shares import few
 
-# ---- the plain course
+# ---- without faults
 
 
 @pytest.mark.parametrize("is_cut", [False, True], ids=["by log", "by snapshot"])
@@ -35,7 +35,7 @@ def test_a_quarantined_replica_is_rebuilt_by_one_request(story: Story, is_cut: b
         "replica": "n1/2",
         "role": "learner",
     }
-    story.check_whole()
+    story.check_complete()
     assert story.process(N1).node.snapshots.installed == int(is_cut)
     assert sorted(role for _node, role in story.roles()) == ["follower", "follower", "leader"]
     assert story.reply(N1, "GET", "/v1/kv/key-20").body == b"needle-20"
@@ -59,7 +59,7 @@ def test_clients_notice_nothing_of_a_rebuild(story: Story) -> None:
     verdict = check(history.operations)
     assert not verdict.violations
     assert sum(operation.outcome == "ok" for operation in history.operations) > 100
-    story.check_whole()
+    story.check_complete()
 
 
 # ---- crashes
@@ -67,7 +67,7 @@ def test_clients_notice_nothing_of_a_rebuild(story: Story) -> None:
 STEPS: dict[str, Callable[[Story], bool]] = {
     "the learner is proposed": lambda story: NEW in story.proposed(),
     "the learner is committed": lambda story: NEW in story.configuration().learners,
-    "the node was told": lambda story: story.quarantine_knows(2),
+    "the node is notified": lambda story: story.quarantine_knows(2),
     "the replica is hosted": lambda story: story.hosted() == NEW,
     "the replica acknowledges": lambda story: story.match_of_new() > 0,
     "the group is joint": lambda story: story.configuration().is_joint,
@@ -96,12 +96,12 @@ def test_a_rebuild_survives_a_crash_when(step: str, victim: str, is_cut: bool) -
         story.cluster.start(name)
     story.until(lambda: story.leader() is not None)
     if NEW not in story.configuration().members():
-        # Nothing was committed, and nobody was told that anything would happen.
+        # Nothing was committed, and the request was not acknowledged.
         assert step in ("the learner is proposed", "the learner is committed")
         story.run(3.0)
         if NEW not in story.configuration().members():
             assert story.rebuild(via=N3).status == 202
-    story.check_whole()
+    story.check_complete()
     for number in range(40):
         assert story.reply(N1, "GET", f"/v1/kv/key-{number}").body == f"needle-{number}".encode()
 
@@ -173,7 +173,7 @@ def test_a_halted_replica_is_rebuilt_and_its_mark_outlives_the_process(story: St
     story.cluster.start(N1)
     story.until(lambda: story.process(N1).node.is_ready)
     assert story.hosted() == NEW
-    story.check_whole()
+    story.check_complete()
 
 
 def test_a_replica_that_recovers_by_a_restart_stays_and_its_learner_goes(story: Story) -> None:
@@ -206,14 +206,14 @@ def test_a_healthy_replica_is_not_rebuilt(story: Story) -> None:
     assert story.configuration().learners == ()
 
 
-def test_only_a_home_of_the_shard_is_rebuilt() -> None:
+def test_only_a_desired_node_of_the_shard_is_rebuilt() -> None:
     story = Story(nodes=4)
-    homes = {node for node in story.cluster.config.node_ids() if story.hosted(node) is not None}
-    (stranger,) = set(story.cluster.config.node_ids()) - homes
-    answer = story.rebuild(stranger, via=min(homes))
+    hosts = {node for node in story.cluster.config.node_ids() if story.hosted(node) is not None}
+    (stranger,) = set(story.cluster.config.node_ids()) - hosts
+    answer = story.rebuild(stranger, via=min(hosts))
     assert answer.status == 400
     assert f"{stranger} has no replica of shard 0" in msgspec.json.decode(answer.body)["detail"]
-    assert story.rebuild(NodeId("n9"), via=min(homes)).status == 400
+    assert story.rebuild(NodeId("n9"), via=min(hosts)).status == 400
 
 
 def test_without_a_majority_of_other_voters_nothing_is_begun(story: Story) -> None:
@@ -227,7 +227,7 @@ def test_without_a_majority_of_other_voters_nothing_is_begun(story: Story) -> No
     story.until(lambda: story.leader() is not None)
     story.run(2.0)
     assert story.rebuild().status == 202
-    story.check_whole()
+    story.check_complete()
 
 
 def test_a_node_that_is_down_cannot_be_copied_to(story: Story) -> None:
@@ -246,7 +246,7 @@ def test_asking_twice_is_asking_once(story: Story) -> None:
     ]
     story.until(lambda: all(answers))
     assert {answer[0].status for answer in answers if answer[0] is not None} <= {200, 202}
-    story.check_whole()
+    story.check_complete()
 
 
 # ---- cleanup
@@ -256,7 +256,7 @@ def test_a_destroyed_replica_leaves_neither_log_nor_directory_behind(story: Stor
     """A damaged replica keeps its entries; once destroyed they must not hold the log for ever."""
     story.lose_replica()
     assert story.rebuild().status == 202
-    story.check_whole()
+    story.check_complete()
     node = story.process(N1).node
     for number in range(300):
         story.put(f"more-{number % 20}", "x" * 1000)
@@ -279,7 +279,7 @@ def test_a_destroyed_replica_leaves_neither_log_nor_directory_behind(story: Stor
     assert len(set(story.cluster.state_hashes()[SHARD].values())) == 1
 
 
-def test_a_late_word_for_another_incarnation_destroys_nothing(story: Story) -> None:
+def test_a_late_message_for_another_incarnation_destroys_nothing(story: Story) -> None:
     story.lose_replica()
     quarantine = story.process(N1).node.quarantine
     on_message = story.process(N1).node.host.frames.handlers
@@ -288,12 +288,12 @@ def test_a_late_word_for_another_incarnation_destroys_nothing(story: Story) -> N
     story.run(1.0)
     assert list(quarantine.copies) == [(SHARD, 1)]
     assert story.rebuild().status == 202
-    story.check_whole()
+    story.check_complete()
     for replica in (OLD, ReplicaId("n2/1"), ReplicaId("n1/9")):
         on_message[peer.DestroyReplica](N2, peer.DestroyReplica(SHARD, replica))
         on_message[peer.CreateReplica](N2, peer.CreateReplica(SHARD, replica if replica == OLD else NEW))
     story.run(2.0)
-    story.check_whole()
+    story.check_complete()
 
 
 # ---- random faults
@@ -341,4 +341,4 @@ def test_a_rebuild_under_random_faults_loses_nothing(seed: int) -> None:
     story.run(8.0)
     history.close()
     assert not check(history.operations).violations
-    story.check_whole()
+    story.check_complete()

@@ -39,7 +39,7 @@ def done(script: Script, step: str, at: NodeId = N1, **fields: Any) -> Any:
     return msgspec.json.decode(response.body)
 
 
-def judge_anew(script: Script) -> None:
+def reset_invariants(script: Script) -> None:
     """Reset the invariant checker: the old members, and entries that only they had, no longer count."""
     script.world.after_event = ClusterInvariants(script.cluster, script.violations).after_event
 
@@ -52,7 +52,7 @@ def lose(script: Script, *names: NodeId) -> None:
 def recover(script: Script) -> list[Any]:
     """Run all steps of the recovery, and return the torn transactions."""
     done(script, "take", dead=DEAD)
-    judge_anew(script)
+    reset_invariants(script)
     torn: list[Any] = done(script, "settle")["torn"]
     done(script, "open")
     return torn
@@ -140,13 +140,13 @@ def test_a_transaction_of_which_only_one_part_is_left_is_named() -> None:
     bank.settle()
 
 
-def test_nobody_is_served_before_transactions_are_settled() -> None:
+def test_no_request_is_served_before_transactions_are_settled() -> None:
     bank = Bank()
     script = bank.script
     lose(script, N2, N3)
     script.run(2.0)
     done(script, "take", dead=DEAD)
-    judge_anew(script)
+    reset_invariants(script)
 
     def statuses() -> set[int]:
         return {
@@ -251,7 +251,7 @@ def test_shards_that_have_kept_their_majority_go_on_meanwhile(seed: int) -> None
     assert 0 < len(lost) < 8
     serving = next(account for number, account in enumerate(accounts) if number not in lost)
     done(script, "take", N4, dead=DEAD)
-    judge_anew(script)
+    reset_invariants(script)
     assert script.get(N4, serving).status == 200
     torn = done(script, "settle", N5)["torn"]
     done(script, "open")
@@ -279,7 +279,7 @@ def test_older_copies_are_put_aside_and_made_anew() -> None:
     for row in done(script, "plan", N4, dead=dead)["shards"]:
         assert (row["node"], row["aside"]) == (N1, [N4])
     done(script, "take", N4, dead=dead)
-    judge_anew(script)
+    reset_invariants(script)
     done(script, "settle", N4)
     done(script, "open", N4)
     files = script.cluster.machines[N4].files
@@ -312,7 +312,7 @@ def test_a_crash_at_any_step_leaves_a_recovery_that_goes_on(step: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("dead", "is_told"),
+    ("dead", "is_notified"),
     [
         (["n3"], "n2 does not answer"),
         (["n1", "n2", "n3"], "it is not dead"),
@@ -320,7 +320,7 @@ def test_a_crash_at_any_step_leaves_a_recovery_that_goes_on(step: int) -> None:
         ([], "name the nodes that are dead"),
     ],
 )
-def test_what_can_not_be_is_refused(dead: list[str], is_told: str) -> None:
+def test_what_can_not_be_is_refused(dead: list[str], is_notified: str) -> None:
     script = Script(seed=10)
     script.start()
     script.run(1.0)
@@ -329,7 +329,7 @@ def test_what_can_not_be_is_refused(dead: list[str], is_told: str) -> None:
         response = ask(script, step, dead=dead)
         assert response is not None
         assert response.status in (400, 409)
-        assert is_told in response.body.decode()
+        assert is_notified in response.body.decode()
 
 
 def test_a_node_that_answers_is_not_dead() -> None:
@@ -343,13 +343,13 @@ def test_a_node_that_answers_is_not_dead() -> None:
     script.check()
 
 
-def test_a_shard_without_a_copy_is_a_refusal_that_nobody_retries() -> None:
+def test_a_shard_without_a_copy_is_a_refusal_that_is_not_retried() -> None:
     script = Script(nodes=5, shards=8)
     script.start()
-    homes = next(each for each in script.process(N1).node.router.desired_nodes.values() if N1 not in each)
-    lose(script, *homes)
+    nodes = next(each for each in script.process(N1).node.router.desired_nodes.values() if N1 not in each)
+    lose(script, *nodes)
     script.run(4.0)
-    response = ask(script, "take", dead=list(homes))
+    response = ask(script, "take", dead=list(nodes))
     assert response is not None
     problem = msgspec.json.decode(response.body)
     assert "no copy is left" in problem["detail"]

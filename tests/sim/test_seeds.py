@@ -21,14 +21,14 @@ ROOT = Path(__file__).parents[2]
 CORPUS = {
     2: "a repeated frame of a forwarded write without identity was a second write",
     7: "a write queued during a hand-over was sent back into the same queue for ever",
-    10: "the retry of a check told the verdict of one policy under the name of another",
-    17: "a key was tied to the revoked grant of a lease that had been granted again, and went with it",
-    43: "a key was tied to a lease of which somebody had been told that it had ended",
+    10: "the retry of a check returned the verdict of one policy under the name of another",
+    17: "a key was attached to the revoked generation of a re-granted lease, and was deleted with it",
+    43: "a key was attached to a lease that a client had already seen end",
     67: "a lease read showed less than a follower had shown, for the leader's disk was slow",
-    273: "a leader that woke from a pause dated an old round anew and read under a lease of its own making",
+    273: "a leader that woke from a pause restamped an old round and so gave itself a lease",
     163: "a lock just granted was withdrawn by an attempt that had come before",
     219: "a follower long cut off had a clock ahead of its leader's, and led: a lock ended early",
-    1489: "a snapshot was dropped as unused while its receiver waited for its pace: a shard stood still",
+    1489: "a snapshot was dropped as unused while its receiver waited for its pace: a shard stalled",
     1737: "a killed process left its identity to the page cache, and the next one's power cut took it",
 }
 """Seeds that once failed. Any change of the product alters a seed's run, so each bug has its own test too."""

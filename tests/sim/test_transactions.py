@@ -12,7 +12,7 @@ from tests.sim.bank import OPENING, Bank, get, incr, put
 from tests.sim.script import N1, N2, N3, Pending
 from tests.support.shares import few, few_rows
 
-WHO = {"KV_Session": "c" * 32, "KV_Sequence": "1"}
+IDENTITY = {"KV_Session": "c" * 32, "KV_Sequence": "1"}
 
 
 def _is_step(message: peer.PeerMessage) -> bool:
@@ -46,11 +46,11 @@ class Assassin:
 
 
 def _transfer_with_a_death(
-    step: int, victim: NodeId, accounts: tuple[int, int], who: dict[str, str]
+    step: int, victim: NodeId, accounts: tuple[int, int], identity: dict[str, str]
 ) -> tuple[Bank, Pending, bool]:
     bank = Bank(seed=step)
     assassin = Assassin(bank, victim, step)
-    answer = bank.transfer(victim, *accounts, **who)
+    answer = bank.transfer(victim, *accounts, **identity)
     bank.script.run(0.6)
     bank.script.network.sift = None
     if assassin.has_struck:
@@ -64,24 +64,24 @@ def _transfer_with_a_death(
     few_rows([(N3, (0, 1)), (N1, (0, 1)), (N2, (0, 1))], 3),
     ids=["leads-none", "leads-the-first", "leads-the-second"],
 )
-@pytest.mark.parametrize("who", few([WHO, {}], 1), ids=["again", "once"])
+@pytest.mark.parametrize("identity", few([IDENTITY, {}], 1), ids=["again", "once"])
 def test_transfer_whose_coordinator_dies_happens_whole_or_not_at_all(
-    victim: NodeId, accounts: tuple[int, int], who: dict[str, str]
+    victim: NodeId, accounts: tuple[int, int], identity: dict[str, str]
 ) -> None:
     ends = set()
     for step in range(1, 200):
-        bank, answer, was_killed = _transfer_with_a_death(step, victim, accounts, who)
-        if who:
+        bank, answer, was_killed = _transfer_with_a_death(step, victim, accounts, identity)
+        if identity:
             # Retry at another node at once, while the dead coordinator's prepares still exist.
             other = N2 if victim == N1 else N1
-            again = bank.transfer(other, *accounts, KV_Timeout="8s", **who)
+            again = bank.transfer(other, *accounts, KV_Timeout="8s", **identity)
             bank.script.run_until(lambda again=again: again.is_done, 9.0, "the retry is answered")  # type: ignore[misc]
             assert again.status == 200, f"step {step}: {again.response}"
         bank.settle()
         moved = OPENING - bank.balances()[accounts[0]]
         assert bank.balances()[accounts[1]] == OPENING + moved, f"step {step}: torn"
         assert moved in (0, 1), f"step {step}: moved {moved}"
-        if answer.status == 200 or who:
+        if answer.status == 200 or identity:
             assert moved == 1, f"step {step}: an acknowledged transfer is lost"
         ends.add((was_killed, moved))
         if not was_killed:
@@ -89,10 +89,12 @@ def test_transfer_whose_coordinator_dies_happens_whole_or_not_at_all(
     else:
         raise AssertionError("the transfer has no last step")
     assert (False, 1) in ends
-    assert who or ends >= {(True, 0), (True, 1)}, "some deaths come before the decision and some after it"
+    assert identity or ends >= {(True, 0), (True, 1)}, (
+        "some deaths come before the decision and some after it"
+    )
 
 
-def test_everybody_dies_after_the_votes() -> None:
+def test_all_nodes_die_after_the_votes() -> None:
     bank = Bank()
     answer = bank.transfer(N3)
     bank.wait_until_held(0, 1)

@@ -70,7 +70,7 @@ class TxnClient(Caller):
         self.element = 0
         self.loyalty = 0.3
         self.wrong_sums: list[str] = []
-        self.is_judge = False
+        self.checks_final_state = False
         """Whether this client also checks the final state of the cluster."""
 
     def ask_next(self) -> None:
@@ -93,7 +93,7 @@ class TxnClient(Caller):
     def _is_patient(self) -> bool:
         return self.world.now < self.cluster.patient_until
 
-    def patience_s(self) -> float:
+    def timeout_s(self) -> float:
         return max(self.attempt_s, PATIENT_S) if self._is_patient() else self.attempt_s
 
     # ---- operations ------------------------------------------------------------------------------
@@ -197,8 +197,8 @@ class TxnClient(Caller):
 
     # ---- the verdict -----------------------------------------------------------------------------
 
-    def judge(self) -> list[str]:
-        return self.wrong_sums + (self._left_behind() + self._wrong_ends() if self.is_judge else [])
+    def check(self) -> list[str]:
+        return self.wrong_sums + (self._left_behind() + self._wrong_ends() if self.checks_final_state else [])
 
     def _wrong_ends(self) -> list[str]:
         """Check that every set of accounts has its original sum in the end, including retired sets."""

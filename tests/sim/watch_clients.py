@@ -174,7 +174,7 @@ class WatchClient(Caller):
     def _list(self) -> None:
         def listed(response: Response | None) -> None:
             if response is not None and response.status == 200:
-                self._stand_at(parse(response.body)["pos"])
+                self._move_to(parse(response.body)["pos"])
             self.world.after(self.rng.uniform(0.05, 0.5), self.ask_next)
 
         if self.cluster.request(self.node(), "GET", "/v1/kv?limit=2", {}, b"", listed) is None:
@@ -252,8 +252,8 @@ class WatchClient(Caller):
         kind, position = line["type"], line.get("pos")
         if kind == "start":
             if self._position is None:
-                self._stand_at(position)
-            elif unseal(position, self._shards, self._looks_at) != self._stands_at():
+                self._move_to(position)
+            elif unseal(position, self._shards, self._looks_at) != self._positions():
                 self.wrong.append(f"asked to go on from {self._position}, it began at {position}")
         elif kind == "compacted":
             self.cluster.states["watch told of compaction"] += 1
@@ -268,37 +268,35 @@ class WatchClient(Caller):
         seen.append((kind, line["key"], line.get("value")))
         self.cluster.states["change watched"] += 1
 
-    def _stands_at(self) -> dict[ShardId, At]:
+    def _positions(self) -> dict[ShardId, At]:
         assert self._position is not None
         return unseal(self._position, self._shards, self._looks_at)
 
-    def _stand_at(self, position: str) -> None:
+    def _move_to(self, position: str) -> None:
         self._position = position
-        self._wanted_from = self._stands_at()
+        self._wanted_from = self._positions()
 
     def _note_gaps(self, position: str) -> None:
-        for shard, at in self._stands_at().items():
+        for shard, at in self._positions().items():
             goes_on = unseal(position, self._shards, self._looks_at)[shard]
             if goes_on > at:
                 self._gaps.setdefault(shard, []).append((at, goes_on))
 
     # ---- the verdict -----------------------------------------------------------------------------
 
-    def judge(self) -> list[str]:
+    def check(self) -> list[str]:
         who = f"watch {self.number} of {self.target or 'everything'}"
         failures = [f"{who}: {wrong}" for wrong in self.wrong]
         if self.truth.missed:
             self.cluster.count("watches_not_judged")
         if self._position is None or self.truth.missed:
             return failures
-        stands_at = self._stands_at()
+        reached = self._positions()
         for shard in self._looks_at:
             newest = self.truth.newest.get(shard, 0)
-            if revision_of(stands_at[shard]) <= newest and self._misses_any(shard, stands_at[shard]):
-                failures.append(
-                    f"{who}: shard {shard} is at {newest}, it was told no further than {stands_at}"
-                )
-            failures += [f"{who}: {wrong}" for wrong in self._compare(shard, stands_at[shard])]
+            if revision_of(reached[shard]) <= newest and self._misses_any(shard, reached[shard]):
+                failures.append(f"{who}: shard {shard} is at {newest}, the watch reached only {reached}")
+            failures += [f"{who}: {wrong}" for wrong in self._compare(shard, reached[shard])]
         return failures
 
     def _is_wanted(self, key: str) -> bool:
@@ -320,18 +318,18 @@ class WatchClient(Caller):
             and self._is_wanted(change[2])
             and not any(start <= change[0] < end for start, end in gaps)
         ]
-        told = self._seen.get(shard, [])
-        if told == [change[1:] for change in wanted]:
+        received = self._seen.get(shard, [])
+        if received == [change[1:] for change in wanted]:
             return []
         first = next(
             (
                 number
-                for number, (one, other) in enumerate(zip(told, wanted, strict=False))
+                for number, (one, other) in enumerate(zip(received, wanted, strict=False))
                 if one != other[1:]
             ),
-            min(len(told), len(wanted)),
+            min(len(received), len(wanted)),
         )
         return [
-            f"shard {shard}: told {len(told)} changes of {len(wanted)}, "
-            f"number {first} is {told[first : first + 1]} and not {wanted[first : first + 1]}"
+            f"shard {shard}: received {len(received)} changes of {len(wanted)}, "
+            f"number {first} is {received[first : first + 1]} and not {wanted[first : first + 1]}"
         ]

@@ -30,7 +30,7 @@ def test_process_that_dies_of_the_fault_before_anybody_looked_was_hit(
         writer.stdout.readline()
         with injection.Injection(writer.pid, "pwrite64", "error=EIO", tmp_path / "record") as fault:
             assert writer.wait(60) != 0
-        assert fault.bites > 0
+        assert fault.effects > 0
 
 
 def test_process_that_is_gone_cannot_be_hit(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from chaos.checkers.linearizability import check
 from chaos.faults.nemesis import Fault, Nemesis
 from chaos.history import Operation
 from chaos.report import page, write_report
-from chaos.run import INCONCLUSIVE, OK, VIOLATION, Outcome, Plan, judge, run, successes_by_phase
+from chaos.run import INCONCLUSIVE, OK, VIOLATION, Outcome, Plan, evaluate, run, successes_by_phase
 from chaos.targets.cluster import Cluster, TargetError
 from chaos.workloads import WORKLOADS, Workload
 from tests.unit.chaos.scripted_server import Answer, scripted
@@ -40,12 +40,12 @@ def outcome(
         successes_by_phase(history, PHASES),
         unexpected or Counter(),
     )
-    judge(judged)
+    evaluate(judged)
     return judged
 
 
 def bitten(kind: str = "kill") -> Fault:
-    return Fault(kind, ["n1"], 6.0, 8.0, bites=1, proof="1 processes replaced by new ones")
+    return Fault(kind, ["n1"], 6.0, 8.0, effects=1, proof="1 processes replaced by new ones")
 
 
 def test_a_run_with_load_in_every_phase_and_faults_that_bit_is_good() -> None:

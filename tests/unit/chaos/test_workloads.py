@@ -9,7 +9,7 @@ import pytest
 import chaos.workloads
 from chaos.checkers.linearizability import check
 from chaos.history import Operation
-from chaos.run import Outcome, Plan, judge
+from chaos.run import Outcome, Plan, evaluate
 from chaos.workloads import WORKLOADS, Workload
 
 
@@ -37,5 +37,5 @@ def test_what_a_workload_finds_is_a_violation(monkeypatch: pytest.MonkeyPatch) -
     plan = Plan(workload="holders", nemeses=(), faults_s=1, seed=1)
     history = [Operation(0, "lock", "k", None, 0, 1, "ok"), Operation(1, "lock", "k", None, 2, 3, "ok")]
     outcome = Outcome(plan, history, [], [], check(history), {}, Counter())
-    judge(outcome)
+    evaluate(outcome)
     assert outcome.wrong == ["2 holders"]

@@ -27,13 +27,13 @@ BACK_SHARE = 0.3
 """Share of the restarts that roll back to the old release."""
 
 
-class Renewal:
+class RollingUpgrade:
     def __init__(self, faults: Faults, rng: Random) -> None:
         self._faults = faults
         self._cluster = faults.cluster
         self._rng = rng
         self.is_on = rng.random() < SHARE
-        self._is_founded = self._renews_all = self._is_upgraded = False
+        self._is_founded = self._upgrades_all = self._is_upgraded = False
         if self.is_on:
             for machine in self._cluster.machines.values():
                 machine.supported = 0
@@ -42,7 +42,7 @@ class Renewal:
         """Mix the releases during the first half of the faults, then finish the upgrade."""
         if self.is_on:
             self._is_founded = True
-            self._cluster.world.after(fault_s / 2, self._renew_all)
+            self._cluster.world.after(fault_s / 2, self._upgrade_all)
             self._step()
 
     def before_start(self, name: NodeId) -> None:
@@ -51,8 +51,8 @@ class Renewal:
             goes_back = not self._faults.is_healing and self._rng.random() < BACK_SHARE
             self._cluster.machines[name].supported = 0 if goes_back else SUPPORTED
 
-    def _renew_all(self) -> None:
-        self._renews_all = True
+    def _upgrade_all(self) -> None:
+        self._upgrades_all = True
 
     def _step(self) -> None:
         """Restart one node that runs the old release. If none is left, request the new feature level."""
@@ -63,9 +63,9 @@ class Renewal:
         old = [process for _, process in processes if process.node.features.supported < SUPPORTED]
         if not self._cluster.has_all_leaders():
             return
-        if old and (self._renews_all or self._rng.random() < BACK_SHARE):
+        if old and (self._upgrades_all or self._rng.random() < BACK_SHARE):
             self._faults.end(self._rng.choice(old), power_loss=False)
-        elif self._renews_all and processes:
+        elif self._upgrades_all and processes:
             name = self._rng.choice(processes)[0]
             self._cluster.request(
                 name, "POST", "/v1/cluster/upgrade", {"KV-Timeout": "2s"}, b"", self._on_answer
@@ -76,7 +76,7 @@ class Renewal:
             self._is_upgraded = True
             self._cluster.states["feature level raised"] += 1
 
-    def judge(self) -> list[str]:
+    def check(self) -> list[str]:
         """Check, after healing and a rest, that all nodes are at the new feature level."""
         levels = {name: process.node.features.level for name, process in self._cluster.processes.items()}
         if set(levels.values()) != {SUPPORTED}:
@@ -103,7 +103,7 @@ class ReleaseWatch:
         def received(source: NodeId, lane: Lane, frame: bytes) -> None:
             nonlocal looked_at
             for message in peer.decode(frame):
-                self._judge(above, message, f"{who} gets")
+                self._check_message(above, message, f"{who} gets")
             on_frame(source, lane, frame)
             meta = host.replicas.get(META_SHARD)
             if meta is not None and meta.machine.applied > looked_at:
@@ -117,7 +117,7 @@ class ReleaseWatch:
         if failure not in self._failures:
             self._failures.append(failure)
 
-    def _judge(self, above: Features, message: peer.PeerMessage, who: str) -> None:
+    def _check_message(self, above: Features, message: peer.PeerMessage, who: str) -> None:
         if type(message) in above.messages:
             self._fail(f"{who} a {type(message).__name__}")
         try:
@@ -126,11 +126,11 @@ class ReleaseWatch:
             elif isinstance(message, peer.ForwardRead | peer.ForwardWait):
                 above.check_query(msgspec.msgpack.decode(message.query)[0])
             elif isinstance(message, peer.RaftMessages):
-                self._judge_entries(above, message)
+                self._check_entries(above, message)
         except Unsupported:
             self._fail(f"{who} a {type(message).__name__} with what it does not know")
 
-    def _judge_entries(self, above: Features, envelope: peer.RaftMessages) -> None:
+    def _check_entries(self, above: Features, envelope: peer.RaftMessages) -> None:
         is_meta = envelope.shard == META_SHARD
         if not above.ops and not is_meta:
             return
