@@ -118,7 +118,7 @@ def _send_no_clocks(patch: pytest.MonkeyPatch) -> None:
         replica.core.clock_ms = int(replica.machine.clock_ms)
 
     patch.setattr(Replica, "run_clock", run_clock)
-    patch.setattr(ShardClocks, "told", lambda clocks, number: {})
+    patch.setattr(ShardClocks, "to_send", lambda clocks, number: {})
 
 
 def _log_no_clocks(patch: pytest.MonkeyPatch) -> None:
