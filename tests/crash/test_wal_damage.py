@@ -195,7 +195,7 @@ def test_a_log_that_has_lost_track_says_so_for_ever() -> None:
     assert again.replicas[key(7)].quarantined is None
 
 
-def test_missing_segment_hurts_whoever_had_records_in_it() -> None:
+def test_missing_segment_hurts_every_replica_with_records_in_it() -> None:
     batches: list[list[Record]] = [[created(0), created(1)]]
     batches += [[entries(0, index, payload=bytes(1000))] for index in range(1, 10)]
     log = _Log([*batches, [entries(1, 1)]])
@@ -228,7 +228,7 @@ def test_damaged_header_hurts_nobody_and_the_log_goes_on_in_a_new_segment() -> N
     assert log.model.difference(log.reopen()[1]) is None
 
 
-def test_unreadable_last_segment_quarantines_and_later_batches_are_told_from_lost_ones() -> None:
+def test_unreadable_last_segment_quarantines_and_later_batches_are_distinguished_from_lost_ones() -> None:
     log = _Log(_three_shards())
     for offset in (20, HEADER_BYTES + 3):
         log.disk.flip(log.paths[-1], offset)

@@ -455,7 +455,7 @@ def test_kvctl_locks_watches_and_elects(cluster: LocalCluster, tmp_path: Path) -
 
 
 @pytest.mark.slow
-def test_a_watch_that_comes_back_after_its_history_is_gone_is_told_all_that_is_there(tmp_path: Path) -> None:
+def test_a_watch_that_comes_back_after_its_history_is_gone_receives_all_current_keys(tmp_path: Path) -> None:
     history = {"history": {"revisions": 50, "minutes": 0}}
     with served_cluster(tmp_path, shards=1, settings=history) as small, blocking(small) as kv:
         with kv.watch(prefix="gone/", timeout=20.0) as watch:

@@ -22,7 +22,7 @@ from tests.support.gateway_process import WAIT_S, gateway, service, to
 from tests.support.processes import until
 
 
-def test_environment_alone_serves_and_tells(tmp_path):
+def test_environment_alone_serves_and_reports(tmp_path):
     with service("users") as users, dead_port() as store:
         settings = {
             "KVGATEWAY_STORE": f"127.0.0.1:{store}",

@@ -42,7 +42,7 @@ def post(running, secret=None, path=USERS, **headers):
     return running.ask(path, "POST", **headers)[0]
 
 
-def test_who_is_let_through_and_how_often(tmp_path: Path) -> None:
+def test_callers_are_authenticated_and_rate_limited(tmp_path: Path) -> None:
     with ExitStack() as stack:
         cluster = stack.enter_context(served_cluster(tmp_path / "cluster"))
         users = stack.enter_context(service("users"))
@@ -139,7 +139,7 @@ def test_nodes_that_die_one_by_one_and_all_at_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_gateway_started_in_an_outage_begins_to_judge_when_the_store_is_back(tmp_path: Path) -> None:
+def test_a_gateway_started_in_an_outage_begins_to_authorize_when_the_store_is_back(tmp_path: Path) -> None:
     limits = tmp_path / "limits.yaml"
     limits.write_text("strict: {by: ip, endpoints: [GET /open], rate: 2, period: hour, on_outage: closed}")
     with served_cluster(tmp_path / "cluster") as cluster, service("users") as users:

@@ -79,7 +79,7 @@ async def test_writes_end_as_unknown_or_refused_within_their_deadline(
         assert seconds < DEADLINE_S + GRACE_S
 
 
-async def test_stale_reads_are_served_and_tell_their_age(alone: tuple[LocalCluster, str]) -> None:
+async def test_stale_reads_are_served_and_report_their_age(alone: tuple[LocalCluster, str]) -> None:
     cluster, leader = alone
     reply, _ = await ask(cluster, leader, "GET", STALE)
     assert (reply.status, reply.body) == (200, b"before")

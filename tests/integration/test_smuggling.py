@@ -246,7 +246,7 @@ TARGETS = {
 }
 
 
-async def test_backends_see_the_path_that_was_judged(seen: Seen) -> None:
+async def test_backends_see_the_path_that_was_authorized(seen: Seen) -> None:
     async with gateway(config(seen)) as running:
         for target, status in TARGETS.items():
             found = await ask(running, b"GET " + target + b" HTTP/1.1\r\n" + HOST + b"\r\n")

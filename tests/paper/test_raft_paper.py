@@ -179,7 +179,7 @@ class TestReplication:
         accept(core, 2)
         assert [entry.index for ready in work(core) for entry in ready.committed] == [1, 2, 3, 4]
 
-    def test_leader_tells_the_commit_index_and_followers_apply_in_order(self) -> None:
+    def test_leader_sends_the_commit_index_and_followers_apply_in_order(self) -> None:
         core = make_core()
         core.step(append(1, (0, 0), 1, 1))
         work(core)

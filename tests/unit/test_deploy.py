@@ -73,7 +73,7 @@ def dashboard_expressions() -> list[str]:
     return [target["expr"] for panel in document["panels"] for target in panel["targets"]]
 
 
-def test_the_dashboard_shows_only_what_a_gateway_tells() -> None:
+def test_the_dashboard_shows_only_what_a_gateway_reports() -> None:
     labels = {family.name: {"job", "le", *family.label_names} for family in GatewayMetrics().families}
     shown = set()
     for expression in dashboard_expressions():

@@ -100,7 +100,7 @@ def test_the_canonical_form_does_not_change_again(pieces):
     ["/u/:id", "/u/<int:id>", "/u/{id:int}", "/u/{id}.json", "/u/{}", "/u/[0-9]+", r"/u/\d", "/u/.+",
      "PSOT /u", "ANY /u", "/u/../v", "/u/%2E", "/u\x1b[2J", "/u\u200b", "/u/{rest...}", "/u$", "/u,/v"],
 )  # fmt: skip
-def test_a_pattern_that_cannot_match_loads_and_has_a_flaw(text):
+def test_a_pattern_that_cannot_match_loads_and_has_a_problem(text):
     problem = Pattern(text).problem
     assert "cannot match" in problem
     assert problem.isprintable()
@@ -111,7 +111,7 @@ def test_a_pattern_that_cannot_match_loads_and_has_a_flaw(text):
     ["/u/{user-id}", "/u/{user.id}", "HEAD /u", "PROPFIND /*", "/jobs:cancel", "/%3Aid", "/café",
      "/Items(1)/$count", "/at/52.5,13.4/map", "/u%2C/v"],
 )  # fmt: skip
-def test_unusual_patterns_that_can_match_have_no_flaw(text):
+def test_unusual_patterns_that_can_match_have_no_problem(text):
     assert Pattern(text).problem is None
 
 

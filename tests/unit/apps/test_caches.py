@@ -74,7 +74,7 @@ def waiters(cache, key, count):
         threading.Event().wait(0.001)
 
 
-def test_one_load_for_all_who_come_meanwhile():
+def test_concurrent_callers_share_one_load():
     cache, calls, may_end = Cache(10), [], threading.Event()
 
     def load(key):
@@ -184,7 +184,7 @@ async def test_another_loads_when_the_first_is_cancelled():
     assert cache.get("ann") == 7
 
 
-def test_an_interrupt_is_for_the_one_who_loads():
+def test_an_interrupt_affects_only_the_loading_caller():
     cache = Cache(10)
 
     def interrupted(key):

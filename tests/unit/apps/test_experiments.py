@@ -57,7 +57,7 @@ async def test_the_same_for_asyncio(cluster, kv):
                     await asyncio.sleep(0.002)
 
 
-def test_exposures_are_told_of_those_who_take_part(kv):
+def test_exposures_are_reported_for_participants(kv):
     write(kv, "button", ALL_NEW)
     told = []
     with Experiments(kv, on_exposure=told.append) as experiments:
@@ -85,7 +85,7 @@ def test_without_a_store_it_says_so(cluster):
 
 
 @pytest.mark.parametrize(("user", "error"), [("", InvalidArgument), (7, TypeError), (None, TypeError)])
-def test_who_is_no_user(kv, user, error):
+def test_values_that_are_no_user(kv, user, error):
     with Experiments(kv) as experiments, pytest.raises(error, match="^user must"):
         experiments.variant("button", user=user)
 

@@ -93,13 +93,13 @@ def test_of_many_threads_exactly_as_many_pass_as_the_limit_says(cluster):
     assert len(cluster.limit_requests) < 15
 
 
-def test_what_a_moving_window_cannot_hold_is_told(cluster):
+def test_what_a_moving_window_cannot_hold_is_reported(cluster):
     limiter = STRATEGIES["moving-window"](storage_from_string(uri_of(cluster)))
     with pytest.raises(InvalidArgument, match="rate must be at most 10000 with sliding-log"):
         limiter.hit(parse("20000/day"), "ann")
 
 
-def test_errors_are_wrapped_for_those_who_ask_for_it(cluster):
+def test_errors_are_wrapped_on_request(cluster):
     cluster.before = lambda seen: problem(403, "denied")
     storage = storage_from_string(uri_of(cluster), wrap_exceptions=True)
     with pytest.raises(StorageError):

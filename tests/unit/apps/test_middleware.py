@@ -117,7 +117,7 @@ def before(request):
     return call
 
 
-async def test_who_asks_too_often_gets_a_429(before):
+async def test_a_caller_over_the_limit_gets_a_429(before):
     for left in (1, 0):
         status, fields, body = await before()
         assert (status, body, fields["x-app"]) == (200, b"hello", "1")
@@ -161,7 +161,7 @@ async def test_skipped_endpoints_are_not_counted(before):
     assert not before.judge.asked
 
 
-async def test_who_cannot_be_judged_gets_a_503(before):
+async def test_a_request_that_cannot_be_checked_gets_a_503(before):
     before.judge.error = Unavailable("no node has answered yet")
     status, fields, body = await before()
     assert (status, fields["retry-after"], json.loads(body)["code"]) == (503, "1", "unavailable")

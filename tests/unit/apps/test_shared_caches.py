@@ -241,7 +241,7 @@ def test_functions_of_one_name_keep_their_own_results_in_all_programs(cluster, m
 @pytest.mark.parametrize(
     "make", [lambda n: UUID(int=n), Decimal, lambda n: date(2030, 1, n), timedelta, lambda n: Path(f"/{n}")]
 )
-def test_a_captured_id_date_or_amount_tells_closures_apart_in_all_programs(cluster, make):
+def test_a_captured_id_date_or_amount_distinguishes_closures_in_all_programs(cluster, make):
     for tenant in map(make, (1, 2, 1, 2)):
         with Client(*cluster.endpoints) as kv:
             assert (

@@ -144,7 +144,7 @@ def test_bad_arguments_are_named(cluster, shared, arguments, error, says):
     assert shared().allowed
 
 
-def test_without_leave_to_read_the_policies_the_cluster_judges_each_check(cluster, shared):
+def test_without_a_grant_to_read_the_policies_the_cluster_evaluates_each_check(cluster, shared):
     cluster.put_policy("all", {"by": "all", "rate": "2/minute"})
     cluster.before = deny_all_but_limits
     assert [shared().allowed for _ in range(3)] == [True, True, False]
@@ -275,7 +275,7 @@ async def test_what_is_left_is_given_back(cluster):
     assert charged(cluster) - given_back(cluster) == admitted
 
 
-async def test_rare_requests_are_judged_exactly(cluster):
+async def test_rare_requests_are_evaluated_exactly(cluster):
     cluster.put_policy("users", {"by": "user", "rate": 1000, "period": "10s", "prefetch": 0.5})
     async with AsyncClient(*cluster.endpoints) as kv, AsyncLimiter(kv) as limiter:
         for number in range(20):
@@ -362,7 +362,7 @@ def test_a_second_event_loop_is_no_outage(cluster):
         asyncio.run(limiter.check())
 
 
-def test_when_the_policies_can_be_followed_no_more_the_cluster_judges(cluster, shared):
+def test_when_the_policies_can_be_followed_no_more_the_cluster_evaluates(cluster, shared):
     shared()
     cluster.before = deny_all_but_limits
     cluster.cuts_watch = lambda _: True
@@ -387,7 +387,7 @@ async def test_what_passed_in_an_outage_counts_for_allowances_too(cluster, outag
     assert admitted == 10
 
 
-def test_who_has_never_reached_the_cluster_is_told(cluster, shared):
+def test_never_reaching_the_cluster_is_reported(cluster, shared):
     cluster.before = lambda seen: problem(503, "unavailable")
     with pytest.raises(Unavailable, match="the policies are not known"):
         shared(timeout=0.1)

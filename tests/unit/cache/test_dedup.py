@@ -9,7 +9,7 @@ from kvstore.cache.dedup import EPOCH_BITS, PutStatus, RecentPuts
 ANN = b"ann"
 
 
-def test_a_copy_is_told_from_a_new_put() -> None:
+def test_a_copy_is_distinguished_from_a_new_put() -> None:
     term = RecentPuts(5, 10)
     assert term.epoch == 5 << EPOCH_BITS
     assert term.record(ANN, 1, term.epoch) is PutStatus.NEW
@@ -18,7 +18,7 @@ def test_a_copy_is_told_from_a_new_put() -> None:
     assert term.record(b"bob", 1, term.epoch) is PutStatus.NEW
 
 
-def test_what_began_before_the_term_is_too_old_and_so_is_any_other_date() -> None:
+def test_what_began_before_the_term_is_too_old_and_so_is_any_other_epoch() -> None:
     earlier, term = RecentPuts(4, 10), RecentPuts(5, 10)
     for since in (0, earlier.epoch, term.epoch - 1, term.epoch + 1, 1 << 62):
         assert term.record(ANN, 1, since) is PutStatus.TOO_OLD
@@ -43,7 +43,7 @@ def test_no_put_is_new_twice_however_many_come_between() -> None:
     assert term.epoch > (1 << EPOCH_BITS) + 50
 
 
-def test_a_put_that_was_begun_just_before_the_date_changed_is_taken() -> None:
+def test_a_put_that_was_begun_just_before_the_epoch_changed_is_taken() -> None:
     term = RecentPuts(1, 2)
     began = term.epoch
     for sequence in range(3):

@@ -33,7 +33,7 @@ def test_narrow_links_are_those_that_the_address_sends_on() -> None:
     assert narrow_of(A, rules) == [(B, 20_000)]
 
 
-def test_counters_are_told_by_link_and_fate() -> None:
+def test_counters_are_reported_by_link_and_fate() -> None:
     saved = f"""*mangle
 [7:700] -A OUTPUT -d {C}/32 -m statistic --mode random --probability 0.05000000028 -j TEE --gateway {C}
 COMMIT

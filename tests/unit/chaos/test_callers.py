@@ -96,7 +96,7 @@ async def test_a_failed_precondition_is_an_observation() -> None:
     assert operation.result == {"current_revision": 9}
 
 
-async def test_reads_tell_value_and_revision_or_absence() -> None:
+async def test_reads_report_value_and_revision_or_absence() -> None:
     found = Answer(200, headers={"KV-Revision": "4"}, body=b"v")
     async with scripted(in_turn(found, problem(404, "key-not-found"))) as server:
         caller = Caller(0, {"n1": server.address}, History())

@@ -56,7 +56,7 @@ def test_a_scenario_is_one_command_that_can_run(path: Path) -> None:
     assert catalogue.misuse(options.nemesis.split(","), target) is None
 
 
-def test_a_target_that_is_not_here_is_told_as_not_done(
+def test_a_target_that_is_not_here_is_reported_as_not_done(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(catalogue, "can_compose", lambda: "needs docker")

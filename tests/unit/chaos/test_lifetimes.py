@@ -103,7 +103,7 @@ def test_a_right_story_has_no_fault(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", WRONG)
-def test_a_wrong_story_is_told(name: str) -> None:
+def test_a_wrong_story_is_reported(name: str) -> None:
     story, sign = WRONG[name]
     assert len(story.faults) == 1
     assert sign in story.faults[0]

@@ -106,5 +106,5 @@ def test_what_a_full_bucket_could_not_save_up_in_an_outage_is_not_missed() -> No
     assert check_share(history, "api", PERIOD_MS) == []
 
 
-def test_few_who_ask_prove_nothing() -> None:
+def test_too_few_checks_prove_nothing() -> None:
     assert check_share([check(0, 1), check(100_000, 1)], "api", PERIOD_MS) == []

@@ -85,7 +85,7 @@ def test_what_is_wrong_is_found(name: str) -> None:
     assert words in " ".join(faults)
 
 
-def test_locks_are_judged_each_for_itself() -> None:
+def test_each_lock_is_checked_separately() -> None:
     other = acquire(2, 3, 4)
     other.key = "b"
     assert check_locks([acquire(0, 1, 5), other]) == []

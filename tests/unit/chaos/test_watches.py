@@ -50,7 +50,7 @@ def test_what_is_missing_repeated_or_out_of_order_is_found(events: list[Any]) ->
     assert check_watches([stream(events)])
 
 
-def test_what_was_acknowledged_and_never_told_is_found() -> None:
+def test_an_acknowledged_write_that_was_never_delivered_is_found() -> None:
     history = [stream(WHOLE, held={"k": 12}), put(20)]
     [fault] = check_watches(history)
     assert "revision 20 was never told" in fault
@@ -64,10 +64,10 @@ def test_an_end_that_differs_from_what_is_held_is_found() -> None:
     assert check_watches([stream(WHOLE[:4], held={})]) == []
 
 
-def test_watchers_that_were_told_different_things_are_found() -> None:
+def test_watchers_that_received_different_events_are_found() -> None:
     other = ["put", "k", "z", 7, 2, 5]
     assert check_watches([stream([PUT_1, PUT_2]), stream([PUT_1, other], process=3)])
 
 
-def test_a_gap_that_was_told_excuses_what_is_missing() -> None:
+def test_a_reported_gap_excuses_what_is_missing() -> None:
     assert check_watches([stream([PUT_1, [GAP], ANEW], held={"k": 12}), put(7)]) == []

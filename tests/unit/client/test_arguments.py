@@ -102,7 +102,7 @@ def test_what_is_no_duration_is_named(given: Any) -> None:
         arguments.seconds(given, "timeout")
 
 
-def test_patience_may_be_nothing_or_endless() -> None:
+def test_a_wait_may_be_zero_or_endless() -> None:
     assert ClaimOptions.of(10, 0, 5.0, default_wait_s=5.0).wait_s == 0
     assert ClaimOptions.of("10s", math.inf, 5.0, default_wait_s=5.0) == (10, math.inf, 5.0)
     with pytest.raises(InvalidArgument, match="wait"):

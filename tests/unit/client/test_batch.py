@@ -189,7 +189,7 @@ def test_an_open_write_is_unknown_once_any_attempt_may_have_applied_it() -> None
     assert isinstance(read, NoLeader)
 
 
-def test_a_batch_the_store_cannot_date_starts_anew() -> None:
+def test_a_batch_too_old_to_deduplicate_starts_anew() -> None:
     batch = Batch()
     batch.put("a", "1")
     script = script_of(batch)

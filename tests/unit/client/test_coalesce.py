@@ -311,7 +311,7 @@ def two_puts() -> tuple[Script, list[Outcome]]:
     return Script(core, send_part(core, part, 5.0, Event(0.0, 0.5))), outcomes
 
 
-def test_who_is_settled_is_told_while_the_rest_is_tried_again() -> None:
+def test_a_settled_operation_is_answered_while_the_rest_is_tried_again() -> None:
     script, (first, second) = two_puts()
     script.reply(200, results({"status": 201, "revision": 5, "version": 1, "created": True}, refusal(429)))
     assert first.value.revision == 5
@@ -374,7 +374,7 @@ def sent(lanes: Lanes[Group], *shards: int, now: float) -> InFlight[Group]:
     return lanes.send(PLACE, set(shards), now)
 
 
-def test_who_gathers_may_leave_with_the_first_answer() -> None:
+def test_a_gathering_caller_may_leave_with_the_first_answer() -> None:
     lanes: Lanes[Group] = Lanes(known_core())
     shared = sent(lanes, 0, 1, now=0.0)
     group = lanes.at(PLACE).group = Group(0.0)

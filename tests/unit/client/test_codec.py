@@ -127,7 +127,7 @@ def test_every_code_of_the_contract_becomes_its_own_class(code: str) -> None:
         (599, True, OutcomeUnknown),
     ],
 )
-def test_a_code_we_do_not_know_is_judged_by_its_status(
+def test_a_code_we_do_not_know_is_classified_by_its_status(
     status: int, is_write: bool, kind: type[KvError]
 ) -> None:
     assert type(codec.problem(reply({"code": "novel"}, status), is_write=is_write)) is kind

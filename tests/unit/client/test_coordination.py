@@ -244,7 +244,7 @@ def test_a_lock_that_is_held_by_another_is_not_taken() -> None:
         stage.problem(409, "locked")
 
 
-def test_who_is_sent_away_early_queues_again_until_the_wait_is_over() -> None:
+def test_a_waiter_sent_away_early_queues_again_until_the_wait_is_over() -> None:
     stage = acquiring(wait_s=20.0)
     stage.problem(409, "locked", after_s=6.0)
     assert stage.wake() < 1.0
@@ -334,7 +334,7 @@ def test_names_and_ttls_are_checked_before_anything_is_sent() -> None:
     assert ClaimQueue.lock("..").path == "/v1/locks/%2E%2E"
 
 
-def test_an_office_says_who_holds_it() -> None:
+def test_a_leadership_names_its_holder() -> None:
     queue = ClaimQueue.election("svc", b"\xff")
     script = Script(known_core(), queue.leader())
     script.reply(200, {"value_b64": "/w==", "fence": 3})

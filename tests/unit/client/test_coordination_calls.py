@@ -72,7 +72,7 @@ def assert_all_in_order(cluster: LiveCluster, changes: list[Any]) -> None:
     assert sorted(watched, key=cluster.map.shard_of) == sorted(written, key=cluster.map.shard_of)
 
 
-async def test_a_watch_tells_every_change_over_cut_streams(cluster: LiveCluster) -> None:
+async def test_a_watch_delivers_every_change_over_cut_streams(cluster: LiveCluster) -> None:
     cluster.cuts_watch = lambda line: line % 5 == 4
     async with (
         AsyncClient(*cluster.endpoints, timeout=10.0) as kv,
@@ -87,7 +87,7 @@ async def test_a_watch_tells_every_change_over_cut_streams(cluster: LiveCluster)
         assert await watch.next(timeout=0.05) is None
 
 
-def test_a_blocking_watch_tells_every_change_over_cut_streams(kv: Client, cluster: LiveCluster) -> None:
+def test_a_blocking_watch_delivers_every_change_over_cut_streams(kv: Client, cluster: LiveCluster) -> None:
     cluster.cuts_watch = lambda line: line % 5 == 4
     with kv.watch(prefix="w/", timeout=10.0) as watch:
         for number in range(20):
@@ -498,7 +498,7 @@ async def test_a_blocked_loop_cannot_hide_that_the_lock_is_lost(cluster: LiveClu
                 assert not held.is_held, "by the clock, before the task that renews has run"
 
 
-async def test_one_leads_and_all_can_see_who(cluster: LiveCluster) -> None:
+async def test_one_leads_and_all_can_see_the_leader(cluster: LiveCluster) -> None:
     async with AsyncClient(*cluster.endpoints, timeout=10.0) as kv, kv.observe("svc", timeout=10.0) as seen:
         assert await anext(seen) is None
         async with kv.elect("svc", "me", ttl=5) as office:

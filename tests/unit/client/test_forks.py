@@ -86,7 +86,7 @@ async def test_a_child_of_an_async_program_gives_nothing_back(cluster: LiveClust
             raise
 
 
-def test_a_child_that_leaves_a_lock_without_an_error_of_its_own_is_told(kv: Client) -> None:
+def test_a_child_that_leaves_a_lock_without_an_error_of_its_own_gets_an_error(kv: Client) -> None:
     parent = os.getpid()
     is_told = False
     child = 0

@@ -214,7 +214,7 @@ def test_a_clock_that_is_too_old_is_not_sent() -> None:
     assert "KV-Since" not in effect.request.headers  # type: ignore[union-attr]
 
 
-def test_a_write_the_store_cannot_date_starts_anew_if_it_was_never_sent_before() -> None:
+def test_a_write_too_old_to_deduplicate_starts_anew_if_it_was_never_sent_before() -> None:
     core = known_core()
     script = put(core)
     headers = {"kv_shard": str(script_shard(core)), "kv_clock": "900000"}
@@ -225,7 +225,7 @@ def test_a_write_the_store_cannot_date_starts_anew_if_it_was_never_sent_before()
     assert script.result.revision == 7
 
 
-def test_a_write_the_store_cannot_date_has_an_unknown_outcome_if_it_may_have_been_applied() -> None:
+def test_a_write_too_old_to_deduplicate_has_an_unknown_outcome_if_it_may_have_been_applied() -> None:
     script = put()
     script.fail(Fault.LOST)
     while script.send.request.target == "/v1/routes":

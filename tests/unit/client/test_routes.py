@@ -57,7 +57,7 @@ def test_one_text_may_name_several_endpoints() -> None:
     assert Routes(["a:1,b:2, http://c:3/", "a:1,"]).addresses == ("a:1", "b:2", "c:3")
 
 
-def test_whoever_asks_once_asks_the_first_endpoint() -> None:
+def test_a_client_that_asks_once_asks_the_first_endpoint() -> None:
     assert Routes(ENDPOINTS).order(None, 0.0)[0] == ENDPOINTS[0]
 
 

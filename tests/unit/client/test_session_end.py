@@ -59,7 +59,7 @@ def test_an_open_write_is_not_acknowledged() -> None:
     assert (sent.request.headers["KV-Sequence"], sent.request.headers["KV-Acked-Below"]) == ("3", "2")
 
 
-def test_whoever_wrote_nothing_says_nothing() -> None:
+def test_a_client_that_wrote_nothing_sends_nothing() -> None:
     core = known_core()
     assert told(core) is None
     script = Script(core, api_calls.get("key").as_call())

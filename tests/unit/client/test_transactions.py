@@ -148,7 +148,7 @@ def test_a_transaction_is_not_run_again_without_the_time_that_a_run_takes() -> N
     assert caught.value.fields["run_count"] == 2
 
 
-def test_a_run_that_the_deadline_ends_is_told_by_the_conflicts_that_led_there() -> None:
+def test_a_run_that_the_deadline_ends_reports_the_conflicts_that_led_there() -> None:
     runs, late = Runs(10.0), Unavailable("there was no time left to send it")
     runs.check_refusal(late, 10.0)
     runs.pause_s(Conflict("met"), 1.0, 0.0)
@@ -158,7 +158,7 @@ def test_a_run_that_the_deadline_ends_is_told_by_the_conflicts_that_led_there() 
         runs.check_refusal(late, 10.0)
 
 
-def test_a_write_over_several_shards_is_dated_by_the_latest_of_their_clocks() -> None:
+def test_a_write_over_several_shards_carries_the_latest_of_their_clocks() -> None:
     core = known_core()
     keys = {core.routes.shard_of(key): key for key in (f"k{number}".encode() for number in range(50))}
     core.routes.learn_clock(2, 5000, 0.0)

@@ -141,7 +141,7 @@ def test_tls_names_files_for_each_port() -> None:
         ("[]", "tls: expected a mapping, found a list"),
     ],
 )
-def test_mistakes_in_tls_are_told_with_their_place(written: str, told: str) -> None:
+def test_mistakes_in_tls_are_reported_with_their_place(written: str, told: str) -> None:
     assert problem_of(f"{TEXT}tls: {written}").startswith(f"cluster.yaml: {told}")
 
 
@@ -241,7 +241,7 @@ def test_a_file_is_read_however_an_editor_has_saved_it(encoding: str, end: str) 
     ],
     ids=["windows-1252", "utf-16 without its mark", "control character", "tab", "no-break space"],
 )
-def test_a_file_that_cannot_be_read_is_told_with_line_and_remedy(content: bytes, told: str) -> None:
+def test_a_file_that_cannot_be_read_is_reported_with_line_and_remedy(content: bytes, told: str) -> None:
     with pytest.raises(ConfigError) as caught:
         parse_config(content)
     assert str(caught.value).startswith(f"cluster.yaml: {told}")

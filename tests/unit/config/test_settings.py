@@ -31,7 +31,7 @@ def test_a_file_with_every_default_written_out_means_the_same() -> None:
     assert parse_config(f"{TEXT}{text}\n") == parse_config(TEXT)
 
 
-def test_an_unknown_node_is_told_who_is_known() -> None:
+def test_the_error_for_an_unknown_node_lists_the_known_nodes() -> None:
     config = parse_config(TEXT)
     assert config.node("n2").zone == "b"
     with pytest.raises(ConfigError, match="'n9', found n1, n2, n3"):

@@ -88,7 +88,7 @@ def test_more_traffic_moves_nobody(scheme):
     assert seen > 0
 
 
-def test_who_is_not_targeted_gets_the_first_variant():
+def test_a_user_who_is_not_targeted_gets_the_first_variant():
     made = experiment(
         variants={"old": {"weight": 0, "value": "#fff"}, "new": {"weight": 1, "value": "#0a0"}},
         target={"country": {"in": ["de", "at"]}, "user": {"ne": "bob"}},

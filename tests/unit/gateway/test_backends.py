@@ -102,7 +102,7 @@ async def test_changed_address_of_a_name_is_followed_under_steady_traffic(monkey
     ],
     ids=["quiet", "quiet route", "broken events", "broken route", "stalled", "broken", "stream of a 5xx"],
 )
-async def test_streams_are_judged_by_their_head_and_other_answers_by_their_end(answer, route, failures):
+async def test_streams_are_rated_by_their_head_and_other_answers_by_their_end(answer, route, failures):
     async with (
         backend(answer) as behind,
         gateway(to(behind.url, more="timeout: 200ms", route=route)) as running,

@@ -98,7 +98,7 @@ async def test_of_requests_at_the_same_time_one_is_done(cluster):
         assert len(running.behind.requests) == 1
 
 
-async def test_who_left_finds_the_answer(cluster):
+async def test_a_caller_that_left_finds_the_answer(cluster):
     is_asked, may_answer = asyncio.Event(), asyncio.Event()
 
     async def slowly(reader, writer):

@@ -158,7 +158,7 @@ def test_broken_keys_are_refused_and_the_old_ones_stay(verifier, content):
 KEYS = "new:0123456789abcdef,old:fedcba9876543210"
 
 
-def test_passport_is_read_by_whoever_has_the_key():
+def test_passport_is_read_by_any_holder_of_the_key():
     made = passport.sign({"sub": "ann"}, passport.parse_keys(KEYS), NOW + 0.5)
     assert passport.read(made, keys=KEYS, now_s=NOW) == {
         "sub": "ann",

@@ -78,7 +78,7 @@ async def test_what_no_policy_counts_asks_the_cluster_for_nothing(cluster):
         assert not cluster.limit_requests
 
 
-async def test_in_an_outage_the_limit_of_a_token_is_judged_here(cluster, caplog, monkeypatch):
+async def test_in_an_outage_the_limit_of_a_token_is_enforced_locally(cluster, caplog, monkeypatch):
     put_token(cluster, rate_limit=5, period="hour")
     async with limited(cluster) as running:
         await ask(running)
@@ -138,7 +138,7 @@ async def test_policies_that_are_closed_in_an_outage_refuse(cluster):
         assert (status_of(refused), problem_of(refused)["code"]) == (503, "store-unavailable")
 
 
-async def test_an_address_is_limited_before_anybody_is_asked_who_it_is():
+async def test_an_address_is_limited_before_authentication():
     async with backend() as behind:
         config = to(behind.url) + "address_limit: 2/hour\ntrusted_proxies: [127.0.0.1]\n"
         async with gateway(config) as running:

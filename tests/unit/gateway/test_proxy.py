@@ -396,7 +396,7 @@ async def test_upload_that_breaks_under_a_running_answer_cuts_it():
         writer.close()
 
 
-async def test_backends_speak_tls_and_show_who_they_are(tmp_path, monkeypatch):
+async def test_backends_speak_tls_and_are_verified(tmp_path, monkeypatch):
     authority = trustme.CA()
     authority.cert_pem.write_to_path(str(tmp_path / "ca.pem"))
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))

@@ -74,7 +74,7 @@ async def test_a_trailer_field_is_no_header_of_the_next_request() -> None:
         assert [sorted(each.headers) for each in seen[1:]] == [["Content-Length", "Host"], ["Host"]]
 
 
-async def test_pipelined_requests_with_all_kinds_of_bodies_are_told_apart_however_they_are_split() -> None:
+async def test_pipelined_requests_with_all_kinds_of_bodies_are_distinguished_however_they_are_split() -> None:
     upgrade = b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABk\r\n"
     sent = (
         put(b"one\r\n\r\n")

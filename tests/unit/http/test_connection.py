@@ -223,7 +223,7 @@ async def test_raw_target_reaches_the_handler_untouched() -> None:
 # --- callers that go while their request waits ----------------------------------------------------
 
 
-async def test_a_waiting_request_is_told_that_its_caller_closed_its_half() -> None:
+async def test_a_waiting_request_learns_that_its_caller_closed_its_half() -> None:
     told: list[str] = []
 
     def wait(request: Request) -> None:
@@ -243,7 +243,7 @@ async def test_a_waiting_request_is_told_that_its_caller_closed_its_half() -> No
         writer.close()
 
 
-async def test_a_waiting_request_is_told_that_its_caller_has_gone() -> None:
+async def test_a_waiting_request_learns_that_its_caller_has_gone() -> None:
     waiting: list[Request] = []
     told: list[str] = []
 
@@ -277,7 +277,7 @@ async def test_half_closed_peer_gets_its_answers_also_before_a_refusal() -> None
 
 
 @pytest.mark.parametrize("begun", [b"GET /c HT", put(b"abc")[:-1]])
-async def test_who_owes_the_rest_of_a_request_is_waited_for_and_not_forgotten(begun: bytes) -> None:
+async def test_a_peer_that_owes_the_rest_of_a_request_is_waited_for_and_not_forgotten(begun: bytes) -> None:
     waiting: list[Request] = []
     wire = Wire(waiting.append)
     wire.send(get("/a") + get("/b") + begun)

@@ -237,7 +237,7 @@ async def test_stop_finishes_what_is_in_flight_and_closes_the_idle() -> None:
         idle.close()
 
 
-async def test_idle_peer_that_asks_while_the_server_stops_is_answered_and_told_to_go() -> None:
+async def test_idle_peer_that_asks_while_the_server_stops_is_answered_and_asked_to_close() -> None:
     async with serving(last_call_s=5) as running:
         reader, writer = await running.connect()
         writer.write(get())
@@ -346,7 +346,7 @@ async def test_request_that_crosses_the_end_of_an_idle_connection_meets_no_reset
         assert running.server.connection_count == 0
 
 
-async def test_those_who_were_turned_away_keep_nobody_out() -> None:
+async def test_refused_connections_block_no_others() -> None:
     waiting: list[Request] = []
     async with serving(waiting.append, connections_max=1, linger_s=60) as running:
         reader, writer = await running.connect()

@@ -88,7 +88,7 @@ async def test_a_plain_request_gets_one_plain_400_that_says_so(port: TlsPort) ->
     assert seen == []
 
 
-async def test_health_is_told_in_plain_too(port: TlsPort) -> None:
+async def test_health_is_reported_in_plain_too(port: TlsPort) -> None:
     async with serving(tls=port) as running:
         reader, writer = await running.connect()
         writer.write(get("/livez?verbose=1"))
@@ -149,7 +149,7 @@ async def test_old_versions_are_refused(port: TlsPort, made: Certificates) -> No
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 @both_loops
-def test_who_has_said_all_still_gets_the_answer(
+def test_a_peer_that_half_closes_still_gets_the_answer(
     run: Run, port: TlsPort, made: Certificates, version: ssl.TLSVersion
 ) -> None:
     run(close_a_half(port, made, version))
@@ -199,7 +199,7 @@ async def test_at_the_cap_a_newcomer_reads_why_it_is_turned_away(port: TlsPort, 
         writer.close()
 
 
-async def test_a_clients_certificate_is_optional_and_judged(
+async def test_a_clients_certificate_is_optional_and_verified(
     port: TlsPort, made: Certificates, tmp_path: Path
 ) -> None:
     own, strange = made.client("ann"), Certificates(tmp_path).client("eve")

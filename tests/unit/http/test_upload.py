@@ -143,7 +143,7 @@ async def test_answer_before_the_end_of_the_body_is_read_and_closes(running, tak
     writer.close()
 
 
-async def test_broken_chunks_reach_whoever_takes(running, taker):
+async def test_broken_chunks_reach_the_consumer(running, taker):
     head = b"POST / HTTP/1.1\r\n" + HOST + b"Transfer-Encoding: chunked\r\n\r\n"
     reader, writer = await running.connect()
     writer.write(head)
@@ -154,7 +154,7 @@ async def test_broken_chunks_reach_whoever_takes(running, taker):
     writer.close()
 
 
-async def test_sender_that_stalls_is_told_and_a_steady_one_is_not(running, taker):
+async def test_sender_that_stalls_is_refused_and_a_steady_one_is_not(running, taker):
     reader, writer = await running.connect()
     writer.write(post_of(5000))
     for _ in range(10):

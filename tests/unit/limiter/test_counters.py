@@ -73,7 +73,7 @@ def test_made_up_names_push_out_nobody_above_half_of_the_limit(clock, algorithm)
 
 
 @pytest.mark.parametrize("before", [0, 1])
-def test_who_is_overtaken_by_another_thread_is_judged_again(clock, before):
+def test_a_check_overtaken_by_another_thread_is_evaluated_again(clock, before):
     counters, limit = counters_of(clock), limit_of(Algorithm.SLIDING_LOG, 3)
     for _ in range(before):
         counters.charge("ann", limit)
@@ -89,7 +89,7 @@ def test_a_counter_that_goes_while_it_is_charged_begins_anew(clock):
     assert len(counters) == 1
 
 
-def test_when_all_are_above_half_a_newcomer_is_judged_and_not_remembered(clock):
+def test_when_all_are_above_half_a_newcomer_is_evaluated_and_not_remembered(clock):
     counters, limit = counters_of(clock, 10_000), limit_of(Algorithm.FIXED_WINDOW)
     for number in range(100):
         counters.charge(f"name-{number}", limit, 6)

@@ -37,7 +37,7 @@ def subject(rule, **who):
         (["user", "ip"], {"user": "ann"}, None),
     ],
 )
-def test_who_is_counted_as_whom(by, who, counted_as):
+def test_which_request_is_counted_under_which_subject(by, who, counted_as):
     assert subject(rule(by=by), **who) == counted_as
 
 

@@ -82,7 +82,7 @@ def coming(monkeypatch: pytest.MonkeyPatch) -> Features:
         txn_commands.Prepare(b"t", 5, [], [], [], [commands.incr(b"a")], None, False),
     ],
 )
-def test_a_write_is_judged_by_its_ops_and_options_wherever_they_are_in_it(
+def test_the_level_of_a_write_is_set_by_its_ops_and_options_wherever_they_are_in_it(
     coming: Features, op: commands.Op
 ) -> None:
     with pytest.raises(Unsupported):
@@ -90,7 +90,7 @@ def test_a_write_is_judged_by_its_ops_and_options_wherever_they_are_in_it(
     coming.check_command(commands.encode(None, [commands.put(b"b", b"", prev=True)]))
 
 
-def test_a_read_is_judged_by_its_name(coming: Features) -> None:
+def test_the_level_of_a_read_is_set_by_its_name(coming: Features) -> None:
     coming.check_query("get")
     with pytest.raises(Unsupported):
         coming.check_query("scan")

@@ -58,7 +58,7 @@ def test_a_member_with_leaders_and_space_is_ready(script: Script) -> None:
     assert health(script).troubles() == ()
 
 
-def test_a_port_that_takes_strangers_for_nodes_is_told_where_names_are_needed(script: Script) -> None:
+def test_a_port_that_takes_strangers_for_nodes_is_reported_when_authentication_is_on(script: Script) -> None:
     access = script.process(N1).node.access
     token = "kv_root.1_" + "0" * 40
     how = EMPTY.with_admin("root", {"root.1": hash_of(token)}).with_mode(ON)

@@ -27,6 +27,6 @@ def test_a_voter_with_coarse_ticks_outwaits_the_lease_of_a_leader_with_fine_ones
     assert (promise.election_ticks_min - 2) * 0.3 > host_settings(with_timeouts(fine)).lease_s
 
 
-def test_fine_ticks_need_no_longer_patience_than_configured() -> None:
+def test_fine_ticks_need_no_longer_timeout_than_configured() -> None:
     settings = raft_settings(with_timeouts("election_ms_min: 1000, election_ms_max: 2000"))
     assert (settings.election_ticks_min, settings.election_ticks_max) == (20, 40)

@@ -58,7 +58,7 @@ def test_shards_with_the_fewest_live_voters_go_first() -> None:
     assert found.desired == {S2: (N1, N2, N4)}
 
 
-def test_what_is_under_way_takes_a_place_until_the_members_are_as_wished() -> None:
+def test_what_is_under_way_takes_a_place_until_the_members_are_as_desired() -> None:
     plan = dict.fromkeys((S0, S1, S2), (N1, N2, N4))
     desired = {S0: (N1, N2, N4), S1: FOUNDED, S2: FOUNDED}
     for unfinished in (group(*FOUNDED), group(N1, N2, N3, N4), group(N1, N2, N4, learners=(N3,))):
@@ -90,7 +90,7 @@ def test_a_lost_voter_is_replaced_before_a_healthy_one_may_leave() -> None:
     assert (waits.desired, waits.waiting) == ({}, ("shard 0 lacks its replica on n3",))
 
 
-def test_shards_with_too_few_replicas_for_want_of_nodes_are_told() -> None:
+def test_shards_with_too_few_replicas_for_want_of_nodes_are_reported() -> None:
     """As after the loss of a majority, when one copy is left."""
     alone = dict.fromkeys((S0, S1, S2), (N1,))
     seen = observation(dict.fromkeys(alone, group(N1)), desired=alone, members=members()[:1])
@@ -116,7 +116,7 @@ def test_a_move_to_a_node_that_went_silent_takes_no_place_and_is_given_up_when_t
     assert steps(given_up, STAY).desired == {S0: FOUNDED}
 
 
-def test_a_replica_that_nobody_can_take_stays_and_the_reason_is_told() -> None:
+def test_a_replica_that_nobody_can_take_stays_and_the_reason_is_reported() -> None:
     few = (Member(N1, "h1"), Member(N2, "h2"), Member(N3, "h3", is_leaving=True))
     found = steps(observation(AT_REST, members=few), STAY)
     assert found.desired == {}

@@ -136,7 +136,7 @@ def test_large_replay_is_given_in_slices() -> None:
     assert slices == [[1, 2], [3, 4], [5, 6]]
 
 
-def test_has_ready_tells_whether_a_ready_holds_anything() -> None:
+def test_has_ready_reports_whether_a_ready_holds_anything() -> None:
     core = settled_leader()
     assert not core.has_ready()
     core.propose([b"a"])
@@ -217,7 +217,7 @@ def test_hand_over_that_came_before_a_change_was_applied_is_followed_after_it() 
     assert (follower.role, follower.term) == (Role.CANDIDATE, 2)
 
 
-def test_hand_over_tells_of_a_committed_change_so_that_the_election_is_not_given_up() -> None:
+def test_hand_over_announces_a_committed_change_so_that_the_election_is_not_given_up() -> None:
     """Regression: the successor campaigned first and only then learnt of the commit, so no replica led."""
     core = settled_leader()
     core.propose_configuration(Change(removed=(rid(1),)))
@@ -284,7 +284,7 @@ def test_waking_a_quiet_leader_sends_heartbeats_at_once() -> None:
 # --- trace
 
 
-def test_every_raft_event_is_told() -> None:
+def test_every_raft_event_is_reported() -> None:
     told: list[tuple[str, dict[str, object]]] = []
     core = make_core(observe=lambda event, fields: told.append((event, fields)))
     campaign(core)
@@ -309,7 +309,7 @@ def test_every_raft_event_is_told() -> None:
     assert [entry.kind for entry in appended] == [EMPTY]  # type: ignore[attr-defined]
 
 
-def test_sends_are_told_when_the_host_sends_and_not_before() -> None:
+def test_sends_are_reported_when_the_host_sends_and_not_before() -> None:
     told: list[str] = []
     core = make_core(observe=lambda event, _fields: told.append(event))
     core.become_candidate()
@@ -320,13 +320,13 @@ def test_sends_are_told_when_the_host_sends_and_not_before() -> None:
     assert told[-1] == "send"
 
 
-def test_restart_is_told_apart_from_the_first_start_and_describes_the_log() -> None:
+def test_restart_is_distinguished_from_the_first_start_and_describes_the_log() -> None:
     told: list[tuple[str, object]] = []
     make_core(1, 1, 2, observe=lambda event, fields: told.append((event, fields["log"])))
     assert told == [("restart", [(0, 0), (1, 1), (3, 2)])]
 
 
-def test_an_installed_snapshot_is_told_with_the_log_after_it() -> None:
+def test_an_installed_snapshot_is_reported_with_the_log_after_it() -> None:
     told: list[tuple[str, dict[str, object]]] = []
     core = make_core(1, observe=lambda event, fields: told.append((event, fields)))
     core.step(beat(2))

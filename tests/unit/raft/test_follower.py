@@ -54,7 +54,7 @@ def test_refusal_steps_over_terms_the_leader_cannot_have_there() -> None:
     assert (reply.hint_index, reply.hint_term) == (2, 1)
 
 
-def test_conflicting_suffix_is_replaced_and_the_disk_told_first() -> None:
+def test_conflicting_suffix_is_replaced_and_the_disk_written_first() -> None:
     core = make_core(1, 2, 2, 2)
     core.step(append(3, (2, 2), 3))
     ready = core.take_ready()

@@ -55,7 +55,7 @@ def test_proposals_get_the_term_and_index_of_the_first() -> None:
     assert [(entry.index, entry.payload) for entry in entries] == [(2, b"a"), (3, b"b"), (4, b"c")]
 
 
-def test_follower_takes_no_proposal_and_says_who_does() -> None:
+def test_follower_takes_no_proposal_and_names_the_leader() -> None:
     core = make_core(1)
     core.step(beat(1))
     with pytest.raises(NotLeader) as refusal:
@@ -201,7 +201,7 @@ def test_leader_without_a_quorum_steps_down_after_an_election_timeout() -> None:
     assert core.leader is None
 
 
-def test_node_acknowledgement_keeps_a_quiet_leader_in_office() -> None:
+def test_node_acknowledgement_keeps_a_quiet_leader_in_place() -> None:
     core = settled_leader()
     for _ in range(50):
         core.tick()

@@ -65,7 +65,7 @@ def test_long_tail_is_split_by_bytes_but_one_large_entry_goes_alone() -> None:
     ]
 
 
-def test_commit_is_told_once_when_nothing_else_goes_out() -> None:
+def test_commit_is_sent_once_when_nothing_else_goes_out() -> None:
     core = settled_leader()
     core.propose([b"a"])
     work(core)
@@ -90,7 +90,7 @@ def test_commit_rides_on_entries_that_go_out_anyway() -> None:
     assert {request.commit for request in only(messages, AppendRequest)} == {2}
 
 
-def test_heartbeat_never_tells_a_commit_beyond_the_match() -> None:
+def test_heartbeat_never_sends_a_commit_beyond_the_match() -> None:
     core = settled_leader()
     core.propose([b"a"])
     work(core)

@@ -32,7 +32,7 @@ def test_each_record_is_a_line(descriptor: int, tmp_path: Path) -> None:
     assert second.endswith(r"bad name \udcff")
 
 
-def test_lines_lost_to_a_full_disk_are_told_in_one(
+def test_lines_lost_to_a_full_disk_are_reported_in_one_line(
     descriptor: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lines = LogLines(descriptor)

@@ -12,7 +12,7 @@ def test_a_histogram_counts_a_value_on_a_bound_into_its_bucket() -> None:
     assert (histogram.counts, histogram.count, histogram.total) == ([2, 1, 1], 4, 12)
 
 
-def test_a_peak_is_told_as_often_as_somebody_asks_for_at_least_a_minute() -> None:
+def test_a_peak_is_reported_as_often_as_asked_for_at_least_a_minute() -> None:
     peak = Peak()
     peak.note(3.0, 100.0)
     peak.note(1.0, 101.0)

@@ -73,7 +73,7 @@ def test_a_node_joins_without_a_file_and_goes_on_when_started_again(cluster: Pro
             time.sleep(0.05)
 
 
-def test_what_the_cluster_refuses_is_told_and_ends_the_command(cluster: Process) -> None:
+def test_what_the_cluster_refuses_is_reported_and_ends_the_command(cluster: Process) -> None:
     place, data = f"127.0.0.1:{cluster.client}", str(cluster.directory / "other")
     with pytest.raises(Fatal, match=f"^{place}: the cluster has a node n1, with another data directory"):
         join.configuration(join.Contact(place), NodeId("n1"), data, {}, {})

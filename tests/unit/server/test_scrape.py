@@ -71,7 +71,7 @@ def scraped(script: Script, name: NodeId) -> dict[tuple[str, str], float]:
     }
 
 
-def test_no_family_is_left_without_anybody_who_feeds_it(script: Script) -> None:
+def test_no_family_is_left_without_a_source(script: Script) -> None:
     script.fill(N1, 20)
     for _ in range(2):
         script.send(N1, "POST", "/v1/locks/a", b'{"ttl": 60, "wait": 1}')
@@ -122,14 +122,14 @@ def test_a_replica_that_is_gone_or_leads_no_more_has_no_present_value(script: Sc
     assert found["kv_raft_proposals_applied_total", ""] >= applied, "a counter never falls"
 
 
-def test_a_loop_that_stood_still_is_told_to_everybody_who_asks(script: Script) -> None:
+def test_a_loop_that_stood_still_is_reported_to_every_scrape(script: Script) -> None:
     script.process(N1).runtime.paused_until = script.world.now + 1.5
     script.run(2.0)
     for _ in range(2):
         assert 1.0 < scraped(script, N1)["kv_event_loop_lag_seconds", ""] < 2.0
 
 
-def test_a_full_disk_is_told(script: Script) -> None:
+def test_a_full_disk_is_reported(script: Script) -> None:
     assert scraped(script, N1)["kv_disk_full", ""] == 0
     script.cluster.machines[N1].files.capacity_bytes = 1
     script.run(2.0)

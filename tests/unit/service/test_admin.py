@@ -46,7 +46,7 @@ def wait(script: Script, work: Coroutine[Any, Any, object]) -> object:
 
 
 class TestRoutes:
-    def test_every_node_names_leader_homes_and_range_of_every_shard(self, script: Script) -> None:
+    def test_every_node_names_leader_replicas_and_range_of_every_shard(self, script: Script) -> None:
         for name in script.cluster.config.node_ids():
             routes = view_of(script, name).routes()
             assert [row.id for row in routes.shards] == [0, 1, 2, 3]
@@ -114,7 +114,7 @@ class TestCluster:
         rows = {each.id: each.troubles for each in wait(script, view_of(script).nodes())}  # type: ignore[attr-defined]
         assert rows == {"n1": [], "n2": [trouble], "n3": [], "n4": []}
 
-    def test_every_node_tells_its_release_and_the_record_of_one_that_is_down_does(
+    def test_every_node_reports_its_release_and_the_record_of_one_that_is_down_does(
         self, script: Script
     ) -> None:
         script.kill(NodeId("n4"))
@@ -169,7 +169,7 @@ def _a_follower(script: Script) -> tuple[NodeId, ShardId]:
 
 
 class TestShards:
-    def test_a_row_tells_what_the_leader_knows(self, script: Script) -> None:
+    def test_a_row_reports_what_the_leader_knows(self, script: Script) -> None:
         script.fill(N1, 20)
         script.run(1.0)
         rows = {row.id: row for row in wait(script, view_of(script).shard_rows())}  # type: ignore[attr-defined]

@@ -108,7 +108,7 @@ def test_pitfall_24_what_is_kept_is_whole_and_what_is_not_is_refused(
 
 @settings(max_examples=15, deadline=None)
 @given(seed=st.integers(0, 1 << 32))
-def test_a_watcher_that_reads_now_and_then_misses_nothing_or_is_told(seed: int) -> None:
+def test_a_watcher_that_reads_now_and_then_misses_nothing_or_is_notified(seed: int) -> None:
     """Like a watch, the reader continues from its position until that position is reported as compacted."""
     rng = Random(seed)
     tablet = Tablet(make_engines("memory"), "t", StoreLimits(history_revisions=rng.choice((2, 8, 30))))

@@ -23,7 +23,7 @@ def test_success_is_no_error() -> None:
     assert results.error_of([results.OK, 1, 1, True, None]) is None
 
 
-def test_a_conflict_tells_the_current_revision() -> None:
+def test_a_conflict_reports_the_current_revision() -> None:
     error = results.error_of([results.PRECONDITION_FAILED, 7])
     assert error is not None
     assert error.fields == {"current_revision": 7}

@@ -19,7 +19,7 @@ def made(tmp_path: Path) -> Certificates:
     return Certificates(tmp_path)
 
 
-def test_a_certificate_tells_its_names_and_dates(made: Certificates) -> None:
+def test_a_certificate_reports_its_names_and_dates(made: Certificates) -> None:
     shown = Certificate(made.node("n1", days=30), uri="kvstore://demo/n1").shown
     assert shown.uris == ("kvstore://demo/n1",)
     assert shown.begins_at < time.time() < shown.ends_at

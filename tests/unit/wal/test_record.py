@@ -66,7 +66,7 @@ def test_every_record_type_has_a_code_of_its_own_and_a_name() -> None:
     assert len(set(KIND_NAMES.values())) == 10
 
 
-def test_record_of_an_unknown_type_is_refused_and_says_who_may_have_written_it() -> None:
+def test_record_of_an_unknown_type_is_refused_and_names_the_release_that_may_have_written_it() -> None:
     with pytest.raises(Corrupt, match="newer version"):
         decode(200, 1, 1, 0, 0, b"")
 

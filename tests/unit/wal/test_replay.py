@@ -159,7 +159,7 @@ def test_entries_that_do_not_follow_hurt_even_if_their_number_does() -> None:
     assert "entries from 5 on follow index 1" in (log.shard(1).quarantined or "")
 
 
-def test_damage_clears_whoever_goes_on_without_a_gap() -> None:
+def test_damage_clears_a_replica_that_goes_on_without_a_gap() -> None:
     log = _Log()
     log.add((1, created(1)), (1, created(2)), (1, created(3)))
     log.replay.damaged("a batch is gone")

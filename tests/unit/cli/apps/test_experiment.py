@@ -24,7 +24,7 @@ def test_experiments_are_applied_listed_and_removed(run: Run, cluster: LiveClust
     assert run("experiment", "get", "button").exit_code == 3
 
 
-def test_eval_tells_what_a_user_gets(run: Run) -> None:
+def test_eval_reports_what_a_user_gets(run: Run) -> None:
     run("experiment", "apply", "-", stdin=BUTTON)
     for age, expected in (("18", ["green", 7, "split"]), ("17", ["old", "old", "target"])):
         shown = run("experiment", "eval", "button", "ann", f"age={age}", "-o", "json")

@@ -17,7 +17,7 @@ def test_the_status_is_facts_for_people_and_a_document_for_programs(run: Run) ->
     assert json.loads(run("cluster", "status", "-o", "json").stdout)["health"] == "ok"
 
 
-def test_an_upgrade_tells_the_level_in_force(run: Run) -> None:
+def test_an_upgrade_reports_the_level_in_force(run: Run) -> None:
     done = run("cluster", "upgrade", "-o", "json")
     assert (done.exit_code, json.loads(done.stdout)) == (0, {"feature_level": 1})
 
@@ -99,7 +99,7 @@ def test_a_removal_that_is_refused_exits_with_7(run: Run, cluster: LiveCluster) 
 TROUBLE = {"node": "n2", "name": "disk_space", "detail": "nearly full"}
 
 
-def test_nodes_that_are_down_or_in_trouble_are_told_apart(run: Run, cluster: LiveCluster) -> None:
+def test_nodes_that_are_down_or_in_trouble_are_distinguished(run: Run, cluster: LiveCluster) -> None:
     rows = [{"id": "n1", "up": True, "troubles": []}, {"id": "n2", "up": True, "troubles": [TROUBLE]},
             {"id": "n3", "up": False, "troubles": []}]  # fmt: skip
     cluster.before = lambda seen: Answer(200, {"nodes": rows})
@@ -110,7 +110,7 @@ def test_nodes_that_are_down_or_in_trouble_are_told_apart(run: Run, cluster: Liv
     assert json.loads(run("node", "ls", "-o", "json").stdout)["nodes"] == rows
 
 
-def test_the_status_tells_what_nodes_say_of_themselves(run: Run, cluster: LiveCluster) -> None:
+def test_the_status_reports_what_nodes_say_of_themselves(run: Run, cluster: LiveCluster) -> None:
     cluster.before = lambda seen: Answer(200, {"health": "degraded", "troubles": [TROUBLE]})
     assert "troubles  n2 disk_space: nearly full\n" in run("cluster", "status").stdout
 

@@ -59,7 +59,7 @@ def test_a_move_need_not_be_waited_for(run: Run, cluster: LiveCluster) -> None:
     assert json.loads(done.stdout)["done"] is False
 
 
-def test_the_list_shows_who_is_on_the_way(run: Run, cluster: LiveCluster) -> None:
+def test_the_list_shows_replicas_that_are_moving(run: Run, cluster: LiveCluster) -> None:
     cluster.before = lambda seen: Answer(200, {"shards": [shard(("n1", "leader"), moves=[COPYING])]})
     shown = run("shard", "ls", "-o", "table")
     assert shown.exit_code == 0

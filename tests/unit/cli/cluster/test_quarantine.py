@@ -46,7 +46,7 @@ def states(run: Run, *arguments: str) -> dict[int | str, str]:
     return {row["shard"]: row["state"] for row in json.loads(shown.stdout)["replicas"]}
 
 
-def test_the_plan_is_shown_first_and_carried_out_when_told(run: Run, data: Path) -> None:
+def test_the_plan_is_shown_first_and_carried_out_when_confirmed(run: Run, data: Path) -> None:
     shown = run("quarantine", "lift", str(data))
     assert shown.exit_code == 7, "one of them is damaged"
     assert "must stay in quarantine" in shown.stderr

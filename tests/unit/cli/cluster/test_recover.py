@@ -38,7 +38,7 @@ class Steps:
         return [step["step"] for step in self.seen]
 
 
-def test_without_yes_the_plan_is_told_and_nothing_is_done(run: Run, cluster: LiveCluster) -> None:
+def test_without_yes_the_plan_is_shown_and_nothing_is_done(run: Run, cluster: LiveCluster) -> None:
     steps = Steps(cluster)
     told = run("cluster", "recover", "--dead", "n2,n3")
     assert (told.exit_code, steps.names()) == (0, ["plan"])

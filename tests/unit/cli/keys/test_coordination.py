@@ -391,7 +391,7 @@ def test_without_a_command_the_lock_is_held_until_interrupted(cluster: LiveClust
     assert b"_locks/jobs" not in cluster.keys
 
 
-def test_one_leads_and_others_can_see_who(run: Run, cluster: LiveCluster) -> None:
+def test_one_leads_and_others_can_see_the_leader(run: Run, cluster: LiveCluster) -> None:
     assert run("elect", "svc").exit_code == 3
     with Client(*cluster.endpoints) as kv, kv.elect("svc", "me"):
         assert run("elect", "svc").stdout == "me\n"

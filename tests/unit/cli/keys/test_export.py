@@ -59,7 +59,7 @@ def test_what_was_exported_comes_back_whole(run: Run, cluster: LiveCluster) -> N
     assert cluster.ask("GET", "/v1/leases/w7")["ttl_ms"] == 90_000
 
 
-def test_who_holds_a_lock_is_not_exported(run: Run, cluster: LiveCluster) -> None:
+def test_the_holder_of_a_lock_is_not_exported(run: Run, cluster: LiveCluster) -> None:
     cluster.ask("POST", "/v1/locks/jobs", {"ttl": "60s"})
     cluster.ask("POST", "/v1/elections/boss", {"ttl": "60s", "value": "me"})
     cluster.put_policy("x", {"by": "all", "rate": "1/hour"})

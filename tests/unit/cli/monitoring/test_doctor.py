@@ -111,7 +111,9 @@ def test_a_healthy_cluster_has_nothing_to_do() -> None:
         ("health", WARNING, "it is so", survey(**trouble("of a later release"))),
     ],
 )  # fmt: skip
-def test_what_is_wrong_is_told_by_one_check(check: str, state: str, told: str, now: ClusterSample) -> None:
+def test_what_is_wrong_is_reported_by_one_check(
+    check: str, state: str, told: str, now: ClusterSample
+) -> None:
     found = findings(survey(), now)
     assert {name for name, each in found.items() if each.state == state and not is_unchecked(each)} == {check}
     assert FAILED not in {each.state for name, each in found.items() if name != check}
@@ -129,7 +131,7 @@ def test_a_replica_is_behind_if_it_does_not_catch_up(before: int, now: int, stat
     assert ("n2" in found.found) == (state == FAILED)
 
 
-def test_syncs_are_judged_by_those_of_the_moment() -> None:
+def test_syncs_are_evaluated_by_recent_samples() -> None:
     slow_once = sync_buckets(100, 50)
     assert findings(survey(slow_once), survey(slow_once))["syncs"].state == OK
     assert findings(survey(slow_once), survey(sync_buckets(200, 50)))["syncs"].found == "p99 10 ms"
@@ -185,7 +187,7 @@ def test_doctor_exits_7_if_a_check_fails(
     assert [each["check"] for each in failed] == ["lag"]
 
 
-def test_doctor_without_any_node_is_told_who_was_asked(run: Run, cluster: LiveCluster) -> None:
+def test_doctor_without_any_node_lists_the_endpoints_it_tried(run: Run, cluster: LiveCluster) -> None:
     cluster.stop()
     done = run("doctor")
     assert done.exit_code == 6

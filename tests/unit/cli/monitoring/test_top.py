@@ -48,7 +48,7 @@ def test_shards_without_a_leader_come_first_and_then_the_busiest() -> None:
     assert [row["size_bytes"] for row in rows] == [None, 4000, None]
 
 
-def test_top_prints_as_often_as_it_is_told(run: Run, cluster: LiveCluster) -> None:
+def test_top_prints_as_often_as_requested(run: Run, cluster: LiveCluster) -> None:
     done = run("top", "-n", "2", "--every", "1ms", "-o", "jsonl")
     assert done.exit_code == 0
     assert [len(json.loads(line)["shards"]) for line in done.stdout.splitlines()] == [4, 4]

@@ -59,7 +59,7 @@ def test_nothing_is_replaced_unasked(certs: str) -> None:
         (("show", "pyproject.toml"), "expected a PEM certificate"),
     ],
 )
-def test_mistakes_are_told(certs: str, arguments: tuple[str, ...], told: str) -> None:
+def test_mistakes_are_reported(certs: str, arguments: tuple[str, ...], told: str) -> None:
     more = () if arguments[0] == "show" else ("--dir", certs)
     refused = run_kvctl("cert", *arguments, *more)
     assert refused.exit_code == 2

@@ -186,7 +186,7 @@ def test_caches_wait_for_the_feature_level(node: ApiNode) -> None:
         assert "kvctl cluster upgrade" in node.problem(node.ask(method, target), 501, "unsupported")["detail"]
 
 
-def test_metrics_tell_of_each_cache(node: ApiNode) -> None:
+def test_metrics_report_each_cache(node: ApiNode) -> None:
     put(node)
     node.ask("GET", HOME)
     told = node.ask("GET", "/metrics").body.decode()

@@ -102,7 +102,7 @@ def test_a_refusal_writes_nothing(node: ApiNode) -> None:
     assert entries(node) == before
 
 
-def test_who_is_not_counted_is_allowed(node: ApiNode) -> None:
+def test_a_request_that_is_not_counted_is_allowed(node: ApiNode) -> None:
     policy(node, endpoints=["POST /api/*"])
     content = check(node, user="ann", endpoint="GET /api/x")
     assert content == {
@@ -166,7 +166,7 @@ def test_a_retry_gets_the_first_verdict_and_is_charged_once(node: ApiNode) -> No
     assert not check(node, user="ann")["allowed"]
 
 
-def test_a_key_that_had_another_body_is_refused_whoever_that_names(node: ApiNode) -> None:
+def test_a_key_that_had_another_body_is_refused_for_any_subject(node: ApiNode) -> None:
     policy(node)
     headers = {"Idempotency-Key": '"once"'}
     check(node, headers, user="ann")
@@ -441,7 +441,7 @@ def test_a_policy_written_elsewhere_is_in_force_within_a_second(node: ApiNode) -
     assert check(node)["policy"] == "late"
 
 
-def test_until_a_node_has_all_policies_it_judges_nobody(node: ApiNode) -> None:
+def test_until_a_node_has_all_policies_it_evaluates_no_check(node: ApiNode) -> None:
     node.router.fail[node.router.shards()[0]] = NoLeader("nobody leads", retry_after=1)
     reply = node.ask_json("POST", "/v1/limits/check", {"user": "ann"}, kv_timeout="2s")
     assert not reply.is_there
@@ -522,7 +522,7 @@ def test_a_long_endpoint_is_matched_off_the_loop_and_a_longer_one_fails_alone(no
     assert [each.get("allowed", each.get("code")) for each in results] == ["too-large", True]
 
 
-def test_many_counters_are_judged_in_parts_and_a_failed_shard_fails_only_its_checks(node: ApiNode) -> None:
+def test_many_counters_are_evaluated_in_parts_and_a_failed_shard_fails_only_its_checks(node: ApiNode) -> None:
     for number in range(12):
         policy(node, f"p{number}")
     users = [f"u{number}" for number in range(400)]

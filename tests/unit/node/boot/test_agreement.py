@@ -380,7 +380,7 @@ def test_the_lowest_seed_listens_before_its_first_ballot() -> None:
     assert boot.has_ready()
 
 
-def test_a_node_that_the_cluster_was_founded_without_is_told_so() -> None:
+def test_a_node_that_the_cluster_was_founded_without_is_notified() -> None:
     seeds = started()
     seeds.settle(3)
     member = boot_of(seeds, N1)

@@ -144,7 +144,7 @@ def test_what_a_killed_process_wrote_outlives_a_power_cut_of_the_next_one() -> N
         assert DataDirectory.open(twin, "/data", "demo", N1).identity == made
 
 
-def test_a_removed_node_stays_removed_and_is_told_so(tmp_path: Path) -> None:
+def test_a_removed_node_stays_removed_and_is_notified(tmp_path: Path) -> None:
     directory = opened(tmp_path)
     directory.mark_removed()
     assert directory.identity.stage == REMOVED
@@ -164,7 +164,7 @@ def test_every_flipped_byte_and_every_truncation_is_seen() -> None:
             decode_identity(content[:position], "identity")
 
 
-def test_a_directory_that_has_pledged_more_than_this_release_supports_is_refused() -> None:
+def test_a_directory_that_needs_a_higher_level_than_this_release_supports_is_refused() -> None:
     newer = encode_identity(DirectoryIdentity(VERSION + SUPPORTED + 1, "demo", N1, b"d" * 16))
     with pytest.raises(DirectoryRefused, match=f"at feature level {SUPPORTED + 1}.* run a later release"):
         decode_identity(newer, "identity")
@@ -172,7 +172,7 @@ def test_a_directory_that_has_pledged_more_than_this_release_supports_is_refused
         decode_identity(encode_identity(DirectoryIdentity(2, "demo", N1, b"d" * 16)), "identity", supported=0)
 
 
-def test_a_pledge_and_the_level_in_force_are_kept_and_never_fall(tmp_path: Path) -> None:
+def test_the_minimum_level_and_the_level_in_force_are_kept_and_never_fall(tmp_path: Path) -> None:
     directory = opened(tmp_path)
     directory.save(replace(directory.identity, stage=MEMBER, accepted=PROPOSAL))
     directory.raise_min_level(1)

@@ -81,7 +81,7 @@ def test_three_seeds_become_members_within_a_second_of_the_last_start(tmp_path: 
     assert None not in stored
 
 
-def test_a_member_restarts_alone_and_is_told_at_once(tmp_path: Path) -> None:
+def test_a_member_restarts_alone_and_is_called_back_at_once(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
     for node in SEEDS:
         cluster.start(node)

@@ -203,7 +203,7 @@ class TestCutting:
         assert kept.replica.core.first_index > 10
 
     @pytest.mark.parametrize(("bytes_max", "is_long"), [(100, True), (1 << 20, False)])
-    def test_pitfall_18_a_pin_that_holds_too_much_is_told(self, bytes_max: int, is_long: bool) -> None:
+    def test_pitfall_18_a_pin_that_holds_too_much_is_reported(self, bytes_max: int, is_long: bool) -> None:
         kept = Kept(pinned_log_bytes_max=bytes_max)
         kept.maintenance.pins = lambda: {SHARD: LogIndex(3)}
         told: list[object] = []
@@ -224,7 +224,7 @@ class TestCutting:
 
 
 class TestReclaiming:
-    def test_the_log_is_told_what_each_replica_still_needs(self) -> None:
+    def test_the_log_learns_what_each_replica_still_needs(self) -> None:
         kept = Kept(shards=2, memory_log_bytes_max=0)
         kept.fill(5)
         kept.flush()

@@ -51,7 +51,7 @@ def test_the_newest_log_wins_by_term_and_then_by_length() -> None:
     assert losses([SHARD], held(new, longer))[0].copy == longer
 
 
-def test_who_the_newest_log_names_is_counted_not_who_an_old_one_does() -> None:
+def test_the_members_of_the_newest_log_count_not_those_of_an_old_one() -> None:
     """The shard has moved away from n1, whose replica was not destroyed yet."""
     moved = "n2/2 n3/1 n4/2"
     rows = (copy("n1/1", "n1/1 n2/1 n3/1"), copy("n2/2", moved, (1, 50)), copy("n4/2", moved, (1, 50)))
@@ -64,7 +64,7 @@ def test_both_halves_of_a_joint_configuration_need_a_majority() -> None:
     assert loss.copy == joint
 
 
-def test_a_shard_without_any_copy_is_told() -> None:
+def test_a_shard_without_any_copy_is_reported() -> None:
     [loss] = losses([SHARD], held())
     assert (loss.shard, loss.copy) == (SHARD, None)
 
@@ -75,7 +75,7 @@ def test_the_heir_is_nobody_that_a_lost_replica_may_have_been() -> None:
     assert loss.heir == f"n1/{7 + UNKNOWN_MAX}"
 
 
-def test_the_dead_are_no_homes_and_the_heir_is_one() -> None:
+def test_the_desired_nodes_include_the_heir_and_no_dead_node() -> None:
     [loss] = losses([SHARD], held(copy("n1/1", "n1/1 n2/1 n3/1")))
     assert desired_nodes_without((N2, N1, N3), [N2, N3], loss) == (N1,)
     assert desired_nodes_without((N2, N3, N4), [N2, N3], loss) == (N1, N4)

@@ -35,7 +35,7 @@ def settled(
 COMMIT, DROP = Decide(TXID, True, True), Decide(TXID, False, False)
 
 
-def test_who_has_it_prepared_follows_who_has_carried_it_out() -> None:
+def test_a_prepared_shard_follows_a_shard_that_has_applied_it() -> None:
     assert settled(known(COMMITTED, AT_30), known(YES, HOLDS)) == ({B: [COMMIT]}, [])
 
 

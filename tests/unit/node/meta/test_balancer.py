@@ -9,7 +9,7 @@ FOUNDED, BY_HAND, PLANNED = (
 )
 
 
-def test_a_wish_replaces_only_the_one_that_was_planned_from() -> None:
+def test_a_desired_placement_replaces_only_the_one_that_was_planned_from() -> None:
     before = DesiredPlacement(FOUNDED)
     written = _new_record(encode(before), before=before, desired=PLANNED)
     assert written is not None

@@ -40,7 +40,7 @@ def test_a_removed_node_is_no_longer_present_but_stays_known() -> None:
     assert found.nodes[N2].state == REMOVED
 
 
-def test_wishes_come_and_go_also_that_of_the_meta_shard() -> None:
+def test_desired_placements_come_and_go_also_that_of_the_meta_shard() -> None:
     found = founded()
     found.take(
         [
@@ -57,7 +57,7 @@ def test_wishes_come_and_go_also_that_of_the_meta_shard() -> None:
     assert found.desired_placements == {ShardId(3): DesiredPlacement((N1,))}
 
 
-def test_who_wants_to_know_is_told_once_for_each_change_and_only_then() -> None:
+def test_a_listener_is_called_once_for_each_change_and_only_then() -> None:
     found, told = founded(), []
     found.on_change.append(lambda: told.append(found.revision))
     found.take([(node_key(N3), encode(record("h3"))), (SETTINGS_KEY, encode(ClusterSettings(5, 64)))], 5)

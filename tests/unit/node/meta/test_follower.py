@@ -97,7 +97,7 @@ def test_a_node_reads_all_pages_of_the_meta_shard(script: Script, monkeypatch: p
     assert map_of(script, name).desired_placements == {SHARD: wished}
 
 
-def test_a_wish_that_is_not_in_a_new_scan_is_forgotten(script: Script) -> None:
+def test_a_desired_placement_that_is_not_in_a_new_scan_is_forgotten(script: Script) -> None:
     """The node has missed the deletion, and the history that contains it has been compacted."""
     node = script.process(without_meta(script)).node
     node.cluster_map.desired_placements[SHARD] = DesiredPlacement((N1,))

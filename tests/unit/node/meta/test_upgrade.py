@@ -144,7 +144,9 @@ def test_a_level_that_is_heard_of_before_the_replicas_are_open_reaches_the_disk_
     assert old.process(N1).node.directory.identity.level == 1
 
 
-def test_who_has_pledged_cannot_go_back_while_the_level_is_still_being_raised(old: Script) -> None:
+def test_a_node_with_a_minimum_level_cannot_go_back_while_the_level_is_still_being_raised(
+    old: Script,
+) -> None:
     """The check of the releases is stale by the time the level is written, so each node first persists its
     minimum feature level."""
     for name in (N2, N3, NodeId("n4")):

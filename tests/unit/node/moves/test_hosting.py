@@ -273,7 +273,7 @@ def test_a_leader_of_the_first_release_ends_only_what_has_a_successor(keep: Keep
     assert keep.kinds() == []
 
 
-def test_everybody_is_told_of_every_copy_again_and_again(keep: Keep) -> None:
+def test_all_nodes_are_notified_of_every_copy_again_and_again(keep: Keep) -> None:
     keep.quarantine.hold(SHARD, Incarnation(1), "rot")
     keep.quarantine.hold(SHARD, Incarnation(2), "rot")
     keep.quarantine.start()

@@ -78,7 +78,7 @@ def test_a_member_that_comes_meanwhile_is_not_ended(asked: Asked) -> None:
     assert asked.orders == []
 
 
-def test_only_who_hears_no_leader_asks(asked: Asked) -> None:
+def test_only_a_replica_that_hears_no_leader_asks(asked: Asked) -> None:
     questions = asked.group.watch(peer.MembershipQuestion)
     for node in asked.group.nodes.values():
         node.orphans.start()  # type: ignore[attr-defined]
@@ -107,7 +107,7 @@ def test_now_and_then_a_replica_asks_everybody(asked: Asked) -> None:
     assert targets == {N1, N2, N4}
 
 
-def test_who_knows_that_it_is_out_asks_and_hides_no_later_leader(asked: Asked) -> None:
+def test_a_replica_that_knows_that_it_is_out_asks_and_hides_no_later_leader(asked: Asked) -> None:
     replica, node = asked.leader.replica(), asked.group[N3]
     replica.core.propose_configuration(Change(removed=(ReplicaId("n3/1"),)))
     asked.leader.host.mark_dirty(replica)

@@ -25,11 +25,11 @@ def test_a_shard_at_home_has_none() -> None:
     assert moves_of(led(), None, nothing) == []
 
 
-def test_who_comes_is_told_with_the_one_it_comes_for() -> None:
+def test_a_new_replica_is_reported_with_the_one_it_replaces() -> None:
     assert moves_of(led(), (N3, N4, N5), nothing) == [Move(N1, N4, "waiting"), Move(N2, N5, "waiting")]
 
 
-def test_each_step_is_told() -> None:
+def test_each_step_is_reported() -> None:
     desired = (N2, N3, N4)
     assert moves_of(led("n4/2"), desired, nothing) == [Move(N1, N4, "copying")]
     assert moves_of(led("n4/2"), desired, lambda node: SnapshotFetch(3, 5, 20, 900)) == [

@@ -69,7 +69,7 @@ def test_a_new_home_gets_a_learner_of_an_incarnation_that_nobody_had() -> None:
     assert next_change(once_more, desired("n2 n3 n4"), WELL) == comes("n4/8")
 
 
-def test_one_at_a_time_and_only_who_can_be_reached() -> None:
+def test_one_at_a_time_and_only_on_reachable_nodes() -> None:
     assert next_change(THREE, desired("n4 n5 n6"), WELL) == comes("n4/2")
     assert next_change(THREE, desired("n4 n5 n6"), Sees(dead="n4/0")) == comes("n5/2")
     assert next_change(MOVING, desired("n4 n5 n6"), Sees(slow="n4/2")) is None
@@ -120,12 +120,12 @@ def test_a_joint_group_leaves_that_by_itself() -> None:
 # ---- rebuilds
 
 
-def test_a_learner_beside_an_older_voter_of_its_node_comes_for_it_also_without_a_wish() -> None:
+def test_a_learner_beside_an_older_voter_of_its_node_comes_for_it_also_without_a_desired_placement() -> None:
     assert next_change(LEARNING, None, WELL) == votes("n1/2", "n1/1")
     assert next_change(LEARNING, desired("n1 n2 n3"), WELL) == votes("n1/2", "n1/1")
 
 
-def test_without_a_wish_a_learner_of_another_purpose_is_left_alone() -> None:
+def test_without_a_desired_placement_a_learner_of_another_purpose_is_left_alone() -> None:
     assert next_change(MOVING, None, WELL) is None
     assert next_change(group("n1/2 n2/1 n3/1", "n1/1"), None, WELL) is None, "it succeeds nobody"
 
@@ -147,7 +147,7 @@ def test_a_lost_learner_makes_room_for_the_next() -> None:
     assert replacement(LEARNING, NEW, WELL) == (THIRD, comes("n1/3", "n1/2"))
 
 
-def test_who_never_was_a_member_cannot_be_lost() -> None:
+def test_a_replica_that_never_was_a_member_cannot_be_lost() -> None:
     for stranger in ("n4/1", "n1/7"):
         with pytest.raises(InvalidArgument, match="is no member"):
             replacement(THREE, ReplicaId(stranger), WELL)
@@ -201,7 +201,7 @@ def applied(configuration: Configuration, change: Change) -> Configuration:
 
 @settings(max_examples=200, deadline=None)
 @given(st.lists(EVENTS, max_size=25))
-def test_wishes_are_met_without_losing_a_voter_and_no_incarnation_comes_twice(
+def test_desired_placements_are_met_without_losing_a_voter_and_no_incarnation_comes_twice(
     events: Sequence[list[NodeId] | NodeId | None],
 ) -> None:
     configuration, wish, ever = THREE, desired("n1 n2 n3"), set(THREE.voters)

@@ -48,7 +48,9 @@ def test_a_peer_of_the_same_cluster_is_accepted_whether_it_is_a_member_yet_or_no
         (Hello(PROTOCOL, "demo", None, N2, 0, 9, b"", NodeAddress(N2, 1, "", "")), "lane 9"),
     ],
 )
-def test_whoever_does_not_belong_is_refused_by_a_reason_that_names_it(theirs: Hello, complaint: str) -> None:
+def test_a_peer_that_does_not_belong_is_refused_by_a_reason_that_names_it(
+    theirs: Hello, complaint: str
+) -> None:
     refusal = handshake_of(N1, b"a" * 16).refusal(theirs)
     assert refusal is not None
     assert complaint in refusal
@@ -64,13 +66,13 @@ def test_an_empty_seed_listens_to_any_member_of_a_cluster_of_its_name() -> None:
     assert "n3 is not known" in str(handshake_of(N1).refusal_of_caller(handshake_of(N3).hello(Lane.CONTROL)))
 
 
-def test_a_removed_node_is_refused_by_that_reason_but_can_be_told_of_it() -> None:
+def test_a_removed_node_is_refused_by_that_reason_but_can_be_notified() -> None:
     mine, theirs = handshake_of(N1, b"a" * 16), handshake_of(N4, b"a" * 16).hello(Lane.CONTROL)
     assert "n4 was removed from cluster 'demo'" in str(mine.refusal_of_caller(theirs))
     assert mine.refusal(theirs) is None
 
 
-def test_a_node_below_the_feature_level_is_refused_on_both_sides_and_told_what_would_do() -> None:
+def test_a_node_below_the_feature_level_is_refused_on_both_sides_and_learns_the_required_level() -> None:
     raised, first = Features(), Features(0)
     raised.rise(1)
     new, old = handshake_of(N1, features=raised), handshake_of(N2, features=first)

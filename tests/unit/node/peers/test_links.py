@@ -84,7 +84,7 @@ async def running(*nodes: Node) -> AsyncIterator[None]:
         await node.links.close()
 
 
-async def test_a_peer_is_looked_for_where_the_seed_list_says_too_and_the_problem_is_told() -> None:
+async def test_a_peer_is_looked_for_where_the_seed_list_says_too_and_the_problem_is_reported() -> None:
     a, b = Node(N1), Node(N2)
     await b.listen()
     nowhere = "127.0.0.1:1"
@@ -137,7 +137,7 @@ async def test_frames_arrive_in_order_on_their_lane_in_both_directions() -> None
         assert a.frames == [(N2, Lane.CONTROL, b"beat")]
 
 
-async def test_a_peer_is_told_of_the_other_sides_hello_and_of_links_up_and_down() -> None:
+async def test_a_node_is_notified_of_the_other_sides_hello_and_of_links_up_and_down() -> None:
     a, b = Node(N1), Node(N2)
     async with running(a, b):
         await until(lambda: a.links.is_connected(N2) and len(b.hellos) == 3)

@@ -35,7 +35,7 @@ def test_nobody_is_trusted_before_it_was_heard() -> None:
 @pytest.mark.parametrize(
     ("election_ms", "is_doubted"), [(300, True), (775, True), (800, False), (1000, False), (1500, False)]
 )
-def test_a_node_counts_towards_a_lease_that_ends_before_its_patience(
+def test_a_node_counts_towards_a_lease_that_ends_before_its_timeout(
     election_ms: int, is_doubted: bool
 ) -> None:
     theirs = config(f"election_ms_min: {election_ms}, lease_ms: 200, tick_ms: 25")
@@ -54,7 +54,7 @@ def test_what_need_not_agree_any_more_is_not_named() -> None:
     assert heard(parse_config(TEXT.replace("zone: b", "zone: c"))).describe() == ""
 
 
-def test_a_node_started_anew_with_other_settings_is_judged_anew() -> None:
+def test_a_node_started_anew_with_other_settings_is_compared_anew() -> None:
     hasty = config("election_ms_min: 300, lease_ms: 200")
     settings = heard(config())
     settings.hear_hash(N2, config_hash(hasty))
@@ -71,7 +71,7 @@ def test_a_second_link_of_the_same_process_changes_nothing() -> None:
     assert settings.vouched == {N1, N2}
 
 
-def test_a_removed_node_is_neither_trusted_nor_told_of() -> None:
+def test_a_removed_node_is_neither_trusted_nor_reported() -> None:
     settings = heard(config("", "history: {revisions: 5}"))
     settings.forget(N2)
     assert (settings.vouched, settings.describe()) == ({N1}, "")

@@ -139,7 +139,7 @@ def test_a_replica_that_never_flushed_is_whole_by_its_log_alone(node: Stopped) -
         "its log is lost",
     ],
 )
-def test_who_was_taken_out_for_damage_never_comes_back_however_whole_it_looks(
+def test_a_replica_quarantined_for_damage_never_comes_back_however_intact_it_looks(
     node: Stopped, reason: str
 ) -> None:
     """Once the damaged segment is deleted, nothing shows which entries the log has lost."""

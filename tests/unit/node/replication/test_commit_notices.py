@@ -43,7 +43,7 @@ def test_a_follower_with_a_watch_applies_every_write_promptly(group: HostGroup) 
         assert group[N2].replica().machine.applied == group[N1].replica().machine.applied
 
 
-def test_a_read_at_a_follower_that_was_not_told_waits_for_no_heartbeat(group: HostGroup) -> None:
+def test_a_read_at_a_follower_without_a_commit_notice_waits_for_no_heartbeat(group: HostGroup) -> None:
     for number in range(0, 40, 4):
         for step in range(4):
             write(group, number + step)

@@ -171,7 +171,7 @@ def test_a_round_trip_is_timed_without_the_time_that_its_reply_was_kept_back() -
     assert times[N2].total / times[N2].count < 0.01
 
 
-def test_a_reply_that_does_not_tell_how_long_it_was_kept_back_is_not_timed() -> None:
+def test_a_reply_that_does_not_report_how_long_it_was_kept_back_is_not_timed() -> None:
     group = _quiet()
     heartbeats = group[N1].heartbeats
     count = heartbeats.round_trip_seconds[N2].count

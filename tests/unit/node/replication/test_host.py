@@ -74,7 +74,7 @@ class TestFeatureLevel:
         with pytest.raises(AssertionError):
             host.log.add([HardStateRecord(SHARD, Incarnation(1), Term(1), None, LogIndex(0))], None)
 
-    def test_an_unknown_message_is_left_out_and_told_of_once(
+    def test_an_unknown_message_is_left_out_and_logged_once(
         self, group: HostGroup, caplog: pytest.LogCaptureFixture
     ) -> None:
         known = peer.encode([peer.IndexRequest(7, SHARD)])[5:]
@@ -235,7 +235,7 @@ class TestPass:
         assert replica.machine.applied < replica.core.commit
         assert group.read(N2, b"a", "stale").wait().value[0] == b"9"
 
-    def test_a_stale_read_made_by_who_is_answered_starts_no_apply_within_the_apply(
+    def test_a_stale_read_made_from_a_callback_starts_no_apply_within_the_apply(
         self, group: HostGroup
     ) -> None:
         node, depth, deepest = group[N2], 0, 0
@@ -371,7 +371,7 @@ class TestFailures:
         assert not write.is_done
         assert list(sent) == []
 
-    def test_only_the_first_failure_is_told(self, group: HostGroup) -> None:
+    def test_only_the_first_failure_is_reported(self, group: HostGroup) -> None:
         group[N1].host.fail(Fatal("first"))
         group[N1].host.fail(Fatal("second"))
         assert [str(error) for error in group[N1].fatal] == ["first"]
@@ -580,7 +580,7 @@ class TestTime:
         assert group.world.events_run < 150
         assert not any(read.is_done for read in reads)
 
-    def test_callers_are_told_when_their_deadline_passes(self, group: HostGroup) -> None:
+    def test_callers_are_answered_when_their_deadline_passes(self, group: HostGroup) -> None:
         group[N1].stop()
         group[N3].stop()
         group.run(3.0)
@@ -590,7 +590,7 @@ class TestTime:
         assert 0.5 <= group.world.now - started < 0.65
 
 
-def test_what_a_node_tells_itself_needs_no_network(group: HostGroup) -> None:
+def test_what_a_node_sends_itself_needs_no_network(group: HostGroup) -> None:
     heard: list[Any] = []
     host = group[N1].host
     host.frames.handlers[peer.QuarantineNotice] = lambda node, message: heard.append((node, message))
@@ -599,7 +599,7 @@ def test_what_a_node_tells_itself_needs_no_network(group: HostGroup) -> None:
     assert heard == [(N1, notice)]
 
 
-def test_roles_are_told_once_per_change(group: HostGroup) -> None:
+def test_roles_are_reported_once_per_change(group: HostGroup) -> None:
     changes: list[tuple[NodeId, Term | None]] = []
     for name in (N1, N2):
         group[name].host.hooks.on_role_change = lambda replica, name=name: changes.append(

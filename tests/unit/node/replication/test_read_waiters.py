@@ -44,7 +44,7 @@ class TestParkedReads:
         assert not parked.park(self.call(b"a"), [b"v", 3, 3, 1, None, None, None])
         assert not parked
 
-    def test_only_who_waits_for_a_written_record_is_taken(self) -> None:
+    def test_only_a_call_that_waits_for_a_written_record_is_taken(self) -> None:
         parked = ReadWaiters()
         a, b = self.call(b"a"), self.call(b"b")
         assert parked.park(a, None)
@@ -53,7 +53,7 @@ class TestParkedReads:
         assert list(parked) == [a]
         assert parked.written({b"hb": b""}) == []
 
-    def test_whoever_waited_long_enough_is_taken_in_order(self) -> None:
+    def test_calls_that_waited_long_enough_are_taken_in_order(self) -> None:
         parked = ReadWaiters()
         late, early = self.call(b"a", 2.0), self.call(b"b", 1.0)
         for call in (late, early):
@@ -163,7 +163,7 @@ class TestElsewhere:
         group.run(0.1)
         assert value_of(wait.answer) == b"1"
 
-    def test_it_is_told_what_is_there_at_the_end_of_the_wait(self, group: HostGroup) -> None:
+    def test_it_gets_the_current_state_at_the_end_of_the_wait(self, group: HostGroup) -> None:
         began = group.world.now
         assert wait_for(group, N4, ["wait", b"a", 0], wait_s=8.0).wait(9.0).value is None
         assert 7.9 <= group.world.now - began < 8.3

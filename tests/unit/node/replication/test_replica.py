@@ -285,7 +285,7 @@ class TestApplying:
         desk.take()
         assert all(caller.answer for caller in callers)
 
-    def test_only_whoever_has_callers_asks_for_results(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_only_a_replica_that_has_callers_asks_for_results(self, monkeypatch: pytest.MonkeyPatch) -> None:
         desk, asked = Desk(), []
         apply = Machine.apply
 
@@ -413,7 +413,7 @@ class TestReads:
         assert isinstance(caller.error, Conflict)
         assert desk.replica.damage is None
 
-    def test_a_damaged_block_is_told_to_the_host_and_the_caller_may_ask_again(
+    def test_a_damaged_block_is_reported_to_the_host_and_the_caller_may_ask_again(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         desk = Desk()
@@ -487,7 +487,7 @@ class TestReplacing:
         assert not desk.replica.committed
         assert desk.replica.committed_until == index
 
-    def test_all_who_wait_are_found_wherever_they_are(self) -> None:
+    def test_all_waiters_are_found_wherever_they_are(self) -> None:
         desk = Desk(settled_leader())
         callers = [desk.write(put())[1]]
         desk.replica.propose_queue(0.0)
@@ -509,7 +509,7 @@ def _ready(core: Core, **fields: Any) -> Any:
     return msgspec.structs.replace(ready, **(empty | fields))
 
 
-def test_members_are_told_apart_by_incarnation() -> None:
+def test_members_are_distinguished_by_incarnation() -> None:
     desk = Desk()
     assert desk.replica.me == ReplicaId("n1/1")
     assert desk.replica.incarnation == 1

@@ -364,7 +364,7 @@ class TestLinearizableReads:
         group.run(3 * RETRY_S)
         assert lost == []
 
-    def test_a_question_to_who_leads_no_more_is_asked_of_who_does(self, group: HostGroup) -> None:
+    def test_a_request_to_a_former_leader_is_resent_to_the_new_leader(self, group: HostGroup) -> None:
         read = group.read(N2, b"a", timeout_s=9.0)
         group[N1].stop()
         assert read.wait(9.0).value is None

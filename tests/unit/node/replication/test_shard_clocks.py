@@ -45,7 +45,7 @@ def test_a_follower_that_knows_nothing_hears_the_clock_in_the_next_beat() -> Non
     assert 0 <= _clock(group[N1]) - _clock(group[N2]) < 20
 
 
-def test_clocks_without_a_deadline_are_told_now_and_then() -> None:
+def test_clocks_without_a_deadline_are_sent_now_and_then() -> None:
     group = HostGroup(shards=2)
     group.lead(N1, 0, 1)
     group.write(N1, commands.put(b"a", b"1", ttl_ms=3_600_000), shard=1).wait()
@@ -127,7 +127,7 @@ def test_a_leader_goes_by_its_own_clock_whatever_it_hears() -> None:
     assert _clock(group[N1]) == before
 
 
-def test_votes_tell_the_clock_as_it_is_and_not_as_it_was_applied() -> None:
+def test_votes_carry_the_clock_as_it_is_and_not_as_it_was_applied() -> None:
     group = _with_a_deadline()
     group.run(600.0)
     true_ms = _clock(group[N1])

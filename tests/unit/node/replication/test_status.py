@@ -65,7 +65,7 @@ def test_damaged_replicas_are_named() -> None:
     assert promise.result()[N2].damaged == ((0, "n2/1"),)
 
 
-def test_a_silent_node_costs_no_more_than_the_patience() -> None:
+def test_a_silent_node_costs_no_more_than_the_timeout() -> None:
     told = Told()
     told.group.part(N3)
     promise = told.ask()

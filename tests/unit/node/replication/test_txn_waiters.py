@@ -109,7 +109,7 @@ def test_forwarded_call_gives_up_early_enough_for_its_answer_to_arrive(intents: 
     assert isinstance(told.error, TxnConflict)
 
 
-def test_who_was_answered_elsewhere_is_forgotten() -> None:
+def test_a_call_that_was_answered_elsewhere_is_forgotten() -> None:
     waiting, call = TxnWaiters(), put(b"a", Told())
     waiting.hold_write(call)
     call.finish(None)
@@ -152,7 +152,7 @@ def prepare(key: bytes, told: Told, *, waits: bool, is_read: bool = False) -> Ca
     return Call(SHARD, commands.encode(None, [op]), 10.0, told, identified=True)
 
 
-def test_prepare_stands_back_for_whoever_waits_for_its_key(intents: Intents) -> None:
+def test_prepare_yields_to_a_call_that_waits_for_its_key(intents: Intents) -> None:
     waiting, told = TxnWaiters(), Told()
     assert not waiting.must_yield(prepare(b"a", Told(), waits=False)), "nobody waits yet"
     waiting.hold_write(put(b"a", Told()))
@@ -162,7 +162,7 @@ def test_prepare_stands_back_for_whoever_waits_for_its_key(intents: Intents) -> 
     assert not waiting.must_yield(put(b"a", Told())), "a single write holds nothing"
 
 
-def test_prepare_that_may_wait_queues_behind_who_came_first(intents: Intents) -> None:
+def test_prepare_that_may_wait_queues_behind_earlier_calls(intents: Intents) -> None:
     waiting, first, second = TxnWaiters(), put(b"a", Told()), prepare(b"a", Told(), waits=True)
     waiting.hold_write(first)
     assert waiting.must_yield(second)

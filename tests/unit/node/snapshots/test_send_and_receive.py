@@ -370,7 +370,7 @@ def test_back_and_forth_between_two_offers_ends_with_the_last_one(transfer: Tran
     assert transfer.held() == one
 
 
-def test_asking_for_a_snapshot_that_is_not_kept_tells_the_host_and_waits_for_the_next_offer(
+def test_asking_for_a_snapshot_that_is_not_kept_notifies_the_host_and_waits_for_the_next_offer(
     transfer: Transfer,
 ) -> None:
     transfer.fetch(40)

@@ -90,7 +90,7 @@ def test_shards_are_numbered_each_by_itself(tmp_path: Path) -> None:
         assert len(sequence) == 5
 
 
-def test_restart_appends_and_tells_the_log_it_found(tmp_path: Path) -> None:
+def test_restart_appends_and_reports_the_log_it_found(tmp_path: Path) -> None:
     path = tmp_path / "trace"
     make_core(open_trace(str(path), N1)).step(append(2, entry(1, 1), entry(2, 1), entry(3, 2)))
     make_core(open_trace(str(path), N1), log=[entry(1, 1), entry(2, 1), entry(3, 2)], term=2)

@@ -166,7 +166,7 @@ def test_fault_of_one_shard_aborts_all_and_names_the_op(desk: Desk) -> None:
     assert {(shard, op[2]) for shard, op in desk.shards.ops(DECIDE)} == {(X, False), (Y, False), (Z, False)}
 
 
-def test_who_was_decided_by_recovery_is_told_to_the_others(desk: Desk) -> None:
+def test_a_decision_by_recovery_is_sent_to_the_other_shards(desk: Desk) -> None:
     said = [OK, COMMITTED, results_of(X)]
     desk.shards.says = lambda shard, op: said if shard == X and op[0] == PREPARE else None
     desk.shards.is_silent = lambda shard, op: shard == Y and op[0] == PREPARE and desk.runtime.time_s < 101.5
@@ -194,7 +194,7 @@ def test_refused_for_its_clock_is_tried_again(desk: Desk) -> None:
     assert desk.run(X, Y).error is None
 
 
-def test_ties_are_asked_for_before_each_try_and_anew_after_a_refusal(desk: Desk) -> None:
+def test_attachments_are_asked_for_before_each_try_and_anew_after_a_refusal(desk: Desk) -> None:
     def refuse_once(shard: ShardId, op: list[Any]) -> list[Any] | None:
         return [REFUSED] if op[0] == PREPARE and shard == Y and len(desk.shards.ops(PREPARE)) <= 2 else None
 

@@ -102,7 +102,7 @@ def put_all(group: HostGroup, keys: str) -> None:
 
 
 @pytest.mark.parametrize("name", [N1, N2])
-def test_what_is_applied_here_is_told(group: HostGroup, name: NodeId) -> None:
+def test_locally_applied_changes_are_delivered(group: HostGroup, name: NodeId) -> None:
     put_all(group, "a")
     _, reader = Watching(group, name).open()
     put_all(group, "bcb")
@@ -120,7 +120,7 @@ def test_a_watch_from_the_past_reads_the_log_and_then_goes_live(group: HostGroup
     assert [revision for revision, _, _ in reader.events] == [2, 3, 4]
 
 
-def test_a_watch_ahead_of_this_replica_is_told_nothing_it_has_seen(group: HostGroup) -> None:
+def test_a_watch_ahead_of_this_replica_gets_nothing_it_has_seen(group: HostGroup) -> None:
     put_all(group, "ab")
     group.part(N2)
     put_all(group, "cd")
@@ -171,7 +171,7 @@ def test_a_slow_reader_is_fed_from_the_log_once_it_reads_again(group: HostGroup)
     assert watching.watches.paused_count == 2
 
 
-def test_pitfall_24_a_slow_reader_that_history_has_left_is_told_so(group: HostGroup) -> None:
+def test_pitfall_24_a_slow_reader_that_history_has_left_is_notified(group: HostGroup) -> None:
     group.write(N1, commands.set_limits(StoreLimits(history_revisions=3))).wait()
     watching = Watching(group, N1)
     _, slow = watching.open(room=2)
@@ -188,7 +188,7 @@ def test_pitfall_24_a_slow_reader_that_history_has_left_is_told_so(group: HostGr
     assert [revision for revision, _, _ in again.events] == list(range(oldest, 11))
 
 
-def test_pitfall_24_who_is_further_along_is_not_told_of_others_lost_history(group: HostGroup) -> None:
+def test_pitfall_24_a_reader_further_along_is_not_notified_of_others_lost_history(group: HostGroup) -> None:
     group.write(N1, commands.set_limits(StoreLimits(history_revisions=3))).wait()
     put_all(group, "abcdefghij")
     watching = Watching(group, N1)
@@ -199,7 +199,9 @@ def test_pitfall_24_who_is_further_along_is_not_told_of_others_lost_history(grou
     assert [line["type"] for line in early.lines] == ["start", "put", "put"]
 
 
-def test_pitfall_24_an_installed_snapshot_without_their_history_is_told_to_watches(group: HostGroup) -> None:
+def test_pitfall_24_an_installed_snapshot_without_their_history_is_reported_to_watches(
+    group: HostGroup,
+) -> None:
     group.write(N1, commands.set_limits(StoreLimits(history_revisions=3))).wait()
     put_all(group, "a")
     watching = Watching(group, N2)
@@ -230,7 +232,7 @@ def test_an_installed_snapshot_that_holds_the_history_is_not_noticed(group: Host
     assert [key for _, key, _ in reader.events] == ["b", "c", "d"]
 
 
-def test_a_position_is_never_behind_what_was_told(group: HostGroup) -> None:
+def test_a_position_is_never_behind_what_was_delivered(group: HostGroup) -> None:
     watching = Watching(group, N1)
     _, reader = watching.open()
     put_all(group, "ab")
@@ -307,7 +309,7 @@ class TestFromAfar:
         assert [key for _, key, _ in reader.events] == ["b"]
         assert all(len(reply.payload) < 1000 for reply in replies)
 
-    def test_who_comes_while_a_narrower_read_is_out_misses_nothing(self, group: HostGroup) -> None:
+    def test_a_watch_opened_while_a_narrower_read_is_out_misses_nothing(self, group: HostGroup) -> None:
         watching = Watching(group, N4)
         _, one = watching.open(Interest(b"a"))
         group.run(0.5)
@@ -329,7 +331,7 @@ class TestFromAfar:
         group.run(7.0)
         assert [key for _, key, _ in reader.events] == ["a", "b", "c"]
 
-    def test_history_gone_over_there_is_told_here(self, group: HostGroup) -> None:
+    def test_remotely_compacted_history_is_reported(self, group: HostGroup) -> None:
         group.write(N1, commands.set_limits(StoreLimits(history_revisions=2))).wait()
         put_all(group, "abcdefgh")
         watching = Watching(group, N4)

@@ -34,7 +34,7 @@ def test_progress_lines_of_many_watches_are_spread_over_the_period(group: HostGr
     assert max(told) <= 2
 
 
-def test_more_watches_than_one_turn_takes_are_told_in_the_next(group: HostGroup) -> None:
+def test_more_watches_than_one_turn_takes_are_served_in_the_next(group: HostGroup) -> None:
     watching = Watching(group, N1)
     readers = [watching.open(Interest(b"a"))[1] for _ in range(FLUSHED_AT_ONCE + 40)]
     group.write(N1, commands.put(b"a", b"1")).wait()

@@ -24,7 +24,7 @@ def part(key: bytes | None = None, prefix: bytes = b"", wants_prev: bool = False
     return cast(Subscription, FakePart(Interest(key, prefix), wants_prev))
 
 
-def test_everybody_who_wants_a_key_is_found_once() -> None:
+def test_every_watcher_of_a_key_is_found_once() -> None:
     interests = Interests()
     parts = {
         name: part(**options)

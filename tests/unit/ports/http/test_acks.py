@@ -48,7 +48,7 @@ def test_the_results_go_and_the_session_stays(node: ApiNode) -> None:
     assert node.value("key0") == b"v", "a late copy of an acknowledged write finds the floor"
 
 
-def test_only_the_shards_that_are_named_are_told(node: ApiNode) -> None:
+def test_only_the_shards_that_are_named_are_notified(node: ApiNode) -> None:
     first = put(node, "key0", 1)
     others = [put(node, f"key{number}", number + 1) for number in range(1, 20)]
     acknowledge(node, [first, first], 99)

@@ -57,7 +57,7 @@ def test_a_page_is_read_in_slices_and_keeps_both_of_its_bounds(monkeypatch: Any)
     assert first_page() == (keys[:3], keys[2])
 
 
-def test_who_holds_a_lock_is_left_out() -> None:
+def test_the_holder_of_a_lock_is_left_out() -> None:
     node = ApiNode()
     assert node.ask_json("POST", "/v1/locks/jobs", {"ttl": "10s"}).status == 200
     node.put("a")

@@ -64,7 +64,7 @@ def test_each_operation_has_the_result_of_its_single_request(node: ApiNode) -> N
     assert results[6].items() >= {"status": 200, "deleted": 0}.items()
 
 
-def test_a_read_in_a_batch_tells_how_long_its_key_has_yet_to_live(node: ApiNode) -> None:
+def test_a_read_in_a_batch_reports_how_long_its_key_has_yet_to_live(node: ApiNode) -> None:
     batch(node, put("a", ttl="30s"), put("b"))
     past = batch(node, get("a"))[0]["revision"]
     for op, most in ((get("a"), 30_000), (get("a", revision=past), 30_000), (get("b"), None)):
@@ -227,7 +227,7 @@ def test_shard_that_fails_fails_only_its_operations(node: ApiNode) -> None:
             assert result["status"] == 201
 
 
-def test_unknown_outcome_of_a_shard_is_told_for_each_of_its_operations(node: ApiNode) -> None:
+def test_unknown_outcome_of_a_shard_is_reported_for_each_of_its_operations(node: ApiNode) -> None:
     node.router.fail = dict.fromkeys(node.router.shards(), OutcomeUnknown("who knows"))
     assert [result["code"] for result in batch(node, put("a"), put("b"))] == ["outcome-unknown"] * 2
 

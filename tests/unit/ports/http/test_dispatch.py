@@ -157,7 +157,7 @@ def test_leadership_is_transferred(node: ApiNode) -> None:
     node.problem(node.ask("POST", "/v1/shards/1/transfer"), 400, "invalid-argument")
 
 
-def test_explain_tells_where_a_key_lives(node: ApiNode) -> None:
+def test_explain_reports_where_a_key_lives(node: ApiNode) -> None:
     content = node.ask("GET", "/v1/keys/a%2F{b}c/d/explain").content
     shard = node.router.shard_of(b"a/{b}c/d")
     assert (

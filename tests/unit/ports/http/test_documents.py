@@ -54,7 +54,7 @@ def test_a_long_list_is_sent_in_pieces(accept, decode):
     assert len(decode(b"".join(stream.pieces))["experiments"]) == 5
 
 
-def test_the_most_policies_is_kept_by_a_node_that_has_judged_nothing():
+def test_the_most_policies_is_kept_by_a_node_that_has_evaluated_no_check():
     node, (route, prefix, document) = ApiNode(), KINDS["policies"]
     for number in range(1000):
         store(node, f"{prefix}p{number}", json.dumps(document))

@@ -189,7 +189,7 @@ INSIDE: dict[str, tuple[dict[str, Any], list[str]]] = {
 
 
 @pytest.mark.parametrize("name", INSIDE)
-def test_each_operation_of_a_batch_is_judged_alone(name: str) -> None:
+def test_each_operation_of_a_batch_is_authorized_alone(name: str) -> None:
     op, grants = INSIDE[name]
     node = secured(rich=grants, near=[each.replace("app/", "apq/") for each in grants])
     free = {"op": "put", "key": "apq/1", "value": "v"}
@@ -210,7 +210,7 @@ def test_each_operation_of_a_batch_is_judged_alone(name: str) -> None:
 
 @pytest.mark.parametrize("branch", ["then", "else"])
 @pytest.mark.parametrize("name", [name for name in INSIDE if "if" not in name and "past" not in name])
-def test_a_transaction_is_judged_as_a_whole_with_both_branches(name: str, branch: str) -> None:
+def test_a_transaction_is_authorized_as_a_whole_with_both_branches(name: str, branch: str) -> None:
     op, grants = INSIDE[name]
     node = secured(rich=[*grants, "write apq/1"])
     free = {"op": "put", "key": "apq/1", "value": "v"}
@@ -242,7 +242,7 @@ def test_a_compare_needs_to_read() -> None:
         ("POST", "/v1/kv/app/1?op=incr", {}),
     ],
 )
-def test_a_write_that_tells_what_was_there_needs_to_read(
+def test_a_write_that_returns_the_previous_value_needs_to_read(
     method: str, target: str, headers: dict[str, str]
 ) -> None:
     node = secured(half="write app/", whole=BOTH)
@@ -268,7 +268,7 @@ def test_requests_inside_one_are_those_of_its_user() -> None:
     assert sorted((number, status) for number, status, *_ in unpacker) == [(0, 201), (1, 403), (2, 403)]
 
 
-def test_cursors_are_judged_like_the_range_that_they_stand_for() -> None:
+def test_cursors_are_authorized_like_the_range_that_they_stand_for() -> None:
     node = secured(ann="read app/", bob="read b/", root2="admin")
     for number in range(9):
         node.ask("PUT", f"/v1/kv/app/{number}", b"", **as_user("root"))

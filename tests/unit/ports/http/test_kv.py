@@ -349,7 +349,7 @@ def test_parameter_with_a_bad_value_is_400(node: ApiNode, query: str) -> None:
     node.problem(node.ask("GET", f"/v1/kv/a?{query}"), 400, "invalid-argument")
 
 
-def test_a_ttl_is_counted_from_the_shard_clock_and_told_as_what_is_left(node: ApiNode) -> None:
+def test_a_ttl_is_counted_from_the_shard_clock_and_reported_as_what_is_left(node: ApiNode) -> None:
     node.router.clock_ms = 5_000
     assert node.ask("PUT", "/v1/kv/a?ttl=30s", b"1").status == 201
     assert node.ask("GET", "/v1/kv/a").headers["KV-TTL"] == "30.000"
@@ -408,7 +408,7 @@ def test_bad_timeout_is_400(node: ApiNode, value: str) -> None:
         (ReadTimeout("late"), 504, None),
     ],
 )
-def test_failures_of_the_shard_are_told_with_their_code(
+def test_failures_of_the_shard_are_reported_with_their_code(
     node: ApiNode, error: NoLeader, status: int, retry_after: str | None
 ) -> None:
     node.router.fail = dict.fromkeys(node.router.shards(), error)
@@ -419,7 +419,9 @@ def test_failures_of_the_shard_are_told_with_their_code(
     assert "KV-Shard" in reply.headers
 
 
-def test_fault_of_ours_is_told_without_its_traceback(node: ApiNode, caplog: pytest.LogCaptureFixture) -> None:
+def test_fault_of_ours_is_reported_without_its_traceback(
+    node: ApiNode, caplog: pytest.LogCaptureFixture
+) -> None:
     node.router.fail = dict.fromkeys(node.router.shards(), ZeroDivisionError("secret"))  # type: ignore[arg-type]
     reply = node.ask("GET", "/v1/kv/a")
     assert (reply.status, reply.content["code"]) == (500, "internal")
@@ -476,7 +478,7 @@ def test_current_epoch_is_proxied(node: ApiNode) -> None:
     node.problem(node.put("a", kv_epoch="new"), 400, "invalid-argument")
 
 
-def test_redirect_is_given_to_those_who_ask(node: ApiNode) -> None:
+def test_redirect_is_given_on_request(node: ApiNode) -> None:
     elsewhere(node, b"a/b")
     for method in ("PUT", "GET", "DELETE"):
         reply = node.ask(method, "/v1/kv/a%2Fb?redirect=1")

@@ -226,7 +226,7 @@ def test_leases_are_listed_page_by_page(node: ApiNode, limit: int) -> None:
 # --- ties
 
 
-def test_a_tied_key_says_so_and_unties_when_rewritten(node: ApiNode) -> None:
+def test_an_attached_key_shows_its_lease_and_is_detached_when_rewritten(node: ApiNode) -> None:
     grant(node, id="mine")
     for key in keys_here_and_elsewhere(node, "mine"):
         assert node.ask("PUT", f"/v1/kv/{key}?lease=mine&ttl=5s", b"1").status == 201
@@ -244,7 +244,7 @@ def test_a_put_under_no_lease_is_404_and_writes_nothing(node: ApiNode) -> None:
     node.problem(node.ask("PUT", "/v1/kv/a?lease=a%20b", b"1"), 400, "invalid-argument")
 
 
-def test_home_is_told_of_a_shard_once(node: ApiNode) -> None:
+def test_the_home_shard_is_notified_of_a_shard_once(node: ApiNode) -> None:
     grant(node, id="mine")
     elsewhere = keys_here_and_elsewhere(node, "mine")[1]
     node.router.calls.clear()
@@ -341,7 +341,7 @@ def test_a_repeated_put_gets_its_old_answer_also_when_the_lease_is_gone(node: Ap
         grant(node, id="mine")
 
 
-def test_a_batch_ties_its_puts(node: ApiNode) -> None:
+def test_a_batch_attaches_its_puts(node: ApiNode) -> None:
     grant(node, id="mine")
     here, elsewhere = keys_here_and_elsewhere(node, "mine")
     body = {

@@ -74,7 +74,7 @@ def test_a_held_lock_is_409_at_once_without_wait(node: ApiNode) -> None:
     assert holder(node)[3] == 0
 
 
-def test_who_waits_gets_it_when_it_is_released_in_order(node: ApiNode) -> None:
+def test_a_waiter_gets_it_when_it_is_released_in_order(node: ApiNode) -> None:
     first = taken(take(node))
     second, third = take(node, wait="5s"), take(node, wait="5s")
     assert not second.is_there
@@ -211,7 +211,7 @@ def test_a_try_whose_caller_has_gone_takes_nothing_from_another(node: ApiNode) -
     assert taken(again)["fence"] == holder(node)[1]
 
 
-def test_a_repeated_request_whose_lock_has_ended_is_told_so(node: ApiNode) -> None:
+def test_a_repeated_request_whose_lock_has_ended_is_notified(node: ApiNode) -> None:
     session = {"kv_session": "s", "kv_sequence": "7"}
     token = taken(take(node, **session))["token"]
     node.ask("DELETE", f"{JOBS}/{token}")
@@ -290,7 +290,7 @@ def test_a_withdrawal_that_is_held_up_is_tried_again_in_the_background(node: Api
 # --- holding
 
 
-def test_keepalive_counts_the_ttl_from_now_and_tells_who_lost(node: ApiNode) -> None:
+def test_keepalive_counts_the_ttl_from_now_and_reports_lost_locks(node: ApiNode) -> None:
     content = taken(take(node))
     node.router.clock_ms += 9_000
     kept = node.ask("PUT", f"{JOBS}/{content['token']}/keepalive")
@@ -322,7 +322,7 @@ def test_tokens_of_one_lock_do_not_fit_another(node: ApiNode) -> None:
 # --- looking
 
 
-def test_who_holds_a_lock_can_be_asked(node: ApiNode) -> None:
+def test_the_holder_of_a_lock_can_be_read(node: ApiNode) -> None:
     node.problem(node.ask("GET", JOBS), 404, "key-not-found")
     fence = node.ask_json("POST", JOBS, {"ttl": "10s", "value": "me"}).content["fence"]
     take(node, wait="5s")
@@ -436,5 +436,5 @@ def test_a_range_delete_passes_them_over(node: ApiNode) -> None:
         node.problem(node.ask("DELETE", f"/v1/kv?{query}&confirm=*"), 400, "invalid-argument")
 
 
-def test_limits_are_told(node: ApiNode) -> None:
+def test_limits_are_reported(node: ApiNode) -> None:
     assert node.ask("GET", "/v1/info").content["locks"]["entries_max"] == lock_queue.ENTRIES_MAX

@@ -26,7 +26,7 @@ def test_what_is_no_node_is_refused(node: ApiNode, body: bytes) -> None:
 
 
 @pytest.mark.parametrize(("moves", "status"), [(0, 200), (7, 202)])
-def test_the_status_tells_whether_replicas_are_still_to_go(node: ApiNode, moves: int, status: int) -> None:
+def test_the_status_reports_whether_replicas_are_still_to_go(node: ApiNode, moves: int, status: int) -> None:
     node.view.moves_left = moves
     for method, target in (
         ("POST", "/v1/nodes/n3/drain"),

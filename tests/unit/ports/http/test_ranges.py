@@ -115,7 +115,7 @@ def test_keys_and_values_that_are_not_text_come_as_base64() -> None:
     assert node.ask("GET", "/v1/kv?prefix=%FF").content["count"] == 1
 
 
-def test_a_scan_tells_what_keys_have_yet_to_live_if_it_is_asked_for() -> None:
+def test_a_scan_reports_what_keys_have_yet_to_live_if_it_is_asked_for() -> None:
     node = ApiNode()
     node.ask("PUT", "/v1/kv/a?ttl=30s", b"1")
     node.put("b", "2")

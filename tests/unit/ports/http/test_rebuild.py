@@ -10,7 +10,7 @@ from tests.support.api_node import ApiNode
 
 
 @pytest.mark.parametrize(("role", "status"), [("learner", 202), ("follower", 200)])
-def test_a_rebuild_says_who_comes_and_how_far_it_is(role: str, status: int) -> None:
+def test_a_rebuild_names_the_new_replica_and_how_far_it_is(role: str, status: int) -> None:
     node = ApiNode()
     node.view.rebuild_role = role
     reply = node.ask_json("POST", "/v1/shards/1/rebuild", {"node": "n2"})

@@ -276,7 +276,7 @@ def test_missing_vote_is_an_unknown_outcome_and_nothing_is_decided(node: ApiNode
     assert a.encode() in machine.intents.locks, "the other shard may have voted yes: its prepare stays"
 
 
-def test_full_shard_is_told_and_lets_the_others_go(node: ApiNode) -> None:
+def test_full_shard_is_reported_and_lets_the_others_go(node: ApiNode) -> None:
     a, b = spread(node, 2)
     node.router.fail[node.router.shard_of(a.encode())] = Overloaded("full", retry_after=1)
     node.problem(txn(node, [], [put(a), put(b)]), 429, "overloaded")
@@ -305,7 +305,7 @@ def grant(node: ApiNode, lease: str = "mine") -> None:
 
 @pytest.mark.parametrize("count", [1, 3])
 @pytest.mark.parametrize("who", [{}, {"KV_Session": "s1", "KV_Sequence": "1"}])
-def test_puts_of_a_transaction_are_tied_to_their_lease(
+def test_puts_of_a_transaction_are_attached_to_their_lease(
     node: ApiNode, who: dict[str, str], count: int
 ) -> None:
     keys = spread(node, count)

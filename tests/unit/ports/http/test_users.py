@@ -65,7 +65,7 @@ def test_tokens_that_nobody_knows_cost_the_meta_shard_ten_questions_a_second() -
     assert questions(node) - before <= 12
 
 
-def test_a_node_that_is_cut_off_goes_on_with_whom_it_knows() -> None:
+def test_a_node_that_is_cut_off_goes_on_with_the_users_it_knows() -> None:
     node = secured(ann="read a")
     node.router.fail[META_SHARD] = NoLeader("cut off")
     assert node.ask("GET", "/v1/kv/a", **as_user("ann")).status == 404
@@ -164,7 +164,7 @@ def test_users_are_part_of_a_backup() -> None:
 # ---- observing -----------------------------------------------------------------------------------
 
 
-def test_who_is_only_observed_is_refused_nothing_and_listed() -> None:
+def test_a_user_who_is_only_observed_is_refused_nothing_and_listed() -> None:
     node = ApiNode()
     add_user(node, "root", "admin")
     add_user(node, "ann", "read a")
@@ -198,7 +198,7 @@ def test_equal_refusals_are_one_line_every_ten_seconds(caplog: pytest.LogCapture
     assert lines[0]["from"] == "10.9.9.9"
 
 
-def test_changes_are_told_with_who_and_from_where_and_without_secrets(
+def test_changes_are_logged_with_user_and_address_and_without_secrets(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     node = secured()
@@ -266,7 +266,7 @@ def events(reply: Reply) -> list[Any]:
     return [line.get("key") for line in reply.lines if line["type"] == "put"]
 
 
-def test_a_watch_is_told_of_what_its_user_may_read_and_ends_with_the_grant() -> None:
+def test_a_watch_delivers_what_its_user_may_read_and_ends_with_the_grant() -> None:
     node = secured(ann="read")
     reply = node.ask("GET", "/v1/watch", **as_user("ann"))
     own = node.ask("GET", "/v1/watch?prefix=_gateway/", **as_user("root"))
@@ -326,7 +326,7 @@ def test_a_write_that_is_repeated_while_names_come_to_be_needed_is_done_once() -
         assert node.ask("POST", "/v1/kv/n?op=incr", b"", identity, **as_user("root")).content["value"] == 1
 
 
-def test_a_lease_is_its_makers_and_one_from_before_is_whoever_comes_first() -> None:
+def test_a_lease_belongs_to_its_creator_and_an_older_one_to_its_first_user() -> None:
     node = ApiNode()
     add_user(node, "root", "admin")
     add_user(node, "ann", "write")
@@ -353,7 +353,7 @@ def test_a_lease_is_its_makers_and_one_from_before_is_whoever_comes_first() -> N
     assert node.ask("PUT", "/v1/leases/anns/keepalive", **as_user("bob")).status == 200
 
 
-def test_nothing_but_liveness_is_told_to_nobody() -> None:
+def test_only_liveness_is_served_without_credentials() -> None:
     from kvstore.node.health import Check
 
     node = secured()

@@ -65,7 +65,7 @@ def test_a_watch_begins_with_its_position(node: ApiNode) -> None:
     assert line["type"] == "start"
 
 
-def test_puts_and_deletes_of_the_whole_store_are_told_as_they_happen(node: ApiNode) -> None:
+def test_puts_and_deletes_of_the_whole_store_are_delivered_as_they_happen(node: ApiNode) -> None:
     node.put("before")
     reply = watch(node)
     node.put("a", "1")
@@ -80,7 +80,7 @@ def test_puts_and_deletes_of_the_whole_store_are_told_as_they_happen(node: ApiNo
     assert deleted["revision"] == 2
 
 
-def test_a_key_and_a_prefix_are_told_nothing_else(node: ApiNode) -> None:
+def test_a_key_and_a_prefix_get_nothing_else(node: ApiNode) -> None:
     one, some = watch(node, "?key=a"), watch(node, "?prefix=a")
     for key in ("a", "ab", "b", "a"):
         node.put(key, key)
@@ -88,7 +88,7 @@ def test_a_key_and_a_prefix_are_told_nothing_else(node: ApiNode) -> None:
     assert [key for _, key, _ in told(some)] == ["a", "ab", "a"]
 
 
-def test_an_expiry_is_told_as_one(node: ApiNode) -> None:
+def test_an_expiry_is_reported_as_one(node: ApiNode) -> None:
     reply = watch(node, "?key=a&prev=1")
     node.router.write(
         node.router.shard_of(b"a"), commands.encode(None, [commands.put(b"a", b"1", ttl_ms=5)]), False, 0
@@ -120,7 +120,7 @@ def test_bytes_that_are_no_text_are_base64(node: ApiNode) -> None:
     assert "key" not in line
 
 
-def test_content_types_are_told(node: ApiNode) -> None:
+def test_content_types_are_reported(node: ApiNode) -> None:
     reply = watch(node)
     node.put("a", "{}", content_type="application/json")
     assert reply.lines[1]["content_type"] == "application/json"
@@ -218,7 +218,7 @@ def test_a_position_that_nobody_has_reached_is_refused(node: ApiNode) -> None:
 # --- history that is gone ------------------------------------------------------------------------
 
 
-def test_a_position_in_compacted_history_is_told_so_with_where_it_goes_on() -> None:
+def test_a_position_in_compacted_history_is_reported_with_where_to_resume() -> None:
     node = ApiNode(1, StoreLimits(history_revisions=2))
     position = last_position(watch(node))
     for number in range(9):
@@ -280,7 +280,7 @@ def test_progress_comes_every_ten_seconds_with_the_position(node: ApiNode) -> No
     assert told(watch(node, f"?from={reply.lines[2]['pos']}")) == [("put", "c", "1")]
 
 
-def test_no_progress_is_told_while_a_shard_is_not_heard_of(node: ApiNode) -> None:
+def test_no_progress_is_reported_while_a_shard_is_not_heard_of(node: ApiNode) -> None:
     reply, other = watch(node, "?key=a"), watch(node, "?key=b")
     assert node.router.shard_of(b"a") != node.router.shard_of(b"b")
     node.router.fail[node.router.shard_of(b"a")] = NoLeader("gone")

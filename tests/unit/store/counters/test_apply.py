@@ -170,7 +170,7 @@ def test_made_up_names_take_only_the_room_there_is_and_lock_nobody_out(tablet: T
     assert allowed(tablet.run(charge("ann", cost=2, room=room))[0]) == [False]
 
 
-def test_who_is_remembered_is_charged_also_without_room(tablet: Tablet) -> None:
+def test_a_known_subject_is_charged_also_without_room(tablet: Tablet) -> None:
     assert admitted(tablet, charge("ann", cost=2))
     assert admitted(tablet, charge("bob", cost=3, room=0))
     assert states(tablet, "bob") == [None]

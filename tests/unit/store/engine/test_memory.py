@@ -32,7 +32,7 @@ def test_a_checkpoint_survives_a_power_cut() -> None:
     assert MemoryEngines(files).read("copies/c", [b"a"]) == [b"1"]
 
 
-def test_what_is_opened_is_on_disk_whoever_wrote_it() -> None:
+def test_what_is_opened_is_on_disk_whichever_process_wrote_it() -> None:
     """The log is cut up to an opened tablet's index, and the tablet's writer may have died before its
     sync."""
     for seed in range(20):

@@ -22,7 +22,7 @@ def test_the_range_of_a_keys_marks_holds_them_and_no_others(key: bytes, other: b
 
 
 @given(key=KEY, revision=REVISION)
-def test_a_mark_tells_its_key_and_revision(key: bytes, revision: int) -> None:
+def test_a_version_marker_holds_its_key_and_revision(key: bytes, revision: int) -> None:
     assert keys.marker_parts(keys.marker(key, revision)) == (key, revision)
 
 
@@ -37,7 +37,7 @@ def test_results_of_one_session_never_lie_among_those_of_another(
 
 
 @given(session=KEY, due=REVISION)
-def test_an_expiry_key_tells_when_and_who(session: bytes, due: int) -> None:
+def test_an_expiry_key_holds_its_deadline_and_key(session: bytes, due: int) -> None:
     assert keys.expiry_parts(keys.expiry(due, session)) == (due, session)
 
 

@@ -213,7 +213,7 @@ def test_conditions_count_before_the_lease(home: Tablet) -> None:
         commands.delete_range(b"", None),
     ],
 )
-def test_what_replaces_or_deletes_a_key_unties_it(other: Tablet, change: commands.Op) -> None:
+def test_what_replaces_or_deletes_a_key_detaches_it(other: Tablet, change: commands.Op) -> None:
     other.run(T, put(b"a", 3), change)
     assert other.ask("lease_keys", L, 3, b"", 10) == [[], False]
     was_there = bool(other.keys())
@@ -221,7 +221,7 @@ def test_what_replaces_or_deletes_a_key_unties_it(other: Tablet, change: command
     assert bool(other.keys()) == was_there
 
 
-def test_incr_keeps_the_tie(other: Tablet) -> None:
+def test_incr_keeps_the_attachment(other: Tablet) -> None:
     other.run(T, [commands.PUT, b"n", b"1", {"lease": L, "lease_generation": 3, "lease_until_ms": T}])
     other.one(T, commands.incr(b"n", 1))
     assert other.ask("get", b"n")[5] == L
@@ -240,7 +240,7 @@ def test_a_key_goes_by_its_own_ttl_before_the_lease_does(other: Tablet) -> None:
 
 
 @pytest.mark.parametrize(("kind", "change"), [(EXPIRED, 2), (REVOKED, 1)])
-def test_watchers_are_told_each_key_of_an_ended_lease(other: Tablet, kind: int, change: int) -> None:
+def test_watchers_receive_each_key_of_an_ended_lease(other: Tablet, kind: int, change: int) -> None:
     other.run(T, put(b"a", 3), put(b"b", 3), commands.put(b"c", b"1"))
     assert other.one(T, ended(3, kind))[2:] == [2, [True]]
     assert other.kinds()[-2:] == [(b"a", change), (b"b", change)]
@@ -341,7 +341,7 @@ def keys_of(tablet: Tablet, generation: int = 1) -> list[bytes]:
     return found
 
 
-def test_a_transaction_in_one_shard_ties_its_keys_to_a_lease_at_home(home: Tablet) -> None:
+def test_a_transaction_in_one_shard_attaches_its_keys_to_a_lease_at_home(home: Tablet) -> None:
     assert txn_put(home, T, put(b"a"), put(b"b")) == [TXN_FAILED, 0, [LEASE_NOT_FOUND], True]
     grant(home)
     assert txn_put(home, T, put(b"a"), put(b"b"))[0] == 0
@@ -352,7 +352,7 @@ def test_a_transaction_in_one_shard_ties_its_keys_to_a_lease_at_home(home: Table
     assert home.keys() == []
 
 
-def test_a_transaction_in_one_shard_is_built_anew_when_its_tie_comes_too_late(other: Tablet) -> None:
+def test_a_transaction_in_one_shard_is_built_anew_when_its_attachment_comes_too_late(other: Tablet) -> None:
     late = put(b"a", generation=7, until_ms=T - 1)
     assert txn_put(other, T, put(b"x", generation=7), late, identity=commands.RequestIdentity(b"s", 1)) == [
         REFUSED
@@ -376,7 +376,9 @@ def test_a_lease_that_is_gone_is_a_fault_of_its_branch_alone(other: Tablet) -> N
 
 
 @pytest.mark.parametrize("is_marked", [True, False])
-def test_a_prepare_whose_tie_comes_too_late_is_refused_for_good(other: Tablet, is_marked: bool) -> None:
+def test_a_prepare_whose_attachment_comes_too_late_is_refused_for_good(
+    other: Tablet, is_marked: bool
+) -> None:
     if is_marked:
         other.one(T, ended(7))
     until_ms = T + 10_000 if is_marked else T + AHEAD_MS_MAX + 1
@@ -415,7 +417,7 @@ def test_an_end_passes_a_prepared_put_by_without_the_reservation(
 
 
 @pytest.mark.parametrize("had_it", [True, False])
-def test_a_transaction_that_is_dropped_ties_and_unties_nothing(other: Tablet, had_it: bool) -> None:
+def test_a_transaction_that_is_dropped_attaches_and_detaches_nothing(other: Tablet, had_it: bool) -> None:
     if had_it:
         other.one(T, put(b"a", generation=7))
     assert prepare(other, T, [put(b"a", generation=7)], [put(b"a", generation=8)])[1] == YES
@@ -427,7 +429,7 @@ def test_a_transaction_that_is_dropped_ties_and_unties_nothing(other: Tablet, ha
     assert other.record_kinds() <= {b"n"}
 
 
-def test_only_the_branch_that_is_carried_out_ties_its_key(other: Tablet) -> None:
+def test_only_the_branch_that_is_carried_out_attaches_its_key(other: Tablet) -> None:
     other.one(T, put(b"a", generation=6))
     assert prepare(other, T, [put(b"a", generation=7)], [put(b"a", generation=8)])[1] == YES
     other.reopen()

@@ -80,7 +80,7 @@ def leftovers(tablet: Tablet) -> list[bytes]:
     return [key for key, _ in tablet.pairs() if key[:1] in (b"q", b"u", b"d")]
 
 
-def test_who_comes_first_holds_and_the_put_of_the_key_is_the_fence(tablet: Tablet) -> None:
+def test_the_first_claim_holds_and_the_put_of_the_key_is_the_fence(tablet: Tablet) -> None:
     tablet.put(b"x", b"1")
     assert take(tablet, A, value=b"me") == [OK, True, 2, 10_000]
     assert tablet.get(NAME)[:2] == [b"me", 2]
@@ -146,7 +146,7 @@ def test_renewing_counts_the_ttl_from_now(tablet: Tablet) -> None:
     assert tablet.machine.query(["changes", 1, {}])[0][-1][1:3] == [2, NAME]
 
 
-def test_who_waits_can_not_renew(tablet: Tablet) -> None:
+def test_a_waiter_can_not_renew(tablet: Tablet) -> None:
     take(tablet, A)
     take(tablet, B)
     assert renew(tablet, B) == [LOST]
@@ -177,7 +177,7 @@ def test_a_waiter_that_is_gone_is_passed_over(tablet: Tablet) -> None:
     assert take(tablet, B, not_after_ms=12_000) == [REFUSED, 12_000]
 
 
-def test_a_release_passes_over_who_should_have_gone_already(tablet: Tablet) -> None:
+def test_a_release_passes_over_a_waiter_that_should_have_gone_already(tablet: Tablet) -> None:
     take(tablet, A, ttl_ms=60_000)
     take(tablet, B, wait_ms=1_000)
     take(tablet, C, wait_ms=60_000)
@@ -390,7 +390,7 @@ def test_queues_survive_reopening(engines: Engines, tmp_path: Any) -> None:
     tablet.machine.close()
 
 
-def test_a_claim_tells_where_it_stands(tablet: Tablet) -> None:
+def test_a_claim_reports_its_state(tablet: Tablet) -> None:
     take(tablet, A)
     take(tablet, B)
     assert tablet.machine.query(["claim", NAME, A]) == [1]

@@ -32,7 +32,7 @@ def settle(tablet: Tablet, *ops: Op, recovery_id: bytes = ID) -> list[Any]:
     return run(tablet, Settle(recovery_id, packed(*ops)))
 
 
-def test_it_is_closed_also_to_those_who_end_transactions(tablet: Tablet) -> None:
+def test_it_is_closed_also_to_ops_that_end_transactions(tablet: Tablet) -> None:
     tablet.put(b"a", b"old")
     prepare(tablet, b"t", EXCHANGE)
     assert run(tablet, BeginRecovery(ID)) == [OK, SETTLING]
@@ -58,7 +58,7 @@ def test_decisions_of_the_recovery_are_carried_out(tablet: Tablet) -> None:
     assert prepare(tablet, b"late", EXCHANGE, not_after_ms=limit)[1] == NO
 
 
-def test_it_tells_what_it_knows_of_transactions_and_how_far_it_came(make_tablet: MakeTablet) -> None:
+def test_it_reports_what_it_knows_of_transactions_and_how_far_it_came(make_tablet: MakeTablet) -> None:
     for kind in ("memory", "rocks"):
         tablet = make_tablet(kind)
         prepare(tablet, b"t", EXCHANGE)

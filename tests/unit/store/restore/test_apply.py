@@ -138,7 +138,7 @@ def test_no_transaction_over_several_shards_begins_in_a_pause(tablet: Tablet) ->
     assert prepare(tablet, b"u", EXCHANGE)[1] == YES
 
 
-def test_open_transactions_are_told_until_they_are_decided(tablet: Tablet) -> None:
+def test_open_transactions_are_reported_until_they_are_decided(tablet: Tablet) -> None:
     prepare(tablet, b"t", EXCHANGE)
     assert pause(tablet) == [OK, True, 0, 1]
     assert decide(tablet, b"t")[1] == COMMITTED

@@ -188,7 +188,7 @@ class TestPrepare:
         locks = tablet.machine.intents.locks
         assert {key: lock.is_exclusive for key, lock in locks.items()} == {b"a": True, b"b": False}
 
-    def test_vote_tells_the_compares_and_what_cannot_be_done(self, tablet: Tablet) -> None:
+    def test_vote_reports_the_compares_and_what_cannot_be_done(self, tablet: Tablet) -> None:
         parts = ([compare(b"a", "version", "gt", 0)], [commands.incr(b"n", -1, 0)], [commands.put(b"z", b"")])
         assert prepare(tablet, b"t", parts) == [OK, YES, [False, [0, [OUT_OF_RANGE, 0]], None]]
 
@@ -306,7 +306,7 @@ class TestDecision:
 
 
 class TestAsk:
-    def test_tells_vote_and_decision(self, tablet: Tablet) -> None:
+    def test_reports_vote_and_decision(self, tablet: Tablet) -> None:
         limit = tablet.clock_ms + 1_000
         assert ask(tablet, b"t", limit) == [OK, UNKNOWN]
         vote = prepare(tablet, b"t", EXCHANGE)
@@ -454,7 +454,7 @@ class TestExactlyOnce:
         tablet.run_as(RequestIdentity(b"s", 7), commands.put(b"z", b""))
         assert prepare(tablet, b"t", EXCHANGE, identity=IDENTITY) == [IDENTITY_MISMATCH]
 
-    def test_no_room_for_a_session_is_told_before_the_yes(self, make_tablet: MakeTablet) -> None:
+    def test_no_room_for_a_session_is_reported_before_the_yes(self, make_tablet: MakeTablet) -> None:
         tablet = make_tablet(limits=StoreLimits(sessions_bytes_max=0))
         assert prepare(tablet, b"t", EXCHANGE, identity=IDENTITY) == [SESSION_CAP]
 
@@ -470,7 +470,7 @@ class TestPause:
         result: list[Any] = tablet.run(op)[0]
         return result
 
-    def test_a_paused_shard_votes_no_and_tells_what_is_open(self, tablet: Tablet) -> None:
+    def test_a_paused_shard_votes_no_and_reports_what_is_open(self, tablet: Tablet) -> None:
         prepare(tablet, b"before", EXCHANGE)
         assert self.pause(tablet) == [OK, True, 0, 1]
         assert prepare(tablet, b"meanwhile", ([], [commands.put(b"other", b"")], [])) == [OK, NO]

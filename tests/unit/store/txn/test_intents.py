@@ -64,7 +64,7 @@ class TestLocks:
         assert second.results[0][0] == OK
         assert tablet.machine.intents.releases > releases
 
-    def test_reads_of_the_newest_state_know_whom_to_wait_for(self, tablet: Tablet) -> None:
+    def test_reads_of_the_newest_state_know_which_transaction_to_wait_for(self, tablet: Tablet) -> None:
         met = tablet.machine.intents.writers_met
         assert met(["get", b"a", None]) == {b"t"}
         assert met(["get", b"a"]) == {b"t"}
@@ -139,7 +139,7 @@ class TestPitfall35:
         result = tablet.run_as(RequestIdentity(b"s", 1), *ops)
         assert [each[2] for each in result.results] == [1, 6]
 
-    def test_pitfall_35_conditions_are_judged_behind_the_decision(self, tablet: Tablet) -> None:
+    def test_pitfall_35_conditions_are_evaluated_behind_the_decision(self, tablet: Tablet) -> None:
         prepare(tablet, b"t", EXCHANGE)
         create = commands.put(b"a", b"x", if_absent=True)
         assert tablet.run(create) == [[LOCKED]]
