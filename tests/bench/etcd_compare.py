@@ -117,10 +117,10 @@ def _etcd_leader(client: dict[str, str]) -> str:
     while time.monotonic() < deadline:
         for address in client.values():
             try:
-                told = _post(f"http://{address}/v3/maintenance/status", {})
+                status = _post(f"http://{address}/v3/maintenance/status", {})
             except OSError:
                 continue
-            if told.get("leader") and told["leader"] == told["header"]["member_id"]:
+            if status.get("leader") and status["leader"] == status["header"]["member_id"]:
                 return address
         time.sleep(0.2)
     raise SystemExit("etcd elected no leader within 30 s")

@@ -71,8 +71,8 @@ def main() -> int:
         for number in range(1, options.rounds + 1):
             for system, (process, url, headers) in systems.items():
                 found[system].append(measure(process.pid, url, headers, options))
-            told = "  ".join(f"{system} {costs[-1]:.1f} us" for system, costs in found.items())
-            print(f"round {number}: {told}", flush=True)
+            output = "  ".join(f"{system} {costs[-1]:.1f} us" for system, costs in found.items())
+            print(f"round {number}: {output}", flush=True)
         page = systems["bare"][1].replace("/bare/x", "/page")
         print(f"a page with a budget of 500 ms and a backend that hangs: p99 {p99_of(page)}")
     print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}")
@@ -182,22 +182,22 @@ def measure(pid: int, url: str, headers: list[str], options: argparse.Namespace)
         # Warm up: allowances grow with demand, so in the first second every check goes to the store.
         run_wrk(*load)
     before = cpu_s(pid)
-    told = run_wrk(*load)
+    output = run_wrk(*load)
     spent = cpu_s(pid) - before
-    requests = next(int(line.split()[0]) for line in told.splitlines() if "requests in" in line)
+    requests = next(int(line.split()[0]) for line in output.splitlines() if "requests in" in line)
     return spent / requests * 1e6
 
 
 def p99_of(url: str) -> str:
-    told = run_wrk("-c16", "-d8s", "--latency", url)
-    return next(line.split()[1] for line in told.splitlines() if line.strip().startswith("99%"))
+    output = run_wrk("-c16", "-d8s", "--latency", url)
+    return next(line.split()[1] for line in output.splitlines() if line.strip().startswith("99%"))
 
 
 def run_wrk(*arguments: str) -> str:
-    told = subprocess.run(["wrk", "-t1", *arguments], capture_output=True, text=True, check=True).stdout
-    if "Non-2xx" in told or "Socket errors" in told:
-        raise SystemExit(f"void: {told}")
-    return told
+    output = subprocess.run(["wrk", "-t1", *arguments], capture_output=True, text=True, check=True).stdout
+    if "Non-2xx" in output or "Socket errors" in output:
+        raise SystemExit(f"void: {output}")
+    return output
 
 
 def serve_aiohttp(port: int, backend: int) -> None:

@@ -65,8 +65,8 @@ def report(cluster: LocalCluster, when: str) -> None:
     for path in files:
         with suppress(FileNotFoundError):  # a compaction has just removed it
             parts["tablets" if path.suffix == ".sst" else "log"] += path.stat().st_blocks * 512
-    told = ", ".join(f"{part} {size / (1 << 20):.0f} MiB" for part, size in parts.items())
-    print(f"{when:28} memory {memory:.0f} MiB, {told}", flush=True)
+    sizes_text = ", ".join(f"{part} {size / (1 << 20):.0f} MiB" for part, size in parts.items())
+    print(f"{when:28} memory {memory:.0f} MiB, {sizes_text}", flush=True)
 
 
 def main() -> None:

@@ -139,11 +139,11 @@ def main() -> int:
             own.per_s / other.per_s for own, other in zip(found[name], found[beside], strict=True)
         )
         is_well = is_well and share >= promised
-        print(f"{_told(name, found)}  {_told(beside, found)}  share {share:.2f}, promised {promised}")
+        print(f"{_summary(name, found)}  {_summary(beside, found)}  share {share:.2f}, promised {promised}")
     return 0 if is_well or not options.check else 1
 
 
-def _told(name: str, found: dict[str, list[Measured]]) -> str:
+def _summary(name: str, found: dict[str, list[Measured]]) -> str:
     per_s = statistics.median(each.per_s for each in found[name])
     cpu_us = statistics.median(each.cpu_us for each in found[name])
     return f"{name:>10} {per_s:7.0f}/s {cpu_us:6.0f} us of processor"

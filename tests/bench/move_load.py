@@ -52,13 +52,14 @@ async def move(cluster: LocalCluster, client: AsyncClient, shard: int) -> None:
 
 async def run(cluster: LocalCluster, options: argparse.Namespace) -> None:
     async with AsyncClient(*cluster.client.values(), timeout=30) as client:
-        told: dict[str, Any] = await asyncio.to_thread(cluster.get, "n1", "/v1/keys/%7Bfull%7D/explain")
+        explained: dict[str, Any] = await asyncio.to_thread(cluster.get, "n1", "/v1/keys/%7Bfull%7D/explain")
         begun = time.monotonic()
         await fill(client, options.mib)
         print(
-            f"shard {told['shard']} has {options.mib} MiB after {time.monotonic() - begun:.0f} s", flush=True
+            f"shard {explained['shard']} has {options.mib} MiB after {time.monotonic() - begun:.0f} s",
+            flush=True,
         )
-        work = partial(move, cluster, client, told["shard"])
+        work = partial(move, cluster, client, explained["shard"])
         await foreground.compare(
             cluster, work, seconds=options.seconds, clients=options.clients, rate=options.rate
         )

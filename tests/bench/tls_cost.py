@@ -103,8 +103,8 @@ def measure(
     begun = now()
     time.sleep(seconds)
     seconds, puts, leader_s, caller_s = (after - before for after, before in zip(now(), begun, strict=True))
-    told, _ = load.communicate()
-    assert json.loads(told)["errors"] == 0
+    output, _ = load.communicate()
+    assert json.loads(output)["errors"] == 0
     return puts / seconds, leader_s / puts * 1e6, caller_s / puts * 1e6
 
 

@@ -107,7 +107,7 @@ def test_settings_of_the_gateway_that_the_chart_overrides_are_named() -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "said"),
+    ("value", "message"),
     [
         ("store.replicas=2", "expected at least the 3 founders, found 2"),
         ("store.replication=5", "expected at most the 3 founders, found 5"),
@@ -116,10 +116,10 @@ def test_settings_of_the_gateway_that_the_chart_overrides_are_named() -> None:
         ("store.antiAffinity=no", "antiAffinity"),
     ],
 )
-def test_what_cannot_work_is_refused(value: str, said: str) -> None:
+def test_what_cannot_work_is_refused(value: str, message: str) -> None:
     done = helm("template", "kvstore", str(CHART), "--set", value)
     assert done.returncode != 0
-    assert said in done.stderr
+    assert message in done.stderr
 
 
 @pytest.mark.parametrize(
@@ -148,13 +148,13 @@ def test_a_founder_without_data_joins_if_any_node_answers(
         script = (CHART / "files" / "start").read_text().replace("exec kvstored", "exec echo")
         script = script.replace("/etc/", "./").replace("/data/", "./data/")
         script = script.replace(":7401", f":{service.server_port}")
-        said = subprocess.check_output(
+        message = subprocess.check_output(
             ["sh", "-c", script, "start", "kvstore-1", "nodes", "127.0.0.1", "127.0.0.1"],
             env={"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"},
             cwd=tmp_path,
             text=True,
         )
-    assert said.split()[0] == flag
+    assert message.split()[0] == flag
 
 
 @pytest.fixture(params=["", "certs"], ids=["plain", "tls"])

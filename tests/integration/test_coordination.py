@@ -87,7 +87,7 @@ class Writer:
     def stop(self) -> None:
         self._stop.set()
 
-    def judge(self, seen: list[Put]) -> None:
+    def check_events(self, seen: list[Put]) -> None:
         """Every acknowledged write was seen once, in order per key. Any other event is of an unknown
         outcome."""
         for key, numbers in self.acknowledged.items():
@@ -141,7 +141,7 @@ async def _watch_through(cluster: LocalCluster, faults: list[Callable[[str], Non
         # Another shard's last event may arrive before this shard's remaining events.
         async with watcher.watch(prefix="kill/", from_=watch.pos, timeout=1.0) as rest:
             seen += [change async for change in rest if isinstance(change, Put)]
-        writer.judge([change for change in seen if change.key != b"kill/last"])
+        writer.check_events([change for change in seen if change.key != b"kill/last"])
 
 
 async def _collect(watch: Any, seen: list[Put], count: int, limit_s: float = 30.0) -> None:
@@ -290,9 +290,9 @@ async def test_a_leader_is_followed_by_the_next_candidate(cluster: LocalCluster)
 
 
 async def _lead(kv: AsyncClient) -> int:
-    async with kv.elect("office", "second", ttl=5.0) as office:
+    async with kv.elect("office", "second", ttl=5.0) as leadership:
         await asyncio.sleep(0.2)
-        return office.fence
+        return leadership.fence
 
 
 @pytest.mark.slow

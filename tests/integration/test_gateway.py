@@ -53,9 +53,9 @@ def test_changed_file_is_taken_over_and_a_bad_one_is_not(tmp_path):
         until(lambda: running.ask("/") == (200, b"new"))
         running.file.write_text("routes: 3")
         until(lambda: running.readiness()["warnings"] != [])
-        told = running.readiness()
-        assert told["ready"]
-        assert "routes: expected a list, found 3" in told["warnings"][0]
+        readiness = running.readiness()
+        assert readiness["ready"]
+        assert "routes: expected a list, found 3" in readiness["warnings"][0]
         assert running.ask("/") == (200, b"new")
         running.file.write_text(to(old.url))
         running.process.send_signal(signal.SIGHUP)

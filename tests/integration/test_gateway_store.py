@@ -87,8 +87,8 @@ def test_callers_are_authenticated_and_rate_limited(tmp_path: Path) -> None:
         assert len(users.asked) == asked
         secrets = (good, short, revoked, limited, again)
         for each in both:
-            told = each.out.read_text() + each.err.read_text()
-            assert not any(secret in told for secret in secrets)
+            output = each.out.read_text() + each.err.read_text()
+            assert not any(secret in output for secret in secrets)
 
 
 @pytest.mark.slow

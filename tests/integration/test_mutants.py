@@ -53,10 +53,10 @@ def test_a_planted_bug_is_found(
         pytest.skip(missing)
     codes = []
     for attempt in range(ATTEMPTS):
-        code, told = run(target, nemesis, workload, fault, tmp_path / str(attempt), mutant)
+        code, output = run(target, nemesis, workload, fault, tmp_path / str(attempt), mutant)
         codes.append(code)
         # The history must reveal the bug: a cluster that merely breaks down does not test the checker.
-        if code == VIOLATION and "not linearizable" in told:
+        if code == VIOLATION and "not linearizable" in output:
             return
     pytest.fail(f"{mutant} was not found; the runs ended with {codes}")
 

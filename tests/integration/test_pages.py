@@ -106,9 +106,11 @@ def demo(own_network: tuple[str, ...], tmp_path_factory: pytest.TempPathFactory)
     command = [*own_network, "kvctl", "demo", "--wait", "120s"]
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
-        told = next((line for line in process.stdout if line.startswith("export KVCTL_ENDPOINTS=")), "")
-        assert told, "kvctl demo ended"
-        endpoints = told.strip().partition("=")[2]
+        export_line = next(
+            (line for line in process.stdout if line.startswith("export KVCTL_ENDPOINTS=")), ""
+        )
+        assert export_line, "kvctl demo ended"
+        endpoints = export_line.strip().partition("=")[2]
         yield Demo(tuple(endpoints.split(",")), own_network, environment | {"KVCTL_ENDPOINTS": endpoints})
         process.terminate()
 

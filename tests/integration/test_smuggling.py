@@ -156,9 +156,9 @@ async def ask(running: RunningGateway, sent: bytes) -> int:
 
 def compare(running: RunningGateway, seen: Seen) -> None:
     """Assert that the backend read exactly the requests that the gateway let through."""
-    judged = [call for call in running.calls if call.status == 200]
-    until(lambda: len(seen.requests()) >= len(judged))
-    for call, found in zip(judged, seen.requests(), strict=True):
+    authorized = [call for call in running.calls if call.status == 200]
+    until(lambda: len(seen.requests()) >= len(authorized))
+    for call, found in zip(authorized, seen.requests(), strict=True):
         assert (found["method"], found["target"]) == (call.method, call.path + call.query)
         assert found["path"].encode("latin-1") == unquote_to_bytes(call.path)
         assert found["body"].encode("latin-1") == call.body

@@ -93,8 +93,8 @@ class BusyCluster:
         node, number = self.cluster.running()[0], 0
         while len(self._shard_keys) < self.cluster.shards:
             key = f"probe-{number}"
-            told = await asyncio.to_thread(self.cluster.get, node, f"/v1/keys/{key}/explain")
-            self._shard_keys.setdefault(told["shard"], key)
+            explained = await asyncio.to_thread(self.cluster.get, node, f"/v1/keys/{key}/explain")
+            self._shard_keys.setdefault(explained["shard"], key)
             number += 1
 
     def contradictions(self) -> list[str]:

@@ -126,8 +126,8 @@ class Session:
             piece = os.read(self._process.stdout.fileno(), 1 << 16) if is_readable else b""
             if not piece:
                 self._errors.seek(0)
-                said = (printed + self._errors.read()).decode(errors="replace")
-                raise AssertionError(f"{'fails' if is_readable else 'does not end'}:\n{text}\n{said}")
+                transcript = (printed + self._errors.read()).decode(errors="replace")
+                raise AssertionError(f"{'fails' if is_readable else 'does not end'}:\n{text}\n{transcript}")
             printed += piece
         return printed[:-1].decode(errors="replace")
 

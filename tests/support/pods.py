@@ -34,8 +34,8 @@ def helm(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 def rendered(**values: Any) -> dict[tuple[str, str], dict[str, Any]]:
     """The chart's documents for `values`, by kind and name."""
-    told = [f"--set-json={name.replace('__', '.')}={json.dumps(value)}" for name, value in values.items()]
-    done = helm("template", "kvstore", str(CHART), "--namespace", NAMESPACE, *told)
+    flags = [f"--set-json={name.replace('__', '.')}={json.dumps(value)}" for name, value in values.items()]
+    done = helm("template", "kvstore", str(CHART), "--namespace", NAMESPACE, *flags)
     assert done.returncode == 0, done.stderr
     documents = [each for each in yaml.safe_load_all(done.stdout) if each]
     return {(each["kind"], each["metadata"]["name"]): each for each in documents}

@@ -110,10 +110,10 @@ class Replica:
         self.unsynced.clear()
         observe: Callable[[str, dict[str, Any]], None] | None = None
         if group.observe is not None:
-            told = group.observe
+            observer = group.observe
 
             def observe(event: str, fields: dict[str, Any]) -> None:
-                told(self.me, event, fields)
+                observer(self.me, event, fields)
 
         self.core = Core(self.me, group.settings, self.disk.restored(), group.rng(self.me), observe)
         self.view = None

@@ -255,7 +255,7 @@ class RaftScript:
         names = [word for word in words if word not in ("only", "quietly")]
         inside = self._replicas(names)
         ids = {replica.me for replica in inside}
-        said = len(self.out)
+        line_count = len(self.out)
         for _ in range(100):
             self.do_work(*(short(replica.me) for replica in inside))
             under_way, self.group.network = self.group.network, []
@@ -267,7 +267,7 @@ class RaftScript:
             if not under_way:
                 break
         if "quietly" in words:
-            self.out[said:] = [line for line in self.out[said:] if " -> " not in line]
+            self.out[line_count:] = [line for line in self.out[line_count:] if " -> " not in line]
 
     # --- what hosts do
 

@@ -19,7 +19,7 @@ X, Y, Z = ShardId(0), ShardId(3), ShardId(7)
 VOTE = [OK, YES, [True, None, None]]
 CLOCK_MS = 5_000
 
-Say = Callable[[ShardId, list[Any]], "list[Any] | KvError | None"]
+Script = Callable[[ShardId, list[Any]], "list[Any] | KvError | None"]
 """Returns a shard's scripted answer to an op, or None for the default answer."""
 
 
@@ -33,7 +33,7 @@ class Shards:
     def __init__(self, runtime: StubRuntime) -> None:
         self.runtime = runtime
         self.asked: list[tuple[ShardId, list[Any], float]] = []
-        self.says: Say = lambda shard, op: None
+        self.script: Script = lambda shard, op: None
         self.delay_s = 0.0
         """How long an answer takes."""
         self.is_silent: Callable[[ShardId, list[Any]], bool] = lambda shard, op: False
@@ -56,16 +56,16 @@ class Shards:
             late = OutcomeUnknown("late")
             self.runtime.call_later(deadline - self.runtime.time_s, promise.fail, late)
             return promise
-        said = self.says(shard, op)
-        if said is None:
-            said = {
+        result = self.script(shard, op)
+        if result is None:
+            result = {
                 PREPARE: VOTE,
                 DECIDE: [OK, COMMITTED, results_of(shard)] if op[0] == DECIDE and op[2] else [OK, NO],
             }.get(op[0], [OK, 0])
-        if isinstance(said, KvError):
-            promise.fail(said)
+        if isinstance(result, KvError):
+            promise.fail(result)
         else:
-            answer = Answer(shard, CommandResult(False, [said]), CLOCK_MS + shard)
+            answer = Answer(shard, CommandResult(False, [result]), CLOCK_MS + shard)
             if self.delay_s:
                 self.runtime.call_later(self.delay_s, promise.resolve, answer)
             else:

@@ -139,8 +139,8 @@ def test_access_is_checked_for_every_file_below_a_directory() -> None:
 
 
 def test_an_error_is_explained_in_one_line_with_what_helps() -> None:
-    told = explained(PermissionError(errno.EACCES, "Permission denied", "/data/wal"))
-    assert told == "/data/wal: Permission denied: give it to the user that runs the node (chown -R)"
+    message = explained(PermissionError(errno.EACCES, "Permission denied", "/data/wal"))
+    assert message == "/data/wal: Permission denied: give it to the user that runs the node (chown -R)"
     assert explained(FileExistsError("it exists")) == "it exists"
 
 

@@ -59,11 +59,11 @@ async def test_the_same_for_asyncio(cluster, kv):
 
 def test_exposures_are_reported_for_participants(kv):
     write(kv, "button", ALL_NEW)
-    told = []
-    with Experiments(kv, on_exposure=told.append) as experiments:
+    reported = []
+    with Experiments(kv, on_exposure=reported.append) as experiments:
         for country in ("de", "fr"):
             experiments.variant("button", user="ann", country=country)
-    assert told == [("button", "ann", ("new", 7, "split"))]
+    assert reported == [("button", "ann", ("new", 7, "split"))]
 
 
 @pytest.mark.parametrize("bad", [b"{", b"\xff", b'{"variants": 7}', b'{"variants": {"a": 1}, "later": 1}'])
@@ -79,8 +79,8 @@ def test_a_document_that_cannot_be_read_leaves_the_experiment_as_it_was(cluster,
 def test_without_a_store_it_says_so(cluster):
     cluster.cuts_watch = lambda _: True
     cluster.before = lambda seen: time.sleep(0.5)
-    told = "the experiments could not be read in time"
-    with Client(*cluster.endpoints, timeout=0.1) as kv, pytest.raises(Unavailable, match=told):
+    reported = "the experiments could not be read in time"
+    with Client(*cluster.endpoints, timeout=0.1) as kv, pytest.raises(Unavailable, match=reported):
         Experiments(kv).ready(timeout=0.1)
 
 

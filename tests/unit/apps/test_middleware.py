@@ -20,7 +20,7 @@ from kvstore.limiter.policy import parse_limit
 LIMIT = parse_limit({"rate": "2/minute"})
 
 
-class Judge(BlockingLimiter):
+class LocalLimiter(BlockingLimiter):
     """Limits each caller to two requests a minute, in this process, and records the checks."""
 
     def __init__(self):
@@ -34,15 +34,15 @@ class Judge(BlockingLimiter):
         if self.error is not None:
             raise self.error
         verdict = self.limiter.judge(str(who["user"] or who["ip"]))
-        judged = (PolicyVerdict("api", LIMIT, verdict),)
-        return Verdict(verdict.allowed, verdict.retry_after_ms / 1000, self.delay, False, judged)
+        verdicts = (PolicyVerdict("api", LIMIT, verdict),)
+        return Verdict(verdict.allowed, verdict.retry_after_ms / 1000, self.delay, False, verdicts)
 
 
-class AsyncJudge(AsyncLimiter):
-    __init__ = Judge.__init__
+class AsyncLocalLimiter(AsyncLimiter):
+    __init__ = LocalLimiter.__init__
 
     async def check(self, **who):
-        return Judge.check(self, **who)
+        return LocalLimiter.check(self, **who)
 
 
 async def call_asgi(judge, path, peer, headers, **options):
@@ -108,7 +108,7 @@ async def call_aiohttp(judge, path, peer, headers, **options):
 @pytest.fixture(params=[call_asgi, call_wsgi, call_aiohttp], ids=["asgi", "wsgi", "aiohttp"])
 def before(request):
     """An application behind a middleware: `await call(path, peer, headers)`."""
-    judge = Judge() if request.param is call_wsgi else AsyncJudge()
+    judge = LocalLimiter() if request.param is call_wsgi else AsyncLocalLimiter()
 
     async def call(path="/x", peer="203.0.113.7", headers=(), **options):
         return await request.param(judge, path, peer, list(headers), **options)
@@ -212,7 +212,7 @@ async def test_a_leaky_bucket_holds_requests_back(before, monkeypatch):
 
 
 async def test_a_websocket_is_refused_before_it_is_open():
-    judge, sent = AsyncJudge(), []
+    judge, sent = AsyncLocalLimiter(), []
 
     async def app(scope, receive, send):
         await send({"type": "websocket.accept"})
@@ -239,7 +239,7 @@ async def test_the_start_of_an_asgi_application_is_not_limited():
     async def app(scope, receive, send):
         seen.append(scope["type"])
 
-    await LimitASGI(app, AsyncJudge())({"type": "lifespan"}, None, None)
+    await LimitASGI(app, AsyncLocalLimiter())({"type": "lifespan"}, None, None)
     assert seen == ["lifespan"]
 
 
@@ -250,7 +250,7 @@ async def test_a_user_may_be_looked_up_on_the_loop():
 
     async def app(scope, receive, send): ...
 
-    judge = AsyncJudge()
+    judge = AsyncLocalLimiter()
     scope = {"type": "http", "method": "GET", "path": "/", "headers": [], "client": None}
     await LimitASGI(app, judge, user=name_of)(scope, None, None)
     assert judge.asked[0]["user"] == "ann"
@@ -265,7 +265,7 @@ async def test_streams_and_errors_of_aiohttp_have_the_fields_too():
 
     app = web.Application()
     app.router.add_get("/stream", stream)
-    async with TestClient(TestServer(limit_aiohttp(app, AsyncJudge()))) as client:
+    async with TestClient(TestServer(limit_aiohttp(app, AsyncLocalLimiter()))) as client:
         for path in ("/stream", "/nowhere"):
             assert "RateLimit" in (await client.get(path)).headers
 
@@ -296,7 +296,7 @@ def test_wsgi_refuses_an_async_user_before_the_first_request():
         return "ann"
 
     with pytest.raises(TypeError, match="user is an `async def`"):
-        LimitWSGI(None, Judge(), user=user)
+        LimitWSGI(None, LocalLimiter(), user=user)
 
 
 def test_text_is_no_list():

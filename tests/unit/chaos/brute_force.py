@@ -70,9 +70,9 @@ def _after_txn(operation: Operation, cells: dict[str, Cell]) -> Iterator[dict[st
             after: dict[str, Cell] | None = dict(world)
             for number, step in enumerate(argument[branch]):
                 outcome = "ok" if known else "unknown"
-                told = operation.result["results"][number] if known else None
+                reported = operation.result["results"][number] if known else None
                 if after is not None:
-                    after = _run(step["kind"], step["key"], step["argument"] or {}, outcome, told, after)
+                    after = _run(step["kind"], step["key"], step["argument"] or {}, outcome, reported, after)
             if after is not None:
                 yield after
 
@@ -128,8 +128,8 @@ def _run(
             return cells if value is None else None
         if value != result["value"]:
             return None
-        told = result.get("revision")
-        return cells if told is None else _at_revision(key, told, cells)
+        reported = result.get("revision")
+        return cells if reported is None else _at_revision(key, reported, cells)
     if outcome == "conflict":
         current = (result or {}).get("current_revision")
         if current is not None:
@@ -155,10 +155,10 @@ def _run(
             return None
         if outcome == "ok" and result["value"] != int(written):
             return None
-    told = (result or {}).get("revision") if outcome == "ok" else None
-    if told is not None and told <= floor:
+    reported = (result or {}).get("revision") if outcome == "ok" else None
+    if reported is not None and reported <= floor:
         return None
-    return {**world, key: (written, told, floor if told is None else told)}
+    return {**world, key: (written, reported, floor if reported is None else reported)}
 
 
 def _precondition(argument: dict[str, Any], key: str, cells: dict[str, Cell]) -> dict[str, Cell] | None:
@@ -217,7 +217,7 @@ class World:
         value, revision = self.cells[key]
         return {"value": value, "revision": revision} if self.tells_revisions else {"value": value}
 
-    def _told(self, **fields: Any) -> dict[str, Any]:
+    def _reported(self, **fields: Any) -> dict[str, Any]:
         return {**fields, "revision": self.revision} if self.tells_revisions else fields
 
     def _do(self, kind: str, key: str, argument: dict[str, Any]) -> tuple[str, Any]:
@@ -234,16 +234,16 @@ class World:
                 return "ok", {"deleted": 0}
             self.revision += 1
             del self.cells[key]
-            return "ok", self._told(deleted=1)
+            return "ok", self._reported(deleted=1)
         self.revision += 1
         if kind == "incr":
             number = int(held[0] if held else "0") + argument["by"]
             self.cells[key] = (str(number), self.revision)
-            return "ok", self._told(value=number)
+            return "ok", self._reported(value=number)
         self.cells[key] = (argument["value"], self.revision)
         if kind == "cas":
-            return "ok", self._told()
-        return "ok", self._told(created=held is None) if self.rng.random() < 0.5 else self._told()
+            return "ok", self._reported()
+        return "ok", self._reported(created=held is None) if self.rng.random() < 0.5 else self._reported()
 
     def _txn(self, process: int, keys: Sequence[str]) -> Operation:
         rng = self.rng
@@ -306,11 +306,11 @@ def _falsify(rng: random.Random, history: list[Operation]) -> None:
             item["value"] = rng.choice("abc123")
     elif operation.kind == "txn":
         result["succeeded"] = result["succeeded"]
-        for told in result["results"]:
-            if told and "value" in told:
-                told["value"] = rng.choice("abc123")
-            elif told and "revision" in told:
-                told["revision"] += rng.choice([-1, 1])
+        for reported in result["results"]:
+            if reported and "value" in reported:
+                reported["value"] = rng.choice("abc123")
+            elif reported and "revision" in reported:
+                reported["revision"] += rng.choice([-1, 1])
     elif result is None and operation.kind == "get":
         operation.result = {"value": rng.choice("abc123")}
     elif isinstance(result, dict):

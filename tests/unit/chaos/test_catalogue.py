@@ -19,10 +19,10 @@ def everything_is_installed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_an_unknown_fault_is_refused_with_those_that_are_known() -> None:
-    told = catalogue.misuse(["kill", "meteor"], "local")
-    assert told is not None
-    assert "meteor" in told
-    assert "kill-leader" in told
+    message = catalogue.misuse(["kill", "meteor"], "local")
+    assert message is not None
+    assert "meteor" in message
+    assert "kill-leader" in message
 
 
 @pytest.mark.parametrize(
@@ -39,9 +39,9 @@ def test_a_missing_tool_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_every_fault_is_described() -> None:
-    told = catalogue.describe()
+    message = catalogue.describe()
     for name in ("kill", "power", "partition", "unplug"):
-        assert f"  {name} " in told
+        assert f"  {name} " in message
 
 
 @pytest.mark.parametrize("path", sorted(SCENARIOS.iterdir()), ids=lambda path: path.name)

@@ -28,9 +28,9 @@ def test_the_core_of_a_lost_write_is_the_write_and_the_read() -> None:
     core = core_of(violation)
     assert history[3] in core
     assert len(core) == 2
-    told = explanation(core)
-    assert "client 1 at n2: get k -> absent" in told
-    assert "cannot all be true" in told
+    text = explanation(core)
+    assert "client 1 at n2: get k -> absent" in text
+    assert "cannot all be true" in text
 
 
 def test_operations_are_described_in_one_line() -> None:

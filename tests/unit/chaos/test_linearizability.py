@@ -16,9 +16,9 @@ from tests.unit.chaos.busy_store import busy_history
 def put(
     value: str, begun: float, ended: float | None, revision: int | None = None, key: str = "k", **more: Any
 ) -> Operation:
-    told = None if ended is None else ({} if revision is None else {"revision": revision})
+    answer = None if ended is None else ({} if revision is None else {"revision": revision})
     return Operation(
-        0, "put", key, {"value": value, **more}, begun, ended, "unknown" if ended is None else "ok", told
+        0, "put", key, {"value": value, **more}, begun, ended, "unknown" if ended is None else "ok", answer
     )
 
 

@@ -31,7 +31,7 @@ def outcome(
     history: list[Operation], faults: list[Fault], *, unexpected: Counter[str] | None = None
 ) -> Outcome:
     plan = Plan(workload="register", nemeses=("kill",), faults_s=5, seed=1, successes_min=10)
-    judged = Outcome(
+    checked = Outcome(
         plan,
         history,
         faults,
@@ -40,8 +40,8 @@ def outcome(
         successes_by_phase(history, PHASES),
         unexpected or Counter(),
     )
-    evaluate(judged)
-    return judged
+    evaluate(checked)
+    return checked
 
 
 def bitten(kind: str = "kill") -> Fault:
@@ -49,14 +49,14 @@ def bitten(kind: str = "kill") -> Fault:
 
 
 def test_a_run_with_load_in_every_phase_and_faults_that_bit_is_good() -> None:
-    judged = outcome(reads(60), [bitten()])
-    assert (judged.exit_code, judged.wrong, judged.reasons) == (OK, [], [])
+    checked = outcome(reads(60), [bitten()])
+    assert (checked.exit_code, checked.wrong, checked.reasons) == (OK, [], [])
 
 
 def test_a_fault_that_did_nothing_makes_the_run_inconclusive() -> None:
-    judged = outcome(reads(60), [Fault("kill", ["n1"], 6.0, 8.0)])
-    assert judged.exit_code == INCONCLUSIVE
-    assert judged.reasons == ["kill did nothing 1 of 1 times"]
+    checked = outcome(reads(60), [Fault("kill", ["n1"], 6.0, 8.0)])
+    assert checked.exit_code == INCONCLUSIVE
+    assert checked.reasons == ["kill did nothing 1 of 1 times"]
 
 
 def test_a_fault_that_never_happened_makes_the_run_inconclusive() -> None:
@@ -76,18 +76,18 @@ def test_a_final_read_without_answer_makes_the_run_inconclusive() -> None:
 def test_a_contradiction_is_a_violation_even_if_the_run_was_inconclusive() -> None:
     written = Operation(1, "put", "x", {"value": "a"}, 1.0, 1.1, "ok", {"revision": 1})
     absent = Operation(2, "get", "x", None, 2.0, 2.1, "ok", None)
-    judged = outcome([*reads(60), written, absent], [])
-    assert judged.exit_code == VIOLATION
-    assert "get x -> absent" in judged.wrong[0]
-    told = page(judged)
+    checked = outcome([*reads(60), written, absent], [])
+    assert checked.exit_code == VIOLATION
+    assert "get x -> absent" in checked.wrong[0]
+    told = page(checked)
     assert "violation" in told
     assert "<svg" in told
     assert "put x = a" in told
 
 
 def test_an_answer_that_no_client_may_get_is_a_violation() -> None:
-    judged = outcome(reads(60), [bitten()], unexpected=Counter({"PUT 500 internal": 2}))
-    assert judged.exit_code == VIOLATION
+    checked = outcome(reads(60), [bitten()], unexpected=Counter({"PUT 500 internal": 2}))
+    assert checked.exit_code == VIOLATION
 
 
 def test_the_report_of_a_good_run_shows_its_faults_and_phases(tmp_path: Path) -> None:

@@ -213,7 +213,7 @@ def test_output_that_nobody_reads_on_is_no_error(cluster: LiveCluster) -> None:
 
 
 @pytest.mark.parametrize(
-    ("command", "code", "said"),
+    ("command", "code", "message"),
     [
         ("get a > /dev/full", 1, "kvctl: stdout: No space left on device\n"),
         ("get a >&-", 1, "kvctl: stdout: Bad file descriptor\n"),
@@ -223,7 +223,7 @@ def test_output_that_nobody_reads_on_is_no_error(cluster: LiveCluster) -> None:
     ],
 )
 def test_streams_that_fail_are_named_in_one_line(
-    cluster: LiveCluster, command: str, code: int, said: str
+    cluster: LiveCluster, command: str, code: int, message: str
 ) -> None:
     cluster.fill({b"a": b"v" * 100})
     environment = {**os.environ, "KVCTL_ENDPOINTS": cluster.endpoints[0]}
@@ -232,5 +232,5 @@ def test_streams_that_fail_are_named_in_one_line(
         env=environment, capture_output=True, text=True, cwd=ROOT, check=False,
     )  # fmt: skip
     assert done.returncode == code
-    assert done.stderr.endswith(said)
+    assert done.stderr.endswith(message)
     assert "Traceback" not in done.stderr

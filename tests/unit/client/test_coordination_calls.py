@@ -501,10 +501,10 @@ async def test_a_blocked_loop_cannot_hide_that_the_lock_is_lost(cluster: LiveClu
 async def test_one_leads_and_all_can_see_the_leader(cluster: LiveCluster) -> None:
     async with AsyncClient(*cluster.endpoints, timeout=10.0) as kv, kv.observe("svc", timeout=10.0) as seen:
         assert await anext(seen) is None
-        async with kv.elect("svc", "me", ttl=5) as office:
+        async with kv.elect("svc", "me", ttl=5) as leadership:
             leader = await kv.leader("svc")
             assert leader is not None
-            assert (leader.text, leader.fence) == ("me", office.fence)
+            assert (leader.text, leader.fence) == ("me", leadership.fence)
             assert await anext(seen) == leader
         assert await anext(seen) is None
         assert await kv.leader("svc") is None
@@ -513,13 +513,13 @@ async def test_one_leads_and_all_can_see_the_leader(cluster: LiveCluster) -> Non
 def test_a_candidate_follows_when_the_leader_goes(kv: Client) -> None:
     order: list[str] = []
 
-    def stand(name: str) -> None:
+    def campaign(name: str) -> None:
         with kv.elect("svc", name, ttl=5):
             order.append(name)
             time.sleep(0.05)
 
     with kv.elect("svc", "first", ttl=5):
-        thread = threading.Thread(target=stand, args=("second",))
+        thread = threading.Thread(target=campaign, args=("second",))
         thread.start()
         time.sleep(0.1)
         assert order == []

@@ -53,10 +53,14 @@ def test_a_child_that_leaves_the_blocks_of_its_parent_gives_nothing_back(
     parent = os.getpid()
     child = believes_to_hold = 0
     try:
-        with kv.lock("jobs", ttl=60) as held, kv.elect("svc", "me", ttl=60) as office, kv.grant(60) as lease:
+        with (
+            kv.lock("jobs", ttl=60) as held,
+            kv.elect("svc", "me", ttl=60) as leadership,
+            kv.grant(60) as lease,
+        ):
             child = os.fork()
             if not child:
-                believes_to_hold = held.is_held or office.is_held or lease.remaining > 0
+                believes_to_hold = held.is_held or leadership.is_held or lease.remaining > 0
                 believes_to_hold = believes_to_hold or not (held.lost.is_set() and lease.lost.is_set())
                 raise SystemExit
             assert status_of(child) == 0, "it believed to hold what its parent holds"
@@ -88,16 +92,16 @@ async def test_a_child_of_an_async_program_gives_nothing_back(cluster: LiveClust
 
 def test_a_child_that_leaves_a_lock_without_an_error_of_its_own_gets_an_error(kv: Client) -> None:
     parent = os.getpid()
-    is_told = False
+    is_reported = False
     child = 0
     try:
         with kv.lock("jobs", ttl=60):
             child = os.fork()
     except LockLost as error:
-        is_told = "forked" in str(error)
+        is_reported = "forked" in str(error)
     finally:
         if os.getpid() != parent:
-            os._exit(not is_told)
+            os._exit(not is_reported)
     assert status_of(child) == 0
 
 

@@ -23,7 +23,7 @@ def written(core: ClientCore, shard: int = 2) -> None:
     script.reply(200, WRITTEN, kv_shard=str(shard), kv_clock="5")
 
 
-def told(core: ClientCore) -> Send | None:
+def end_request(core: ClientCore) -> Send | None:
     """The request that ends the session. Its answer is lost."""
     plan = end_session(core)
     try:
@@ -40,7 +40,7 @@ def test_it_names_what_is_acknowledged_and_where_to_the_node_that_answered_last(
     core = known_core()
     for shard in (2, 0, 2):
         written(core, shard)
-    sent = told(core)
+    sent = end_request(core)
     assert sent is not None
     assert (sent.address, sent.timeout_s) == (ENDPOINTS[0], SESSION_END_S)
     assert (sent.request.method, sent.request.target) == ("POST", "/v1/batch")
@@ -53,7 +53,7 @@ def test_an_open_write_is_not_acknowledged() -> None:
     core = known_core()
     written(core)
     still_open = Script(core, op.put("other", b"v").as_call())
-    sent = told(core)
+    sent = end_request(core)
     assert not still_open.is_over
     assert sent is not None
     assert (sent.request.headers["KV-Sequence"], sent.request.headers["KV-Acked-Below"]) == ("3", "2")
@@ -61,17 +61,17 @@ def test_an_open_write_is_not_acknowledged() -> None:
 
 def test_a_client_that_wrote_nothing_sends_nothing() -> None:
     core = known_core()
-    assert told(core) is None
+    assert end_request(core) is None
     script = Script(core, api_calls.get("key").as_call())
     script.problem(404, "key-not-found", headers={"kv_shard": "1", "kv_clock": "5"})
-    assert told(core) is None
+    assert end_request(core) is None
 
 
 def test_a_write_that_no_shard_answered_leaves_nothing_to_say() -> None:
     core = known_core()
     script = Script(core, op.put("key", b"v").as_call(), 1.0)
     script.problem(503, "no-leader", headers={"kv_shard": "1", "kv_clock": "5"})
-    assert told(core) is None
+    assert end_request(core) is None
 
 
 def test_a_refusal_is_a_result_that_is_kept_too() -> None:
@@ -79,14 +79,14 @@ def test_a_refusal_is_a_result_that_is_kept_too() -> None:
     script = Script(core, op.put("key", b"v", if_absent=True).as_call())
     with pytest.raises(Conflict):
         script.problem(412, "precondition-failed", headers={"kv_shard": "1", "kv_clock": "5"})
-    assert told(core) is not None
+    assert end_request(core) is not None
 
 
 def test_it_is_said_once() -> None:
     core = known_core()
     written(core)
-    assert told(core) is not None
-    assert told(core) is None
+    assert end_request(core) is not None
+    assert end_request(core) is None
 
 
 # On real sockets.
@@ -151,4 +151,4 @@ def test_a_reply_without_a_shard_is_not_remembered() -> None:
     core = known_core()
     script = Script(core, api_calls.delete_range("a"))
     script.reply(200, {"deleted": 3})
-    assert told(core) is None
+    assert end_request(core) is None

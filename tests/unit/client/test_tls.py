@@ -110,13 +110,13 @@ def test_a_leader_that_is_not_known_to_speak_tls_is_not_asked_directly() -> None
 
 
 def test_mixed_or_useless_settings_are_refused(made: Certificates) -> None:
-    for endpoints, tls, told in (
+    for endpoints, tls, message in (
         (["https://a:1", "b:2"], made.ca, "either all endpoints begin with https://, or none"),
         (["a:1"], made.ca, "these are plain"),
         (["https://a:1"], "/none", "/none: No such file"),
     ):
         for kind in (Client, AsyncClient):
-            with pytest.raises(InvalidArgument, match=told):
+            with pytest.raises(InvalidArgument, match=message):
                 kind(*endpoints, tls=tls)
 
 

@@ -18,7 +18,7 @@ def test_defaults_contradict_nothing() -> None:
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "told"),
+    ("old", "new", "message"),
     [
         ("replication: 3", "replication: 2", "replication: expected an odd number, found 2"),
         ("replication: 3", "replication: 5", "replication: expected at most the 3 nodes there are"),
@@ -38,12 +38,12 @@ def test_defaults_contradict_nothing() -> None:
         ("weight: 1", "bind: 'example.org'", "nodes[0].bind: expected an IP address"),
     ],
 )
-def test_a_contradiction_in_the_cluster_is_named(old: str, new: str, told: str) -> None:
-    assert problem_of(old, new).startswith(told)
+def test_a_contradiction_in_the_cluster_is_named(old: str, new: str, message: str) -> None:
+    assert problem_of(old, new).startswith(message)
 
 
 @pytest.mark.parametrize(
-    ("section", "setting", "value", "told"),
+    ("section", "setting", "value", "message"),
     [
         ("timeouts", "election_ms_max", 1000, "expected more than election_ms_min (1000)"),
         ("timeouts", "election_ms_min", 1010, "expected a multiple of tick_ms (50)"),
@@ -55,9 +55,9 @@ def test_a_contradiction_in_the_cluster_is_named(old: str, new: str, told: str) 
     ],
 )
 def test_settings_that_cannot_work_together_are_named(
-    section: str, setting: str, value: int, told: str
+    section: str, setting: str, value: int, message: str
 ) -> None:
     config: Config = parse_config(TEXT)
     changed = msgspec.structs.replace(getattr(config, section), **{setting: value})
     found = dict(contradictions(msgspec.structs.replace(config, **{section: changed})))
-    assert found[f"{section}.{setting}"].startswith(told)
+    assert found[f"{section}.{setting}"].startswith(message)

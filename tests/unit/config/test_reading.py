@@ -51,7 +51,7 @@ def test_a_section_with_all_its_lines_commented_out_is_empty() -> None:
 
 
 @pytest.mark.parametrize(
-    ("broken", "told"),
+    ("broken", "message"),
     [
         ("", "cluster.yaml: expected a mapping with cluster and nodes, found nothing"),
         ("[1, 2]", "cluster.yaml: expected a mapping with cluster and nodes, found a list"),
@@ -92,12 +92,12 @@ def test_a_section_with_all_its_lines_commented_out_is_empty() -> None:
         ),
     ],
 )
-def test_a_mistake_is_named_with_file_path_and_what_was_expected(broken: str, told: str) -> None:
-    assert problem_of(broken).startswith(told)
+def test_a_mistake_is_named_with_file_path_and_what_was_expected(broken: str, message: str) -> None:
+    assert problem_of(broken).startswith(message)
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "told"),
+    ("old", "new", "message"),
     [
         ("cluster: demo", "cluster: ''", "cluster: expected a name of at most 64 "),
         ("id: n2", "id: false", "nodes[1].id: expected a string, found False: put it in quotes"),
@@ -111,8 +111,8 @@ def test_a_mistake_is_named_with_file_path_and_what_was_expected(broken: str, to
         ("7402", "74020", "nodes[1].client: expected a port from 1 to 65535, found 74020"),
     ],
 )
-def test_a_wrong_value_is_named_with_its_path(old: str, new: str, told: str) -> None:
-    assert problem_of(TEXT.replace(old, new)).startswith(f"cluster.yaml: {told}")
+def test_a_wrong_value_is_named_with_its_path(old: str, new: str, message: str) -> None:
+    assert problem_of(TEXT.replace(old, new)).startswith(f"cluster.yaml: {message}")
 
 
 def test_auth_in_the_file_is_refused_with_the_way_to_turn_it_on() -> None:
@@ -130,7 +130,7 @@ def test_tls_names_files_for_each_port() -> None:
 
 
 @pytest.mark.parametrize(
-    ("written", "told"),
+    ("written", "message"),
     [
         ("{ca: ca.pem}", "tls: no such setting 'ca': known are client, peer, allow_plain"),
         ("{client: {key: k}}", "tls.client: expected 'certificate', which is missing"),
@@ -141,8 +141,8 @@ def test_tls_names_files_for_each_port() -> None:
         ("[]", "tls: expected a mapping, found a list"),
     ],
 )
-def test_mistakes_in_tls_are_reported_with_their_place(written: str, told: str) -> None:
-    assert problem_of(f"{TEXT}tls: {written}").startswith(f"cluster.yaml: {told}")
+def test_mistakes_in_tls_are_reported_with_their_place(written: str, message: str) -> None:
+    assert problem_of(f"{TEXT}tls: {written}").startswith(f"cluster.yaml: {message}")
 
 
 def test_environment_overrides_single_values() -> None:
@@ -185,13 +185,13 @@ def test_what_kubernetes_sets_for_a_service_is_left_alone_whatever_its_name(serv
 
 
 def test_a_misspelt_variable_that_nobody_else_would_set_is_warned_of() -> None:
-    told = parse(KVSTORE_SHARD="64", KVSTORE_TIMEOUT_REQUEST_S="2").warnings()
-    assert "environment variable KVSTORE_SHARD sets nothing: did you mean KVSTORE_SHARDS?" in told
-    assert any("did you mean KVSTORE_TIMEOUTS_REQUEST_S?" in each for each in told)
+    message = parse(KVSTORE_SHARD="64", KVSTORE_TIMEOUT_REQUEST_S="2").warnings()
+    assert "environment variable KVSTORE_SHARD sets nothing: did you mean KVSTORE_SHARDS?" in message
+    assert any("did you mean KVSTORE_TIMEOUTS_REQUEST_S?" in each for each in message)
 
 
 @pytest.mark.parametrize(
-    ("variable", "value", "told"),
+    ("variable", "value", "message"),
     [
         ("KVSTORE_SHARDS", "many", "expected an integer, found 'many'"),
         ("KVSTORE_TIMEOUTS_REQUEST_S", "0", "expected a number > 0.0, found '0'"),
@@ -202,13 +202,13 @@ def test_a_misspelt_variable_that_nobody_else_would_set_is_warned_of() -> None:
         ("KVSTORE_NODES", "[]", "nodes can only be set in cluster.yaml"),
     ],
 )
-def test_a_wrong_variable_is_named(variable: str, value: str, told: str) -> None:
-    assert problem_of(TEXT, **{variable: value}).startswith(f"environment variable {variable}: {told}")
+def test_a_wrong_variable_is_named(variable: str, value: str, message: str) -> None:
+    assert problem_of(TEXT, **{variable: value}).startswith(f"environment variable {variable}: {message}")
 
 
 def test_values_of_the_environment_are_checked_together_with_the_file() -> None:
-    told = problem_of(TEXT, KVSTORE_SHARDS="6")
-    assert told == "cluster.yaml: shards: expected a power of two, found 6 (set by KVSTORE_SHARDS)"
+    message = problem_of(TEXT, KVSTORE_SHARDS="6")
+    assert message == "cluster.yaml: shards: expected a power of two, found 6 (set by KVSTORE_SHARDS)"
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
@@ -219,7 +219,7 @@ def test_a_file_is_read_however_an_editor_has_saved_it(encoding: str, end: str) 
 
 
 @pytest.mark.parametrize(
-    ("content", "told"),
+    ("content", "message"),
     [
         (
             "# für uns\n".encode("cp1252"),
@@ -241,10 +241,10 @@ def test_a_file_is_read_however_an_editor_has_saved_it(encoding: str, end: str) 
     ],
     ids=["windows-1252", "utf-16 without its mark", "control character", "tab", "no-break space"],
 )
-def test_a_file_that_cannot_be_read_is_reported_with_line_and_remedy(content: bytes, told: str) -> None:
+def test_a_file_that_cannot_be_read_is_reported_with_line_and_remedy(content: bytes, message: str) -> None:
     with pytest.raises(ConfigError) as caught:
         parse_config(content)
-    assert str(caught.value).startswith(f"cluster.yaml: {told}")
+    assert str(caught.value).startswith(f"cluster.yaml: {message}")
 
 
 VALUES = st.one_of(
@@ -278,10 +278,10 @@ def test_any_value_anywhere_is_either_fine_or_a_config_error(
     try:
         config = parse_config(yaml.safe_dump(tree))
     except ConfigError as error:
-        told = str(error)
+        message = str(error)
     else:
-        told = f"cluster.yaml: {config.cluster}"
-    assert told.startswith("cluster.yaml: ")
+        message = f"cluster.yaml: {config.cluster}"
+    assert message.startswith("cluster.yaml: ")
 
 
 @settings(max_examples=200, deadline=None)

@@ -31,7 +31,7 @@ def test_a_value_is_read_by_what_is_expected_in_its_place(expected, text, meant)
 
 
 @pytest.mark.parametrize(
-    ("expected", "text", "told"),
+    ("expected", "text", "message"),
     [
         (Expected.EQUAL, "a: no", 'f: a: line 1, column 4: no is ambiguous: write "no" or false'),
         (
@@ -49,10 +49,10 @@ def test_a_value_is_read_by_what_is_expected_in_its_place(expected, text, meant)
         (Expected.ORDERED, "a: 010", 'write "010" or 10'),
     ],
 )
-def test_an_ambiguous_value_of_a_condition_is_refused_with_both_spellings(expected, text, told):
+def test_an_ambiguous_value_of_a_condition_is_refused_with_both_spellings(expected, text, message):
     with pytest.raises(ConfigError) as caught:
         read_yaml(text, "f", expected)
-    assert str(caught.value).endswith(told)
+    assert str(caught.value).endswith(message)
 
 
 @pytest.mark.parametrize(("word", "meant"), [("yes", True), ("Yes", True), ("on", True), ("off", False)])
@@ -84,7 +84,7 @@ def repeated(first, template, times):
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "message"),
     [
         (repeated("[x]", "[@, @, @, @, @, @, @, @, @]", 7), "line 8, column 5: its aliases stand for more"),
         (repeated("{k: x}", "{<<: [@, @]}", 21), "its aliases stand for more than 32 MiB"),
@@ -101,7 +101,7 @@ def repeated(first, template, times):
     ],
     ids=lambda value: value[:20],
 )
-def test_what_has_no_end_or_no_meaning_is_refused_with_its_line(text, told):
+def test_what_has_no_end_or_no_meaning_is_refused_with_its_line(text, message):
     with pytest.raises(ConfigError) as caught:
         read_yaml(text, "f")
-    assert told in str(caught.value)
+    assert message in str(caught.value)

@@ -49,7 +49,7 @@ OK = {"a": 1, "b": 1}
 
 
 @pytest.mark.parametrize(
-    ("document", "told"),
+    ("document", "message"),
     [
         (None, "the experiment must be fields like variants, got nothing"),
         ({}, "the experiment must be fields"),
@@ -100,8 +100,8 @@ OK = {"a": 1, "b": 1}
         ({"variants": OK, "target": {str(n): {"eq": n} for n in range(101)}}, "target must be at most 100"),
     ],
 )
-def test_what_is_no_experiment(document, told):
-    with pytest.raises(InvalidArgument, match="^" + re.escape(told)):
+def test_what_is_no_experiment(document, message):
+    with pytest.raises(InvalidArgument, match="^" + re.escape(message)):
         parse_definition(document)
 
 

@@ -20,7 +20,7 @@ def checked(**fields):
 
 
 @pytest.mark.parametrize(
-    ("fields", "told"),
+    ("fields", "message"),
     [
         ({"traffic": "1%"}, "so 2% would take part instead of 1%: a traffic of 2% works"),
         ({"traffic": "20.5%"}, "instead of 20.5%: a traffic of 20% works"),
@@ -29,8 +29,8 @@ def checked(**fields):
         ({"hash": "fnv1a", "variants": {"a": 1, "b": 10**6}}, "choose weights that are closer"),
     ],
 )
-def test_shares_that_the_hash_cannot_give_are_refused(fields, told):
-    with pytest.raises(InvalidArgument, match=re.escape(told)):
+def test_shares_that_the_hash_cannot_give_are_refused(fields, message):
+    with pytest.raises(InvalidArgument, match=re.escape(message)):
         checked(**{"hash": "fnv1a-mod100"} | fields)
 
 

@@ -35,6 +35,6 @@ def test_check_warns_of_the_certificate_and_the_authority_for_the_store(tmp_path
         tmp_path, "store: ['a:1']\nstore_tls: {ca: ca.crt, certificate: own.crt, key: own.key}\n"
     )
     assert command.run(["--config", file, "--check"]) == 0
-    said = capsys.readouterr().err
-    assert "own.crt expires in 3 days" in said
-    assert "ca.crt expires in 5 days" in said
+    stderr = capsys.readouterr().err
+    assert "own.crt expires in 3 days" in stderr
+    assert "ca.crt expires in 5 days" in stderr

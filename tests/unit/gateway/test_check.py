@@ -55,7 +55,7 @@ def test_a_good_file_passes_without_a_word(check, changed):
 
 
 @pytest.mark.parametrize(
-    ("changed", "said"),
+    ("changed", "message"),
     [
         (routes("/users/:id"), "routes[0].match: '/users/:id' cannot match"),
         (routes("PSOT /a"), "PSOT is no HTTP method"),
@@ -80,15 +80,15 @@ def test_a_good_file_passes_without_a_word(check, changed):
         ({"jwt": {"keys": "http://id/a b"}}, "jwt.keys"),
     ],
 )
-def test_what_cannot_take_effect_is_refused_and_still_loads_with_a_warning(check, tmp_path, changed, said):
+def test_what_cannot_take_effect_is_refused_and_still_loads_with_a_warning(check, tmp_path, changed, message):
     code, err = check(changed)
     assert code == 2
-    assert said in err
-    assert said in load(Source(str(tmp_path / "gateway.yaml"), {})).settings.warnings()[0]
+    assert message in err
+    assert message in load(Source(str(tmp_path / "gateway.yaml"), {})).settings.warnings()[0]
 
 
 @pytest.mark.parametrize(
-    ("changed", "said"),
+    ("changed", "message"),
     [
         ({"jwt": {"keys": "htp://id/jwks"}}, "jwt.keys: expected a file, or an http(s) URL"),
         ({"jwt": {"keys": "https://id:port/jwks"}}, "jwt.keys: expected a file"),
@@ -106,10 +106,10 @@ def test_what_cannot_take_effect_is_refused_and_still_loads_with_a_warning(check
         ({"backends": {"\x1b[2J": {}}}, r"backends.\x1b[2J: expected 'urls'"),
     ],
 )
-def test_what_cannot_start_is_refused_by_name(check, changed, said):
+def test_what_cannot_start_is_refused_by_name(check, changed, message):
     code, err = check(changed)
     assert code == 2
-    assert said in err
+    assert message in err
     assert err.strip().isprintable()
 
 

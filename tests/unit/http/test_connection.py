@@ -224,31 +224,31 @@ async def test_raw_target_reaches_the_handler_untouched() -> None:
 
 
 async def test_a_waiting_request_learns_that_its_caller_closed_its_half() -> None:
-    told: list[str] = []
+    notices: list[str] = []
 
     def wait(request: Request) -> None:
         def end() -> None:
-            told.append("end of input")
+            notices.append("end of input")
             request.respond(Response(409, b"", b"given up"))
 
         request.on_end_of_input = end
-        request.on_gone = lambda: told.append("gone")
+        request.on_gone = lambda: notices.append("gone")
 
     async with serving(wait) as running:
         reader, writer = await running.connect()
         writer.write(get("/lock"))
         writer.write_eof()
         status, _, body = await read_answer(reader)
-        assert (status, body, told) == (409, b"given up", ["end of input"])
+        assert (status, body, notices) == (409, b"given up", ["end of input"])
         writer.close()
 
 
 async def test_a_waiting_request_learns_that_its_caller_has_gone() -> None:
     waiting: list[Request] = []
-    told: list[str] = []
+    notices: list[str] = []
 
     def wait(request: Request) -> None:
-        request.on_gone = lambda: told.append("gone")
+        request.on_gone = lambda: notices.append("gone")
         waiting.append(request)
 
     async with serving(wait) as running:
@@ -256,9 +256,9 @@ async def test_a_waiting_request_learns_that_its_caller_has_gone() -> None:
         writer.write(get("/lock"))
         await until(lambda: bool(waiting))
         reset(writer)
-        await until(lambda: bool(told))
+        await until(lambda: bool(notices))
         waiting[0].respond(Response(200, b"", b"nobody reads this"))
-    assert told == ["gone"]
+    assert notices == ["gone"]
 
 
 async def test_half_closed_peer_gets_its_answers_also_before_a_refusal() -> None:
@@ -342,6 +342,6 @@ async def test_whatever_crosses_a_stop_all_that_was_read_is_answered_in_order(se
     assert bodies == [b"/%d" % n for n in range(len(bodies))]
     read_bytes = sum(map(len, requests)) - len(unsent)
     read_count = sum(total <= read_bytes for total in accumulate(map(len, requests)))
-    was_told = b"Connection: close" in wire.answers
-    assert len(bodies) == read_count or was_told
+    is_close_announced = b"Connection: close" in wire.answers
+    assert len(bodies) == read_count or is_close_announced
     assert wire.is_closed or wire.connection in wire.server.slow

@@ -274,18 +274,18 @@ def test_after_a_change_nothing_is_given_back():
 
 def test_all_counters_are_charged_or_none():
     wide, narrow = Limit(Algorithm.SLIDING_LOG, 10, 1000), Limit(Algorithm.FIXED_WINDOW, 2, 1000)
-    is_allowed, judged = evaluate_all([Charge(None, wide, 2), Charge(None, narrow, 2)], START_MS)
+    is_allowed, outcomes = evaluate_all([Charge(None, wide, 2), Charge(None, narrow, 2)], START_MS)
     assert is_allowed
-    assert [verdict.remaining for verdict, _ in judged] == [8, 0]
-    states = [state for _, state in judged]
+    assert [verdict.remaining for verdict, _ in outcomes] == [8, 0]
+    states = [state for _, state in outcomes]
     later_ms = START_MS + 100
-    is_allowed, judged = evaluate_all([Charge(states[0], wide, 1), Charge(states[1], narrow, 1)], later_ms)
+    is_allowed, outcomes = evaluate_all([Charge(states[0], wide, 1), Charge(states[1], narrow, 1)], later_ms)
     assert not is_allowed
-    assert [(verdict.allowed, verdict.remaining, verdict.reset_ms) for verdict, _ in judged] == [
+    assert [(verdict.allowed, verdict.remaining, verdict.reset_ms) for verdict, _ in outcomes] == [
         (True, 8, 900),
         (False, 0, 900),
     ]
-    assert [state for _, state in judged] == states
+    assert [state for _, state in outcomes] == states
 
 
 @pytest.mark.parametrize(

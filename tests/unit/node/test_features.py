@@ -45,12 +45,12 @@ def test_everything_of_this_release_may_be_used_at_its_own_level() -> None:
 
 
 def test_the_level_rises_to_what_the_release_supports_and_never_falls() -> None:
-    told = []
+    levels = []
     mine = Features(1)
-    mine.on_rise.append(lambda: told.append(mine.level))
+    mine.on_rise.append(lambda: levels.append(mine.level))
     for level in (0, 2, 1, 0, 1):
         mine.rise(level)
-    assert (mine.level, told) == (1, [1])
+    assert (mine.level, levels) == (1, [1])
 
 
 def test_no_node_has_a_record_in_the_meta_shard_below_level_1() -> None:

@@ -105,8 +105,8 @@ def test_transactions_that_do_not_end_are_named_and_keep_no_node_from_serving(
     monkeypatch.setattr(intents, "prepared_count", 1)
     script.run(5.0)
     assert failed(script) == {}
-    told = rf"shard {replica.shard}: 1 undecided, the oldest for \d+\.\d s"
-    assert re.fullmatch(told, warned(script)["transactions"])
+    pattern = rf"shard {replica.shard}: 1 undecided, the oldest for \d+\.\d s"
+    assert re.fullmatch(pattern, warned(script)["transactions"])
 
 
 class TestLeaders:

@@ -139,7 +139,7 @@ def test_clocks_of_voters_are_learnt() -> None:
     assert only(sent(core), VoteReply)[-1].clock_ms == 900
 
 
-# --- who may stand
+# --- which replicas may campaign
 
 
 def test_learner_and_stranger_do_not_campaign() -> None:

@@ -285,8 +285,8 @@ def test_waking_a_quiet_leader_sends_heartbeats_at_once() -> None:
 
 
 def test_every_raft_event_is_reported() -> None:
-    told: list[tuple[str, dict[str, object]]] = []
-    core = make_core(observe=lambda event, fields: told.append((event, fields)))
+    observed: list[tuple[str, dict[str, object]]] = []
+    core = make_core(observe=lambda event, fields: observed.append((event, fields)))
     campaign(core)
     core.become_candidate()
     work(core)
@@ -299,37 +299,37 @@ def test_every_raft_event_is_reported() -> None:
     accept(core, 2)
     work(core)
     core.step(beat(9))
-    names = [name for name, _ in told]
+    names = [name for name, _ in observed]
     assert names[0] == "init"
     assert {"become_candidate", "become_leader", "append", "receive", "commit"} <= set(names)
     assert {"apply_conf_change", "become_follower"} <= set(names)
     state = {"replica", "term", "vote", "commit", "last_index", "role", "configuration"}
-    assert set(next(fields for name, fields in told if name == "receive")) == {*state, "message"}
-    appended = next(fields["entries"] for name, fields in told if name == "append")
+    assert set(next(fields for name, fields in observed if name == "receive")) == {*state, "message"}
+    appended = next(fields["entries"] for name, fields in observed if name == "append")
     assert [entry.kind for entry in appended] == [EMPTY]  # type: ignore[attr-defined]
 
 
 def test_sends_are_reported_when_the_host_sends_and_not_before() -> None:
-    told: list[str] = []
-    core = make_core(observe=lambda event, _fields: told.append(event))
+    observed: list[str] = []
+    core = make_core(observe=lambda event, _fields: observed.append(event))
     core.become_candidate()
     core.step(ask_vote(3, (0, 0), source=3))
     [answer, *_] = sent(core)
-    assert "send" not in told
+    assert "send" not in observed
     core.trace_send(answer)
-    assert told[-1] == "send"
+    assert observed[-1] == "send"
 
 
 def test_restart_is_distinguished_from_the_first_start_and_describes_the_log() -> None:
-    told: list[tuple[str, object]] = []
-    make_core(1, 1, 2, observe=lambda event, fields: told.append((event, fields["log"])))
-    assert told == [("restart", [(0, 0), (1, 1), (3, 2)])]
+    observed: list[tuple[str, object]] = []
+    make_core(1, 1, 2, observe=lambda event, fields: observed.append((event, fields["log"])))
+    assert observed == [("restart", [(0, 0), (1, 1), (3, 2)])]
 
 
 def test_an_installed_snapshot_is_reported_with_the_log_after_it() -> None:
-    told: list[tuple[str, dict[str, object]]] = []
-    core = make_core(1, observe=lambda event, fields: told.append((event, fields)))
+    observed: list[tuple[str, dict[str, object]]] = []
+    core = make_core(1, observe=lambda event, fields: observed.append((event, fields)))
     core.step(beat(2))
     assert core.install(SnapshotMeta(LogIndex(9), Term(2), core.configuration))
-    event, fields = told[-1]
+    event, fields = observed[-1]
     assert (event, fields["commit"], fields["last_index"]) == ("install_snapshot", 9, 9)

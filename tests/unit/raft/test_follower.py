@@ -156,7 +156,7 @@ def test_candidate_follows_the_leader_of_its_term(role: Role) -> None:
     assert (core.role, core.leader, core.commit) == (Role.FOLLOWER, rid(2), 1)
 
 
-# --- the coalesced word of a node
+# --- coalesced node heartbeats
 
 
 def test_word_of_the_leaders_node_resets_the_election_timer() -> None:

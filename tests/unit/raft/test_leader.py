@@ -139,7 +139,7 @@ def test_answer_of_a_stranger_or_beyond_the_log_is_ignored() -> None:
     assert core.progress[rid(2)].match == 1
 
 
-# --- finding where logs part
+# --- finding where logs diverge
 
 
 def test_refusal_steps_back_over_a_whole_term() -> None:

@@ -44,9 +44,9 @@ def test_lines_lost_to_a_full_disk_are_reported_in_one_line(
     lines.handle(record("back"))
     lines.handle(record("again"))
     os.close(full)
-    told = (tmp_path / "log").read_text().splitlines()
-    assert told[0] == "3 lines are missing here: the log could not be written"
-    assert [line.split()[-1] for line in told[1:]] == ["back", "again"]
+    logged = (tmp_path / "log").read_text().splitlines()
+    assert logged[0] == "3 lines are missing here: the log could not be written"
+    assert [line.split()[-1] for line in logged[1:]] == ["back", "again"]
 
 
 def test_a_line_that_was_cut_off_is_not_joined_to_the_next(
@@ -66,7 +66,7 @@ def test_a_line_that_was_cut_off_is_not_joined_to_the_next(
     lines = LogLines(descriptor)
     for message in ("cut", "next"):
         lines.handle(record(message))
-    told = (tmp_path / "log").read_text().splitlines()
-    assert len(told[0]) == 20
-    assert told[1].startswith("1 lines are missing")
-    assert told[2].endswith("next")
+    logged = (tmp_path / "log").read_text().splitlines()
+    assert len(logged[0]) == 20
+    assert logged[1].startswith("1 lines are missing")
+    assert logged[2].endswith("next")

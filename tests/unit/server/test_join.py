@@ -175,7 +175,7 @@ def test_what_goes_with_join_only_is_a_usage_error_without_it(capsys: pytest.Cap
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
         (["--join", "here"], '--join: expected "host:port"'),
         (["--join", "https://127.0.0.1:1"], "--join: expected --tls DIR"),
@@ -183,6 +183,6 @@ def test_what_goes_with_join_only_is_a_usage_error_without_it(capsys: pytest.Cap
         (["--join", "127.0.0.1:1", "--token", "a\nb"], "--token: expected a token"),
     ],
 )
-def test_what_can_never_work_is_not_waited_for(options, said, capsys, tmp_path) -> None:
+def test_what_can_never_work_is_not_waited_for(options, message, capsys, tmp_path) -> None:
     assert command.run([*options, "--node", "n4", "--data", str(tmp_path)]) == command.USAGE
-    assert said in capsys.readouterr().err
+    assert message in capsys.readouterr().err

@@ -59,7 +59,7 @@ def test_main_exits_with_that_code(config: Path, monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.parametrize(
-    ("content", "node", "said"),
+    ("content", "node", "message"),
     [
         (None, "n1", "No such file"),
         (CONFIG, "n9", "n9"),
@@ -74,7 +74,7 @@ def test_a_wrong_configuration_is_a_usage_error(
     capsys: pytest.CaptureFixture[str],
     content: str | None,
     node: str,
-    said: str,
+    message: str,
 ) -> None:
     calls = started(monkeypatch)
     path = tmp_path / "cluster.yaml"
@@ -83,7 +83,7 @@ def test_a_wrong_configuration_is_a_usage_error(
     assert command.run(["--config", str(path), "--node", node]) == command.USAGE
     error = capsys.readouterr().err
     assert error.startswith("kvstored: ")
-    assert said in error
+    assert message in error
     assert calls == []
 
 

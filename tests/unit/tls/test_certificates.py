@@ -39,14 +39,14 @@ def test_what_cannot_be_used_is_refused_by_name(made: Certificates, tmp_path: Pa
     one, two = made.node("n1"), made.node("n2")
     nonsense = tmp_path / "nonsense"
     nonsense.write_text("hello")
-    for files, told in (
+    for files, message in (
         (one._replace(key=two.key), "n2.key is not the key of "),
         (one._replace(certificate=str(tmp_path / "none")), "none: No such file"),
         (one._replace(certificate=str(nonsense)), "expected a PEM certificate in "),
         (one._replace(ca=str(nonsense)), "nonsense: expected PEM certificates of authorities"),
         (made.client("ann"), "ann.crt is no certificate for a server"),
     ):
-        with pytest.raises(CertificateError, match=told):
+        with pytest.raises(CertificateError, match=message):
             Certificate(files)
     with pytest.raises(
         CertificateError, match="expected the name kvstore://demo/n2, found kvstore://demo/n1"

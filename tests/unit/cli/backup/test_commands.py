@@ -57,9 +57,9 @@ def rows_of(directory: Path) -> list[Any]:
 def test_a_backup_holds_everything(run: Run, filled: LiveCluster, tmp_path: Path) -> None:
     made = run("backup", "create", str(tmp_path / "b"), "-o", "json")
     assert made.exit_code == 0, made.stderr
-    told = json.loads(made.stdout)
-    assert (told["keys"], told["leases"], told["cluster"]) == (41, 1, "sim")
-    assert json.loads(run("backup", "inspect", str(tmp_path / "b"), "-o", "json").stdout) == told
+    summary = json.loads(made.stdout)
+    assert (summary["keys"], summary["leases"], summary["cluster"]) == (41, 1, "sim")
+    assert json.loads(run("backup", "inspect", str(tmp_path / "b"), "-o", "json").stdout) == summary
     assert run("backup", "verify", str(tmp_path / "b")).exit_code == 0
     rows = {key: rest for key, *rest in rows_of(tmp_path / "b")}
     assert rows.pop(b"leased") == [b"here", "a/b", b"w7", None]

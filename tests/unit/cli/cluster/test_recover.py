@@ -40,14 +40,14 @@ class Steps:
 
 def test_without_yes_the_plan_is_shown_and_nothing_is_done(run: Run, cluster: LiveCluster) -> None:
     steps = Steps(cluster)
-    told = run("cluster", "recover", "--dead", "n2,n3")
-    assert (told.exit_code, steps.names()) == (0, ["plan"])
+    shown = run("cluster", "recover", "--dead", "n2,n3")
+    assert (shown.exit_code, steps.names()) == (0, ["plan"])
     assert steps.seen[0]["dead"] == ["n2", "n3"]
-    header, meta, shard = told.stdout.splitlines()
+    header, meta, shard = shown.stdout.splitlines()
     assert header.split() == ["SHARD", "GOES", "ON", "FROM", "KEYS", "COMPLETE", "UNTIL", "PUT", "ASIDE"]
     assert meta.split() == ["meta", "n1", "4", "unknown", "-"]
     assert (shard.split()[:3], shard.split()[4]) == (["0", "n1", "900"], "n4")
-    assert "switch off n2, n3 for good, then add --yes" in told.stderr
+    assert "switch off n2, n3 for good, then add --yes" in shown.stderr
 
 
 def test_with_yes_it_is_done_and_torn_transactions_are_listed(run: Run, cluster: LiveCluster) -> None:
@@ -65,10 +65,10 @@ def test_with_yes_it_is_done_and_torn_transactions_are_listed(run: Run, cluster:
 def test_where_nothing_is_lost_nothing_is_settled(run: Run, cluster: LiveCluster) -> None:
     cluster.stop("n2")
     cluster.advance(15)
-    told = run("cluster", "recover", "--dead", "n2", "--yes")
+    shown = run("cluster", "recover", "--dead", "n2", "--yes")
     steps = [json.loads(seen.body)["step"] for seen in cluster.requests("POST", "/v1/cluster/recover")]
-    assert (told.exit_code, told.stdout, steps) == (0, "", ["plan"])
-    assert "every shard has a majority" in told.stderr
+    assert (shown.exit_code, shown.stdout, steps) == (0, "", ["plan"])
+    assert "every shard has a majority" in shown.stderr
 
 
 @cluster_of(3)

@@ -77,7 +77,7 @@ def test_a_healthy_cluster_has_nothing_to_do() -> None:
 
 
 @pytest.mark.parametrize(
-    ("check", "state", "told", "now"),
+    ("check", "state", "message", "now"),
     [
         ("nodes", FAILED, "n2", survey(nodes={"n2": {"up": False}}, n2=NodeScrape(None, "refused"))),
         ("nodes", WARNING, "refused", survey(n2=NodeScrape(None, "refused"))),
@@ -112,12 +112,12 @@ def test_a_healthy_cluster_has_nothing_to_do() -> None:
     ],
 )  # fmt: skip
 def test_what_is_wrong_is_reported_by_one_check(
-    check: str, state: str, told: str, now: ClusterSample
+    check: str, state: str, message: str, now: ClusterSample
 ) -> None:
     found = findings(survey(), now)
     assert {name for name, each in found.items() if each.state == state and not is_unchecked(each)} == {check}
     assert FAILED not in {each.state for name, each in found.items() if name != check}
-    assert told in found[check].found
+    assert message in found[check].found
     assert found[check].next
 
 

@@ -51,7 +51,7 @@ def test_nothing_is_replaced_unasked(certs: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "told"),
+    ("arguments", "message"),
     [
         (("client", "ca", "--force"), "authority's own name"),
         (("client", "../ann"), "expected a name that is valid as a file name"),
@@ -59,11 +59,11 @@ def test_nothing_is_replaced_unasked(certs: str) -> None:
         (("show", "pyproject.toml"), "expected a PEM certificate"),
     ],
 )
-def test_mistakes_are_reported(certs: str, arguments: tuple[str, ...], told: str) -> None:
+def test_mistakes_are_reported(certs: str, arguments: tuple[str, ...], message: str) -> None:
     more = () if arguments[0] == "show" else ("--dir", certs)
     refused = run_kvctl("cert", *arguments, *more)
     assert refused.exit_code == 2
-    assert told in refused.stderr
+    assert message in refused.stderr
 
 
 def test_without_an_authority_the_next_step_is_named(tmp_path: Path) -> None:

@@ -189,6 +189,6 @@ def test_caches_wait_for_the_feature_level(node: ApiNode) -> None:
 def test_metrics_report_each_cache(node: ApiNode) -> None:
     put(node)
     node.ask("GET", HOME)
-    told = node.ask("GET", "/metrics").body.decode()
-    assert 'kv_cache_entries{cache="pages"} 1.0' in told
-    assert 'kv_cache_hits_total{cache="pages"} 1.0' in told
+    metrics_text = node.ask("GET", "/metrics").body.decode()
+    assert 'kv_cache_entries{cache="pages"} 1.0' in metrics_text
+    assert 'kv_cache_hits_total{cache="pages"} 1.0' in metrics_text

@@ -147,25 +147,25 @@ class TestRepeatedPuts:
     def test_what_began_in_an_earlier_term_is_refused(self, group: CachingGroup) -> None:
         epoch = group.put(N1, b"0")[0]
         group.lead(N2)
-        told = group.put(N2, b"new")[0]
-        assert told > epoch
+        new_epoch = group.put(N2, b"new")[0]
+        assert new_epoch > epoch
         assert group.put(N3, b"old", identity=CacheIdentity(b"ann", 1, epoch)) == [
-            told,
+            new_epoch,
             False,
             [SESSION_UNKNOWN],
         ]
         assert group.get(N1) == b"new"
-        assert group.put(N3, b"anew", identity=CacheIdentity(b"ann", 2, told))[2] == [OK, True]
+        assert group.put(N3, b"anew", identity=CacheIdentity(b"ann", 2, new_epoch))[2] == [OK, True]
 
     def test_a_node_repeats_only_what_has_an_identity_and_an_epoch(self, group: CachingGroup) -> None:
         epoch = group.put(N1, b"0")[0]
-        dated = group.ask(N4, CachedPut(b"a", b"1"), identity=CacheIdentity(b"ann", 1, epoch))
+        with_epoch = group.ask(N4, CachedPut(b"a", b"1"), identity=CacheIdentity(b"ann", 1, epoch))
         undated = group.ask(N4, CachedPut(b"b", b"1"), identity=CacheIdentity(b"ann", 2, None), timeout_s=6)
         alone = group.ask(N4, CachedPut(b"c", b"1"), timeout_s=6.0)
         group[N1].stop()
         group.lead(N2)
         with pytest.raises(OutcomeUnknown, match="former leader"):
-            dated.wait()
+            with_epoch.wait()
         for each in (undated, alone):
             with pytest.raises(OutcomeUnknown):
                 each.wait()

@@ -24,7 +24,7 @@ class Desk:
         self.open = {X: 0, Y: 0, Z: 0}
         self.lost: set[ShardId] = set()
         """Shards whose pause is not in force."""
-        self.shards.says = self.say
+        self.shards.script = self.say
 
     def say(self, shard: ShardId, op: list[Any]) -> list[Any]:
         assert op[0] == PAUSE
@@ -91,7 +91,7 @@ def test_it_gives_up_at_the_deadline() -> None:
 
 def test_a_shard_without_a_leader_ends_it() -> None:
     desk = Desk()
-    desk.shards.says = lambda shard, op: NoLeader("nobody") if shard == Y else desk.say(shard, op)
+    desk.shards.script = lambda shard, op: NoLeader("nobody") if shard == Y else desk.say(shard, op)
     with pytest.raises(NoLeader):
         desk.cut().result()
     assert desk.ended() == [X, Y, Z]

@@ -68,7 +68,7 @@ def test_another_number_of_shards_is_refused_by_name(identity: DirectoryIdentity
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "told"),
+    ("old", "new", "message"),
     [
         ("replication: 3", "replication: 1", "replication: 1 has no effect: the cluster was founded with 3"),
         (
@@ -79,10 +79,10 @@ def test_another_number_of_shards_is_refused_by_name(identity: DirectoryIdentity
     ],
 )
 def test_other_values_for_what_the_founding_fixed_are_warned_of_and_not_used(
-    old: str, new: str, told: str
+    old: str, new: str, message: str
 ) -> None:
     held, [warning] = in_force(config(old, new), IDENTITY)
-    assert warning.startswith(f"cluster.yaml: {told}")
+    assert warning.startswith(f"cluster.yaml: {message}")
     assert held == config()
 
 

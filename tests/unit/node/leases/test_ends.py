@@ -51,7 +51,7 @@ def _leader(group: HostGroup, shard: int) -> HostedNode:
     return leader
 
 
-def _is_told(group: HostGroup) -> bool:
+def _is_acknowledged(group: HostGroup) -> bool:
     return not _leader(group, _home(group)).replica(_home(group)).machine.has_lease_ends
 
 
@@ -70,7 +70,7 @@ def test_an_expired_lease_takes_its_keys_on_every_shard(waits_for_marks: bool) -
     group.run(2.5)
     assert _count(group) == SHARDS
     group.run_until(lambda: _count(group) == 0, 2.0)
-    group.run_until(lambda: _is_told(group), 2.0)
+    group.run_until(lambda: _is_acknowledged(group), 2.0)
     if waits_for_marks:
         group.run(610.0)
         assert all(not _records(group, shard) for shard in range(SHARDS)), "nothing is left, marks included"
@@ -82,7 +82,7 @@ def test_a_revoke_that_nobody_follows_up_is_finished_by_the_leader() -> None:
     for shard in range(SHARDS):
         _put(group, shard, b"a%d" % shard)
     group.write(N1, lease_commands.Revoke(L, generation), shard=_home(group)).wait()
-    group.run_until(lambda: _count(group) == 0 and _is_told(group), 3.0)
+    group.run_until(lambda: _count(group) == 0 and _is_acknowledged(group), 3.0)
 
 
 def test_a_new_leader_of_home_goes_on_and_a_lost_shard_holds_up_only_itself() -> None:
@@ -132,7 +132,7 @@ def test_very_many_keys_go_in_slices() -> None:
     group.run_until(lambda: bool(done))
     group.write(N1, lease_commands.Revoke(L, generation), shard=_home(group)).wait()
     seen = []
-    while not _is_told(group):
+    while not _is_acknowledged(group):
         before = _count(group)
         group.run(0.05)
         seen.append(before - _count(group))

@@ -58,11 +58,11 @@ def test_desired_placements_come_and_go_also_that_of_the_meta_shard() -> None:
 
 
 def test_a_listener_is_called_once_for_each_change_and_only_then() -> None:
-    found, told = founded(), []
-    found.on_change.append(lambda: told.append(found.revision))
+    found, revisions = founded(), []
+    found.on_change.append(lambda: revisions.append(found.revision))
     found.take([(node_key(N3), encode(record("h3"))), (SETTINGS_KEY, encode(ClusterSettings(5, 64)))], 5)
     found.take([(node_key(N3), encode(record("h3")))], 6)
-    assert told == [5]
+    assert revisions == [5]
     assert found.settings.replication == 5
 
 

@@ -37,45 +37,45 @@ def without_meta(script: Script) -> NodeId:
     return name
 
 
-def wish(script: Script, *homes: str) -> DesiredPlacement:
-    wished = DesiredPlacement(tuple(NodeId(home) for home in homes))
+def set_placement(script: Script, *homes: str) -> DesiredPlacement:
+    desired = DesiredPlacement(tuple(NodeId(home) for home in homes))
     records, deadline = script.process(N1).node.meta_records, script.world.now + 5
-    written = spawn(records.replace(placement_key(SHARD), lambda held: encode(wished), deadline))
+    written = spawn(records.replace(placement_key(SHARD), lambda held: encode(desired), deadline))
     script.run_until(lambda: written.is_done, 5.0, "the wish is written")
-    return wished
+    return desired
 
 
 def test_every_node_learns_of_a_change_at_once(script: Script) -> None:
-    wished = wish(script, "n1", "n2", "n4")
+    desired = set_placement(script, "n1", "n2", "n4")
     script.run(0.5)
     assert [map_of(script, name).desired_placements for name in script.cluster.processes] == [
-        {SHARD: wished}
+        {SHARD: desired}
     ] * 4
 
 
 def test_a_node_that_was_cut_off_learns_what_it_has_missed(script: Script) -> None:
     name = without_meta(script)
     script.part(name)
-    wished = wish(script, "n3", "n2", "n1")
+    desired = set_placement(script, "n3", "n2", "n1")
     script.run(20.0)
     assert map_of(script, name).desired_placements == {}
     script.mend()
     script.run(8.0)
-    assert map_of(script, name).desired_placements == {SHARD: wished}
+    assert map_of(script, name).desired_placements == {SHARD: desired}
 
 
 def test_a_node_that_starts_alone_knows_what_it_knew(script: Script) -> None:
     name = without_meta(script)
-    wished = wish(script, "n1", "n2", "n4")
+    desired = set_placement(script, "n1", "n2", "n4")
     script.run(0.5)
     script.kill(*script.cluster.processes)
     script.restart(name)
-    assert map_of(script, name).desired_placements == {SHARD: wished}
+    assert map_of(script, name).desired_placements == {SHARD: desired}
 
 
 def test_a_damaged_copy_is_left_out_and_made_again(script: Script) -> None:
     name = without_meta(script)
-    wished = wish(script, "n1", "n2", "n4")
+    desired = set_placement(script, "n1", "n2", "n4")
     script.run(0.5)
     script.kill(name)
     files = script.cluster.machines[name].files
@@ -83,18 +83,18 @@ def test_a_damaged_copy_is_left_out_and_made_again(script: Script) -> None:
     script.restart(name)
     assert map_of(script, name).desired_placements == {}
     script.run(3.0)
-    assert map_of(script, name).desired_placements == {SHARD: wished}
+    assert map_of(script, name).desired_placements == {SHARD: desired}
 
 
 def test_a_node_reads_all_pages_of_the_meta_shard(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queries, "KEYS_MAX", 2)
     name = without_meta(script)
-    wished = wish(script, "n1", "n2", "n4")
+    desired = set_placement(script, "n1", "n2", "n4")
     script.kill(name)
     script.cluster.machines[name].files.write_atomic(f"/data/{FILE}", b"")
     script.restart(name)
     script.run(3.0)
-    assert map_of(script, name).desired_placements == {SHARD: wished}
+    assert map_of(script, name).desired_placements == {SHARD: desired}
 
 
 def test_a_desired_placement_that_is_not_in_a_new_scan_is_forgotten(script: Script) -> None:

@@ -76,7 +76,7 @@ class StubHost:
         self.damaged_replicas: dict[ShardId, ReplicaId] = {}
         self.on_message: dict[type, Any] = {}
         self.register = self.on_message.update
-        self.told: list[tuple[NodeId, Any]] = []
+        self.sent: list[tuple[NodeId, Any]] = []
         self.features = Features()
         self.features.rise(1)
 
@@ -84,13 +84,13 @@ class StubHost:
         del self.replicas[replica.shard]
 
     def send_control(self, node: NodeId, message: Any) -> None:
-        self.told.append((node, message))
+        self.sent.append((node, message))
 
     def hear(self, message: Any) -> None:
         self.on_message[type(message)](N2, message)
 
 
-class Keep:
+class StubNode:
     """A stub node, with its log and the disk of its tablets."""
 
     def __init__(self) -> None:
@@ -129,11 +129,11 @@ class Keep:
 
 
 @pytest.fixture
-def keep() -> Keep:
-    return Keep()
+def keep() -> StubNode:
+    return StubNode()
 
 
-def test_a_successor_is_hosted_only_once_its_creation_is_durable(keep: Keep) -> None:
+def test_a_successor_is_hosted_only_once_its_creation_is_durable(keep: StubNode) -> None:
     keep.quarantine.hold(SHARD, Incarnation(1), "rot")
     keep.host.hear(peer.CreateReplica(SHARD, NEW))
     keep.host.hear(peer.CreateReplica(SHARD, NEW))
@@ -146,7 +146,7 @@ def test_a_successor_is_hosted_only_once_its_creation_is_durable(keep: Keep) -> 
     assert keep.kinds() == [ShardCreated]
 
 
-def test_a_successor_whose_tablet_can_not_be_made_yet_is_neither_lost_nor_given_up(keep: Keep) -> None:
+def test_a_successor_whose_tablet_can_not_be_made_yet_is_neither_lost_nor_given_up(keep: StubNode) -> None:
     keep.obstacles = [DiskFailed("Too many open files")] * 2
     keep.host.hear(peer.CreateReplica(SHARD, NEW))
     keep.host.log.sync()
@@ -157,20 +157,20 @@ def test_a_successor_whose_tablet_can_not_be_made_yet_is_neither_lost_nor_given_
     assert keep.kinds() == [ShardCreated], "no mark"
 
 
-def test_a_later_incarnation_waits_until_one_in_the_making_is_there_and_refuses_it(keep: Keep) -> None:
+def test_a_later_incarnation_waits_until_one_in_the_making_is_there_and_refuses_it(keep: StubNode) -> None:
     for replica in (NEW, THIRD):
         keep.host.hear(peer.CreateReplica(SHARD, replica))
     keep.host.log.sync()
     assert keep.host.replicas[SHARD].me == NEW
     keep.host.hear(peer.CreateReplica(SHARD, THIRD))
-    assert keep.host.told[0] == (N2, peer.CreateRefused(SHARD, THIRD))
+    assert keep.host.sent[0] == (N2, peer.CreateRefused(SHARD, THIRD))
     keep.host.hear(peer.DestroyReplica(SHARD, NEW))
     keep.host.hear(peer.CreateReplica(SHARD, THIRD))
     keep.host.log.sync()
     assert keep.host.replicas[SHARD].me == THIRD
 
 
-def test_an_incarnation_that_was_ever_here_is_not_made_again(keep: Keep) -> None:
+def test_an_incarnation_that_was_ever_here_is_not_made_again(keep: StubNode) -> None:
     keep.quarantine.know(SHARD, Incarnation(2))
     for replica in (OLD, NEW, ReplicaId("n2/5")):
         keep.host.hear(peer.CreateReplica(SHARD, replica))
@@ -179,21 +179,21 @@ def test_an_incarnation_that_was_ever_here_is_not_made_again(keep: Keep) -> None
     assert keep.kinds() == [ShardCreated]
 
 
-def test_nothing_is_made_before_the_log_has_said_what_there_is(keep: Keep) -> None:
+def test_nothing_is_made_before_the_log_has_said_what_there_is(keep: StubNode) -> None:
     keep.hosting.is_open = False
     keep.host.hear(peer.CreateReplica(SHARD, NEW))
     assert keep.kinds() == []
 
 
-def test_a_healthy_replica_is_not_pushed_out(keep: Keep) -> None:
+def test_a_healthy_replica_is_not_pushed_out(keep: StubNode) -> None:
     keep.host.replicas[SHARD] = StubReplica(1)
     keep.host.hear(peer.CreateReplica(SHARD, NEW))
     assert keep.kinds() == []
     asks = peer.MembershipQuestion(SHARD, OLD)
-    assert keep.host.told == [(N2, peer.CreateRefused(SHARD, NEW)), (N2, asks)], "unless its time has come"
+    assert keep.host.sent == [(N2, peer.CreateRefused(SHARD, NEW)), (N2, asks)], "unless its time has come"
 
 
-def test_a_halted_replica_gets_its_mark_with_the_creation_of_its_successor(keep: Keep) -> None:
+def test_a_halted_replica_gets_its_mark_with_the_creation_of_its_successor(keep: StubNode) -> None:
     halted: Any = StubReplica(1)
     keep.quarantine.on_halt(halted, "apply failed", False)
     assert keep.kinds() == [], "a restart may find it whole"
@@ -207,7 +207,7 @@ def test_a_halted_replica_gets_its_mark_with_the_creation_of_its_successor(keep:
     assert halted.is_closed
 
 
-def test_a_replica_that_forgot_what_it_had_acknowledged_is_marked_at_once(keep: Keep) -> None:
+def test_a_replica_that_forgot_what_it_had_acknowledged_is_marked_at_once(keep: StubNode) -> None:
     halted: Any = StubReplica(1)
     keep.quarantine.on_halt(halted, "contradicted", True)
     assert keep.kinds() == [Quarantined]
@@ -215,7 +215,7 @@ def test_a_replica_that_forgot_what_it_had_acknowledged_is_marked_at_once(keep: 
     assert keep.kinds() == [Quarantined, ShardCreated]
 
 
-def test_the_tombstone_is_for_one_incarnation_and_its_files_go_after_it(keep: Keep) -> None:
+def test_the_tombstone_is_for_one_incarnation_and_its_files_go_after_it(keep: StubNode) -> None:
     keep.quarantine.hold(SHARD, Incarnation(1), "rot")
     keep.quarantine.hold(SHARD, Incarnation(2), "rot again")
     keep.host.replicas[SHARD] = StubReplica(3)
@@ -236,7 +236,7 @@ def test_the_tombstone_is_for_one_incarnation_and_its_files_go_after_it(keep: Ke
     assert keep.host.damaged == {}
 
 
-def test_a_replica_in_service_ends_by_the_word_for_this_very_incarnation(keep: Keep) -> None:
+def test_a_replica_in_service_ends_by_the_word_for_this_very_incarnation(keep: StubNode) -> None:
     hosted = keep.host.replicas[SHARD] = StubReplica(2)
     keep.make_directory("3-2-cc")
     for other in (OLD, THIRD, ReplicaId("n2/2")):
@@ -256,13 +256,13 @@ def test_a_replica_in_service_ends_by_the_word_for_this_very_incarnation(keep: K
     assert list(keep.hosting.ending()) == []
 
 
-def test_a_damaged_copy_ends_where_no_successor_lives(keep: Keep) -> None:
+def test_a_damaged_copy_ends_where_no_successor_lives(keep: StubNode) -> None:
     keep.quarantine.hold(SHARD, Incarnation(1), "rot")
     keep.host.hear(peer.DestroyReplica(SHARD, OLD))
     assert keep.kinds() == [ShardDestroyed]
 
 
-def test_a_leader_of_the_first_release_ends_only_what_has_a_successor(keep: Keep) -> None:
+def test_a_leader_of_the_first_release_ends_only_what_has_a_successor(keep: StubNode) -> None:
     keep.host.features = Features()
     keep.quarantine.hold(SHARD, Incarnation(1), "rot")
     keep.host.hear(peer.DestroyReplica(SHARD, OLD))
@@ -273,12 +273,12 @@ def test_a_leader_of_the_first_release_ends_only_what_has_a_successor(keep: Keep
     assert keep.kinds() == []
 
 
-def test_all_nodes_are_notified_of_every_copy_again_and_again(keep: Keep) -> None:
+def test_all_nodes_are_notified_of_every_copy_again_and_again(keep: StubNode) -> None:
     keep.quarantine.hold(SHARD, Incarnation(1), "rot")
     keep.quarantine.hold(SHARD, Incarnation(2), "rot")
     keep.quarantine.start()
-    told = {(node, message.replica) for node, message in keep.host.told}
-    assert told == {(node, replica) for node in (N1, N2) for replica in (OLD, NEW)}
+    sent = {(node, message.replica) for node, message in keep.host.sent}
+    assert sent == {(node, replica) for node in (N1, N2) for replica in (OLD, NEW)}
 
 
 # ---- what a restart keeps
@@ -301,7 +301,7 @@ def recovered_with(**more: Any) -> Recovered:
 
 
 @pytest.mark.parametrize("is_trackless", [False, True])
-def test_debris_goes_but_nothing_that_a_damaged_replica_left(keep: Keep, is_trackless: bool) -> None:
+def test_debris_goes_but_nothing_that_a_damaged_replica_left(keep: StubNode, is_trackless: bool) -> None:
     names = ["1-1-aa", "1-1-old", "2-1-aa", "2-1-old", "3-1-aa", "3-2-aa", "4-1-aa", "strange"]
     for name in names:
         keep.make_directory(name)
@@ -311,7 +311,7 @@ def test_debris_goes_but_nothing_that_a_damaged_replica_left(keep: Keep, is_trac
     assert keep.files.list("/data/tablets") == (kept + ["4-1-aa"] if is_trackless else kept)
 
 
-def test_tablets_of_replicas_that_the_log_has_no_trace_of_are_kept(keep: Keep) -> None:
+def test_tablets_of_replicas_that_the_log_has_no_trace_of_are_kept(keep: StubNode) -> None:
     keep.make_directory("5-1-aa")
     keep.tablets.remove_debris(recovered_with(), [(ShardId(5), Incarnation(1))])
     assert keep.files.list("/data/tablets") == ["5-1-aa"]
@@ -319,7 +319,7 @@ def test_tablets_of_replicas_that_the_log_has_no_trace_of_are_kept(keep: Keep) -
     assert keep.files.list("/data/tablets") == ["5-1-aa"]
 
 
-def test_the_founding_plan_does_not_miss_what_a_later_incarnation_replaced(keep: Keep) -> None:
+def test_the_founding_plan_does_not_miss_what_a_later_incarnation_replaced(keep: StubNode) -> None:
     plan = [ShardPlan(ShardId(shard), THREE.voters) for shard in (1, 2, 3, 6)]
     recovered = recovered_with()
     del recovered.replicas[ShardId(3), Incarnation(1)]

@@ -10,7 +10,7 @@ from kvstore.node.moves.manual import moved
 from kvstore.types import NodeId, ShardId
 
 N1, N2, N3, N4 = (NodeId(f"n{number}") for number in range(1, 5))
-HOMES = (N2, N1, N3)
+DESIRED_NODES = (N2, N1, N3)
 
 
 def record(host: str, state: str = MEMBER, directory: str = "ab") -> NodeRecord:
@@ -22,7 +22,7 @@ NODES = {N1: record("h1"), N2: record("h2"), N3: record("h3"), N4: record("h4")}
 
 def move(source: NodeId, target: NodeId, target_record: NodeRecord | None = None) -> tuple[NodeId, ...]:
     nodes = NODES if target_record is None else NODES | {target: target_record}
-    return moved(ShardId(3), HOMES, source, target, nodes)
+    return moved(ShardId(3), DESIRED_NODES, source, target, nodes)
 
 
 def test_the_new_home_takes_the_old_one_s_place() -> None:
@@ -31,7 +31,7 @@ def test_the_new_home_takes_the_old_one_s_place() -> None:
 
 
 def test_asking_again_changes_nothing() -> None:
-    assert move(N4, N1) == HOMES
+    assert move(N4, N1) == DESIRED_NODES
 
 
 @pytest.mark.parametrize(

@@ -177,7 +177,7 @@ def test_a_majority_must_live_without_the_lost_one(voters: str, dead: str, is_en
             replacement(group(voters), OLD, Sees(dead=dead))
 
 
-# ---- whatever is wished when
+# ---- random changes of the desired placement
 
 
 def test_only_a_configuration_that_is_settled_leaves_anybody_out() -> None:
@@ -189,8 +189,8 @@ def test_only_a_configuration_that_is_settled_leaves_anybody_out() -> None:
 
 
 NODES = [NodeId(f"n{number}") for number in range(1, 7)]
-WISHES = st.lists(st.sampled_from(NODES), min_size=3, max_size=3, unique=True)
-EVENTS = st.one_of(WISHES, st.sampled_from(NODES), st.none())
+PLACEMENTS = st.lists(st.sampled_from(NODES), min_size=3, max_size=3, unique=True)
+EVENTS = st.one_of(PLACEMENTS, st.sampled_from(NODES), st.none())
 """A new desired placement, a rebuild request for a node's lost replica, or a step of the leader."""
 
 

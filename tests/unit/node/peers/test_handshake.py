@@ -127,9 +127,9 @@ def test_a_past_address_of_the_same_version_loses_too() -> None:
 
 def test_what_a_node_says_of_itself_wins_against_a_newer_memory_of_it() -> None:
     addresses = Addresses([NodeAddress(N2, 3, "past:1", "past:2")])
-    told = addresses.reconciled(NodeAddress(N2, 1, "now:1", "now:2"))
-    assert told == NodeAddress(N2, 4, "now:1", "now:2")
-    assert addresses.merge([told], me=N1)
+    reconciled = addresses.reconciled(NodeAddress(N2, 1, "now:1", "now:2"))
+    assert reconciled == NodeAddress(N2, 4, "now:1", "now:2")
+    assert addresses.merge([reconciled], me=N1)
     again = addresses.reconciled(NodeAddress(N2, 1, "now:1", "now:2"))
     assert not addresses.merge([again], me=N1), "said twice, it is no news"
 

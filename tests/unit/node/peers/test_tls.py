@@ -59,17 +59,17 @@ async def test_a_certificate_of_another_authority_is_refused_on_both_sides(
     made: Certificates, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     strange = Certificates(tmp_path / "strange")
-    told = await refused(speaking(N1, made.node("n1")), speaking(N2, strange.node("n2")), caplog)
-    assert all("its certificate is refused: " in each for each in told)
+    messages = await refused(speaking(N1, made.node("n1")), speaking(N2, strange.node("n2")), caplog)
+    assert all("its certificate is refused: " in each for each in messages)
 
 
 async def test_another_nodes_certificate_is_refused_on_both_sides(
     made: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
-    told = await refused(speaking(N1, made.node("n1")), speaking(N2, made.node("n3")), caplog)
+    messages = await refused(speaking(N1, made.node("n1")), speaking(N2, made.node("n3")), caplog)
     expected = "node n2 shows another certificate than that of kvstore://demo/n2: kvstore://demo/n3"
-    assert expected in told[0]
-    assert expected in told[1]
+    assert expected in messages[0]
+    assert expected in messages[1]
 
 
 async def test_a_clients_certificate_is_refused(made: Certificates, caplog: pytest.LogCaptureFixture) -> None:
@@ -78,9 +78,9 @@ async def test_a_clients_certificate_is_refused(made: Certificates, caplog: pyte
     assert b.links._tls is not None
     b.links._tls.shown().dialling.load_cert_chain(client.certificate, client.key)
     b.links._tls.shown().accepting.load_cert_chain(client.certificate, client.key)
-    told = await refused(a, b, caplog)
-    assert "its certificate is refused: unsuitable certificate purpose" in told[0]
-    assert "that of the client 'ann'" in told[1]
+    messages = await refused(a, b, caplog)
+    assert "its certificate is refused: unsuitable certificate purpose" in messages[0]
+    assert "that of the client 'ann'" in messages[1]
 
 
 @pytest.mark.parametrize(("begins", "days", "reason"), [(-9, 5, "has expired"), (2, 9, "is not yet valid")])
@@ -88,17 +88,17 @@ async def test_a_certificate_out_of_its_dates_is_refused_on_both_sides(
     made: Certificates, caplog: pytest.LogCaptureFixture, begins: int, days: int, reason: str
 ) -> None:
     late = made.node("n2", days=days, begins=begins)
-    told = await refused(speaking(N1, made.node("n1")), speaking(N2, late), caplog)
-    assert f"its certificate is refused: certificate {reason}" in told[0]
-    assert "refuses this side's certificate" in told[1]
+    messages = await refused(speaking(N1, made.node("n1")), speaking(N2, late), caplog)
+    assert f"its certificate is refused: certificate {reason}" in messages[0]
+    assert "refuses this side's certificate" in messages[1]
 
 
 async def test_plain_is_refused_where_it_is_not_allowed(
     made: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
-    told = await refused(speaking(N1, made.node("n1")), Node(N2), caplog)
-    assert "it speaks no TLS" in told[0]
-    assert "node n2 speaks plain, and this node only TLS" in told[1]
+    messages = await refused(speaking(N1, made.node("n1")), Node(N2), caplog)
+    assert "it speaks no TLS" in messages[0]
+    assert "node n2 speaks plain, and this node only TLS" in messages[1]
 
 
 async def test_while_switching_over_plain_and_tls_nodes_find_each_other(made: Certificates) -> None:

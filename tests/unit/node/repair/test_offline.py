@@ -80,7 +80,7 @@ class Stopped:
                 return
         raise AssertionError("nothing to flip")
 
-    def judge(self) -> offline.Examination:
+    def examine(self) -> offline.Examination:
         before = self.files.contents()
         with offline.stopped_node(self.files, "/data") as held:
             [finding] = offline.examine(self.files, self.engines, held)
@@ -114,7 +114,7 @@ def test_a_replica_that_was_only_out_of_reach_comes_back_with_all_its_promises(
     with offline.stopped_node(node.files, "/data") as held:
         before = offline._read_log(node.files, held).replicas[KEY]
     node.log(Quarantined(*KEY, reason))
-    assert node.judge() == (KEY, "n1/1", reason, 1, 9, 6, None)
+    assert node.examine() == (KEY, "n1/1", reason, 1, 9, 6, None)
     node.lift()
     with offline.stopped_node(node.files, "/data") as held:
         assert offline._read_log(node.files, held).replicas[KEY] == before
@@ -124,7 +124,7 @@ def test_a_replica_that_was_only_out_of_reach_comes_back_with_all_its_promises(
 def test_a_replica_that_never_flushed_is_whole_by_its_log_alone(node: Stopped) -> None:
     node.files.remove_tree(f"/data/tablets/{TABLET}")
     node.log(Quarantined(*KEY, DENIED))
-    assert node.judge().objection is None
+    assert node.examine().objection is None
 
 
 @pytest.mark.parametrize(
@@ -144,7 +144,7 @@ def test_a_replica_quarantined_for_damage_never_comes_back_however_intact_it_loo
 ) -> None:
     """Once the damaged segment is deleted, nothing shows which entries the log has lost."""
     node.log(Quarantined(*KEY, reason))
-    assert node.judge().objection == "it was taken out for damage, and the loss may not be visible"
+    assert node.examine().objection == "it was taken out for damage, and the loss may not be visible"
 
 
 def _later_incarnation(node: Stopped) -> None:
@@ -192,7 +192,7 @@ def test_what_can_not_be_read_is_neither_whole_nor_damaged(node: Stopped) -> Non
     node.log(Quarantined(*KEY, DENIED))
     node.files.refuse(TABLET)
     with pytest.raises(DiskFailed, match="Permission denied"):
-        node.judge()
+        node.examine()
 
 
 def test_a_log_that_lost_track_may_lack_a_successor(node: Stopped) -> None:
@@ -200,7 +200,7 @@ def test_a_log_that_lost_track_may_lack_a_successor(node: Stopped) -> None:
     wal, _ = Wal.open(node.files, "/data/wal", SMALL, node._identity)
     wal.lose_track()
     wal.close()
-    assert "every trace of a successor" in str(node.judge().objection)
+    assert "every trace of a successor" in str(node.examine().objection)
 
 
 def test_only_the_data_directory_of_a_stopped_node_is_touched(node: Stopped) -> None:

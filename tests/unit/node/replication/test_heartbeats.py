@@ -96,8 +96,8 @@ def test_a_receiver_without_the_set_asks_for_it() -> None:
 def test_a_peer_that_was_forgotten_hears_the_whole_set_again() -> None:
     group = _quiet()
     group[N1].heartbeats.forget(N2)
-    told = [beat.led for beat in _beats_of_n1(group, 0.15) if beat.led]
-    assert told == [((SHARD, ReplicaId("n1/1"), group[N1].replica().core.term),)]
+    announced = [beat.led for beat in _beats_of_n1(group, 0.15) if beat.led]
+    assert announced == [((SHARD, ReplicaId("n1/1"), group[N1].replica().core.term),)]
 
 
 def test_pitfall_30_a_reply_counts_for_the_quorum_but_confirms_no_round() -> None:

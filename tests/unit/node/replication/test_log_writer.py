@@ -116,13 +116,13 @@ def test_a_promise_without_records_still_waits_its_turn(desk: Desk) -> None:
 
 
 def test_callbacks_come_once_all_that_was_added_before_is_durable(desk: Desk) -> None:
-    told: list[int] = []
+    reported: list[int] = []
     desk.add(1)
-    desk.writer.then(lambda: told.append(len(desk.disk.batches)))
-    assert told == []
+    desk.writer.then(lambda: reported.append(len(desk.disk.batches)))
+    assert reported == []
     desk.writer.flush()
     desk.runtime.run()
-    assert told == [1]
+    assert reported == [1]
 
 
 def test_a_full_disk_holds_the_batch_and_all_behind_it_in_order(desk: Desk) -> None:
@@ -145,11 +145,11 @@ def test_a_full_disk_holds_the_batch_and_all_behind_it_in_order(desk: Desk) -> N
 @pytest.mark.parametrize("inline_sync_s", [0.0, 1.0], ids=["thread", "loop"])
 def test_pitfall_11_after_a_failed_write_nothing_is_written_or_said_any_more(inline_sync_s: float) -> None:
     desk = Desk(inline_sync_s)
-    told: list[bool] = []
+    reported: list[bool] = []
     failure = WalPoisoned("sync failed")
     desk.disk.failures = [failure]
     desk.add(1)
-    desk.writer.then(lambda: told.append(True))
+    desk.writer.then(lambda: reported.append(True))
     desk.writer.flush()
     desk.runtime.run()
     desk.add(2)
@@ -157,7 +157,7 @@ def test_pitfall_11_after_a_failed_write_nothing_is_written_or_said_any_more(inl
     desk.runtime.run(60.0)
     assert desk.fatal == [failure]
     assert desk.writer.is_dead
-    assert (desk.synced, desk.disk.batches, told) == ([], [], [])
+    assert (desk.synced, desk.disk.batches, reported) == ([], [], [])
 
 
 def test_the_age_of_the_oldest_unsynced_batch_is_known(desk: Desk) -> None:

@@ -17,7 +17,7 @@ from tests.support.sim_files import SimFiles
 SHARD = ShardId(0)
 
 
-class Told:
+class Caller:
     """Records the answer to one call."""
 
     def __init__(self) -> None:
@@ -48,19 +48,19 @@ def let_go(intents: Intents) -> None:
     intents.releases += 1
 
 
-def put(key: bytes, told: Told, deadline: float = 10.0, *, is_forwarded: bool = False) -> Call:
+def put(key: bytes, caller: Caller, deadline: float = 10.0, *, is_forwarded: bool = False) -> Call:
     command = commands.encode(None, [commands.put(key, b"")])
-    return Call(SHARD, command, deadline, told, is_forwarded=is_forwarded)
+    return Call(SHARD, command, deadline, caller, is_forwarded=is_forwarded)
 
 
-def get(key: bytes, told: Told) -> Call:
-    return Call(SHARD, ["get", key, None], 10.0, told, consistency="linearizable")
+def get(key: bytes, caller: Caller) -> Call:
+    return Call(SHARD, ["get", key, None], 10.0, caller, consistency="linearizable")
 
 
 def test_nothing_is_due_while_no_lock_went(intents: Intents) -> None:
     waiting = TxnWaiters()
     assert not waiting.is_due(intents)
-    waiting.hold_write(put(b"a", Told()))
+    waiting.hold_write(put(b"a", Caller()))
     assert waiting.is_due(intents)
     assert waiting.take_free(intents) == ([], [])
     assert not waiting.is_due(intents)
@@ -69,7 +69,7 @@ def test_nothing_is_due_while_no_lock_went(intents: Intents) -> None:
 
 
 def test_writes_go_on_when_their_keys_are_free(intents: Intents) -> None:
-    waiting, first, second = TxnWaiters(), put(b"a", Told()), put(b"b", Told())
+    waiting, first, second = TxnWaiters(), put(b"a", Caller()), put(b"b", Caller())
     first.stage = Stage.PROPOSED
     waiting.hold_write(first)
     waiting.hold_write(second)
@@ -81,7 +81,7 @@ def test_writes_go_on_when_their_keys_are_free(intents: Intents) -> None:
 
 
 def test_reads_wait_for_the_writers_that_they_met_and_for_no_later_one(intents: Intents) -> None:
-    waiting, read = TxnWaiters(), get(b"a", Told())
+    waiting, read = TxnWaiters(), get(b"a", Caller())
     waiting.hold_read(read, frozenset((b"t",)))
     assert waiting.take_free(intents) == ([], [])
     let_go(intents)
@@ -91,26 +91,26 @@ def test_reads_wait_for_the_writers_that_they_met_and_for_no_later_one(intents: 
 
 
 def test_deadline_is_a_conflict_that_may_be_tried_again(intents: Intents) -> None:
-    waiting, told = TxnWaiters(), Told()
-    waiting.hold_write(put(b"a", told, deadline=2.0))
-    waiting.hold_read(get(b"a", Told()), frozenset((b"t",)))
+    waiting, caller = TxnWaiters(), Caller()
+    waiting.hold_write(put(b"a", caller, deadline=2.0))
+    waiting.hold_read(get(b"a", Caller()), frozenset((b"t",)))
     waiting.expire(1.9)
-    assert told.answers == []
+    assert caller.answers == []
     waiting.expire(2.0)
-    assert isinstance(told.error, TxnConflict)
-    assert told.error.retryable
+    assert isinstance(caller.error, TxnConflict)
+    assert caller.error.retryable
     assert len(waiting) == 1
 
 
 def test_forwarded_call_gives_up_early_enough_for_its_answer_to_arrive(intents: Intents) -> None:
-    waiting, told = TxnWaiters(), Told()
-    waiting.hold_write(put(b"a", told, deadline=2.0, is_forwarded=True))
+    waiting, caller = TxnWaiters(), Caller()
+    waiting.hold_write(put(b"a", caller, deadline=2.0, is_forwarded=True))
     waiting.expire(2.0 - held.EARLY_S)
-    assert isinstance(told.error, TxnConflict)
+    assert isinstance(caller.error, TxnConflict)
 
 
 def test_a_call_that_was_answered_elsewhere_is_forgotten() -> None:
-    waiting, call = TxnWaiters(), put(b"a", Told())
+    waiting, call = TxnWaiters(), put(b"a", Caller())
     waiting.hold_write(call)
     call.finish(None)
     waiting.expire(0.0)
@@ -121,20 +121,20 @@ def test_a_call_that_was_answered_elsewhere_is_forgotten() -> None:
 
 def test_too_many_are_overloaded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(held, "CALLS_MAX", 2)
-    waiting, told = TxnWaiters(), [Told(), Told(), Told()]
-    for each in told:
+    waiting, caller = TxnWaiters(), [Caller(), Caller(), Caller()]
+    for each in caller:
         waiting.hold_write(put(b"a", each))
-    assert [len(each.answers) for each in told] == [0, 0, 1]
-    assert isinstance(told[2].error, Overloaded)
+    assert [len(each.answers) for each in caller] == [0, 0, 1]
+    assert isinstance(caller[2].error, Overloaded)
     monkeypatch.setattr(held, "CALLS_MAX", 100)
     monkeypatch.setattr(held, "BYTES_MAX", 40)
-    large = Told()
+    large = Caller()
     waiting.hold_write(put(b"a" * 40, large))
     assert isinstance(large.error, Overloaded)
 
 
 def test_other_leader_gets_the_writes_and_reads_stay() -> None:
-    waiting, write, read = TxnWaiters(), put(b"a", Told()), get(b"a", Told())
+    waiting, write, read = TxnWaiters(), put(b"a", Caller()), get(b"a", Caller())
     waiting.hold_write(write)
     waiting.hold_read(read, frozenset((b"t",)))
     assert list(waiting) == [write, read]
@@ -143,27 +143,27 @@ def test_other_leader_gets_the_writes_and_reads_stay() -> None:
     assert waiting.take_reads() == [read]
 
 
-# --- claims: who waits comes first
+# --- claims: waiters come first
 
 
-def prepare(key: bytes, told: Told, *, waits: bool, is_read: bool = False) -> Call:
+def prepare(key: bytes, caller: Caller, *, waits: bool, is_read: bool = False) -> Call:
     ops = [[txn_commands.GET, key]] if is_read else [commands.put(key, b"")]
     op = txn_commands.Prepare(b"u", 9, [[0, 9]], [], ops, [], None, waits)
-    return Call(SHARD, commands.encode(None, [op]), 10.0, told, identified=True)
+    return Call(SHARD, commands.encode(None, [op]), 10.0, caller, identified=True)
 
 
 def test_prepare_yields_to_a_call_that_waits_for_its_key(intents: Intents) -> None:
-    waiting, told = TxnWaiters(), Told()
-    assert not waiting.must_yield(prepare(b"a", Told(), waits=False)), "nobody waits yet"
-    waiting.hold_write(put(b"a", Told()))
-    assert not waiting.must_yield(prepare(b"b", Told(), waits=False))
-    assert waiting.must_yield(prepare(b"a", told, waits=False))
-    assert isinstance(told.error, TxnConflict)
-    assert not waiting.must_yield(put(b"a", Told())), "a single write holds nothing"
+    waiting, caller = TxnWaiters(), Caller()
+    assert not waiting.must_yield(prepare(b"a", Caller(), waits=False)), "nobody waits yet"
+    waiting.hold_write(put(b"a", Caller()))
+    assert not waiting.must_yield(prepare(b"b", Caller(), waits=False))
+    assert waiting.must_yield(prepare(b"a", caller, waits=False))
+    assert isinstance(caller.error, TxnConflict)
+    assert not waiting.must_yield(put(b"a", Caller())), "a single write holds nothing"
 
 
 def test_prepare_that_may_wait_queues_behind_earlier_calls(intents: Intents) -> None:
-    waiting, first, second = TxnWaiters(), put(b"a", Told()), prepare(b"a", Told(), waits=True)
+    waiting, first, second = TxnWaiters(), put(b"a", Caller()), prepare(b"a", Caller(), waits=True)
     waiting.hold_write(first)
     assert waiting.must_yield(second)
     let_go(intents)
@@ -172,16 +172,16 @@ def test_prepare_that_may_wait_queues_behind_earlier_calls(intents: Intents) -> 
 
 
 def test_readers_of_a_key_do_not_stand_back_for_readers(intents: Intents) -> None:
-    waiting, first = TxnWaiters(), prepare(b"a", Told(), waits=True, is_read=True)
+    waiting, first = TxnWaiters(), prepare(b"a", Caller(), waits=True, is_read=True)
     waiting.hold_write(first)
-    assert not waiting.must_yield(prepare(b"a", Told(), waits=False, is_read=True))
-    assert waiting.must_yield(prepare(b"a", Told(), waits=False))
+    assert not waiting.must_yield(prepare(b"a", Caller(), waits=False, is_read=True))
+    assert waiting.must_yield(prepare(b"a", Caller(), waits=False))
 
 
 def test_claims_go_with_the_writes_that_made_them(intents: Intents) -> None:
     waiting = TxnWaiters()
-    waiting.hold_write(put(b"a", Told()))
-    waiting.hold_write(put(b"b", Told()))
+    waiting.hold_write(put(b"a", Caller()))
+    waiting.hold_write(put(b"b", Caller()))
     assert len(waiting.take_free(intents)[0]) == 1, "of b"
-    assert waiting.must_yield(prepare(b"a", Told(), waits=False))
-    assert not waiting.must_yield(prepare(b"b", Told(), waits=False))
+    assert waiting.must_yield(prepare(b"a", Caller(), waits=False))
+    assert not waiting.must_yield(prepare(b"b", Caller(), waits=False))

@@ -33,7 +33,7 @@ from tests.support.api_node import StubRuntime
 from tests.support.scripted_shards import CLOCK_MS, Shards, X, Y, Z, results_of
 
 
-class Ties:
+class ScriptedLeases:
     """Leases whose home shards give scripted answers."""
 
     def __init__(self) -> None:
@@ -51,7 +51,7 @@ class Desk:
     def __init__(self) -> None:
         self.runtime = StubRuntime()
         self.shards = Shards(self.runtime)
-        self.attachments = Ties()
+        self.attachments = ScriptedLeases()
         self.transactions = Transactions(self.shards, self.runtime, self.attachments)  # type: ignore[arg-type]
 
     def run(
@@ -101,11 +101,11 @@ def test_no_of_one_shard_lets_the_others_go_before_the_next_try(desk: Desk) -> N
             return [OK, NO] if len(tries) < 3 else None
         return None
 
-    desk.shards.says = refuse_twice
+    desk.shards.script = refuse_twice
     assert desk.run(X, Y).error is None
     assert len(set(tries)) == 3, "an id is used once"
-    told = [(shard, op[1:3]) for shard, op in desk.shards.ops(DECIDE)]
-    assert told == [
+    decisions = [(shard, op[1:3]) for shard, op in desk.shards.ops(DECIDE)]
+    assert decisions == [
         (X, [tries[0], False]),
         (X, [tries[1], False]),
         (X, [tries[2], True]),
@@ -114,7 +114,7 @@ def test_no_of_one_shard_lets_the_others_go_before_the_next_try(desk: Desk) -> N
 
 
 def test_first_tries_ask_at_once_and_later_ones_in_order(desk: Desk) -> None:
-    desk.shards.says = lambda shard, op: [OK, NO] if op[0] == PREPARE and shard == Y else None
+    desk.shards.script = lambda shard, op: [OK, NO] if op[0] == PREPARE and shard == Y else None
     assert isinstance(desk.run(Z, Y, X).error, TxnConflict)
     asked = [(shard, op[8]) for shard, op in desk.shards.ops(PREPARE)]
     assert asked[:6] == [(X, False), (Y, False), (Z, False)] * 2
@@ -138,28 +138,28 @@ def test_vote_that_came_after_all_is_a_vote(desk: Desk) -> None:
 def test_no_after_a_lost_answer_may_be_anything(desk: Desk) -> None:
     """The first copy of the prepare may have been accepted. Only an outcome recorded by a shard is final."""
     desk.shards.is_silent = lambda shard, op: shard == Y and desk.runtime.time_s < 101.5
-    desk.shards.says = lambda shard, op: Overloaded("full") if shard == Y and op[0] == PREPARE else None
+    desk.shards.script = lambda shard, op: Overloaded("full") if shard == Y and op[0] == PREPARE else None
     assert isinstance(desk.run(X, Y).error, OutcomeUnknown)
     assert desk.shards.ops(DECIDE) == []
 
 
 def test_one_no_is_enough_whatever_others_did_not_say(desk: Desk) -> None:
     desk.shards.is_silent = lambda shard, op: shard == Y
-    desk.shards.says = lambda shard, op: [OK, NO] if shard == X and op[0] == PREPARE else None
+    desk.shards.script = lambda shard, op: [OK, NO] if shard == X and op[0] == PREPARE else None
     assert isinstance(desk.run(X, Y).error, TxnConflict)
     assert {(shard, op[2]) for shard, op in desk.shards.ops(DECIDE)} == {(Y, False)}
 
 
 @pytest.mark.parametrize("error", [NoLeader("gone"), Overloaded("full")])
 def test_shard_that_surely_did_not_take_it_ends_it_with_its_error(desk: Desk, error: KvError) -> None:
-    desk.shards.says = lambda shard, op: error if shard == Y and op[0] == PREPARE else None
+    desk.shards.script = lambda shard, op: error if shard == Y and op[0] == PREPARE else None
     assert type(desk.run(X, Y).error) is type(error)
     assert [(shard, op[2]) for shard, op in desk.shards.ops(DECIDE)] == [(X, False)]
 
 
 def test_fault_of_one_shard_aborts_all_and_names_the_op(desk: Desk) -> None:
     fault = [OK, YES, [True, [0, [NOT_A_NUMBER]], None]]
-    desk.shards.says = lambda shard, op: fault if shard == X and op[0] == PREPARE else None
+    desk.shards.script = lambda shard, op: fault if shard == X and op[0] == PREPARE else None
     error = desk.run(Z, X, Y).error
     assert isinstance(error, NotANumber)
     assert error.fields == {"op": 1, "succeeded": True}
@@ -167,8 +167,8 @@ def test_fault_of_one_shard_aborts_all_and_names_the_op(desk: Desk) -> None:
 
 
 def test_a_decision_by_recovery_is_sent_to_the_other_shards(desk: Desk) -> None:
-    said = [OK, COMMITTED, results_of(X)]
-    desk.shards.says = lambda shard, op: said if shard == X and op[0] == PREPARE else None
+    result = [OK, COMMITTED, results_of(X)]
+    desk.shards.script = lambda shard, op: result if shard == X and op[0] == PREPARE else None
     desk.shards.is_silent = lambda shard, op: shard == Y and op[0] == PREPARE and desk.runtime.time_s < 101.5
     assert desk.run(X, Y).error is None
     assert {(shard, op[2]) for shard, op in desk.shards.ops(DECIDE)} == {(X, True), (Y, True)}
@@ -182,7 +182,7 @@ def test_decision_without_all_answers_is_an_unknown_outcome(desk: Desk) -> None:
 
 def test_reads_that_were_not_kept_for_a_late_answer_are_not_made_up(desk: Desk) -> None:
     slim = [OK, 5, [[OK, [None, 3, 3, 1, None, None, None]]], True]
-    desk.shards.says = lambda shard, op: [OK, COMMITTED, slim] if op[0] == DECIDE else None
+    desk.shards.script = lambda shard, op: [OK, COMMITTED, slim] if op[0] == DECIDE else None
     assert isinstance(desk.run(X, Y).error, OutcomeUnknown)
 
 
@@ -190,7 +190,7 @@ def test_refused_for_its_clock_is_tried_again(desk: Desk) -> None:
     def refuse_once(shard: ShardId, op: list[Any]) -> list[Any] | None:
         return [REFUSED] if op[0] == PREPARE and len(desk.shards.ops(PREPARE)) <= 2 else None
 
-    desk.shards.says = refuse_once
+    desk.shards.script = refuse_once
     assert desk.run(X, Y).error is None
 
 
@@ -198,7 +198,7 @@ def test_attachments_are_asked_for_before_each_try_and_anew_after_a_refusal(desk
     def refuse_once(shard: ShardId, op: list[Any]) -> list[Any] | None:
         return [REFUSED] if op[0] == PREPARE and shard == Y and len(desk.shards.ops(PREPARE)) <= 2 else None
 
-    desk.shards.says = refuse_once
+    desk.shards.script = refuse_once
     assert desk.run(X, Y, lease=b"l").error is None
     assert desk.attachments.asked == [(b"l", X), (b"l", Y)] * 2
     generations = [op[5][0][3]["lease_generation"] for _, op in desk.shards.ops(PREPARE)]
@@ -212,13 +212,13 @@ def test_lease_without_a_home_ends_it_before_anything_is_held(desk: Desk) -> Non
 
 
 def test_lease_without_a_home_behind_a_doubtful_try_is_no_plain_failure(desk: Desk) -> None:
-    def says(shard: ShardId, op: list[Any]) -> Any:
+    def script(shard: ShardId, op: list[Any]) -> Any:
         if op[0] != PREPARE:
             return None
         desk.attachments.error = NoLeader("gone")
         return [OK, EARLIER, results_of(shard)] if shard == X else [OK, IN_PROGRESS]
 
-    desk.shards.says = says
+    desk.shards.script = script
     assert isinstance(desk.run(X, Y, who=TestIdentified.WHO, lease=b"l").error, OutcomeUnknown)
 
 
@@ -230,29 +230,29 @@ class TestIdentified:
         assert all(op[7] == [b"s", 7, 5, None, None, b"ann"] for _, op in desk.shards.ops(PREPARE))
 
     def test_result_of_an_earlier_try_is_the_answer(self, desk: Desk) -> None:
-        desk.shards.says = lambda shard, op: [OK, EARLIER, results_of(shard)] if op[0] == PREPARE else None
+        desk.shards.script = lambda shard, op: [OK, EARLIER, results_of(shard)] if op[0] == PREPARE else None
         done = desk.run(X, Y, who=self.WHO).result()
         assert done.replayed
         assert done.revisions == {X: 100, Y: 103}
 
     def test_earlier_try_that_is_not_over_everywhere_is_waited_for(self, desk: Desk) -> None:
-        def says(shard: ShardId, op: list[Any]) -> list[Any] | None:
+        def script(shard: ShardId, op: list[Any]) -> list[Any] | None:
             if op[0] != PREPARE:
                 return None
             is_over = shard == X or desk.runtime.time_s > 101.0
             return [OK, EARLIER, results_of(shard)] if is_over else [OK, IN_PROGRESS]
 
-        desk.shards.says = says
+        desk.shards.script = script
         assert desk.run(X, Y, who=self.WHO).result().replayed
 
-    @pytest.mark.parametrize("said", [[OK, IN_PROGRESS], NoLeader("gone")])
-    def test_earlier_try_that_does_not_end_is_no_conflict(self, desk: Desk, said: Any) -> None:
+    @pytest.mark.parametrize("result", [[OK, IN_PROGRESS], NoLeader("gone")])
+    def test_earlier_try_that_does_not_end_is_no_conflict(self, desk: Desk, result: Any) -> None:
         """The earlier attempt was applied on one shard, so the caller must not be answered "not applied"."""
 
-        def says(shard: ShardId, op: list[Any]) -> Any:
+        def script(shard: ShardId, op: list[Any]) -> Any:
             if op[0] != PREPARE:
                 return None
-            return [OK, EARLIER, results_of(shard)] if shard == X else said
+            return [OK, EARLIER, results_of(shard)] if shard == X else result
 
-        desk.shards.says = says
+        desk.shards.script = script
         assert isinstance(desk.run(X, Y, who=self.WHO).error, OutcomeUnknown)

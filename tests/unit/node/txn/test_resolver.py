@@ -52,11 +52,11 @@ class Post:
         self.pending[txid] = PREPARED._replace(since_ms=int((now - self.begun) * 1000))
         return now
 
-    def told(self, code: int) -> set[tuple[ShardId, Any]]:
+    def sent(self, code: int) -> set[tuple[ShardId, Any]]:
         return {(shard, op[2]) for shard, op in self.shards.ops(code) if len(op) > 2}
 
 
-def says(**answers: list[Any]) -> Any:
+def script(**answers: list[Any]) -> Any:
     """Script each shard's answer to ASK. Commits and aborts are confirmed."""
     by_shard = {ShardId(int(name[1:])): answer for name, answer in answers.items()}
     return lambda shard, op: by_shard.get(shard) if op[0] == ASK else None
@@ -70,47 +70,47 @@ def test_young_prepare_is_left_to_its_coordinator() -> None:
 
 def test_votes_that_are_all_in_are_carried_out_and_finished() -> None:
     post = Post(PREPARED)
-    post.shards.says = says(s3=VOTE, s7=VOTE)
+    post.shards.script = script(s3=VOTE, s7=VOTE)
     post.run(0.6)
     assert {shard for shard, _ in post.shards.ops(ASK)} == {Y, Z}
-    assert post.told(DECIDE) == {(X, True), (Y, True), (Z, True)}
+    assert post.sent(DECIDE) == {(X, True), (Y, True), (Z, True)}
     assert {shard for shard, _ in post.shards.ops(FINISH)} == {X, Y, Z}
     assert post.recovery.finished >= 1
 
 
 def test_branch_is_that_of_all_votes() -> None:
     post = Post(PREPARED)
-    post.shards.says = says(s3=[OK, YES, [False, None, None]], s7=VOTE)
+    post.shards.script = script(s3=[OK, YES, [False, None, None]], s7=VOTE)
     post.run(0.6)
     assert {op[3] for _, op in post.shards.ops(DECIDE)} == {False}
 
 
 def test_branch_that_cannot_be_done_somewhere_is_dropped() -> None:
     post = Post(PREPARED)
-    post.shards.says = says(s3=[OK, YES, [True, [0, [NOT_A_NUMBER]], None]], s7=VOTE)
+    post.shards.script = script(s3=[OK, YES, [True, [0, [NOT_A_NUMBER]], None]], s7=VOTE)
     post.run(0.6)
-    assert post.told(DECIDE) == {(X, False), (Y, False), (Z, False)}
+    assert post.sent(DECIDE) == {(X, False), (Y, False), (Z, False)}
 
 
 def test_one_no_drops_it_whatever_others_say() -> None:
     post = Post(PREPARED)
-    post.shards.says = says(s3=[OK, NO], s7=VOTE)
+    post.shards.script = script(s3=[OK, NO], s7=VOTE)
     post.run(0.6)
-    assert post.told(DECIDE) == {(X, False), (Y, False), (Z, False)}
+    assert post.sent(DECIDE) == {(X, False), (Y, False), (Z, False)}
     assert post.shards.ops(FINISH) == []
 
 
 def test_decision_that_somebody_knows_is_spread() -> None:
     post = Post(PREPARED)
-    post.shards.says = says(s3=[OK, COMMITTED, results_of(Y, branch=False)], s7=VOTE)
+    post.shards.script = script(s3=[OK, COMMITTED, results_of(Y, branch=False)], s7=VOTE)
     post.run(0.6)
-    assert post.told(DECIDE) == {(X, True), (Y, True), (Z, True)}
+    assert post.sent(DECIDE) == {(X, True), (Y, True), (Z, True)}
     assert {op[3] for _, op in post.shards.ops(DECIDE)} == {False}
 
 
 def test_pitfall_45_nobody_is_made_to_say_no_before_its_time() -> None:
     post = Post(PREPARED)
-    post.shards.says = says(s3=[OK, UNKNOWN], s7=VOTE)
+    post.shards.script = script(s3=[OK, UNKNOWN], s7=VOTE)
     post.run(FORCE_S - 0.05)
     assert {op[3] for _, op in post.shards.ops(ASK)} == {False}
     assert post.shards.ops(DECIDE) == []
@@ -126,7 +126,7 @@ def test_not_after_of_each_shard_goes_with_the_question() -> None:
 
 def test_shard_that_does_not_answer_is_waited_for() -> None:
     post = Post(PREPARED)
-    post.shards.says = says(s7=VOTE)
+    post.shards.script = script(s7=VOTE)
     post.shards.is_silent = lambda shard, op: shard == Y
     post.run(4 * FORCE_S)
     assert post.shards.ops(DECIDE) == []
@@ -135,12 +135,12 @@ def test_shard_that_does_not_answer_is_waited_for() -> None:
 
 def test_committed_record_reminds_the_others_and_finishes() -> None:
     post = Post(COMMITTED_HERE)
-    post.shards.says = lambda shard, op: [OK, UNKNOWN] if op[0] == DECIDE and shard == Z else None
+    post.shards.script = lambda shard, op: [OK, UNKNOWN] if op[0] == DECIDE and shard == Z else None
     post.run(REMIND_S - 0.01)
     assert post.shards.asked == [], "its coordinator will finish it"
     post.run(0.3)
     assert post.shards.ops(ASK) == []
-    assert post.told(DECIDE) == {(X, True), (Y, True), (Z, True)}
+    assert post.sent(DECIDE) == {(X, True), (Y, True), (Z, True)}
     assert {shard for shard, _ in post.shards.ops(FINISH)} == {X, Y, Z}, (
         "Z knew it once, and was told that all have"
     )
@@ -180,14 +180,14 @@ def asked_at(post: Post) -> list[float]:
 def test_leaders_of_the_first_participants_ask_first() -> None:
     first, second, third = Post(PREPARED), Post(PREPARED, Y), Post(PREPARED, Z)
     for post in (first, second, third):
-        post.shards.says = says(s0=[OK, UNKNOWN], s3=[OK, UNKNOWN], s7=[OK, UNKNOWN])
+        post.shards.script = script(s0=[OK, UNKNOWN], s3=[OK, UNKNOWN], s7=[OK, UNKNOWN])
         post.run(1.9)
     assert [asked_at(post)[0] for post in (first, second, third)] == [ASK_S, 2 * ASK_S, 3 * ASK_S]
 
 
 def test_those_that_were_asked_about_in_vain_are_asked_about_less_and_less() -> None:
     post = Post(PREPARED)
-    post.shards.says = says(s3=[OK, UNKNOWN], s7=VOTE)
+    post.shards.script = script(s3=[OK, UNKNOWN], s7=VOTE)
     post.run(FORCE_S - 0.05)
     assert asked_at(post) == [0.25, 0.5, 1.0]
     post.run(10.0)
@@ -198,7 +198,7 @@ def test_those_that_were_asked_about_in_vain_are_asked_about_less_and_less() -> 
 
 def test_asking_that_takes_long_is_not_begun_so_early() -> None:
     post = Post(PREPARED)
-    post.shards.says = says(s3=[OK, UNKNOWN], s7=VOTE)
+    post.shards.script = script(s3=[OK, UNKNOWN], s7=VOTE)
     post.shards.delay_s = 0.2
     post.run(1.0)
     begun = post.begin(b"young")

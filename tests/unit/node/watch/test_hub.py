@@ -25,13 +25,13 @@ def test_progress_lines_of_many_watches_are_spread_over_the_period(group: HostGr
     for _ in range(50):
         readers.append(watching.open()[1])
         group.run(PROGRESS_S / BUCKETS)
-    told: list[int] = []
+    written: list[int] = []
     for _ in range(BUCKETS):
         before = sum(len(reader.pieces) for reader in readers)
         group.run(PROGRESS_S / BUCKETS)
-        told.append(sum(len(reader.pieces) for reader in readers) - before)
-    assert sum(told) == 50
-    assert max(told) <= 2
+        written.append(sum(len(reader.pieces) for reader in readers) - before)
+    assert sum(written) == 50
+    assert max(written) <= 2
 
 
 def test_more_watches_than_one_turn_takes_are_served_in_the_next(group: HostGroup) -> None:

@@ -54,7 +54,7 @@ def keys_here_and_elsewhere(node: ApiNode, lease: str) -> tuple[str, str]:
     return key_of(node, here), key_of(node, (here + 1) % 4)
 
 
-def make_the_next_tie_late(node: ApiNode, then: Any = lambda: None) -> None:
+def make_the_next_attachment_late(node: ApiNode, then: Any = lambda: None) -> None:
     """Make the next put arrive after the `not_after` deadline of its attachment."""
     leases = node.api.service.backend.leases
 
@@ -223,7 +223,7 @@ def test_leases_are_listed_page_by_page(node: ApiNode, limit: int) -> None:
     node.problem(node.ask("GET", "/v1/leases?cursor=abc"), 400, "invalid-argument")
 
 
-# --- ties
+# --- attachments
 
 
 def test_an_attached_key_shows_its_lease_and_is_detached_when_rewritten(node: ApiNode) -> None:
@@ -288,7 +288,7 @@ def test_a_put_that_is_refused_is_built_anew(node: ApiNode) -> None:
     grant(node, id="mine")
     elsewhere = keys_here_and_elsewhere(node, "mine")[1]
     assert node.ask("PUT", f"/v1/kv/{elsewhere}?lease=mine", b"1").status == 201
-    make_the_next_tie_late(node)
+    make_the_next_attachment_late(node)
     assert node.ask("PUT", f"/v1/kv/{elsewhere}?lease=mine", b"2").status == 200
     assert node.value(elsewhere) == b"2"
 
@@ -307,7 +307,7 @@ def test_a_put_that_is_refused_while_home_does_not_answer_is_503(node: ApiNode) 
     grant(node, id="mine")
     elsewhere = keys_here_and_elsewhere(node, "mine")[1]
     assert node.ask("PUT", f"/v1/kv/{elsewhere}?lease=mine", b"1").status == 201
-    make_the_next_tie_late(
+    make_the_next_attachment_late(
         node, then=lambda: node.router.fail.update({home(node, "mine"): NoLeader("nobody")})
     )
     node.problem(node.ask("PUT", f"/v1/kv/{elsewhere}?lease=mine", b"2"), 503, "no-leader")
@@ -368,7 +368,7 @@ def test_what_of_a_batch_is_refused_is_done_again_and_nothing_twice(
     grant(node, id="mine")
     elsewhere = keys_here_and_elsewhere(node, "mine")[1]
     assert node.ask("PUT", f"/v1/kv/{elsewhere}?lease=mine", b"1").status == 201
-    make_the_next_tie_late(node)
+    make_the_next_attachment_late(node)
     ops = [
         {"op": "incr", "key": "n{" + elsewhere + "}"},
         {"op": "put", "key": elsewhere, "value": "2", "lease": "mine"},

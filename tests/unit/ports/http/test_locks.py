@@ -219,7 +219,7 @@ def test_a_repeated_request_whose_lock_has_ended_is_notified(node: ApiNode) -> N
     node.problem(take(node, **session), 404, "lock-lost")
 
 
-# --- who goes
+# --- which replicas leave
 
 
 def test_pitfall_44_a_caller_that_goes_while_it_waits_leaves_no_entry(node: ApiNode) -> None:
@@ -341,27 +341,27 @@ def test_the_token_is_shown_to_nobody_else(node: ApiNode) -> None:
 
 
 def test_the_elected_value_is_the_value_of_the_key(node: ApiNode) -> None:
-    office = "/v1/elections/leader"
-    node.problem(node.ask("GET", office), 404, "key-not-found")
-    elected = taken(node.ask_json("POST", office, {"value": "n1", "ttl": "10s"}))
+    election = "/v1/elections/leader"
+    node.problem(node.ask("GET", election), 404, "key-not-found")
+    elected = taken(node.ask_json("POST", election, {"value": "n1", "ttl": "10s"}))
     assert node.value("_elections%2Fleader") == b"n1"
-    assert node.ask("GET", office).content["value"] == "n1"
-    waits = node.ask_json("POST", office, {"value": "n2", "ttl": "10s"})
+    assert node.ask("GET", election).content["value"] == "n1"
+    waits = node.ask_json("POST", election, {"value": "n2", "ttl": "10s"})
     assert not waits.is_there
-    assert node.ask("PUT", f"{office}/{elected['token']}/keepalive").status == 200
-    assert node.ask("DELETE", f"{office}/{elected['token']}").content == {"released": True}
+    assert node.ask("PUT", f"{election}/{elected['token']}/keepalive").status == 200
+    assert node.ask("DELETE", f"{election}/{elected['token']}").content == {"released": True}
     assert taken(waits)["fence"] > elected["fence"]
     assert node.value("_elections%2Fleader") == b"n2"
 
 
 def test_without_wait_a_candidate_waits_as_long_as_its_request_may_take(node: ApiNode) -> None:
-    office = "/v1/elections/leader"
-    taken(node.ask_json("POST", office, {"value": "n1", "ttl": "10s"}))
-    waits = node.ask_json("POST", office, {"value": "n2", "ttl": "10s"})
+    election = "/v1/elections/leader"
+    taken(node.ask_json("POST", election, {"value": "n1", "ttl": "10s"}))
+    waits = node.ask_json("POST", election, {"value": "n2", "ttl": "10s"})
     assert node.router.waiting[0].wait_until == 104.0
     node.router.end_waits()
     node.problem(waits, 409, "locked")
-    node.problem(node.ask_json("POST", office, {"value": "n2", "ttl": "10s", "wait": 0}), 409, "locked")
+    node.problem(node.ask_json("POST", election, {"value": "n2", "ttl": "10s", "wait": 0}), 409, "locked")
 
 
 def test_a_candidate_needs_a_value(node: ApiNode) -> None:
@@ -369,10 +369,10 @@ def test_a_candidate_needs_a_value(node: ApiNode) -> None:
 
 
 def test_values_that_are_not_text_go_through_both_formats(node: ApiNode) -> None:
-    office = "/v1/elections/bytes"
-    taken(node.ask_msgpack("POST", office, {"value": b"\xff\x00", "ttl": 10}))
-    assert node.ask("GET", office).content["value_b64"] == "/wA="
-    assert node.ask("GET", office, accept="application/msgpack").content["value"] == b"\xff\x00"
+    election = "/v1/elections/bytes"
+    taken(node.ask_msgpack("POST", election, {"value": b"\xff\x00", "ttl": 10}))
+    assert node.ask("GET", election).content["value_b64"] == "/wA="
+    assert node.ask("GET", election, accept="application/msgpack").content["value"] == b"\xff\x00"
 
 
 # --- fences in transactions

@@ -28,7 +28,7 @@ def ask(node: ApiNode, ops: Any, *, is_packed: bool, **headers: str) -> Reply:
     return (node.ask_msgpack if is_packed else node.ask_json)("POST", "/v1/batch", {"ops": ops}, **headers)
 
 
-def told(reply: Reply) -> tuple[int, dict[str, str], Any]:
+def summary_of(reply: Reply) -> tuple[int, dict[str, str], Any]:
     return reply.status, dict(reply.headers), reply.content
 
 
@@ -65,9 +65,9 @@ def test_the_short_way_answers_as_the_general_one(
         node.view.leaders[node.router.shards()[-1]] = NodeId("n2")
     for ops, is_packed, identity in batches:
         with pytest.MonkeyPatch.context() as patch:
-            answers = [told(ask(short, ops, is_packed=is_packed, **identity))]
+            answers = [summary_of(ask(short, ops, is_packed=is_packed, **identity))]
             patch.setattr(Batches, "try_puts_then", lambda *arguments: False)
-            answers.append(told(ask(long, ops, is_packed=is_packed, **identity)))
+            answers.append(summary_of(ask(long, ops, is_packed=is_packed, **identity)))
         assert answers[0] == answers[1]
     assert sorted(map(repr, short.router.calls)) == sorted(map(repr, long.router.calls))
     counted = [

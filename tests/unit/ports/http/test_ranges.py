@@ -121,8 +121,8 @@ def test_a_scan_reports_what_keys_have_yet_to_live_if_it_is_asked_for() -> None:
     node.put("b", "2")
     node.router.clock_ms += 10_000
     node.put("{a}", "moves the clock of the shard")
-    told = node.ask("GET", "/v1/kv?with_ttl=1&end=c").content["items"]
-    assert [each["ttl_ms"] for each in told] == [20_000, None]
+    listed = node.ask("GET", "/v1/kv?with_ttl=1&end=c").content["items"]
+    assert [each["ttl_ms"] for each in listed] == [20_000, None]
     streamed = node.ask("GET", "/v1/kv?with_ttl=1&end=c", accept="application/x-ndjson").lines
     assert [each["ttl_ms"] for each in streamed[:-1]] == [20_000, None]
     assert "ttl_ms" not in node.ask("GET", "/v1/kv").content["items"][0]

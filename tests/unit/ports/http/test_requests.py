@@ -124,7 +124,7 @@ def test_what_waits_is_let_go_when_the_caller_has_gone(node: ApiNode) -> None:
 
 
 @pytest.mark.parametrize(
-    ("asked", "status", "told"),
+    ("asked", "status", "message"),
     [
         ([], 400, "requests"),
         ([request("GET", "/v1/watch")], 400, "/v1/kv/ or /v1/batch or /v1/txn or /v1/caches/"),
@@ -137,11 +137,11 @@ def test_what_waits_is_let_go_when_the_caller_has_gone(node: ApiNode) -> None:
     ],
 )
 def test_what_cannot_be_understood_is_refused_as_a_whole(
-    node: ApiNode, asked: list[Any], status: int, told: str
+    node: ApiNode, asked: list[Any], status: int, message: str
 ) -> None:
     reply = ask(node, *asked)
     assert reply.status == status
-    assert told in reply.content["detail"]
+    assert message in reply.content["detail"]
     assert node.router.calls == []
 
 

@@ -27,7 +27,7 @@ def write_elsewhere(node: ApiNode, directory: Directory) -> None:
     )
 
 
-def tell(node: ApiNode) -> None:
+def catch_up(node: ApiNode) -> None:
     """Update this node's copy of the users."""
     machine = node.router.machines[META_SHARD]
     item = machine.query(["get", ACCESS_KEY, None])
@@ -43,7 +43,7 @@ def questions(node: ApiNode) -> int:
     return sum(call[2][:2] == ("get", ACCESS_KEY) for call in node.router.calls)
 
 
-# ---- who is known --------------------------------------------------------------------------------
+# ---- when a node knows a user --------------------------------------------------------------------
 
 
 def test_a_token_that_is_a_moment_old_is_looked_up_before_it_is_refused() -> None:
@@ -213,7 +213,7 @@ def test_changes_are_logged_with_user_and_address_and_without_secrets(
     assert hash_of(token_of("ann")) not in caplog.text
 
 
-# ---- what they see -------------------------------------------------------------------------------
+# ---- what users see ------------------------------------------------------------------------------
 
 
 def mixed_store(*grants: str) -> ApiNode:
@@ -276,7 +276,7 @@ def test_a_watch_delivers_what_its_user_may_read_and_ends_with_the_grant() -> No
     assert events(reply) == ["a", "b"]
     assert events(own) == ["_gateway/tokens/1"]
     write_elsewhere(node, node.access.directory.with_role("ann", ["read b"]))
-    tell(node)
+    catch_up(node)
     assert reply.lines[-1]["type"] == "error"
     assert reply.lines[-1]["code"] == "denied"
     assert reply.stream is not None
@@ -299,13 +299,13 @@ def test_a_long_poll_shows_nothing_that_may_not_be_read_any_more() -> None:
     waiting = node.ask("GET", "/v1/kv/a?wait=30s", if_none_match='"0"', **as_user("ann"))
     assert not waiting.is_there
     write_elsewhere(node, node.access.directory.without_user("ann"))
-    tell(node)
+    catch_up(node)
     node.ask("PUT", "/v1/kv/a", b"secret", **as_user("root"))
     assert waiting.status == 401
     assert b"secret" not in waiting.body
 
 
-# ---- whose it is ---------------------------------------------------------------------------------
+# ---- ownership -----------------------------------------------------------------------------------
 
 
 def test_two_users_with_one_session_or_key_write_both() -> None:

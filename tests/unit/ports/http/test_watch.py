@@ -24,7 +24,7 @@ def watch(node: ApiNode, query: str = "", **more: str) -> Reply:
     return reply
 
 
-def told(reply: Reply) -> list[tuple[Any, ...]]:
+def events_of(reply: Reply) -> list[tuple[Any, ...]]:
     """(type, key, value) of the events."""
     return [
         (line["type"], line["key"], line.get("value"))
@@ -53,7 +53,7 @@ def last_position(reply: Reply) -> str:
     return position
 
 
-# --- what is told --------------------------------------------------------------------------------
+# --- events --------------------------------------------------------------------------------------
 
 
 def test_a_watch_begins_with_its_position(node: ApiNode) -> None:
@@ -72,7 +72,12 @@ def test_puts_and_deletes_of_the_whole_store_are_delivered_as_they_happen(node: 
     node.put("b", "2")
     node.put("a", "3")
     node.ask("DELETE", "/v1/kv/b")
-    assert told(reply) == [("put", "a", "1"), ("put", "b", "2"), ("put", "a", "3"), ("delete", "b", None)]
+    assert events_of(reply) == [
+        ("put", "a", "1"),
+        ("put", "b", "2"),
+        ("put", "a", "3"),
+        ("delete", "b", None),
+    ]
     [_, first, _, third, deleted] = reply.lines
     assert (first["create_revision"], first["version"], third["version"]) == (first["revision"], 1, 2)
     assert first["shard"] == node.router.shard_of(b"a")
@@ -84,8 +89,8 @@ def test_a_key_and_a_prefix_get_nothing_else(node: ApiNode) -> None:
     one, some = watch(node, "?key=a"), watch(node, "?prefix=a")
     for key in ("a", "ab", "b", "a"):
         node.put(key, key)
-    assert [key for _, key, _ in told(one)] == ["a", "a"]
-    assert [key for _, key, _ in told(some)] == ["a", "ab", "a"]
+    assert [key for _, key, _ in events_of(one)] == ["a", "a"]
+    assert [key for _, key, _ in events_of(some)] == ["a", "ab", "a"]
 
 
 def test_an_expiry_is_reported_as_one(node: ApiNode) -> None:
@@ -96,7 +101,7 @@ def test_an_expiry_is_reported_as_one(node: ApiNode) -> None:
     node.router.clock_ms += 10
     node.router.write(node.router.shard_of(b"a"), commands.encode(None, [commands.expire(1, 10)]), False, 0)
     node.runtime.turn()
-    assert told(reply) == [("put", "a", "1"), ("expire", "a", None)]
+    assert events_of(reply) == [("put", "a", "1"), ("expire", "a", None)]
     assert reply.lines[-1]["prev"]["value"] == "1"
 
 
@@ -138,7 +143,7 @@ def test_server_sent_events_carry_the_position_as_id(node: ApiNode) -> None:
     assert json.loads(put["data"])["pos"] == put["id"]
     resumed = watch(node, "?key=a&from=" + start["id"], last_event_id=put["id"])
     node.put("a", "2")
-    assert told(resumed) == [("put", "a", "2")], "the header is newer than the target"
+    assert events_of(resumed) == [("put", "a", "2")], "the header is newer than the target"
 
 
 # --- positions -----------------------------------------------------------------------------------
@@ -152,13 +157,13 @@ def test_pitfall_46_list_then_watch_sees_what_lies_between_exactly_once(node: Ap
     node.put("k3", "between")
     reply = watch(node, f"{query}from={position}")
     node.put("k3", "after")
-    assert told(reply) == [("put", "k3", "between"), ("put", "k3", "after")]
+    assert events_of(reply) == [("put", "k3", "between"), ("put", "k3", "after")]
 
 
 def test_a_count_gives_a_position_too(node: ApiNode) -> None:
     position = node.ask("GET", "/v1/kv?count_only=1").content["pos"]
     node.put("a", "1")
-    assert told(watch(node, f"?from={position}")) == [("put", "a", "1")]
+    assert events_of(watch(node, f"?from={position}")) == [("put", "a", "1")]
 
 
 @pytest.mark.parametrize("query", ["?", "?prefix=k&", "?key=k1&"])
@@ -166,11 +171,11 @@ def test_a_watch_goes_on_exactly_where_any_of_its_lines_stood(node: ApiNode, que
     reply = watch(node, query)
     for number in range(12):
         node.put(f"k{number % 3}", str(number))
-    everything = told(reply)
+    everything = events_of(reply)
     assert everything
     for seen, line in enumerate(reply.lines):
         resumed = watch(node, f"{query}from={line['pos']}")
-        assert by_key(told(resumed)) == by_key(everything[seen:])
+        assert by_key(events_of(resumed)) == by_key(everything[seen:])
 
 
 def test_a_resume_amid_the_changes_of_one_revision_gives_the_rest_of_them(node: ApiNode) -> None:
@@ -192,7 +197,7 @@ def test_a_prefix_with_a_whole_hash_tag_looks_at_one_shard(node: ApiNode) -> Non
     assert reply.headers["KV-Shard"] == str(node.router.shard_of(b"{user}"))
     assert len(node.watches.feeds) == 1
     node.put("{user}/a", "1")
-    assert told(reply) == [("put", "{user}/a", "1")]
+    assert events_of(reply) == [("put", "{user}/a", "1")]
 
 
 def test_a_position_of_one_shard_does_not_do_for_all(node: ApiNode) -> None:
@@ -229,7 +234,7 @@ def test_a_position_in_compacted_history_is_reported_with_where_to_resume() -> N
     assert reply.stream is not None
     assert reply.stream.is_ended
     going_on = watch(node, f"?from={compacted['pos']}")
-    assert [value for _, _, value in told(going_on)] == ["6", "7", "8"]
+    assert [value for _, _, value in events_of(going_on)] == ["6", "7", "8"]
 
 
 # --- bounds, errors, ends ------------------------------------------------------------------------
@@ -277,7 +282,7 @@ def test_progress_comes_every_ten_seconds_with_the_position(node: ApiNode) -> No
     assert [line["type"] for line in other.lines].count("progress") == 3
     assert reply.lines[2]["pos"] == reply.lines[1]["pos"]
     node.put("c", "1")
-    assert told(watch(node, f"?from={reply.lines[2]['pos']}")) == [("put", "c", "1")]
+    assert events_of(watch(node, f"?from={reply.lines[2]['pos']}")) == [("put", "c", "1")]
 
 
 def test_no_progress_is_reported_while_a_shard_is_not_heard_of(node: ApiNode) -> None:
@@ -315,11 +320,11 @@ def test_several_keys_share_a_stream_and_a_position(node: ApiNode) -> None:
     for key in ("a", "aa", "b", "b%26c", *"efghijkl"):
         node.put(key)
     node.runtime.run(1.0)
-    assert sorted(key for _, key, _ in told(reply)) == ["a", "b&c"]
+    assert sorted(key for _, key, _ in events_of(reply)) == ["a", "b&c"]
     position = last_position(reply)
     node.put("d")
     resumed = watch(node, f"{query}&from={position}")
     node.runtime.run(1.0)
-    assert told(resumed) == [("put", "d", "v")]
+    assert events_of(resumed) == [("put", "d", "v")]
     node.problem(watch(node, "?key=&key=a"), 400, "invalid-argument")
     node.problem(watch(node, "?" + "&".join(f"key={each}" for each in range(1001))), 413, "too-large")

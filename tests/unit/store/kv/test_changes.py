@@ -27,7 +27,7 @@ def slices(tablet: Tablet, revision: int = 1, **options: Any) -> list[list[Any]]
     return found
 
 
-def told(events: list[Any]) -> list[tuple[int, int, bytes, bytes | None]]:
+def summary_of(events: list[Any]) -> list[tuple[int, int, bytes, bytes | None]]:
     return [(event[0], event[1], event[2], event[3] and event[3][0]) for event in events]
 
 
@@ -36,7 +36,7 @@ def test_a_version_replaced_in_the_same_slice_is_given_as_it_was(tablet: Tablet)
         tablet.put(b"a", b"%d" % number)
     tablet.run(commands.delete(b"a"))
     [events] = slices(tablet)
-    assert told(events) == [(number + 1, 0, b"a", b"%d" % number) for number in range(5)] + [
+    assert summary_of(events) == [(number + 1, 0, b"a", b"%d" % number) for number in range(5)] + [
         (6, 1, b"a", None)
     ]
 

@@ -102,7 +102,7 @@ def ended(generation: int, kind: int = EXPIRED, limit: int = 100) -> commands.Op
     return lease_commands.Ended([[L, generation, kind]], limit)
 
 
-# --- at home
+# --- on the home shard
 
 
 def test_each_grant_of_an_id_has_a_generation_of_its_own(home: Tablet) -> None:

@@ -63,7 +63,7 @@ class Model:
         self.queue[0].fence = self.revision
         self.fences.append(self.revision)
 
-    def stand(self, waiter: Waiter) -> list[Any]:
+    def state_of(self, waiter: Waiter) -> list[Any]:
         if waiter is not self.queue[0]:
             return [0, False, self.fence(), waiter.due - self.clock]
         if not waiter.is_taken:
@@ -105,7 +105,7 @@ class Model:
                 waiter.attempts.add(attempt)
                 if not waiter.fence:
                     waiter.due = self.clock + wait + lock_queue.LATE_MS
-            return self.stand(waiter)
+            return self.state_of(waiter)
         if past is not None and past.over:
             return [9]
         void = past.void if past is not None else 0
@@ -121,7 +121,7 @@ class Model:
         self.queue.append(waiter)
         if len(self.queue) == 1:
             self.grant()
-        return self.stand(waiter)
+        return self.state_of(waiter)
 
     def leave(self, op: Leave) -> list[Any]:
         _, claim, attempt, not_after, keeps_lock = astuple(op)
@@ -131,7 +131,7 @@ class Model:
                 waiter.not_after = max(waiter.not_after, not_after)
                 if keeps_lock and waiter is self.queue[0]:
                     waiter.attempts.add(attempt)
-                    return [*self.stand(waiter), False]
+                    return [*self.state_of(waiter), False]
                 waiter.attempts.discard(attempt)
                 if waiter.attempts:
                     return [0, False, self.fence(), 0, False]
@@ -147,7 +147,7 @@ class Model:
         if waiter is None or waiter is not self.queue[0]:
             return [9]
         waiter.is_taken, waiter.due = True, self.clock + waiter.ttl
-        return self.stand(waiter)
+        return self.state_of(waiter)
 
     def run(self, op: Enter | Leave | Renew) -> list[Any]:
         return {Enter: self.enter, Leave: self.leave, Renew: self.renew}[type(op)](op)
@@ -202,7 +202,7 @@ def test_any_ops_are_answered_as_the_model_answers_them(share: int, data: st.Dat
     with TemporaryDirectory() as directory:
         tablet = Tablet(make_engines("memory"), str(Path(directory) / "t"))
         model = Model(tablet.clock_ms)
-        said: list[Any] = []
+        answers: list[Any] = []
         for _ in range(data.draw(st.integers(5, 30), "steps")):
             kind = data.draw(st.sampled_from(STEPS), "kind")
             if kind in ("wait", "expire"):
@@ -212,9 +212,9 @@ def test_any_ops_are_answered_as_the_model_answers_them(share: int, data: st.Dat
                     tablet.run(commands.expire(1, 1000))
                     model.expire()
             else:
-                is_new = kind == "new" or not said
-                op = data.draw(_ops(tablet.clock_ms) if is_new else st.sampled_from(said), "op")
-                said.append(op)
+                is_new = kind == "new" or not answers
+                op = data.draw(_ops(tablet.clock_ms) if is_new else st.sampled_from(answers), "op")
+                answers.append(op)
                 assert tablet.run(op)[0] == model.run(op)
             _compare(tablet, model)
         tablet.machine.close()

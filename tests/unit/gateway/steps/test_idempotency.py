@@ -32,11 +32,11 @@ def cluster():
 
 
 @asynccontextmanager
-async def keeping(cluster, *said, wall=None):
+async def keeping(cluster, *answers, wall=None):
     """A gateway that stores answers, in front of a backend that gives `answers` in order."""
     store = Store(cluster.endpoints)
     try:
-        async with backend(*said) as behind:
+        async with backend(*answers) as behind:
             config = (
                 f"store: {cluster.endpoints}\nbackends: {{b: {{urls: ['{behind.url}'], timeout: 300ms}}}}\n"
                 "routes: [{match: /*, backend: b, idempotency: optional}]\n"
@@ -132,12 +132,12 @@ async def broken_off(reader, writer):
 
 
 @pytest.mark.parametrize(
-    "said",
+    "answers",
     [silent, broken_off, b"HTTP/1.1 200 OK\r\nContent-Length: 262145\r\n\r\n" + b"x" * 262_145],
     ids=["silent", "broken off", "large"],
 )
-async def test_what_cannot_be_replayed_is_not_done_again(cluster, said):
-    async with keeping(cluster, said) as running:
+async def test_what_cannot_be_replayed_is_not_done_again(cluster, answers):
+    async with keeping(cluster, answers) as running:
         await running.exchange(request())
         await settled(running)
         assert await code_of(running) == (409, "not-replayable")

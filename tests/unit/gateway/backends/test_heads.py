@@ -45,15 +45,15 @@ def test_connection_is_kept_or_not(first, connection, is_last):
 
 
 @pytest.mark.parametrize(
-    ("first", "told"),
+    ("first", "status_line"),
     [
         ("HTTP/1.0 404 Not Here", b"HTTP/1.1 404 Not Here\r\n"),
         ("HTTP/1.1 200", b"HTTP/1.1 200 \r\n"),
         ("HTTP/1.1 299 \xe9", b"HTTP/1.1 299 \xe9\r\n"),
     ],
 )
-def test_status_line_is_ours(first, told):
-    assert head(first=first).status_line == told
+def test_status_line_is_ours(first, status_line):
+    assert head(first=first).status_line == status_line
 
 
 def test_head_that_is_not_whole_is_waited_for():

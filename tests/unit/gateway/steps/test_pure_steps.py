@@ -19,7 +19,7 @@ from kvstore.patterns import Pattern
 
 
 @pytest.mark.parametrize(
-    ("sent", "judged"),
+    ("sent", "normalized"),
     [
         ("/", "/"),
         ("/a/b.c/", "/a/b.c/"),
@@ -31,9 +31,9 @@ from kvstore.patterns import Pattern
         ("/a%20b", "/a%20b"),
     ],
 )
-def test_path_has_one_form(sent, judged):
-    assert normalize_path(sent) == judged
-    assert normalize_path(judged) == judged
+def test_path_has_one_form(sent, normalized):
+    assert normalize_path(sent) == normalized
+    assert normalize_path(normalized) == normalized
 
 
 @pytest.mark.parametrize(

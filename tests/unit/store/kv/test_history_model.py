@@ -76,8 +76,8 @@ def compare(tablet: Tablet, model: Model) -> None:
     while at <= newest:
         found, at = machine.query(["changes", at, {"limit": 3}])
         events += found
-    told = [(event[0], event[1], event[2], event[3] and event[3][0]) for event in events]
-    assert told == [change for change in model.changes if change[0] >= compacted]
+    delivered = [(event[0], event[1], event[2], event[3] and event[3][0]) for event in events]
+    assert delivered == [change for change in model.changes if change[0] >= compacted]
     if compacted:
         for query in (["get", b"a", compacted - 1], ["changes", compacted - 1, {}]):
             with pytest.raises(Compacted) as caught:
@@ -138,7 +138,7 @@ def _refuse_nothing(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(history, "readable", lambda meta, revision: meta.revision if revision is None else revision)
 
 
-def _say_too_little_is_gone(patch: pytest.MonkeyPatch) -> None:
+def _report_too_little_compacted(patch: pytest.MonkeyPatch) -> None:
     """Planted bug: the compaction point is that of the removed record, not of the oldest retained record."""
     compact = Compaction.step
 
@@ -151,7 +151,7 @@ def _say_too_little_is_gone(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Compaction, "step", step)
 
 
-@pytest.mark.parametrize("remove", [_refuse_nothing, _say_too_little_is_gone])
+@pytest.mark.parametrize("remove", [_refuse_nothing, _report_too_little_compacted])
 def test_pitfall_24_is_caught_without_its_guard(
     make_tablet: MakeTablet, monkeypatch: pytest.MonkeyPatch, remove: Callable[[pytest.MonkeyPatch], None]
 ) -> None:
