@@ -134,8 +134,7 @@ def _post(url: str, document: Any) -> Any:
 
 @contextmanager
 def our_cluster(shards: int, source: Path, directory: Path) -> Iterator[Running]:
-    """Three nodes with default settings. Requests go to the leader, or to any node if there are many
-    shards."""
+    """Three nodes with default settings. Requests go to the leader; with many shards, to any node."""
     with LocalCluster(directory, shards=shards) as cluster:
         cluster.python_path = [source]
         cluster.start()

@@ -39,8 +39,7 @@ class Figures(NamedTuple):
 
 
 class Line(asyncio.Protocol):
-    """A minimal connection for one put at a time, so that the cost of the client does not distort the
-    result."""
+    """A minimal connection for one put at a time, so that the client's cost stays negligible."""
 
     def __init__(self, free: "asyncio.Queue[Line]") -> None:
         self._free = free

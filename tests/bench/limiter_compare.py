@@ -34,8 +34,7 @@ def theirs() -> Callable[[str], bool]:
 def call_us(
     allow: Callable[[str], bool], clients: list[str], threads: int, calls: int
 ) -> tuple[float, float]:
-    """Wall-clock and processor microseconds per call from several threads, each starting at another
-    client."""
+    """Wall-clock and processor microseconds per call. Each thread starts at another client."""
     barrier = Barrier(threads + 1)
 
     def work(number: int) -> None:

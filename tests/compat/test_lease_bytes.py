@@ -33,8 +33,7 @@ OPS = {
 
 
 def sample() -> Tablet:
-    """A tablet with a live lease, a lease whose end is unfinished, both kinds of attachment, and
-    tombstones."""
+    """A tablet with a live lease, a half-ended lease, both kinds of attachment, and tombstones."""
     tablet = Tablet(MemoryEngines(SimFiles()), "tablet")
     tablet.clock_ms = 5_000
     tablet.run(OPS["grant"], lease_commands.Grant(b"gone", 9_000), OPS["attach"])

@@ -130,8 +130,7 @@ def test_what_cannot_work_is_refused(value: str, message: str) -> None:
 def test_a_founder_without_data_joins_if_any_node_answers(
     tmp_path: Path, statuses: list[int | None], flag: str
 ) -> None:
-    """One probe without a 200 must not make the pod start as a founder again: it would be refused for
-    ever."""
+    """Regression: after one failed probe the pod started as a founder again, and was refused for ever."""
     answers = iter(statuses)
 
     class Service(BaseHTTPRequestHandler):

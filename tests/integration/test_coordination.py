@@ -88,8 +88,7 @@ class Writer:
         self._stop.set()
 
     def check_events(self, seen: list[Put]) -> None:
-        """Every acknowledged write was seen once, in order per key. Any other event is of an unknown
-        outcome."""
+        """Every acknowledged write was seen once, in order per key. Other events had unknown outcomes."""
         for key, numbers in self.acknowledged.items():
             found = [int(change.value) for change in seen if change.key == key]
             assert found == sorted(set(found)), f"{key!r}: repeated or out of order"

@@ -49,8 +49,7 @@ async def freeze_the_leader(load: BusyCluster) -> float:
 
 
 async def survive(cluster: LocalCluster, cycle: Cycle, cycles: int) -> list[float]:
-    """Repeat a fault under the load of 32 clients, and check the history. Returns each cycle's
-    measurement."""
+    """Repeat a fault under the load of 32 clients, and check the history. Returns the measurements."""
     measured = []
     async with busy(cluster) as load:
         for _ in range(cycles):

@@ -57,8 +57,7 @@ class Demo:
     environment: dict[str, str]
 
     def localized(self, text: str) -> str:
-        """The text of a page, with the demo's actual ports if it did not get the ports that the pages
-        name."""
+        """The text of a page, with the demo's actual ports if they differ from the documented ports."""
         for number, endpoint in enumerate(self.endpoints):
             text = text.replace(f"{7401 + number}", endpoint.rpartition(":")[2])
         return text

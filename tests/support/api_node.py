@@ -602,8 +602,7 @@ class ApiNode:
         return reply.body if reply.status == 200 else None
 
     def problem(self, reply: Reply, status: int, code: str) -> dict[str, Any]:
-        """The problem document of a failed request, after checking the fields that all such documents
-        have."""
+        """The problem document of a failed request, after checking its mandatory fields."""
         assert (reply.status, reply.content.get("code")) == (status, code), reply.response
         assert reply.headers["Content-Type"] == "application/problem+json"
         document = reply.content

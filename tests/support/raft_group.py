@@ -130,8 +130,7 @@ class Replica:
         self.fetched = None
 
     def take(self) -> Ready | None:
-        """Take a Ready: send the messages that need no sync, start its writes, and apply committed
-        entries."""
+        """Take a Ready: send the messages that need no sync, start writes, apply committed entries."""
         core = self.living
         ready = core.take_ready() if core.has_ready() else None
         if ready is not None:
@@ -152,8 +151,7 @@ class Replica:
         return ready
 
     def sync(self, count: int | None = None) -> int:
-        """Complete the writes of the oldest `count` Readys (default: all), and send the messages that
-        waited."""
+        """Complete the writes of the oldest `count` Readys (default: all), and send their messages."""
         done = 0
         while self.unsynced and (count is None or done < count):
             ready = self.unsynced.popleft()

@@ -13,8 +13,7 @@ STEP_S_MAX = 0.01
 
 
 def ignore_stalls() -> None:
-    """Patch the clock of the running loop for good. uvloop's timers have their own clock, and are
-    unaffected."""
+    """Patch the clock of the running loop for good. uvloop's timers keep their own clock."""
     loop = asyncio.get_running_loop()
     if not isinstance(loop, asyncio.BaseEventLoop) or "time" in vars(loop):
         return

@@ -122,8 +122,7 @@ class TestInMemory:
 
     @pytest.mark.parametrize("is_lost", [False, True])
     def test_a_put_goes_on_when_the_leader_changes(self, cluster, kv, is_lost):
-        """The put is stored if no copy of it arrived before. Otherwise the entry is removed: it may be
-        stale."""
+        """The put is stored unless a copy of it arrived before; then the possibly stale entry is removed."""
         pages, expected = SharedCache(kv, "pages"), None if is_lost else b"3"
         pages.put("k", "1")
         # Back at the same node, the put reaches a leader of a later term without a wrong route.

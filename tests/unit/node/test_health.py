@@ -123,8 +123,7 @@ class TestLeaders:
         assert set(failed(script)) == {"leaders_known"}
 
     def test_a_shard_without_a_majority_takes_no_node_out(self, script: Script) -> None:
-        """All nodes with a replica of that shard are in the same state, and they still serve the other
-        shards."""
+        """All nodes with a replica of that shard are in the same state, and still serve other shards."""
         host = script.process(N1).node.host
         lost = next(shard for shard in host.replicas if shard != META_SHARD)
         for name in (N2, N3, NodeId("n4")):

@@ -202,8 +202,7 @@ class TestFirstBoot:
         assert not script.damaged()
 
     def test_a_founding_that_was_cut_off_leaves_nothing_to_one_with_another_file(self) -> None:
-        """Regression: replicas of the interrupted founding stayed in the log, and led beside the new
-        cluster."""
+        """Regression: the interrupted founding's replicas stayed in the log, and led beside the new ones."""
         script = Script(shards=2)
         final = script.cluster.config
         script.cluster.config = msgspec.structs.replace(final, nodes=final.nodes[:1], replication=1, shards=4)

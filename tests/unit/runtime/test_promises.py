@@ -129,8 +129,7 @@ def test_sleep_ends_after_its_time() -> None:
 
 
 def test_finished_run_is_freed_at_once():
-    """If runs were left to the garbage collector, each request would use memory that is not in the CPU
-    cache."""
+    """If runs were left to the garbage collector, each request would miss the CPU cache."""
 
     class Used:
         pass

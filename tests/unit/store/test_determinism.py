@@ -63,8 +63,7 @@ def random_timed_op(rng: random.Random, writer: Tablet) -> Op:
 
 
 def random_lease_op(rng: random.Random, writer: Tablet) -> Op:
-    """A random op that grants, attaches or ends, on a few lease ids and on existing or unknown
-    generations."""
+    """A random op that grants, attaches or ends, on few lease ids with known or unknown generations."""
     lease, generation = b"l%d" % rng.randrange(3), rng.randrange(1, 12)
     match rng.randrange(9):
         case 0 | 1:
@@ -212,8 +211,7 @@ def test_pitfall_25_one_log_on_three_stores_with_different_timing_stays_equal(
 def test_pitfall_25_a_replica_that_compacts_by_limits_of_its_own_is_found_out(
     make_tablet: MakeTablet,
 ) -> None:
-    """The guard is that the bounds come from the tablet. With its node's own bounds a replica would
-    diverge."""
+    """The guard is that the bounds come from the tablet. Per-node bounds would make replicas diverge."""
     honest, other = make_tablet(limits=LIMITS), make_tablet(limits=LIMITS)
     log = random_log(3, 400, make_tablet(limits=LIMITS))
     other.machine.limits = StoreLimits()

@@ -250,8 +250,7 @@ class TestCheckpoint:
     def test_pitfall_17_the_index_is_read_from_the_copy_itself(
         self, make_tablet: MakeTablet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """The replica keeps applying while the copy is made, so its index in memory may differ from the
-        copy's."""
+        """The replica keeps applying while the copy is made, so its own index may be ahead of the copy."""
         tablet = make_tablet("rocks")
         tablet.put(b"a", b"")
         engine = tablet.machine._engine

@@ -290,8 +290,7 @@ def test_mirrors_are_dropped_when_there_are_many_and_nothing_changes(
 
 
 def test_pitfall_38_each_write_applies_exactly_once(make_tablet: MakeTablet) -> None:
-    """As one shard sees it: sequence gaps, many one-shot clients, and a request that is split at a
-    failover."""
+    """As one shard sees it: sequence gaps, many one-shot clients, and a request split by a failover."""
     tablet = make_tablet("rocks", StoreLimits(session_share_bytes_max=1 << 30))
     for sequence in (1, 4, 9):
         incr_as(tablet, sequence)

@@ -240,8 +240,7 @@ def published(*keys):
 
 @asynccontextmanager
 async def with_issuer(*answers):
-    """A gateway that fetches its keys from a URL. Provides a function from token to status, and the
-    issuer."""
+    """A gateway with keys from a URL. Provides a function from token to status, and the issuer."""
     loop = asyncio.get_running_loop()
     keys = JwtKeys(lambda url: Target(loop, url, Breaker(99, 0, 0)), loop.time, loop.call_later)
     async with backend(*answers) as issuer, backend() as behind:

@@ -15,8 +15,7 @@ N4, N5 = NodeId("n4"), NodeId("n5")
 
 
 class Moving:
-    """Shards on n1 to n3, led by n1. n4 and n5 have an empty replica of each shard that is not a member
-    yet."""
+    """Shards on n1 to n3, led by n1. n4 and n5 have empty replicas that are not members yet."""
 
     def __init__(self, shards: int = 1, *, is_hosted: bool = True) -> None:
         self.group = HostGroup(5, shards, holders=3)

@@ -170,8 +170,7 @@ class TestWrites:
     def test_pitfall_23_a_repeated_frame_of_a_write_without_identity_is_done_once(
         self, group: HostGroup
     ) -> None:
-        """Regression: the network may deliver a frame twice, and only the frame's id reveals the
-        duplicate."""
+        """Regression: the network may deliver a frame twice, and only its id reveals the duplicate."""
         forward = peer.ForwardWrite(77, SHARD, commands.encode(None, [INCR]), False, 1000)
         group.deliver(N2, N1, forward)
         group.deliver(N2, N1, forward)
@@ -184,8 +183,7 @@ class TestWrites:
         assert count(group) == 2, "ids are per sender"
 
     def test_a_repeated_frame_with_identity_is_no_second_try(self, group: HostGroup) -> None:
-        """If one copy were refused and the other applied, the caller would wrongly be answered "not
-        applied"."""
+        """If one copy were refused and the other applied, "not applied" would be a wrong answer."""
         replies = sent(group, peer.ForwardReply)
         command = commands.encode(RequestIdentity(b"session", 1), [INCR])
         group[N1].replica().limits = ReplicaLimits(queue_ops_max=0)

@@ -126,8 +126,7 @@ class TestMaking:
         assert snapshots(script, N2).pins() == {}, "only a leader makes them"
 
     def test_pitfall_18_a_newer_checkpoint_replaces_one_that_pins_too_much(self, script: Script) -> None:
-        """n3 fetches slowly while writes continue. The log after the checkpoint must not grow without
-        bound."""
+        """n3 fetches slowly while writes continue. The log after the checkpoint must stay bounded."""
         maintenance = script.process(N1).node.maintenance
         maintenance._settings = replace(maintenance._settings, pinned_log_bytes_max=500)
         made = count_checkpoints(script)

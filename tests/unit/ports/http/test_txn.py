@@ -333,8 +333,7 @@ def test_transaction_whose_lease_is_gone_changes_nothing(node: ApiNode, count: i
 
 @pytest.mark.parametrize("count", [1, 3])
 def test_transaction_asks_again_for_a_lease_that_was_granted_anew(node: ApiNode, count: int) -> None:
-    """The node has cached the lease's first generation, which has ended on all shards and would be
-    refused."""
+    """The node has cached the lease's first generation, which has ended and would be refused."""
     keys = spread(node, count)
     ops = [put(key, lease="mine") for key in keys]
     for _ in range(2):

@@ -33,8 +33,7 @@ def test_a_checkpoint_survives_a_power_cut() -> None:
 
 
 def test_what_is_opened_is_on_disk_whichever_process_wrote_it() -> None:
-    """The log is cut up to an opened tablet's index, and the tablet's writer may have died before its
-    sync."""
+    """The log is cut up to an opened tablet's index, and the last writer may have died before its sync."""
     for seed in range(20):
         files = SimFiles(seed)
         engine = MemoryEngines(files).open("tablets/t")
