@@ -180,7 +180,7 @@ async def test_good_tokens_are_looked_up_as_often_as_needed(cluster, monkeypatch
         await put(store)
         answers = await asyncio.gather(*(ask(running) for _ in range(20)))
         assert [status_of(each) for each in answers] == [200] * 20
-        store.tokens._copies.begun()
+        store.tokens._copies.on_start()
         assert status_of(await ask(running)) == 200
 
 
