@@ -11,14 +11,14 @@ from tests.compat.peer_samples import GROWN, PROPOSAL
 from tests.compat.test_peer_bytes import IDENTITY
 
 GOLDEN = Path(__file__).with_name("grown_frames.txt")
-PLEDGED = replace(
+WITH_MIN_LEVEL = replace(
     IDENTITY, version=2, accepted=replace(PROPOSAL, level=1), founded={"shards": "8"}, election_ms=1000
 )
 
 
 def current() -> dict[str, str]:
     frames = {type(sample).__name__: encode([sample]).hex() for sample in GROWN}
-    return frames | {"Identity": encode_identity(PLEDGED).hex()}
+    return frames | {"Identity": encode_identity(WITH_MIN_LEVEL).hex()}
 
 
 def golden() -> dict[str, str]:
@@ -34,7 +34,7 @@ def test_new_fields_are_written_as_the_golden_bytes_and_read_from_them(sample: o
 
 def test_so_is_the_identity_file() -> None:
     assert golden()["Identity"] == current()["Identity"]
-    assert decode_identity(bytes.fromhex(golden()["Identity"]), "identity") == PLEDGED
+    assert decode_identity(bytes.fromhex(golden()["Identity"]), "identity") == WITH_MIN_LEVEL
 
 
 def test_a_heartbeat_of_the_second_release_has_no_state_hashes() -> None:

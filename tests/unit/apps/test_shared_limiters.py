@@ -125,7 +125,7 @@ def test_a_lost_answer_charges_nothing_twice(cluster, shared):
 
 
 @pytest.mark.parametrize(
-    ("arguments", "error", "says"),
+    ("arguments", "error", "message"),
     [
         ({"ip": "here"}, InvalidArgument, "ip must be an address"),
         ({"cost": 0}, InvalidArgument, "cost must be a whole number from 1 on, got 0"),
@@ -137,9 +137,9 @@ def test_a_lost_answer_charges_nothing_twice(cluster, shared):
         ({"cost": 6}, InvalidArgument, "a cost of 6 could never pass"),
     ],
 )
-def test_bad_arguments_are_named(cluster, shared, arguments, error, says):
+def test_bad_arguments_are_named(cluster, shared, arguments, error, message):
     cluster.put_policy("all", {"by": "all", "rate": "5/minute"})
-    with pytest.raises(error, match=says):
+    with pytest.raises(error, match=message):
         shared(**arguments)
     assert shared().allowed
 

@@ -175,9 +175,9 @@ def _precondition(argument: dict[str, Any], key: str, cells: dict[str, Cell]) ->
 class World:
     """A correct, sequential store, whose histories are linearizable by construction."""
 
-    def __init__(self, rng: random.Random, tells_revisions: bool, numbers: bool) -> None:
+    def __init__(self, rng: random.Random, reveals_revisions: bool, numbers: bool) -> None:
         self.rng = rng
-        self.tells_revisions = tells_revisions
+        self.reveals_revisions = reveals_revisions
         self.numbers = numbers
         self.cells: dict[str, tuple[str, int]] = {}
         self.revision = 0
@@ -215,10 +215,10 @@ class World:
         if key not in self.cells:
             return None
         value, revision = self.cells[key]
-        return {"value": value, "revision": revision} if self.tells_revisions else {"value": value}
+        return {"value": value, "revision": revision} if self.reveals_revisions else {"value": value}
 
     def _reported(self, **fields: Any) -> dict[str, Any]:
-        return {**fields, "revision": self.revision} if self.tells_revisions else fields
+        return {**fields, "revision": self.revision} if self.reveals_revisions else fields
 
     def _do(self, kind: str, key: str, argument: dict[str, Any]) -> tuple[str, Any]:
         held = self.cells.get(key)
@@ -227,8 +227,8 @@ class World:
         wanted = argument.get("if_revision")
         refused = (wanted and (held is None or held[1] != wanted)) or (argument.get("if_absent") and held)
         if refused or ("expected" in argument and argument["expected"] != (held[0] if held else None)):
-            tells = self.tells_revisions and "expected" not in argument
-            return "conflict", {"current_revision": held[1] if held else 0} if tells else None
+            reveals = self.reveals_revisions and "expected" not in argument
+            return "conflict", {"current_revision": held[1] if held else 0} if reveals else None
         if kind == "delete":
             if held is None:
                 return "ok", {"deleted": 0}
@@ -250,7 +250,7 @@ class World:
         compares = []
         for key in rng.sample(list(keys), rng.randint(0, len(keys))):
             held = self.cells.get(key)
-            if self.tells_revisions and rng.random() < 0.5:
+            if self.reveals_revisions and rng.random() < 0.5:
                 compares.append({"key": key, "field": "revision", "eq": held[1] if held else 0})
             else:
                 guess = (held[0] if held else None) if rng.random() < 0.7 else self._value()
@@ -281,7 +281,7 @@ class World:
 def random_history(seed: int, length: int = 5) -> list[Operation]:
     """A history of a correct store, in half of the cases with one answer falsified."""
     rng = random.Random(seed)
-    world = World(rng, tells_revisions=rng.random() < 0.6, numbers=rng.random() < 0.3)
+    world = World(rng, reveals_revisions=rng.random() < 0.6, numbers=rng.random() < 0.3)
     keys = ["x"] if rng.random() < 0.5 else ["x", "y"]
     history = []
     for number in range(length):

@@ -79,10 +79,10 @@ def test_a_contradiction_is_a_violation_even_if_the_run_was_inconclusive() -> No
     checked = outcome([*reads(60), written, absent], [])
     assert checked.exit_code == VIOLATION
     assert "get x -> absent" in checked.wrong[0]
-    told = page(checked)
-    assert "violation" in told
-    assert "<svg" in told
-    assert "put x = a" in told
+    output = page(checked)
+    assert "violation" in output
+    assert "<svg" in output
+    assert "put x = a" in output
 
 
 def test_an_answer_that_no_client_may_get_is_a_violation() -> None:
@@ -92,11 +92,11 @@ def test_an_answer_that_no_client_may_get_is_a_violation() -> None:
 
 def test_the_report_of_a_good_run_shows_its_faults_and_phases(tmp_path: Path) -> None:
     write_report(tmp_path / "report.html", outcome(reads(60), [bitten()]))
-    told = (tmp_path / "report.html").read_text()
-    assert "1 processes replaced by new ones" in told
-    assert "faults by node" in told
-    assert "final reads" in told
-    assert "http" not in told.replace("http-equiv", ""), "nothing is loaded from outside"
+    output = (tmp_path / "report.html").read_text()
+    assert "1 processes replaced by new ones" in output
+    assert "faults by node" in output
+    assert "final reads" in output
+    assert "http" not in output.replace("http-equiv", ""), "nothing is loaded from outside"
 
 
 class Reading(Workload):

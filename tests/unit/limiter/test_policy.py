@@ -83,7 +83,7 @@ def test_other_ways_to_write_the_same(given, same_as):
 
 
 @pytest.mark.parametrize(
-    ("given", "field", "says"),
+    ("given", "field", "message"),
     [
         ({"by": None}, "by", "missing"),
         ({"by": "name"}, "by", "one or more of user, key, ip, endpoint, all"),
@@ -121,8 +121,8 @@ def test_other_ways_to_write_the_same(given, same_as):
         ({"endpoint": "/x"}, "endpoint", "did you mean endpoints"),
     ],
 )
-def test_errors_name_the_field_and_what_it_takes(given, field, says):
-    with pytest.raises(InvalidArgument, match=rf"^web\.{field}.*{says}") as caught:
+def test_errors_name_the_field_and_what_it_takes(given, field, message):
+    with pytest.raises(InvalidArgument, match=rf"^web\.{field}.*{message}") as caught:
         parse_policies({"web": policy(**given)})
     assert caught.value.fields["field"] == f"web.{field}"
 

@@ -134,8 +134,8 @@ class Seeds:
         assert len(levels) == 1, f"one cluster, founded at several levels: {levels}"
         assert life.durable.accepted is not None
         named = {each.id for each in life.durable.accepted.directories}
-        pledged = [each.durable.min_level for each in self.lives if each.durable.directory in named]
-        assert min(pledged) >= life.durable.level, "a seed can still go back to an earlier release"
+        min_levels = [each.durable.min_level for each in self.lives if each.durable.directory in named]
+        assert min(min_levels) >= life.durable.level, "a seed can still go back to an earlier release"
         for earlier in self.lives:
             if earlier.node != life.node or earlier is life or earlier.member_since is None:
                 continue

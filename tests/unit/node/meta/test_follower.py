@@ -37,11 +37,11 @@ def without_meta(script: Script) -> NodeId:
     return name
 
 
-def set_placement(script: Script, *homes: str) -> DesiredPlacement:
-    desired = DesiredPlacement(tuple(NodeId(home) for home in homes))
+def set_placement(script: Script, *nodes: str) -> DesiredPlacement:
+    desired = DesiredPlacement(tuple(NodeId(node) for node in nodes))
     records, deadline = script.process(N1).node.meta_records, script.world.now + 5
     written = spawn(records.replace(placement_key(SHARD), lambda held: encode(desired), deadline))
-    script.run_until(lambda: written.is_done, 5.0, "the wish is written")
+    script.run_until(lambda: written.is_done, 5.0, "the desired placement is written")
     return desired
 
 

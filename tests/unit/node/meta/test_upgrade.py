@@ -16,7 +16,7 @@ from kvstore.wire import peer
 from tests.sim.script import N1, N2, N3, Script
 
 
-def renew(script: Script, name: NodeId, supported: int = 1) -> None:
+def upgrade_node(script: Script, name: NodeId, supported: int = 1) -> None:
     script.kill(name)
     script.cluster.machines[name].supported = supported
     script.restart(name)
@@ -30,7 +30,7 @@ def old() -> Script:
     for machine in script.cluster.machines.values():
         machine.supported = 0
     script.start()
-    renew(script, N1)
+    upgrade_node(script, N1)
     return script
 
 
@@ -73,8 +73,8 @@ def test_a_record_is_written_only_when_it_changes() -> None:
 
 
 def test_nothing_new_is_written_while_a_node_is_too_old_and_it_is_named(old: Script) -> None:
-    renew(old, N2)
-    renew(old, N3)
+    upgrade_node(old, N2)
+    upgrade_node(old, N3)
     status, problem = upgrade(old)
     assert (status, problem["code"]) == (409, "not-upgradable")
     assert (problem["too_old"], problem["unreachable"]) == ({"n4": "0.1.0"}, [])
@@ -86,7 +86,7 @@ def test_nothing_new_is_written_while_a_node_is_too_old_and_it_is_named(old: Scr
 
 def test_keys_that_users_have_where_the_level_reserves_them_are_named(old: Script) -> None:
     for name in (N2, N3, NodeId("n4")):
-        renew(old, name)
+        upgrade_node(old, name)
     assert old.ask(N1, "PUT", "/v1/kv/_limits/mine", b"x").status == 201
     status, problem = upgrade(old)
     assert (status, problem["code"], problem["keys"]) == (409, "not-upgradable", ["_limits/mine"])
@@ -99,7 +99,7 @@ def test_keys_that_users_have_where_the_level_reserves_them_are_named(old: Scrip
 
 def test_a_node_that_does_not_answer_is_named(old: Script) -> None:
     for name in (N2, N3):
-        renew(old, name)
+        upgrade_node(old, name)
     old.kill(NodeId("n4"))
     status, problem = upgrade(old)
     assert (status, problem["unreachable"]) == (409, ["n4"])
@@ -107,7 +107,7 @@ def test_a_node_that_does_not_answer_is_named(old: Script) -> None:
 
 def test_the_level_reaches_every_node_and_its_disk(old: Script) -> None:
     for name in (N2, N3, NodeId("n4")):
-        renew(old, name)
+        upgrade_node(old, name)
     assert upgrade(old, NodeId("n4")) == (200, {"feature_level": 1})
     old.run(1.0)
     assert levels(old) == [1, 1, 1, 1]
@@ -131,7 +131,7 @@ def test_a_restarted_node_goes_by_the_level_before_its_replicas_are_open() -> No
 
 def test_a_level_that_is_heard_of_before_the_replicas_are_open_reaches_the_disk_too(old: Script) -> None:
     for name in (N2, N3, NodeId("n4")):
-        renew(old, name)
+        upgrade_node(old, name)
     assert upgrade(old)[0] == 200
     old.kill(N1)
     # As if the node was down when the level rose, and now waits out an older promise before hosting.
@@ -150,7 +150,7 @@ def test_a_node_with_a_minimum_level_cannot_go_back_while_the_level_is_still_bei
     """The check of the releases is stale by the time the level is written, so each node first persists its
     minimum feature level."""
     for name in (N2, N3, NodeId("n4")):
-        renew(old, name)
+        upgrade_node(old, name)
     old.network.sift = lambda source, target, message: (
         None if isinstance(message, peer.StatusReply) and message.min_level and source == N3 else message
     )
@@ -171,7 +171,7 @@ def test_a_node_with_a_minimum_level_cannot_go_back_while_the_level_is_still_bei
 
 def test_a_level_that_was_written_before_its_writer_died_is_found_by_the_others(old: Script) -> None:
     for name in (N2, N3, NodeId("n4")):
-        renew(old, name)
+        upgrade_node(old, name)
     pending = old.send(N1, "POST", "/v1/cluster/upgrade")
     old.run_until(lambda: b"level" in meta_keys(old), 5.0, "the level is written")
     old.kill(N1)

@@ -204,13 +204,13 @@ def applied(configuration: Configuration, change: Change) -> Configuration:
 def test_desired_placements_are_met_without_losing_a_voter_and_no_incarnation_comes_twice(
     events: Sequence[list[NodeId] | NodeId | None],
 ) -> None:
-    configuration, wish, ever = THREE, desired("n1 n2 n3"), set(THREE.voters)
+    configuration, wanted, ever = THREE, desired("n1 n2 n3"), set(THREE.voters)
     for event in (*events, *[None] * 12):
         change: Change | None = None
         if isinstance(event, list):
-            wish = tuple(event)
+            wanted = tuple(event)
         elif event is None:
-            change = next_change(configuration, wish, WELL)
+            change = next_change(configuration, wanted, WELL)
         elif any(node_of(member) == event for member in configuration.members()):
             lost = max(
                 (member for member in configuration.members() if node_of(member) == event),
@@ -225,5 +225,5 @@ def test_desired_placements_are_met_without_losing_a_voter_and_no_incarnation_co
         configuration = applied(configuration, change)
         assert len(configuration.voters) == 3
         assert len(set(map(node_of, configuration.voters))) == 3
-    assert sorted(map(node_of, configuration.voters)) == sorted(wish)
+    assert sorted(map(node_of, configuration.voters)) == sorted(wanted)
     assert configuration.learners == ()

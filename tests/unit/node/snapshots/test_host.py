@@ -305,11 +305,11 @@ def test_machines_of_tablets_that_go_are_closed(script: Script, monkeypatch: pyt
     closed: list[Machine] = []
     close = Machine.close
 
-    def close_and_tell(machine: Machine) -> None:
+    def close_and_record(machine: Machine) -> None:
         closed.append(machine)
         close(machine)
 
-    monkeypatch.setattr(Machine, "close", close_and_tell)
+    monkeypatch.setattr(Machine, "close", close_and_record)
     lag(script)
     old = script.replica(N3).machine
     script.mend()
