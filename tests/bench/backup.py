@@ -170,7 +170,6 @@ def _put_all(cluster: LocalCluster, count: int) -> float:
 
 
 def _memory(cluster: LocalCluster, kvctl_mib: int) -> str:
-    """The peak memory of each process."""
     peaks = []
     for name in cluster.names:
         status = Path(f"/proc/{cluster.pid(name)}/status").read_text()

@@ -44,7 +44,6 @@ class Job(NamedTuple):
     """The client library to use: ours, redis or etcd."""
     address: str
     pids: tuple[int, ...]
-    """The process ids of the servers."""
     cases: list[Case]
     seconds: float
 

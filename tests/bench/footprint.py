@@ -40,7 +40,6 @@ def main() -> None:
 
 
 def _probe_keys(shards: int) -> list[str]:
-    """One key of each shard."""
     shard_map, found = ShardMap(shards), {}
     number = 0
     while len(found) < shards:

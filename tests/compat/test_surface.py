@@ -1,5 +1,3 @@
-"""Every public name of an earlier release still exists."""
-
 from pathlib import Path
 
 from tests.compat.surface import surface

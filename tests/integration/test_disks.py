@@ -26,8 +26,6 @@ needs_strace = pytest.mark.skipif(can_inject() is not None, reason=can_inject() 
 
 
 class Disks:
-    """A disk for each node of a cluster."""
-
     def __init__(self, place: Path, size_bytes: int = DISK_BYTES, **options: Any) -> None:
         self.cluster = LocalCluster(place / "cluster", **options)
         self.of = {name: LoopDisk(place / "disks" / name, size_bytes) for name in self.cluster.names}

@@ -35,7 +35,6 @@ pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
 def run(
     target: str, nemesis: str, workload: str, fault: str, directory: Path, mutant: str = ""
 ) -> tuple[int, str]:
-    """Exit code and output of a run."""
     command = [sys.executable, "-m", "chaos", "run", "--target", target, "--nemesis", nemesis]
     command += ["--workload", workload, "--fault", fault, "--minutes", "0.5", "--directory", str(directory)]
     command += ["--think", "10", "--mutant", mutant]

@@ -78,8 +78,6 @@ def app(environ, start_response):
 
 
 class Seen:
-    """The requests that a backend has read."""
-
     def __init__(self, url: str, log: Path) -> None:
         self.url = url
         self._log = log

@@ -203,7 +203,6 @@ class InstantRouter:
             call.finish(answer)
 
     def end_waits(self) -> None:
-        """Let all waiting reads time out."""
         for call in list(self.waiting):
             self._serve_wait(call, is_over=True)
 

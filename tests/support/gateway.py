@@ -101,7 +101,6 @@ async def backend(*answers: bytes | Answer, tls: ssl.SSLContext | None = None) -
 
 @contextmanager
 def dead_port() -> Iterator[int]:
-    """A local port on which nothing listens."""
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
         yield held.getsockname()[1]

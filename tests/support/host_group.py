@@ -142,7 +142,6 @@ class HostedNode:
         self.runtime.call_later(self.host.settings.tick_s, self._sweep)
 
     def stop(self) -> None:
-        """Simulate the end of the node's process."""
         self.host.stop()
         self.runtime.stop()
         self._group.network.leave(self.name)

@@ -124,7 +124,6 @@ class Replica:
         return self.core
 
     def crash(self) -> None:
-        """Lose everything that was not synced."""
         self.core = None
         self.unsynced.clear()
         self.fetched = None

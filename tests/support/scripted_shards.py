@@ -35,7 +35,6 @@ class Shards:
         self.asked: list[tuple[ShardId, list[Any], float]] = []
         self.script: Script = lambda shard, op: None
         self.delay_s = 0.0
-        """How long an answer takes."""
         self.is_silent: Callable[[ShardId, list[Any]], bool] = lambda shard, op: False
 
     def shard_of(self, key: bytes) -> ShardId:

@@ -99,7 +99,6 @@ class Tablet:
         del self.log[self.index :]
 
     def pairs(self) -> list[tuple[bytes, bytes]]:
-        """Every record of the tablet."""
         return list(self.machine._engine.scan(b"", b"\xff"))
 
 

@@ -17,7 +17,6 @@ def as_user(user: str) -> dict[str, str]:
 
 
 def add_user(node: ApiNode, user: str, *grants: str, by: str = "") -> None:
-    """Add a user who has exactly these grants."""
     token = token_of(user)
     who = as_user(by) if by else {}
     role = settled(node, node.ask_json("PUT", f"/v1/roles/{user}", {"grants": grants}, **who))

@@ -1,5 +1,3 @@
-"""Patterns of endpoints."""
-
 from __future__ import annotations
 
 import pytest

@@ -59,7 +59,6 @@ class Driven:
 
 @pytest.fixture(params=["blocking", "asyncio"])
 def make(request, cluster):
-    """Create a near cache with its own client."""
     opened = []
 
     async def awaited(made):

@@ -1,5 +1,3 @@
-"""Parsing the definition of a cache."""
-
 import pytest
 
 from kvstore.cache.definition import document_of, parse_definition

@@ -1,5 +1,3 @@
-"""Which entry each policy evicts when a cache is full."""
-
 from __future__ import annotations
 
 import random

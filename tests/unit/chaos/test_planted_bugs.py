@@ -1,5 +1,3 @@
-"""The bugs that chaos runs plant in real nodes."""
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,5 +1,3 @@
-"""The output formats."""
-
 import json
 
 import pytest

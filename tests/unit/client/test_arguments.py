@@ -1,5 +1,3 @@
-"""Validation and conversion of the callers' arguments."""
-
 from __future__ import annotations
 
 import math

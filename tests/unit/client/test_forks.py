@@ -1,5 +1,3 @@
-"""Forking a process while a client is in use."""
-
 from __future__ import annotations
 
 import asyncio

@@ -1,5 +1,3 @@
-"""The clients' implementation of HTTP/1.1."""
-
 from __future__ import annotations
 
 import pytest

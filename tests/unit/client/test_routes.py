@@ -1,5 +1,3 @@
-"""Choosing the node for a request."""
-
 import pytest
 
 from kvstore.client.codec import Garbled

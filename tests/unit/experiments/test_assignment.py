@@ -1,5 +1,3 @@
-"""Assigning variants to users."""
-
 from __future__ import annotations
 
 from collections import Counter

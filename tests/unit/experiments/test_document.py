@@ -1,5 +1,3 @@
-"""Parsing the documents that define experiments."""
-
 from __future__ import annotations
 
 import json

@@ -1,5 +1,3 @@
-"""Validation refuses experiments that cannot work."""
-
 from __future__ import annotations
 
 import re

@@ -1,5 +1,3 @@
-"""The gateway's access log and metrics."""
-
 from __future__ import annotations
 
 import json

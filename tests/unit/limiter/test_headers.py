@@ -1,5 +1,3 @@
-"""The rate limit headers of a response."""
-
 from __future__ import annotations
 
 from kvstore.limiter.algorithms import Verdict

@@ -1,5 +1,3 @@
-"""Measuring the pauses of the garbage collector."""
-
 from __future__ import annotations
 
 import gc

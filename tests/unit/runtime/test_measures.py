@@ -1,5 +1,3 @@
-"""The plain counters from which metrics are exported."""
-
 from __future__ import annotations
 
 from kvstore.runtime.measures import PEAK_S, Histogram, Peak

@@ -1,5 +1,3 @@
-"""kvctl cache: the caches in the memory of the nodes."""
-
 from __future__ import annotations
 
 import json

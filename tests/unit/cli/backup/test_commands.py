@@ -263,7 +263,6 @@ def test_a_second_restore_into_a_changed_store_fails(
 
 @pytest.fixture
 def with_shop(run: Run, tmp_path: Path) -> Path:
-    """A backup that holds the role shop."""
     run("role", "set", "shop", "read shop/")
     run("backup", "create", str(tmp_path))
     return tmp_path

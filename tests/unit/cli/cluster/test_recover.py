@@ -1,5 +1,3 @@
-"""cluster recover."""
-
 from __future__ import annotations
 
 import json

@@ -172,7 +172,6 @@ def changes(cluster: LiveCluster) -> str:
 
 
 def first_position(run: Run, before: str) -> str:
-    """The position of the first change."""
     return json.loads(run("watch", "--prefix", "w/", "--from", before, "-n", "1", "-o", "jsonl").stdout)[
         "pos"
     ]

@@ -1,5 +1,3 @@
-"""export and import."""
-
 from __future__ import annotations
 
 import json

@@ -1,5 +1,3 @@
-"""How the progress of moves is reported to operators."""
-
 from __future__ import annotations
 
 from kvstore.node.moves.progress import Move, moves_of

@@ -1,5 +1,3 @@
-"""Which replicas a rebuild request may name."""
-
 from __future__ import annotations
 
 import pytest

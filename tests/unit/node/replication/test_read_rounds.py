@@ -1,5 +1,3 @@
-"""Reads that wait for a read index."""
-
 from __future__ import annotations
 
 from kvstore.errors import ReadTimeout

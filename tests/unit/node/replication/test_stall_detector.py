@@ -1,5 +1,3 @@
-"""When a log write counts as stuck."""
-
 from kvstore.node.replication.stall_detector import StallDetector
 
 

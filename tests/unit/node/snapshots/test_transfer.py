@@ -1,5 +1,3 @@
-"""The code that the sender and the receiver of a snapshot share."""
-
 import pytest
 
 from kvstore.node.snapshots.transfer import (

@@ -1,5 +1,3 @@
-"""A node's metrics and their export."""
-
 from __future__ import annotations
 
 from prometheus_client.parser import text_string_to_metric_families

@@ -1,5 +1,3 @@
-"""POST /v1/shards/{id}/move: its parameters and answers."""
-
 import pytest
 
 from kvstore.types import META_SHARD

@@ -1,5 +1,3 @@
-"""POST /v1/shards/{id}/rebuild: its parameters and answers."""
-
 import pytest
 
 from kvstore.errors import KvError, Unavailable
