@@ -1,3 +1,3 @@
 """A strongly consistent, sharded key-value store: Raft groups on a consistent-hash ring."""
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"

@@ -7,10 +7,12 @@ from typing import Final, NamedTuple
 CACHED: Final = b"_cached/"
 CACHES: Final = b"_caches/"
 ELECTIONS: Final = b"_elections/"
+ETCD: Final = b"_etcd/"
 EXPERIMENTS: Final = b"_experiments/"
 GATEWAY: Final = b"_gateway/"
 LIMITS: Final = b"_limits/"
 LOCKS: Final = b"_locks/"
+REDIS: Final = b"_redis/"
 
 
 class Reservation(NamedTuple):
@@ -19,21 +21,28 @@ class Reservation(NamedTuple):
     level: int
     """The feature level at which the prefix became reserved."""
     routes: str = ""
-    """If given, the keys are written only through these routes, never by a put, a delete or a transaction."""
+    """The routes that write these keys, if there are any."""
     purpose: str = ""
-    """Completes "such keys ..." in the error message."""
+    """If given, a put, a delete or a transaction is refused. Completes "such keys ..." in the error."""
 
 
 RESERVED: Final = {
     CACHED: Reservation("cache", 1),
     CACHES: Reservation("cache", 1, "/v1/caches", "describe caches"),
     ELECTIONS: Reservation("lock", 0, "/v1/elections", "show the leader of an election"),
+    ETCD: Reservation("admin", 2, purpose="are reserved for the etcd protocol"),
     EXPERIMENTS: Reservation("experiment", 1, "/v1/experiments", "describe experiments"),
     GATEWAY: Reservation("gateway", 1),
     LIMITS: Reservation("limit", 1, "/v1/limits/policies", "describe rate limits"),
     LOCKS: Reservation("lock", 0, "/v1/locks", "show who holds a lock"),
+    REDIS: Reservation("admin", 2, purpose="are reserved for the Redis protocol"),
 }
 """In byte order. Every prefix begins with an underscore, which the paths of put and get test first."""
+
+
+def reserved_at(level: int) -> tuple[bytes, ...]:
+    """The prefixes that are reserved in a cluster at this feature level, in byte order."""
+    return tuple(prefix for prefix, reservation in RESERVED.items() if reservation.level <= level)
 
 
 def prefix_end(prefix: bytes) -> bytes | None:

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from kvstore.access.grants import ADMIN, Rights, parse_grant
+from kvstore.access.grants import ADMIN, RESERVED_PREFIXES, Rights, parse_grant
 from kvstore.access.tokens import USER, hash_of, id_of, owner_of
 from kvstore.errors import AccessRefused, InvalidArgument, NotFound, TooLarge
 
@@ -66,9 +66,9 @@ class Directory(msgspec.Struct, frozen=True):
     def holders_of(self, role: str) -> list[str]:
         return sorted(name for name, user in self.users.items() if role in user.roles)
 
-    def rights_of(self, user: str) -> Rights:
+    def rights_of(self, user: str, reserved: tuple[bytes, ...] = RESERVED_PREFIXES) -> Rights:
         grants = (text for role in self.users[user].roles for text in self.roles.get(role, ()))
-        return Rights(parse_grant(text) for text in grants)
+        return Rights(map(parse_grant, grants), reserved)
 
     def admins(self) -> list[str]:
         """The users that have the grant `admin` and at least one token."""

@@ -17,7 +17,7 @@ SCOPED: Final = ("read", "write", "lock", "cache")
 """Kinds of grant that take a scope: a prefix of keys or of lock names, or the name of a cache."""
 _READABLE_WITH: Final = {prefix: each.grant for prefix, each in RESERVED.items() if each.grant not in SCOPED}
 """The reserved prefixes that a grant without a scope allows to read."""
-PLAIN: Final = (*dict.fromkeys(_READABLE_WITH.values()), "metrics", ADMIN)
+PLAIN: Final = (*(kind for kind in dict.fromkeys(_READABLE_WITH.values()) if kind != ADMIN), "metrics", ADMIN)
 
 RESERVED_PREFIXES: Final = tuple(RESERVED)
 _ANSWERS: Final = b"_gateway/answers/"
@@ -48,7 +48,8 @@ def parse_grant(text: object, at: str = "a grant") -> Grant:
 
 
 class Rights:
-    """What a list of grants allows. `admin` allows everything."""
+    """What a list of grants allows. `admin` allows everything. `reserved` holds the prefixes that the
+    cluster's feature level has reserved."""
 
     __slots__ = (
         "_caches",
@@ -60,9 +61,11 @@ class Rights:
         "_reserved_writes",
         "_writes",
         "is_admin",
+        "reserved",
     )
 
-    def __init__(self, grants: Iterable[Grant]) -> None:
+    def __init__(self, grants: Iterable[Grant], reserved: tuple[bytes, ...] = RESERVED_PREFIXES) -> None:
+        self.reserved = reserved
         scopes: dict[str, list[bytes]] = {kind: [] for kind in (*SCOPED, *PLAIN)}
         for kind, scope in grants:
             scopes[kind].append(scope.encode())
@@ -86,30 +89,30 @@ class Rights:
         self._caches = frozenset(scopes["cache"])
 
     def may_read(self, key: bytes) -> bool:
-        if key[:1] == b"_" and key.startswith(RESERVED_PREFIXES):
+        if key[:1] == b"_" and key.startswith(self.reserved):
             return key.startswith(self._reserved_reads) or key in self._documents
         return key.startswith(self._reads)
 
     def may_write(self, key: bytes) -> bool:
-        if key[:1] == b"_" and key.startswith(RESERVED_PREFIXES):
+        if key[:1] == b"_" and key.startswith(self.reserved):
             return key.startswith(self._reserved_writes)
         return key.startswith(self._writes)
 
     def may_read_range(self, start: bytes, end: bytes | None) -> bool:
         """Whether a single grant covers the range. An `end` of None means up to the last key. The prefixes
         that `hidden` returns must still be left out."""
-        return _covers(self._reserved_reads if _is_reserved(start, end) else self._reads, start, end)
+        return _covers(self._reserved_reads if self._is_reserved(start, end) else self._reads, start, end)
 
     def may_write_range(self, start: bytes, end: bytes | None) -> bool:
-        return _covers(self._reserved_writes if _is_reserved(start, end) else self._writes, start, end)
+        return _covers(self._reserved_writes if self._is_reserved(start, end) else self._writes, start, end)
 
     def hidden(self, start: bytes, end: bytes | None) -> tuple[bytes, ...]:
         """The reserved prefixes, in order, that overlap an allowed range but are not covered by its grant."""
-        if self.is_admin or _is_reserved(start, end):
+        if self.is_admin or self._is_reserved(start, end):
             return ()
         return tuple(
             reserved
-            for reserved in RESERVED_PREFIXES
+            for reserved in self.reserved
             if (end is None or reserved < end) and start < (prefix_end(reserved) or b"")
         )
 
@@ -123,10 +126,9 @@ class Rights:
         """Whether the rights include a grant without a scope, which must be one of `PLAIN`."""
         return self.is_admin or feature in self._features
 
-
-def _is_reserved(start: bytes, end: bytes | None) -> bool:
-    """Whether the range lies within a single reserved prefix."""
-    return any(_covers((reserved,), start, end) for reserved in RESERVED_PREFIXES)
+    def _is_reserved(self, start: bytes, end: bytes | None) -> bool:
+        """Whether the range lies within a single reserved prefix."""
+        return _covers(self.reserved, start, end)
 
 
 def _covers(prefixes: tuple[bytes, ...], start: bytes, end: bytes | None) -> bool:
@@ -138,11 +140,11 @@ def _covers(prefixes: tuple[bytes, ...], start: bytes, end: bytes | None) -> boo
     return False
 
 
-def required_grant(kind: str, key: bytes) -> str:
+def required_grant(kind: str, key: bytes, prefixes: tuple[bytes, ...] = RESERVED_PREFIXES) -> str:
     """The grant that is required to `read` or `write` the key, for error messages and the audit log."""
-    for reserved, (feature, *_) in RESERVED.items():
+    for reserved in prefixes:
         if key.startswith(reserved):
-            rest = key[len(reserved) :]
+            feature, rest = RESERVED[reserved].grant, key[len(reserved) :]
             if kind == "write" and feature != "cache" and not key.startswith(_ANSWERS):
                 return ADMIN
             if feature == "cache":

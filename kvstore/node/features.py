@@ -121,6 +121,13 @@ LEVELS: Final = (
         meta_keys=(NODE_PREFIX, PLACEMENT_PREFIX, SETTINGS_KEY, ACCESS_KEY),
         reserved=tuple(prefix for prefix, reservation in RESERVED.items() if reservation.level == 1),
     ),
+    # Also the fields of documents that `DocumentKind.levels_needed` names.
+    Level(
+        release="0.3.0",
+        ops=commands.parts_of_level(2),
+        queries=queries.names_of_level(2),
+        reserved=tuple(prefix for prefix, reservation in RESERVED.items() if reservation.level == 2),
+    ),
 )
 SUPPORTED: Final = len(LEVELS) - 1
 """The highest level that this release supports."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from kvstore.config import Limits
@@ -30,3 +30,6 @@ class DocumentKind(NamedTuple, Generic[T]):
     """`load` is always quick, so it is called on the event loop as soon as a document arrives."""
     count_max: Callable[[Limits], int] = lambda limits: 1000
     """How many documents of this kind may exist. Errors call this bound `{plural}_max`."""
+    levels_needed: Callable[[Any], Mapping[str, int]] = lambda content: {}
+    """The parts of a normalized document that earlier releases do not know, each with the feature level that
+    introduces it, such as `{"shadow": 2}`. Below that level the document is refused, and the part named."""

@@ -96,6 +96,8 @@ class Documents(Generic[T]):
         check_objects(headers, body, limits.body_objects_max)
         deadline, parse = context.deadline, partial(self._parse, headers, body)
         content, value = await run_parser(parse, len(body), Slices(copy.turns, deadline))
+        for part, level in self.kind.levels_needed(content).items():
+            self._guard.check_level(level, f"`{part}` in the {self.kind.singular}")
         for check in self.before_put:
             await check(name.decode(), content, deadline)
         await copy.until_listed(deadline, or_has=name)

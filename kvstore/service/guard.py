@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from kvstore.access.caller import Caller
-from kvstore.access.grants import PLAIN
+from kvstore.access.grants import PLAIN, printable
 from kvstore.config import Limits
 from kvstore.errors import InvalidArgument, NotReady, TooLarge, Unsupported
 from kvstore.node.meta.access import Access
@@ -90,9 +90,9 @@ class Guard:
         for prefix in self._protected():
             if key.startswith(prefix):
                 owner = RESERVED[prefix]
+                rule = f"are written through {owner.routes} only" if owner.routes else "cannot be written"
                 raise InvalidArgument(
-                    f"{where} begins with {prefix.decode()!r}: such keys {owner.purpose}, "
-                    f"and are written through {owner.routes} only",
+                    f"{where} begins with {prefix.decode()!r}: such keys {owner.purpose}, and {rule}",
                     reserved=prefix.decode(),
                 )
 
@@ -122,9 +122,28 @@ class Guard:
                 "upgraded, run `kvctl cluster upgrade`"
             )
 
+    def check_level(self, needed: int, what: str) -> None:
+        """Refuse something that only the nodes of the feature level `needed` understand."""
+        if (level := self._feature_level()) < needed:
+            raise Unsupported(
+                f"{what} needs feature level {needed}, and the cluster is at {level}: once all nodes are "
+                "upgraded, run `kvctl cluster upgrade`"
+            )
+
+    def check_restorable(self, key: bytes) -> None:
+        """A backup of an earlier feature level may have a user's key where no route could change it now."""
+        for prefix in self._protected() if key[0] == UNDERSCORE else ():
+            if key.startswith(prefix) and not RESERVED[prefix].routes:
+                raise InvalidArgument(
+                    f"the backup has the key {printable(key)}, and feature level {RESERVED[prefix].level} "
+                    f"reserves the keys that begin with {prefix.decode()}: restore it into a cluster of the "
+                    "release that wrote it, move these keys, and upgrade that cluster",
+                    reserved=prefix.decode(),
+                )
+
     def _protected(self) -> Iterable[bytes]:
         level = self._feature_level()
-        return (prefix for prefix, owner in RESERVED.items() if owner.routes and owner.level <= level)
+        return (prefix for prefix, owner in RESERVED.items() if owner.purpose and owner.level <= level)
 
 
 def check_duration(duration_ms: int, where: str, low_ms: int, high_ms: int) -> None:

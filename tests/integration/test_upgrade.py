@@ -112,7 +112,7 @@ async def test_a_cluster_is_renewed_taken_back_and_upgraded_under_load(releases:
 
         await releases.replace("n1")
         raised = await asyncio.to_thread(kvctl, cluster, "cluster", "upgrade", "-o", "jsonl")
-        assert (raised.returncode, raised.stdout) == (0, '{"feature_level": 1}\n')
+        assert (raised.returncode, raised.stdout) == (0, '{"feature_level": 2}\n')
         await load.acknowledge(WRITES_BETWEEN)
         cluster.start(newcomer)
         await asyncio.to_thread(wait_for_replicas, cluster, newcomer)
@@ -122,7 +122,7 @@ async def test_a_cluster_is_renewed_taken_back_and_upgraded_under_load(releases:
         releases.take_back("n3")
         cluster.start("n3")
         assert await asyncio.to_thread(cluster.wait_for_exit, "n3") == 1
-        assert "has format 2" in cluster.log("n3")
+        assert "has format 3" in cluster.log("n3")
 
         # A new feature: the node list has information about a node that is down.
         (down,) = [row for row in cluster.get("n1", "/v1/nodes")["nodes"] if not row["up"]]
@@ -138,7 +138,7 @@ async def test_a_cluster_is_renewed_taken_back_and_upgraded_under_load(releases:
         cluster.start()
         await asyncio.to_thread(cluster.wait_until_served, 60)
         await load.acknowledge(WRITES_BETWEEN)
-    assert {cluster.get(name, "/v1/cluster")["feature_level"] for name in cluster.names} == {1}
+    assert {cluster.get(name, "/v1/cluster")["feature_level"] for name in cluster.names} == {2}
     assert load.contradictions() == []
     assert waited_s < WAIT_S_MAX, "renewing nodes one by one held a write up"
     assert "malformed" not in "".join(map(cluster.log, cluster.names))
@@ -168,6 +168,28 @@ async def test_a_cluster_of_the_second_release_is_renewed_and_taken_back_under_l
         assert load.contradictions() == []
         logs = "".join(map(cluster.log, cluster.names))
         assert not re.search("malformed|Traceback|the state on", logs)
+        refused = await asyncio.to_thread(kvctl, cluster, "cluster", "upgrade", asked="n1")
+        assert (refused.returncode, "n2 runs release 0.2.0" in refused.stderr) == (7, True)
+
+
+def test_keys_that_level_2_reserves_hold_up_an_upgrade_and_a_restore(tmp_path: Path) -> None:
+    backup, second = str(tmp_path / "backup"), {"PYTHONPATH": str(released(SECOND_RELEASE, tmp_path))}
+    with served_cluster(tmp_path, nodes=1, shards=1, environment=second) as old:
+        assert kvctl(old, "put", "_redis/mine", "1").returncode == 0
+        assert kvctl(old, "backup", "create", backup).returncode == 0
+        old.stop("n1")
+        old.environment.clear()
+        old.start()
+        old.wait_until_served(60)
+        refused = kvctl(old, "cluster", "upgrade")
+        assert (refused.returncode, "_redis/mine" in refused.stderr) == (7, True)
+        assert kvctl(old, "del", "_redis/mine").returncode == 0
+        assert kvctl(old, "cluster", "upgrade", "-o", "jsonl").stdout == '{"feature_level": 2}\n'
+        refused = kvctl(old, "backup", "restore", backup)
+        assert refused.returncode != 0
+        assert "the backup has the key _redis/mine" in refused.stderr
+        assert kvctl(old, "backup", "restore", "--abort").returncode == 0
+        assert kvctl(old, "put", "a", "1").returncode == 0
 
 
 def use_all_that_is_new(cluster: LocalCluster) -> None:

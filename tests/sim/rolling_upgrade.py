@@ -1,4 +1,4 @@
-"""Rolling upgrades during the faults. Some runs begin with a release that supports only feature level 0. Its
+"""Rolling upgrades during the faults. Some runs begin with a release of an earlier feature level. Its
 nodes are upgraded one by one and sometimes rolled back, and finally the cluster's level is raised.
 
 `ReleaseWatch` checks that a node of the old release receives nothing that it could not read.
@@ -34,9 +34,10 @@ class RollingUpgrade:
         self._rng = rng
         self.is_on = rng.random() < SHARE
         self._is_founded = self._upgrades_all = self._is_upgraded = False
+        self._old_level = rng.randrange(SUPPORTED) if self.is_on else SUPPORTED
         if self.is_on:
             for machine in self._cluster.machines.values():
-                machine.supported = 0
+                machine.supported = self._old_level
 
     def begin(self, fault_s: float) -> None:
         """Mix the releases during the first half of the faults, then finish the upgrade."""
@@ -49,7 +50,7 @@ class RollingUpgrade:
         """Choose the release to start. If the data directory refuses the old one, a later start retries."""
         if self._is_founded:
             goes_back = not self._faults.is_healing and self._rng.random() < BACK_SHARE
-            self._cluster.machines[name].supported = 0 if goes_back else SUPPORTED
+            self._cluster.machines[name].supported = self._old_level if goes_back else SUPPORTED
 
     def _upgrade_all(self) -> None:
         self._upgrades_all = True
@@ -106,7 +107,7 @@ class ReleaseWatch:
                 self._check_message(above, message, f"{who} gets")
             on_frame(source, lane, frame)
             meta = host.replicas.get(META_SHARD)
-            if meta is not None and meta.machine.applied > looked_at:
+            if NODE_PREFIX in above.meta_keys and meta is not None and meta.machine.applied > looked_at:
                 looked_at = meta.machine.applied
                 if meta.machine.query(["scan", *_NODES, {}])[0]:
                     self._fail(f"{who} has records that it does not know")

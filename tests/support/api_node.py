@@ -20,7 +20,7 @@ from multidict import CIMultiDict, CIMultiDictProxy
 from kvstore.config import Config, NodeConfig
 from kvstore.errors import KvError
 from kvstore.http.messages import Headers, Request, Response
-from kvstore.node.features import Features
+from kvstore.node.features import SUPPORTED, Features
 from kvstore.node.health import Check
 from kvstore.node.meta.access import Access
 from kvstore.node.meta.cluster_map import ClusterMap, ClusterSettings
@@ -291,7 +291,7 @@ class StubCluster:
         """The number of replicas that a leaving node still holds."""
         self.rebuild_role = "learner"
         self.moves: list[tuple[ShardId, NodeId, NodeId]] = []
-        self.level = 1
+        self.level = SUPPORTED
         self.recoveries: list[Recover] = []
 
     def epoch(self) -> int:

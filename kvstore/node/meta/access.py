@@ -24,6 +24,7 @@ from kvstore.node.meta.cluster_map import JOINING, ClusterMap
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.node.replication.router import Router
+from kvstore.reserved import reserved_at
 from kvstore.runtime.promises import Promise, sleep
 from kvstore.runtime.protocols import Runtime
 from kvstore.store.kv.ops import Item
@@ -67,6 +68,7 @@ class Access:
         self._pending_refresh: Promise[None] | None = None
         """The refresh that is scheduled but not yet sent. All requests that arrive meanwhile share it."""
         cluster_map.on_change.append(self.follow)
+        features.on_rise.append(self._forget_callers)
         self.follow()
 
     # ---- the copy --------------------------------------------------------------------------------
@@ -93,6 +95,10 @@ class Access:
             return
         if self.directory.mode != before.mode:
             self.refusals.clear(is_observed=self.directory.mode == OBSERVE)
+        self._forget_callers()
+
+    def _forget_callers(self) -> None:
+        """Rights follow from the users and roles, and from the prefixes that the feature level reserves."""
         self.callers.clear()
         for callback in self.on_change:
             callback()
@@ -129,7 +135,9 @@ class Access:
             return None
         is_observed = self.directory.mode == OBSERVE
         anonymous = EVERYTHING if is_observed else NOTHING
-        rights = anonymous if user is None else self.directory.rights_of(user)
+        rights = (
+            anonymous if user is None else self.directory.rights_of(user, reserved_at(self._features.level))
+        )
         found = Caller(
             user or "",
             rights,

@@ -122,7 +122,7 @@ class TestCluster:
         assert [each.release for each in rows] == [__version__] * 4  # type: ignore[attr-defined]
         row = wait(script, view_of(script).cluster())
         assert row.feature_level == SUPPORTED  # type: ignore[attr-defined]
-        assert row.feature_levels == {"n1": 1, "n2": 1, "n3": 1, "n4": None}  # type: ignore[attr-defined]
+        assert row.feature_levels == {"n1": 2, "n2": 2, "n3": 2, "n4": None}  # type: ignore[attr-defined]
 
     def test_a_shard_without_leader_makes_it_unavailable(self, script: Script) -> None:
         script.kill(N2, N3)

@@ -84,7 +84,7 @@ def test_the_ops_of_released_versions_run_where_they_always_did() -> None:
 
 def test_a_new_op_on_one_key_needs_only_a_struct_and_a_function(tablet: Tablet) -> None:
     class Touch(KeyOp, frozen=True, tag=99):
-        SPEC = Spec(level=2, result=RevisionResult)
+        SPEC = Spec(level=SUPPORTED + 1, result=RevisionResult)
 
     @applies(Touch)
     def apply_touch(batch: WriteBatch, op: Touch) -> Result:
@@ -94,7 +94,7 @@ def test_a_new_op_on_one_key_needs_only_a_struct_and_a_function(tablet: Tablet) 
         command = commands.encode(None, [Touch(b"a")])
         assert commands.check(command) == [[99, b"a"]]
         assert commands.grows(command)
-        assert commands.parts_of_level(2) == (99,)
+        assert commands.parts_of_level(SUPPORTED + 1) == (99,)
         assert tablet.run(Touch(b"a")) == [[OK, 0]]
         tablet.run(Prepare(b"t", tablet.clock_ms + 1000, [], [], [commands.put(b"a", b"")], [], None, False))
         assert tablet.run(Touch(b"a")) == [[LOCKED]]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from unittest.mock import patch
 
 import msgspec
@@ -9,8 +10,12 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore import __version__
+from kvstore.access.directory import EMPTY, ON, encode
+from kvstore.access.tokens import hash_of
 from kvstore.node.boot.identity import DataDirectory, DirectoryRefused
+from kvstore.node.features import ACCESS_KEY
 from kvstore.node.node import Node
+from kvstore.store import commands
 from kvstore.types import META_SHARD, NodeId
 from kvstore.wire import peer
 from tests.sim.script import N1, N2, N3, Script
@@ -52,13 +57,13 @@ def test_a_new_cluster_begins_at_its_release_and_has_a_record_of_every_node() ->
     script = Script()
     script.start()
     script.run(1.0)
-    assert levels(script) == [1, 1, 1]
+    assert levels(script) == [2, 2, 2]
     assert meta_keys(script) == [b"level", b"node/n1", b"node/n2", b"node/n3", b"settings"]
     (row,) = script.replica(N1, META_SHARD).machine.query(["gets", [b"node/n2"]])
     record = msgspec.json.decode(row[0])
     assert record["directory"] == script.process(N2).node.directory.identity.directory.hex()
     assert (record["client"], record["host"], record["release"]) == ("10.0.0.2:7400", "h2", __version__)
-    assert upgrade(script) == (200, {"feature_level": 1})
+    assert upgrade(script) == (200, {"feature_level": 2})
 
 
 def test_a_record_is_written_only_when_it_changes() -> None:
@@ -97,6 +102,40 @@ def test_keys_that_users_have_where_the_level_reserves_them_are_named(old: Scrip
     assert old.ask(N1, "PUT", "/v1/kv/_limits/mine", b"x").status == 400
 
 
+@pytest.mark.parametrize("key", ["_etcd/mine", "_redis/mine"])
+def test_the_prefixes_of_level_2_hold_ordinary_keys_until_it_is_reached(key: str) -> None:
+    script = Script()
+    for machine in script.cluster.machines.values():
+        machine.supported = 1
+    script.start()
+    for name in (N1, N2, N3):
+        upgrade_node(script, name, 2)
+    root, ann = users(script)
+    assert script.ask(N1, "PUT", f"/v1/kv/{key}", b"x", ann).status == 201
+    assert key.encode() in script.ask(N1, "GET", "/v1/kv?prefix=_", b"", ann).body
+    refusal = script.ask(N1, "POST", "/v1/cluster/upgrade", b"", root)
+    assert (refusal.status, msgspec.json.decode(refusal.body)["keys"]) == (409, [key])
+    assert script.ask(N1, "DELETE", f"/v1/kv/{key}", b"", ann).status == 200
+
+    assert script.ask(N1, "POST", "/v1/cluster/upgrade", b"", root).status == 200
+    assert script.ask(N1, "GET", f"/v1/kv/{key}", b"", ann).status == 403
+    refusal = script.ask(N1, "PUT", f"/v1/kv/{key}", b"x", root)
+    assert refusal.status == 400
+    assert b"cannot be written" in refusal.body
+
+
+def users(script: Script) -> list[dict[str, str]]:
+    """Turn authentication on. Return the headers of an administrator, and of a user of all ordinary keys."""
+    tokens = {name: f"kv_{name}.1_{'0' * 32}" for name in ("root", "ann")}
+    directory = EMPTY.with_role("root", ["admin"]).with_role("ann", ["read", "write"])
+    for name, token in tokens.items():
+        directory = directory.with_user(name, [name], {f"{name}.1": hash_of(token)})
+    command = commands.encode(None, [commands.put(ACCESS_KEY, encode(replace(directory, mode=ON)))])
+    script.process(N1).node.router.write(META_SHARD, command, False, math.inf)
+    script.run(2.0)
+    return [{"Authorization": f"Bearer {token}"} for token in tokens.values()]
+
+
 def test_a_node_that_does_not_answer_is_named(old: Script) -> None:
     for name in (N2, N3):
         upgrade_node(old, name)
@@ -126,7 +165,7 @@ def test_a_restarted_node_goes_by_the_level_before_its_replicas_are_open() -> No
     script.kill(N1)
     with patch.object(Node, "_settle", lambda node: None):
         script.restart(N1)
-    assert levels(script) == [1, 1, 1]
+    assert levels(script) == [2, 2, 2]
 
 
 def test_a_level_that_is_heard_of_before_the_replicas_are_open_reaches_the_disk_too(old: Script) -> None:

@@ -219,7 +219,7 @@ def test_changes_are_logged_with_user_and_address_and_without_secrets(
 def mixed_store(*grants: str) -> ApiNode:
     """Users' keys, interleaved with more than a page of reserved keys."""
     node = secured(ann=list(grants))
-    for kept in RESERVED_PREFIXES[:1] + RESERVED_PREFIXES[4:5]:
+    for kept in RESERVED_PREFIXES[:1] + RESERVED_PREFIXES[5:6]:
         for number in range(60):
             key = kept + b"%d" % number
             node.router._apply(
