@@ -23,7 +23,12 @@ class Reservation(NamedTuple):
     routes: str = ""
     """The routes that write these keys, if there are any."""
     purpose: str = ""
-    """If given, a put, a delete or a transaction is refused. Completes "such keys ..." in the error."""
+    """Completes "such keys ..." in the error message."""
+
+    @property
+    def is_protected(self) -> bool:
+        """Whether a put, a delete or a transaction is refused for these keys."""
+        return bool(self.routes or self.purpose)
 
 
 RESERVED: Final = {

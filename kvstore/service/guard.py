@@ -143,7 +143,7 @@ class Guard:
 
     def _protected(self) -> Iterable[bytes]:
         level = self._feature_level()
-        return (prefix for prefix, owner in RESERVED.items() if owner.purpose and owner.level <= level)
+        return (prefix for prefix, owner in RESERVED.items() if owner.is_protected and owner.level <= level)
 
 
 def check_duration(duration_ms: int, where: str, low_ms: int, high_ms: int) -> None:

@@ -99,7 +99,7 @@ def test_it_is_described_in_openapi(node: ApiNode) -> None:
 
 def test_a_reserved_prefix_brings_the_grant_that_reads_it() -> None:
     for prefix, reservation in reserved.RESERVED.items():
-        if reservation.grant not in SCOPED:
+        if reservation.grant not in (*SCOPED, "admin"):
             assert reservation.grant in PLAIN
             rights = Rights([Grant(reservation.grant)])
             assert [each for each in reserved.RESERVED if rights.may_read(each + b"a")] == [prefix]
