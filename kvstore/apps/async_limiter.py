@@ -7,12 +7,23 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvstore.apps.contact import ELECTION_S, SILENCE_S, ask
+from kvstore.apps.document_file import FilePath
 from kvstore.apps.following import AsyncBackgroundWatch, WatchCallbacks
-from kvstore.apps.shared_limits import Own, Prefetch, RequestKind, SharedLimits, check_cost
+from kvstore.apps.shared_limits import (
+    Own,
+    Prefetch,
+    RequestKind,
+    SharedLimits,
+    WithoutPolicies,
+    check_cost,
+    copy_of_policies,
+)
 from kvstore.apps.verdict import Verdict
+from kvstore.apps.waiting import AsyncQueues
 from kvstore.client import codec
 from kvstore.client.aio.client import AsyncClient
 from kvstore.client.aio.coalesce import Coalescer
@@ -35,21 +46,34 @@ class AsyncLimiter:
         verdict = await limiter.check(user="ann", endpoint="POST /api/x")
         if not verdict.allowed: ...                             # .retry_after .headers
 
-    It belongs to the event loop of its client, and stops when the client or the limiter is closed."""
+    It belongs to the event loop of its client, and stops when the client or the limiter is closed.
 
-    def __init__(self, kv: AsyncClient) -> None:
+    Args:
+        file: where the policies are saved, for a process that starts during an outage.
+        without_policies: what a check does in an outage if no policies were ever seen: "open" admits the
+            request, and "closed" rejects it. By default it raises Unavailable."""
+
+    def __init__(
+        self,
+        kv: AsyncClient,
+        *,
+        file: FilePath | None = None,
+        without_policies: WithoutPolicies | None = None,
+    ) -> None:
         if not isinstance(kv, AsyncClient):
             raise TypeError(f"expected an AsyncClient, not {type(kv).__name__}")
         self._driver = kv._driver
         self._coalescer = Coalescer(self._driver)
+        self._policies, self._without_policies = copy_of_policies(file), without_policies
         self._forked()
         copy = WatchCallbacks(self._on_change, self._forked, self._on_error)
         self._following = AsyncBackgroundWatch(kv, copy, prefix=LIMITS, snapshot=True)
 
     def _forked(self) -> None:
         """Create this process's state. A forked child must not spend its parent's allowances."""
-        self._limits = SharedLimits(claim_s)
+        self._limits = SharedLimits(claim_s, self._policies, self._without_policies)
         self._has_policies = asyncio.Event()
+        self._queues = AsyncQueues()
         self._tasks = set[asyncio.Task[None]]()
         """The tasks that fetch allowances in the background."""
         self._wait_until = 0.0
@@ -65,6 +89,15 @@ class AsyncLimiter:
     def is_in_contact(self) -> bool:
         """False if the cluster gave no verdict on the last check that was sent to it."""
         return self._limits.contact.is_healthy
+
+    @property
+    def has_policies(self) -> bool:
+        """Whether policies are known, from the cluster or from the file."""
+        return self._policies.was_read
+
+    def start(self) -> None:
+        """Follow the policies from now on, instead of from the first check on."""
+        self._following.start()
 
     async def close(self) -> None:
         """Stop the background tasks. The client stays open."""
@@ -99,10 +132,10 @@ class AsyncLimiter:
 
         Raises:
             InvalidArgument: an argument is invalid, or the cost is more than a policy can ever admit.
-            Unavailable: no node has answered since this limiter was created.
+            Unavailable: no node has answered since this limiter was created, and it has no fallback.
             RuntimeError: the running event loop is not the client's."""
         self._following.start()
-        if not self._has_policies.is_set():
+        if not self._has_policies.is_set() and not self._limits.contact.is_starting:
             await self._wait_for_policies()
         kind = self._limits.kind_of((user, key, ip, endpoint, tier), own)
         if cost != 1 or type(cost) is not int:
@@ -116,6 +149,25 @@ class AsyncLimiter:
                 # Yield, or a program that awaits nothing else would never receive the new allowance.
                 await asyncio.sleep(0)
         return verdict
+
+    async def acquire(
+        self,
+        *,
+        user: str | None = None,
+        key: str | None = None,
+        ip: str | None = None,
+        endpoint: str | None = None,
+        tier: str | None = None,
+        cost: int = 1,
+        timeout: Duration | None = None,
+    ) -> Verdict:
+        """Like `check`, but wait until the request is admitted, and then for a leaky bucket's delay.
+
+        Raises RateLimited as soon as it is clear that the request will not be admitted within `timeout`
+        seconds (None: no bound), or if a rate of 0 blocks it."""
+        self._following.start()
+        check = partial(self.check, user=user, key=key, ip=ip, endpoint=endpoint, tier=tier, cost=cost)
+        return await self._queues.acquire((user, key, ip, endpoint, tier), check, timeout)
 
     def check_here(
         self,

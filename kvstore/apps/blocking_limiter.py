@@ -6,12 +6,22 @@ import threading
 import time
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvstore.apps.contact import SILENCE_S, ask
+from kvstore.apps.document_file import FilePath
 from kvstore.apps.following import BackgroundWatch, WatchCallbacks
-from kvstore.apps.shared_limits import Prefetch, RequestKind, SharedLimits, check_cost
+from kvstore.apps.shared_limits import (
+    Prefetch,
+    RequestKind,
+    SharedLimits,
+    WithoutPolicies,
+    check_cost,
+    copy_of_policies,
+)
 from kvstore.apps.verdict import Verdict
+from kvstore.apps.waiting import Queues
 from kvstore.client import Client, codec
 from kvstore.client.batch import OnOutcome
 from kvstore.client.blocking.coalesce import Coalescer
@@ -28,24 +38,28 @@ if TYPE_CHECKING:
 
 class BlockingLimiter:
     """Checks requests against the cluster's policies (`kvctl limit apply`), which all processes share.
-    `Limiter(kv)` returns an instance of this class. It is thread-safe.
+    `Limiter(kv)` returns an instance. It is thread-safe, and takes the arguments of `AsyncLimiter`.
 
         limiter = Limiter(kv)
         verdict = limiter.check(user="ann", endpoint="POST /api/x")
         if not verdict.allowed: ...                             # .retry_after .headers"""
 
-    def __init__(self, kv: Client) -> None:
+    def __init__(
+        self, kv: Client, *, file: FilePath | None = None, without_policies: WithoutPolicies | None = None
+    ) -> None:
         if not isinstance(kv, Client):
             raise TypeError(f'expected a limit like "100/minute" or a Client, not {type(kv).__name__}')
         self._driver = kv._driver
         self._coalescer = Coalescer(self._driver)
+        self._policies, self._without_policies = copy_of_policies(file), without_policies
+        self._queues = Queues()
         self._forked()
         copy = WatchCallbacks(self._on_change, self._forked, self._on_error)
         self._following = BackgroundWatch(kv, copy, prefix=LIMITS, snapshot=True)
 
     def _forked(self) -> None:
         """Create this process's state. A forked child must not spend its parent's allowances."""
-        self._limits = SharedLimits(claim_s)
+        self._limits = SharedLimits(claim_s, self._policies, self._without_policies)
         self._lock = threading.Lock()
         """Guards `_limits`. It is never held during I/O."""
         self._has_policies = threading.Event()
@@ -65,7 +79,7 @@ class BlockingLimiter:
         """Charge the request to all policies that match it, or to none if one of them rejects it. Arguments
         and errors are those of `AsyncLimiter.check`."""
         self._following.start()
-        if not self._has_policies.is_set():
+        if not self._has_policies.is_set() and not self._limits.contact.is_starting:
             self._wait_for_policies()
         check_cost(cost)
         with self._lock:
@@ -77,6 +91,21 @@ class BlockingLimiter:
         for held, call in prefetch_calls:  # outside of the lock, so that other threads continue
             self._prefetch(held, call)
         return verdict or self._ask(kind, cost, self._driver.limit(timeout))
+
+    def acquire(
+        self,
+        *,
+        user: str | None = None,
+        key: str | None = None,
+        ip: str | None = None,
+        endpoint: str | None = None,
+        tier: str | None = None,
+        cost: int = 1,
+        timeout: Duration | None = None,
+    ) -> Verdict:
+        """Like `check`, but wait until the request is admitted. See `AsyncLimiter.acquire`."""
+        check = partial(self.check, user=user, key=key, ip=ip, endpoint=endpoint, tier=tier, cost=cost)
+        return self._queues.acquire((user, key, ip, endpoint, tier), check, timeout)
 
     def _ask(self, kind: RequestKind, cost: int, limit_s: float) -> Verdict:
         with self._lock:

@@ -24,7 +24,9 @@ ASK_GAP_S: Final = 1.0
 
 
 class Contact:
-    def __init__(self) -> None:
+    def __init__(self, *, is_starting: bool = False) -> None:
+        self.is_starting = is_starting
+        """The cluster has not answered yet and the caller has a fallback, so one failure is an outage."""
         self._failure_count = 0
         self._failing_since = 0.0
         self._ask_at = 0.0
@@ -45,17 +47,20 @@ class Contact:
 
     def timeout_s(self, now: float) -> float:
         """How long a request that begins now may wait for its verdict."""
+        if self.is_starting:
+            return SILENCE_S
         if not self._failure_count:
             return ELECTION_S
         return max(SILENCE_S, self._failing_since + ELECTION_S - now)
 
     def answered(self) -> None:
         self._failure_count = 0
+        self.is_starting = False
 
     def failed(self, asked_at: float, now: float) -> None:
         if not self._failure_count:
             self._failing_since = asked_at
-        self._failure_count += 1
+        self._failure_count += OUTAGE_FAILURES if self.is_starting else 1
         if self._failure_count >= OUTAGE_FAILURES:
             self._ask_at = max(self._ask_at, now + ASK_GAP_S)
 
@@ -83,6 +88,8 @@ def ask(
     try:
         effect = next(plan)
         while True:
+            if contact.is_starting and heard_at == start.now and not isinstance(effect, Send):
+                raise Unavailable("no node can be reached")
             event = yield effect
             now = event.now
             if event.reply is not None:

@@ -8,15 +8,23 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, overload
 
 from kvstore import forks
+from kvstore.apps import verdict
+from kvstore.apps.waiting import Queues
 from kvstore.errors import InvalidArgument
 from kvstore.limiter.algorithms import Verdict
 from kvstore.limiter.counters import Counters
+from kvstore.limiter.headers import PolicyVerdict
 from kvstore.limiter.policy import parse_limit
 
 if TYPE_CHECKING:
     from kvstore.apps.blocking_limiter import BlockingLimiter
+    from kvstore.apps.document_file import FilePath
+    from kvstore.apps.shared_limits import WithoutPolicies
     from kvstore.client import Client
+    from kvstore.client.arguments import Duration
 
+POLICY: Final = "local"
+"""The name of a local limit in headers and errors."""
 BYTES_MAX: Final = 64 << 20
 BYTES_MAX_LEAST: Final = 1 << 20
 HELD_S_MAX: Final = 1.0
@@ -59,14 +67,16 @@ class Limiter:
     def __new__(cls, limit: str | Mapping[str, Any], *, bytes_max: int = BYTES_MAX) -> Limiter: ...
 
     @overload
-    def __new__(cls, limit: Client) -> BlockingLimiter: ...  # type: ignore[misc] # deliberately not a Limiter
+    def __new__(  # type: ignore[misc] # deliberately not a Limiter
+        cls, limit: Client, *, file: FilePath | None = None, without_policies: WithoutPolicies | None = None
+    ) -> BlockingLimiter: ...
 
-    def __new__(cls, limit: Any, *, bytes_max: int = BYTES_MAX) -> Any:
+    def __new__(cls, limit: Any, *, bytes_max: int = BYTES_MAX, **options: Any) -> Any:
         if isinstance(limit, str | Mapping):
             return super().__new__(cls)
         from kvstore.apps.blocking_limiter import BlockingLimiter  # late, because it imports the client
 
-        return BlockingLimiter(limit)
+        return BlockingLimiter(limit, **options)
 
     def __init__(self, limit: str | Mapping[str, Any], *, bytes_max: int = BYTES_MAX) -> None:
         if bytes_max < BYTES_MAX_LEAST:
@@ -74,6 +84,7 @@ class Limiter:
         self._limit = parse_limit({"rate": limit} if isinstance(limit, str) else limit)
         self._guard = _Guard()
         self._counters = Counters(bytes_max, time.monotonic_ns, self._guard.lock, self._guard.pause)
+        self._queues = Queues()
 
     def allow(self, name: str = "", cost: int = 1) -> bool:
         """Return whether a request of `name` is within the limit, and if so count it."""
@@ -86,6 +97,19 @@ class Limiter:
         if cost != 1 or type(name) is not str:
             self._check(name, cost)
         return self._counters.charge(name, self._limit, cost)
+
+    def check(self, name: str = "", cost: int = 1) -> verdict.Verdict:
+        """Like `judge`, but returns the verdict as the cluster's limiters do, with the headers for HTTP."""
+        found = self.judge(name, cost)
+        judged = (PolicyVerdict(POLICY, self._limit, found),)
+        return verdict.Verdict(
+            found.allowed, found.retry_after_ms / 1000, found.delay_ms / 1000, False, judged
+        )
+
+    def acquire(self, name: str = "", cost: int = 1, *, timeout: Duration | None = None) -> verdict.Verdict:
+        """Wait until the request is admitted, and then for a leaky bucket's delay. Raises RateLimited as soon
+        as it is clear that it will not be admitted within `timeout` seconds (None: no bound)."""
+        return self._queues.acquire(name, lambda: self.check(name, cost), timeout)
 
     def reset(self, name: str = "") -> None:
         """Reset the counter of `name`."""

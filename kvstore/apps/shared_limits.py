@@ -7,12 +7,13 @@ import time
 from collections.abc import Callable, Mapping
 from functools import lru_cache
 from threading import Lock
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, Literal, TypeVar, get_args
 
 import msgspec
 
 from kvstore.apps.contact import ASK_GAP_S, Contact
 from kvstore.apps.document_copy import DocumentCopy
+from kvstore.apps.document_file import FilePath
 from kvstore.apps.limit_requests import take
 from kvstore.apps.verdict import Verdict
 from kvstore.client import arguments
@@ -22,8 +23,8 @@ from kvstore.errors import InvalidArgument, Unavailable
 from kvstore.limiter import algorithms
 from kvstore.limiter.allowance import Allowance, life_ms, outstanding_limit
 from kvstore.limiter.counters import Counters
-from kvstore.limiter.headers import PolicyVerdict
-from kvstore.limiter.limit import RATE_MAX, Algorithm, Limit
+from kvstore.limiter.headers import PolicyVerdict, never_passes
+from kvstore.limiter.limit import RATE_MAX, Algorithm, Block, Limit
 from kvstore.limiter.matching import Match, Rule, matches
 from kvstore.limiter.policy import ALGORITHMS, OwnLimit, parse_policy
 from kvstore.limiter.subject import caller
@@ -34,6 +35,7 @@ KINDS_MAX: Final = 20_000
 OUTAGE_BYTES_MAX: Final = 16 << 20
 """The memory limit of one policy's local counters, which are used during an outage."""
 
+_CLOSED: Final = Verdict(False, ASK_GAP_S, is_outage=True)
 _OWN: Final = ""
 """The key of the local counters of limits that are passed with a check. No policy can have this name."""
 PREFETCH_MIN: Final = 20
@@ -43,6 +45,7 @@ theirs."""
 Identities = tuple[str | None, str | None, str | None, str | None, str | None]
 """user, key, ip, endpoint, tier"""
 Own = tuple[OwnLimit, ...]
+WithoutPolicies = Literal["open", "closed"]
 _IDENTITIES: Final = ("user", "key", "ip", "endpoint", "tier")
 
 K = TypeVar("K")
@@ -119,11 +122,12 @@ class Prefetch:
 class RequestKind:
     """The cached state for all requests with the same caller, endpoint and tier."""
 
-    __slots__ = ("fields", "last", "matches", "prefetches")
+    __slots__ = ("fields", "last", "matches", "prefetches", "shadows")
 
     def __init__(self, fields: dict[str, Any], matches: list[Match], prefetches: list[Prefetch]) -> None:
         self.fields = fields
-        self.matches = matches
+        self.matches = [each for each in matches if not each.is_shadow]
+        self.shadows = [each for each in matches if each.is_shadow]
         self.prefetches = prefetches
         """One for each match. Empty if any matching policy must be checked at the cluster for each
         request."""
@@ -131,11 +135,26 @@ class RequestKind:
         """The cluster's last verdict that allowed such a request."""
 
 
+def copy_of_policies(file: FilePath | None) -> DocumentCopy[Rule]:
+    return DocumentCopy(LIMITS, _parse_rule, keeps_last_readable=False, file=file)
+
+
 class SharedLimits:
-    def __init__(self, clock_s: Callable[[], float]) -> None:
-        """`clock_s` must be monotonic, and keep running while the machine is suspended."""
-        self.contact = Contact()
-        self._policies = DocumentCopy(LIMITS, _parse_rule, keeps_last_readable=False)
+    def __init__(
+        self,
+        clock_s: Callable[[], float],
+        policies: DocumentCopy[Rule],
+        without_policies: WithoutPolicies | None,
+    ) -> None:
+        """`clock_s` must be monotonic, and keep running while the machine is suspended. `policies` may hold
+        those of a file or of the parent process, which are used only in an outage."""
+        if without_policies not in (None, *get_args(WithoutPolicies)):
+            raise InvalidArgument(
+                f'without_policies must be "open" or "closed", got {without_policies!r:.80}'
+            )
+        self.contact = Contact(is_starting=policies.was_read or without_policies is not None)
+        self._policies = policies
+        self._without_policies = without_policies
         self._is_followed = False
         """Whether changes of the policies are arriving."""
         self._clock_s = clock_s
@@ -159,6 +178,8 @@ class SharedLimits:
         """Apply a change of the policies."""
         self._policies.apply(change)
         self._is_followed |= isinstance(change, Resynced)
+        if self.contact.is_starting:
+            self.contact.answered()
         self._kinds.clear()
         self._prefetches.clear()
         for name in self._outage_counters.keys() - self._policies.documents.keys() - {_OWN}:
@@ -198,9 +219,10 @@ class SharedLimits:
         return RequestKind(fields, found, [each for each in prefetches if each] if all(prefetches) else [])
 
     def _prefetch_for(self, match: Match) -> Prefetch | None:
-        """Returns None if the policy does not allow prefetching."""
+        """Returns None if the policy does not allow prefetching. A shadow policy never does, because its
+        report must be exact."""
         prefetch = self._policies.documents[match.policy].policy.prefetch
-        if outstanding_limit(match.limit, prefetch) is None:
+        if match.is_shadow or outstanding_limit(match.limit, prefetch) is None:
             return None
         held = self._prefetches.get((match.policy, match.subject))
         if held is None:
@@ -219,7 +241,7 @@ class SharedLimits:
             if not verdict.allowed:
                 return verdict
         if not kind.prefetches:
-            is_free = not kind.matches and self._knows_policies
+            is_free = not kind.matches and not kind.shadows and self._knows_policies
             return kind.last if is_free else None
         short = []
         for each in kind.prefetches:
@@ -273,6 +295,9 @@ class SharedLimits:
             answer.get("delay_ms", 0) / 1000,
             False,
             verdicts,
+            tuple(each["policy"] for each in answer["shadow"] if not each["allowed"])
+            if "shadow" in answer
+            else (),
         )
         if not is_allowed:
             return verdict
@@ -287,7 +312,7 @@ class SharedLimits:
             name, rate, remaining = each["policy"], each["limit"], each["remaining"]
             rule = self._policies.documents.get(name)
             period_ms = each.get("period_ms") or (rule and rule.limit.period_ms)
-            if not period_ms or not rate:
+            if not period_ms or rate is None:
                 continue
             is_refused = not answer["allowed"] and (name == answer.get("policy") or remaining < cost)
             after_ms = answer.get("retry_after_ms", 0) if is_refused else 0
@@ -311,13 +336,30 @@ class SharedLimits:
 
     def decide_in_outage(self, kind: RequestKind, cost: int) -> Verdict:
         """Return the verdict that the policies' `on_outage` settings give. Raises Unavailable if the policies
-        have never been read."""
-        if not self._policies.was_read:
-            raise Unavailable("no node has answered yet, and the policies are not known")
+        have never been read, and the caller has not said what to do without them."""
+        if not self._policies.was_read and self._without_policies != "open":
+            if self._without_policies is None:
+                raise Unavailable("no node has answered yet, and the policies are not known")
+            return _CLOSED
+        for name, _, limit, *_ in kind.matches:
+            if not limit.rate:  # a block needs no counter, so it holds whatever `on_outage` says
+                return Verdict(
+                    False, limit.period_ms / 1000, judged=(PolicyVerdict(name, limit, never_passes(limit)),)
+                )
         if any(self._on_outage(each) == "closed" for each in kind.matches):
-            return Verdict(False, ASK_GAP_S, is_outage=True)
+            return _CLOSED
         self._outage_ms = self.clock_ms()
-        return self._charge_counters(kind.matches, cost)
+        verdict = self._charge_counters(kind.matches, cost)
+        if not (kind.shadows and verdict.allowed):
+            return verdict
+        names = tuple(each.policy for each in kind.shadows if self._would_refuse(each, cost))
+        return msgspec.structs.replace(verdict, would_refuse=names)
+
+    def _would_refuse(self, shadow: Match, cost: int) -> bool:
+        """Charge a shadow policy in an outage, and return whether it would have rejected the request."""
+        if not shadow.limit.rate or self._on_outage(shadow) == "closed":
+            return True
+        return not self._charge_counters([shadow], cost).allowed
 
     def _charge_counters(self, found: list[Match], cost: int) -> Verdict:
         """Charge all local counters, or none if one of them rejects the request."""
@@ -335,7 +377,7 @@ class SharedLimits:
     ) -> Verdict:
         verdicts = []
         for each in found:
-            if self._on_outage(each) != "local":
+            if self._on_outage(each) != "local" or not each.limit.rate:
                 continue
             name, subject = (_OWN, f"{each.policy}\0{each.subject}") if each.is_own else each[:2]
             counters = self._outage_counters.get(name)
@@ -380,7 +422,7 @@ def _document_of(own: OwnLimit) -> dict[str, Any]:
 @lru_cache(4096)
 def _shown(rate: int, period_ms: int) -> Limit:
     """Return a limit that only carries the numbers for the response headers."""
-    return Limit(Algorithm.FIXED_WINDOW, rate, period_ms)
+    return (Limit if rate else Block)(Algorithm.FIXED_WINDOW, rate, period_ms)
 
 
 def check_cost(cost: Any) -> int:

@@ -22,6 +22,13 @@ class Verdict(msgspec.Struct, frozen=True):
     """True if the request was rejected because the cluster is unreachable, as with `on_outage: closed`."""
     judged: tuple[PolicyVerdict, ...] = ()
     """The verdict of each policy that matches the request."""
+    would_refuse: tuple[str, ...] = ()
+    """The shadow policies that would have rejected this allowed request."""
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether a rate of 0 rejected the request, so that waiting does not help."""
+        return any(not each.limit.rate for each in self.judged)
 
     @property
     def policy(self) -> str | None:

@@ -76,6 +76,8 @@ def _wrong_in_store(parsed: Settings) -> Iterator[tuple[str, str]]:
             yield "store_tls", "expected addresses in store, with https:// or without a scheme"
         if parsed.store_tls.key is not None and parsed.store_tls.certificate is None:
             yield "store_tls", "expected the certificate that belongs to the key"
+    if not addresses and (parsed.policies_file is not None or parsed.without_policies != "open"):
+        yield "store", "expected addresses, because policies_file or without_policies is set"
     if parsed.store_token is not None and id_of(parsed.store_token) is None:
         yield "store_token", "expected a token like kv_..., as `kvctl user add` prints it"
 

@@ -11,9 +11,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from kvstore.apps.document_file import DocumentFile
 from kvstore.config import ConfigError
+from kvstore.errors import InvalidArgument
 from kvstore.gateway.reading import parse
 from kvstore.gateway.settings import Settings
+from kvstore.reserved import LIMITS
 from kvstore.tls.certificates import Certificate, CertificateError, PemFiles, client_context, client_dates
 from kvstore.tls.dates import Dates
 
@@ -39,6 +42,7 @@ class Loaded(NamedTuple):
     """The certificate that callers see."""
     store_tls: ssl.SSLContext | None
     store_dates: Dates | None
+    policies_file: str | None = None
 
 
 def load(source: Source) -> Loaded:
@@ -50,7 +54,9 @@ def load(source: Source) -> Loaded:
     if (path := _keys_file(settings)) is not None:
         jwks = _content(path, name, "jwt.keys")
         settings = _check_jwks(settings, path, jwks)
-    return Loaded(settings, content, jwks, _certificate(settings), *_store_tls(settings))
+    return Loaded(
+        settings, content, jwks, _certificate(settings), *_store_tls(settings), _policies_file(settings)
+    )
 
 
 def _check_jwks(settings: Settings, path: str, jwks: bytes) -> Settings:
@@ -66,6 +72,17 @@ def _check_jwks(settings: Settings, path: str, jwks: bytes) -> Settings:
         return settings
     problem = f"jwt.keys: {path}: {verifier.problem}"
     return msgspec.structs.replace(settings, ineffective=(*settings.ineffective, problem))
+
+
+def _policies_file(settings: Settings) -> str | None:
+    if settings.policies_file is None:
+        return None
+    path = _resolved(settings, settings.policies_file)
+    try:
+        DocumentFile(path, LIMITS).load()
+    except InvalidArgument as error:
+        raise ConfigError(settings.file, "policies_file", error.detail) from None
+    return path
 
 
 def _certificate(settings: Settings) -> Certificate | None:

@@ -20,6 +20,7 @@ _LISTS: Final = ("store", "trusted_proxies", "jwt.algorithms")
 _TEXTS: Final = (
     *("listen", "admin", "auth", "address_limit", "passport_keys", "store_token"),
     *("jwt.issuer", "jwt.audience", "jwt.keys"),
+    *("policies_file", "without_policies"),
     *("tls.certificate", "tls.key", "store_tls.ca", "store_tls.certificate", "store_tls.key"),
 )
 _SETTABLE: Final = {path.replace(".", "_"): path for path in (*_TEXTS, *_LISTS, "routes")}

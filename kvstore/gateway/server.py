@@ -72,7 +72,10 @@ class Server:
         self._wall_s = wall_s = time.time  # noqa: TID251 - for expiry dates and log lines
         self._certificates = GatewayCertificates(loaded.certificate, loaded.store_dates)
         endpoints = loaded.settings.store_endpoints
-        self._store = Store(endpoints, loaded.settings.store_token, loaded.store_tls) if endpoints else None
+        in_outage = loaded.policies_file, loaded.settings.without_policies
+        self._store = (
+            Store(endpoints, loaded.settings.store_token, loaded.store_tls, *in_outage) if endpoints else None
+        )
         self._parts = Parts(
             registry=Registry(loop),
             bodies=BodyHolder(),
@@ -214,7 +217,16 @@ class Server:
     def _warnings(self) -> list[str]:
         settings = self._loaded.settings
         found = settings.warnings()
-        for name in ("listen", "tls", "admin", "store", "store_tls", "store_token"):
+        for name in (
+            "listen",
+            "tls",
+            "admin",
+            "store",
+            "store_tls",
+            "store_token",
+            "policies_file",
+            "without_policies",
+        ):
             if getattr(settings, name) != getattr(self._started_with, name):
                 found.append(f"{name} has changed, which needs a restart")
         return found
@@ -229,7 +241,9 @@ class Server:
             if not target.breaker.is_closed:
                 warnings.append(f"{target.url} has failed too often and gets no requests")
         if self._parts.limits is not None and not self._parts.limits.knows_policies:
-            warnings.append("the store has not answered since the start: shared rate limits are not enforced")
+            is_open = self._started_with.without_policies == "open"
+            effect = "shared rate limits are not enforced" if is_open else "requests are refused"
+            warnings.append(f"the store has not answered since the start: {effect}")
         if self._keys.problem and self._keys.are_loaded:
             warnings.append(f"the JWT keys could not be refreshed: {self._keys.problem}")
         checks = {

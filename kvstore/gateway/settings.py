@@ -105,6 +105,10 @@ class Settings(SettingsGroup, frozen=True):
     store_tls: StoreTlsSettings | None = None
     store_token: str | None = None
     """Authenticates the gateway to the store."""
+    policies_file: str | None = None
+    """Where the rate limit policies are saved, for a start during an outage of the store."""
+    without_policies: Literal["open", "closed"] = "open"
+    """Whether requests pass in an outage if no policies were ever seen."""
     trusted_proxies: tuple[str, ...] = ()
     address_limit: str | None = None
     """Rate limit per IP address within this process, like "100/second"."""

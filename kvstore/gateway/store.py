@@ -10,6 +10,7 @@ from typing import Any, Final, TypeVar
 
 from kvstore.apps.async_limiter import AsyncLimiter
 from kvstore.apps.near_caches import AsyncNearCache
+from kvstore.apps.shared_limits import WithoutPolicies
 from kvstore.client.aio.client import AsyncClient
 from kvstore.errors import Denied, KvError, RateLimited
 from kvstore.gateway import tokens
@@ -31,11 +32,17 @@ T = TypeVar("T")
 
 class Store:
     def __init__(
-        self, addresses: Sequence[str], token: str | None = None, tls: ssl.SSLContext | None = None
+        self,
+        addresses: Sequence[str],
+        token: str | None = None,
+        tls: ssl.SSLContext | None = None,
+        policies_file: str | None = None,
+        without_policies: WithoutPolicies = "open",
     ) -> None:
         self.kv = AsyncClient(*addresses, token=token, tls=tls)
         self.tokens = AsyncNearCache(self.kv, prefix=tokens.PREFIX, capacity=TOKENS_MAX, outage=TOKENS_OUTAGE)
-        self.limiter = AsyncLimiter(self.kv)
+        self.limiter = AsyncLimiter(self.kv, file=policies_file, without_policies=without_policies)
+        self._saves_policies = policies_file is not None
         self._tasks = set[asyncio.Task[Any]]()
         self._failures = FailureLog(log)
 
@@ -66,6 +73,8 @@ class Store:
     async def watch_health(self) -> None:
         """Log when an outage of the store begins and ends, until cancelled. Requests may not reveal an
         outage, because known tokens are verified from the cache."""
+        if self._saves_policies:  # also a gateway without requests keeps its file up to date
+            self.limiter.start()
         earlier = ""
         while True:
             await asyncio.sleep(HEALTH_S)

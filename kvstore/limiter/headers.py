@@ -21,6 +21,11 @@ class PolicyVerdict(NamedTuple):
     verdict: Verdict
 
 
+def never_passes(limit: Limit) -> Verdict:
+    """The verdict on a request that even an unused counter would refuse, as under a rate of 0."""
+    return Verdict(False, 0, limit.period_ms, limit.period_ms, 0)
+
+
 def headers_of(evaluated: Sequence[PolicyVerdict]) -> dict[str, str]:
     """The headers for an allowed or refused request. Empty if no policy limits the request."""
     tightest = tightest_of(evaluated)

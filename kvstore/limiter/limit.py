@@ -63,6 +63,13 @@ class Limit(msgspec.Struct, frozen=True):
         return self.rate == RATE_MAX
 
 
+class Block(Limit, frozen=True):
+    """A rate of 0. It refuses every request without a counter, and is never sent to a shard."""
+
+    def __post_init__(self) -> None:
+        assert self.rate == 0
+
+
 def unpack_limit(packed: bytes) -> Limit:
     """Decodes `Limit.packed`, which may be followed by the rest of a state."""
     algorithm, revision, rate, period_ms, burst = _HEAD.unpack_from(packed)

@@ -22,6 +22,7 @@ class Match(NamedTuple):
     limit: Limit
     is_own: bool = False
     """True for a limit that was given in the check itself and belongs to no stored policy."""
+    is_shadow: bool = False
 
     @property
     def home(self) -> str:
@@ -65,7 +66,7 @@ class Rule:
             if name is None:
                 return None
             names.append(name)
-        return Match(self.name, "\0".join(names), limit)
+        return Match(self.name, "\0".join(names), limit, False, self.policy.is_shadow)
 
     def _covering(self, endpoint: str | None) -> Pattern | None:
         if endpoint is not None:

@@ -15,7 +15,7 @@ import msgspec
 
 from kvstore.documents import check_fields, check_name, refuse, share_of, shown
 from kvstore.errors import InvalidArgument
-from kvstore.limiter.limit import BUCKETS, PERIOD_MS_MAX, RATE_MAX, Algorithm, Limit
+from kvstore.limiter.limit import BUCKETS, PERIOD_MS_MAX, RATE_MAX, Algorithm, Block, Limit
 from kvstore.limiter.subject import IDENTITIES, IdentityKind, hashed_key
 from kvstore.patterns import Pattern, problems_of
 from kvstore.units import period_ms_of
@@ -29,6 +29,8 @@ LOG_COST_MAX: Final = 100
 BURST_MS_MIN: Final = 50
 """A bucket must hold at least this many milliseconds of its rate, because a node evaluates all requests that
 arrive together at the same clock value."""
+BLOCK_PERIOD_MS: Final = 60_000
+"""The period of `rate: 0` if none is given. Blocked callers are told to retry after one period."""
 ENDPOINTS_MAX: Final = 1000
 RATES_MAX: Final = 10_000
 STORAGE_NAME: Final = "limits"
@@ -46,6 +48,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
     endpoints: tuple[str, ...] = ()
     """The patterns of the endpoints that the policy applies to. Empty means all endpoints."""
     rate: int
+    """0 blocks, here and in `rates`."""
     period_ms: int
     algorithm: Algorithm = Algorithm.SLIDING_LOG
     burst: int = 0
@@ -54,11 +57,18 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
     """Overrides of `rate`, keyed by `user:`, `key:`, `ip:` (a network) or `tier:`. None means unlimited."""
     on_outage: OnOutage = "local"
     prefetch: float = 0.0
+    is_shadow: bool = False
+    """The policy counts and reports, but never refuses or delays a request."""
 
     def limit(self, revision: int, rate: int | None = None) -> Limit:
         """The policy's limit. If another `rate` is given, the burst is scaled in proportion."""
-        rate = rate or self.rate
-        burst = min(RATE_MAX, -(-self.burst * rate // self.rate))
+        rate = self.rate if rate is None else rate
+        if not rate:
+            return Block(self.algorithm, 0, self.period_ms, 0, revision)
+        if self.rate:
+            burst = min(RATE_MAX, -(-self.burst * rate // self.rate))
+        else:
+            burst = max(rate, _least_burst(rate, self.period_ms)) if self.algorithm in BUCKETS else 0
         return Limit(self.algorithm, rate, self.period_ms, burst, revision)
 
 
@@ -80,19 +90,32 @@ def parse_new_policy(document: Any, at: str = "") -> Policy:
 
 
 def parse_policy(document: Any, at: str = "") -> Policy:
-    fields = _Fields(document, at, ("by", "endpoints", *_NUMBERS, "rates", "on_outage", "prefetch"))
-    rate, period_ms, algorithm, burst = _numbers(fields)
+    fields = _Fields(document, at, ("by", "endpoints", *_NUMBERS, "rates", "on_outage", "prefetch", "shadow"))
+    rate, period_ms, algorithm, burst = _numbers(fields, rate_min=0)
+    rates = _rates(fields, algorithm)
+    if not period_ms and any(rates.values()):
+        fields.required("period")
     return Policy(
         by=_by(fields),
         endpoints=_endpoints(fields),
         rate=rate,
-        period_ms=period_ms,
+        period_ms=period_ms or BLOCK_PERIOD_MS,
         algorithm=algorithm,
         burst=burst,
-        rates=_rates(fields, algorithm),
+        rates=rates,
         on_outage=fields.word("on_outage", get_args(OnOutage), "local"),
         prefetch=_prefetch(fields, algorithm),
+        is_shadow=_shadow(fields),
     )
+
+
+def levels_needed(document: Mapping[str, Any]) -> dict[str, int]:
+    """The parts of a stored policy that need a feature level above that of policies themselves."""
+    is_used = {
+        "shadow": "shadow" in document,
+        "rate: 0": 0 in (document["rate"], *document.get("rates", {}).values()),
+    }
+    return {part: 2 for part in is_used if is_used[part]}
 
 
 def document_of(policy: Policy) -> dict[str, Any]:
@@ -108,11 +131,12 @@ def document_of(policy: Policy) -> dict[str, Any]:
         "rates": dict(policy.rates),
         "on_outage": policy.on_outage,
         "prefetch": policy.prefetch,
+        "shadow": policy.is_shadow,
     }
     return {
         name: value
         for name, value in document.items()
-        if value not in ([], {}) and (name, value) != ("burst", 0)
+        if value not in ([], {}) and (name, value) not in (("burst", 0), ("shadow", False))
     }
 
 
@@ -206,27 +230,35 @@ class _Fields:
 _NUMBERS: Final = ("rate", "period", "algorithm", "burst")
 
 
-def _numbers(fields: _Fields) -> tuple[int, int, Algorithm, int]:
-    """Returns rate, period, algorithm and burst. The period may be part of the rate: `rate: 100/minute`."""
+def _numbers(fields: _Fields, rate_min: int = 1) -> tuple[int, int, Algorithm, int]:
+    """Returns rate, period, algorithm and burst. The period may be part of the rate: `rate: 100/minute`. It
+    is 0 if a rate of 0 has none."""
     algorithm = ALGORITHMS[fields.word("algorithm", tuple(ALGORITHMS), "sliding-log")]
     given = fields.required("rate")
     both = _RATE.fullmatch(given) if isinstance(given, str) else None
     if both is not None:
         if fields.given.get("period") is not None:
             fields.refuse("period", f"left out where rate is {given!r}")
-        rate, period_ms = _rate(fields, "rate", both[1], algorithm), _period_ms(fields, "rate", both[2])
+        rate = _rate(fields, "rate", both[1], algorithm, rate_min)
+        period_ms = _period_ms(fields, "rate", both[2])
     else:
-        rate, period_ms = _rate(fields, "rate", given, algorithm), _period_ms(fields)
-    if algorithm not in BUCKETS:
+        rate = _rate(fields, "rate", given, algorithm, rate_min)
+        period_ms = _period_ms(fields) if rate or fields.given.get("period") is not None else 0
+    if algorithm not in BUCKETS or not rate:
         if fields.given.get("burst") is not None:
-            fields.refuse("burst", "left out: only token-bucket and leaky-bucket take it")
+            reason = "only token-bucket and leaky-bucket take it" if rate else "a rate of 0 admits nothing"
+            fields.refuse("burst", f"left out: {reason}")
         return rate, period_ms, algorithm, 0
-    least = min(RATE_MAX, -(-BURST_MS_MIN * rate // period_ms))
+    least = _least_burst(rate, period_ms)
     return rate, period_ms, algorithm, fields.integer("burst", max(rate, least), least, RATE_MAX)
 
 
-def _rate(fields: _Fields, name: str, value: Any, algorithm: Algorithm) -> int:
-    rate = fields.whole(name, value, 1, RATE_MAX)
+def _least_burst(rate: int, period_ms: int) -> int:
+    return min(RATE_MAX, -(-BURST_MS_MIN * rate // period_ms))
+
+
+def _rate(fields: _Fields, name: str, value: Any, algorithm: Algorithm, rate_min: int = 0) -> int:
+    rate = fields.whole(name, value, rate_min, RATE_MAX)
     if algorithm is Algorithm.SLIDING_LOG and rate > LOG_RATE_MAX:
         fields.refuse(
             name, f"at most {LOG_RATE_MAX} with sliding-log (sliding-counter and buckets take more)", value
@@ -313,6 +345,13 @@ def _prefetch(fields: _Fields, algorithm: Algorithm) -> float:
     if share and algorithm is Algorithm.LEAKY_BUCKET:
         fields.refuse("prefetch", "0 with leaky-bucket, which delays each request individually")
     return share
+
+
+def _shadow(fields: _Fields) -> bool:
+    given = fields.given.get("shadow")
+    return (
+        bool(given) if given is None or isinstance(given, bool) else fields.refuse("shadow", "true or false")
+    )
 
 
 def _listed(given: Any) -> list[Any]:

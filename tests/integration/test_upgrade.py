@@ -5,13 +5,17 @@ from __future__ import annotations
 import asyncio
 import re
 import subprocess
+import sys
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
+from urllib.error import HTTPError
 from urllib.request import urlopen
 
 import pytest
 import yaml
 
+from chaos.targets.local import free_ports
 from kvstore import __version__
 from kvstore.apps import Experiments, SharedCache
 from kvstore.client import Client
@@ -190,6 +194,69 @@ def test_keys_that_level_2_reserves_hold_up_an_upgrade_and_a_restore(tmp_path: P
         assert "the backup has the key _redis/mine" in refused.stderr
         assert kvctl(old, "backup", "restore", "--abort").returncode == 0
         assert kvctl(old, "put", "a", "1").returncode == 0
+
+
+OLD_PROGRAM = """
+import sys
+from kvstore.apps import Limiter
+from kvstore.client import Client
+
+limiter = Limiter(Client(sys.argv[1]))
+for path in sys.stdin:
+    verdict = limiter.check(ip="10.0.0.1", endpoint=f"GET {path.strip()}")
+    print(200 if verdict.allowed else verdict.status, flush=True)
+"""
+
+
+def test_limiters_and_gateways_of_the_second_release_obey_a_block_and_no_shadow(tmp_path: Path) -> None:
+    (place := tmp_path / "release").mkdir()
+    released(SECOND_RELEASE, place)
+    with ExitStack() as stack:
+        cluster = stack.enter_context(served_cluster(tmp_path, nodes=1, shards=1))
+        kv = stack.enter_context(Client(node := cluster.client["n1"]))
+        tried = {"by": "ip", "rate": "1/hour", "shadow": True, "on_outage": "closed", "prefetch": 0.5}
+        kv.fetch("PUT", "/v1/limits/policies/tried", tried)
+        kv.fetch("PUT", "/v1/limits/policies/retired", {"by": "all", "endpoints": "/v0", "rate": 0})
+
+        def start(*arguments: str, **pipes: int) -> subprocess.Popen[str]:
+            process = subprocess.Popen([sys.executable, *arguments], cwd=place, text=True, **pipes)
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            return process
+
+        listen, admin = (f"127.0.0.1:{port}" for port in free_ports(2))
+        settings = {"listen": listen, "admin": admin, "store": [node], "auth": "none"}
+        # The gateway's own admin port stands in for a service.
+        settings |= {
+            "backends": {"b": {"urls": [f"http://{admin}"]}},
+            "routes": [{"match": "/*", "backend": "b"}],
+        }
+        (place / "gateway.yaml").write_text(yaml.safe_dump(settings))
+        start("-m", "kvstore.gateway", "--config", "gateway.yaml")
+        program = start("-c", OLD_PROGRAM, node, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+
+        def through_gateway(path: str) -> int | None:
+            try:
+                with urlopen(f"http://{listen}{path}") as response:
+                    return response.status
+            except HTTPError as error:
+                with error:
+                    return error.code
+            except OSError:
+                return None
+
+        def statuses(path: str) -> set[int | None]:
+            print(*[path] * 3, sep="\n", file=program.stdin, flush=True)
+            return {
+                each for _ in range(3) for each in (int(program.stdout.readline()), through_gateway(path))
+            }
+
+        cluster.wait_until(lambda: through_gateway("/livez") == 200, 60, "the gateway does not serve")
+        assert (statuses("/livez"), statuses("/v0")) == ({200}, {429})
+        counted = kv.fetch("POST", "/v1/limits/peek", {"policy": "tried", "subject": "ip:10.0.0.1"})
+        assert counted["limits"][0]["remaining"] == 0
+        cluster.kill("n1")
+        assert statuses("/livez") == {200}
 
 
 def use_all_that_is_new(cluster: LocalCluster) -> None:

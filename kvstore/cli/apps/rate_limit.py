@@ -107,6 +107,9 @@ def _show(settings: Settings, verdict: dict[str, Any]) -> None:
         settings.show(verdict)
         return
     rows = verdict.pop("limits")
+    for each in verdict.pop("shadow", ()):
+        opinion = f"would allow, {each['remaining']} remaining" if each["allowed"] else "would refuse"
+        verdict[f"shadow {each['policy']}"] = opinion
     output.facts(verdict)
     if rows:
         columns = ("policy", "limit", "remaining", "reset_ms")

@@ -4,7 +4,7 @@ from kvstore import reserved
 from kvstore.extensions.extension import Extension, Metric
 from kvstore.extensions.limits import http, run, service
 from kvstore.extensions.limits.policies import load_rule
-from kvstore.limiter.policy import document_of, parse_new_policy
+from kvstore.limiter.policy import document_of, levels_needed, parse_new_policy
 from kvstore.service.document_kind import DocumentKind
 from kvstore.store.counters.ops import CHARGE
 
@@ -18,6 +18,7 @@ EXTENSION = Extension(
         load=load_rule,
         keeps_last_readable=False,
         count_max=lambda limits: limits.policies_max,
+        levels_needed=levels_needed,
     ),
     schema=http.Policy,
     service=service.RateLimits,
@@ -26,7 +27,8 @@ EXTENSION = Extension(
     metrics=(
         Metric(
             "kv_limit_checks_total",
-            "Verdicts of rate limits. The policy is empty for limits that are given in the check itself.",
+            "Verdicts of rate limits. The policy is empty for limits that are given in the check itself. A "
+            "shadow policy has would_refuse in place of refused.",
             ("policy", "verdict"),
             lambda limits: limits.verdict_counts,
         ),

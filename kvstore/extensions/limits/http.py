@@ -34,6 +34,7 @@ class Policy(Numbers, total=False):
     rates: dict[str, int | str | None]
     on_outage: OnOutage
     prefetch: float | str
+    shadow: bool
 
 
 class Check(OneCheck, kw_only=True):
@@ -53,6 +54,13 @@ class CheckedLimit(TypedDict, total=False):
     at_ms: int
 
 
+class ShadowVerdict(TypedDict):
+    policy: str
+    allowed: bool
+    limit: int
+    remaining: int
+
+
 class VerdictFields(TypedDict, total=False):
     allowed: bool
     policy: str | None
@@ -60,6 +68,7 @@ class VerdictFields(TypedDict, total=False):
     at_ms: int | None
     delay_ms: int
     limits: list[CheckedLimit]
+    shadow: list[ShadowVerdict]
 
 
 class CheckResult(VerdictFields, total=False):
@@ -192,7 +201,7 @@ def _fields(outcome: Outcome, verdicts: list[PolicyVerdict]) -> dict[str, Any]:
             # A shard that failed has no clock. The check still has a verdict if another shard refused it.
             if counter.shard in clocks:
                 shown["at_ms"] = clocks[counter.shard]
-    return {
+    fields: dict[str, Any] = {
         "allowed": outcome.is_allowed,
         "policy": None if tightest is None else tightest.policy,
         "retry_after_ms": 0 if tightest is None else tightest.verdict.retry_after_ms,
@@ -200,3 +209,12 @@ def _fields(outcome: Outcome, verdicts: list[PolicyVerdict]) -> dict[str, Any]:
         "delay_ms": delay_ms,
         "limits": limits,
     }
+    if outcome.shadows:
+        # Not in `limits`, where a client that knows no shadow policies would take them for real ones.
+        fields["shadow"] = [
+            ShadowVerdict(
+                policy=policy, allowed=verdict.allowed, limit=limit.rate, remaining=verdict.remaining
+            )
+            for policy, limit, verdict in outcome.shadows
+        ]
+    return fields

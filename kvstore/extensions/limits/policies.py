@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
@@ -41,6 +42,10 @@ class Counter(NamedTuple):
 class MatchedCheck(NamedTuple):
     counters: list[Counter]
     cost: int
+    shadows: Sequence[Counter] = ()
+    """The counters of shadow policies. Each is charged alone, after the request has been admitted."""
+    is_refused: bool = False
+    """No counter could ever admit the cost, so no shard is asked."""
 
 
 class Policies:
@@ -72,7 +77,10 @@ class Policies:
         own = [parse_own_limit(each, f"limits[{number}].") for number, each in enumerate(check.limits)]
         sender, cost = caller_of(check), check.cost
         is_storage = bool(own) and all(each.name == STORAGE_NAME for each in own) and sender == Caller()
-        counters = [] if is_storage else list(map(self.counter_of, matches(self._rules.values(), sender)))
+        counters: list[Counter] = []
+        shadows: list[Counter] = []
+        for found in () if is_storage else matches(self._rules.values(), sender):
+            (shadows if found.is_shadow else counters).append(self.counter_of(found))
         for each in own:
             counters.append(Counter(each.name, *self.locate_own(each.name, each.subject), each.limit))
         if len(counters) > COUNTERS_MAX:
@@ -83,10 +91,12 @@ class Policies:
             raise InvalidArgument("limits: two of them have the same name and subject", field="limits")
         if not 1 <= cost <= RATE_MAX:
             raise InvalidArgument(f"cost must be a whole number from 1 on, got {cost}", field="cost")
+        if blocks := [each for each in counters if not each.limit.rate]:
+            return MatchedCheck(blocks, cost, is_refused=True)
         if cost > 1:
             for counter in counters:
                 _check_cost(counter, cost)
-        return MatchedCheck(counters, cost)
+        return MatchedCheck(counters, cost, shadows)
 
     def counter_of(self, match: Match) -> Counter:
         return Counter(match.policy, *self.locate(match.policy, match.subject), match.limit)
@@ -116,11 +126,17 @@ def caller_of(given: CallerFields) -> Caller:
     return caller(user, given.key, given.ip, given.endpoint, given.tier)
 
 
+def alone(counter: Counter, cost: int) -> MatchedCheck:
+    """A check of only this counter."""
+    return MatchedCheck([counter], cost, is_refused=cost > _cost_max(counter.limit))
+
+
+def _cost_max(limit: Limit) -> int:
+    return min(limit.capacity, LOG_COST_MAX) if limit.algorithm is Algorithm.SLIDING_LOG else limit.capacity
+
+
 def _check_cost(counter: Counter, cost: int) -> None:
-    most = counter.limit.capacity
-    if counter.limit.algorithm is Algorithm.SLIDING_LOG:
-        most = min(most, LOG_COST_MAX)
-    if cost > most:
+    if cost > (most := _cost_max(counter.limit)):
         detail = f"a cost of {cost} could never pass {counter.name}, which admits at most {most} at once"
         raise CostTooHigh(detail, field="cost", policy=counter.name, max=most)
 

@@ -27,7 +27,7 @@ from kvstore.errors import OutcomeUnknown
 from kvstore.extensions.limits.policies import MatchedCheck
 from kvstore.limiter import algorithms
 from kvstore.limiter.algorithms import Verdict
-from kvstore.limiter.headers import PolicyVerdict
+from kvstore.limiter.headers import PolicyVerdict, never_passes
 from kvstore.node.replication.calls import Answer, Call, ReadAnswer, Shortcut
 from kvstore.runtime.promises import Promise, sleep
 from kvstore.runtime.scatter import Scatter
@@ -68,7 +68,17 @@ REFUSE: Final = Shortcut(
 class Outcome:
     """The result of one check."""
 
-    __slots__ = ("at_ms", "check", "error", "is_allowed", "is_replayed", "is_spread", "limits", "verdicts")
+    __slots__ = (
+        "at_ms",
+        "check",
+        "error",
+        "is_allowed",
+        "is_replayed",
+        "is_spread",
+        "limits",
+        "shadows",
+        "verdicts",
+    )
 
     def __init__(self, check: MatchedCheck) -> None:
         counters = check.counters
@@ -84,6 +94,11 @@ class Outcome:
         """One for each counter. None if the shard replayed an attempt that was made under other policies."""
         self.at_ms: dict[ShardId, int] = {}
         """The clock of each shard when it evaluated the check."""
+        self.shadows: Sequence[PolicyVerdict] = ()
+        """What the shadow policies would have decided."""
+        if check.is_refused:
+            self.is_allowed = self.is_replayed = self.is_spread = False
+            self.verdicts = [never_passes(limit) for limit in self.limits]
 
     @property
     def policy_verdicts(self) -> list[PolicyVerdict]:
@@ -125,7 +140,7 @@ class Run:
 
     async def peek(self) -> list[Outcome]:
         """Evaluate the checks without charging them."""
-        await self._read(self._outcomes)
+        await self._read([each for each in self._outcomes if not each.check.is_refused])
         return self._outcomes
 
     async def charge(self, room_bytes: int) -> list[Outcome]:
@@ -137,7 +152,9 @@ class Run:
         shards: list[ShardId] = []
         ops, charged_spread = [], []
         for position, outcome in enumerate(outcomes):
-            if outcome.error is not None or not (outcome.is_allowed or self._was_tried):
+            if outcome.error is not None or outcome.check.is_refused:
+                continue
+            if not (outcome.is_allowed or self._was_tried):
                 continue
             if outcome.is_spread:
                 outcome.is_allowed, outcome.at_ms = True, {}
@@ -254,14 +271,14 @@ class Run:
         identity = self._identity
         if first and identity is not None:
             # A session knows each op by its index, so a retry may be divided into other chunks.
-            identity = msgspec.structs.replace(identity, first_index=first)
+            identity = msgspec.structs.replace(identity, first_index=identity.first_index + first)
         command, identified = commands.encode(identity, ops), identity is not None
         call = Call(shard, command, self._deadline, on_charged, identified=identified, shortcut=REFUSE)
         self._backend.router.dispatch(call)
 
     def _undo(self, position: int, outcome: Outcome) -> None:
         """Refund what some shards have charged for a check that was not admitted."""
-        counters, cost = outcome.check
+        counters, cost = outcome.check.counters, outcome.check.cost
         identity = self._identity
         if identity is not None:
             parts = (identity.session, b"%d" % identity.sequence, b"%d" % position)

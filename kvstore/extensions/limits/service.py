@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from itertools import islice
 from typing import Final, TypeVar
 
 import msgspec
@@ -12,7 +13,7 @@ import msgspec
 from kvstore.documents import check_name
 from kvstore.errors import InvalidArgument, KvError, TooLarge
 from kvstore.extensions.limits import run
-from kvstore.extensions.limits.policies import MatchedCheck, Policies, caller_of
+from kvstore.extensions.limits.policies import MatchedCheck, Policies, alone, caller_of
 from kvstore.extensions.limits.requests import Allowance, CallerFields, OneCheck, Peek, Reset
 from kvstore.extensions.limits.run import Outcome, Run
 from kvstore.limiter.allowance import outstanding_limit
@@ -27,6 +28,7 @@ from kvstore.service.documents import Documents
 from kvstore.store import commands
 from kvstore.store.counters import ops
 from kvstore.store.counters.apply import taken_of
+from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.results import Result, require_ok
 from kvstore.types import ShardId
 from kvstore.wire.api import INT64_MAX
@@ -36,6 +38,8 @@ COMPARISONS_ON_LOOP: Final = 20_000
 """A check that needs more comparisons with patterns than this (about 10 ms) is matched in a thread."""
 ENDPOINT_CHARS: Final = 128
 """Comparing this many characters of an endpoint with one pattern counts as one comparison."""
+SHADOW_S: Final = 0.25
+"""The longest wait for the counters of shadow policies. Limiters take twice this for an outage."""
 
 T = TypeVar("T")
 
@@ -112,10 +116,13 @@ class RateLimits:
             if match := policies.rule(peek.policy).match_subject(parse_subject(peek.subject)):
                 # With revision 0, the limit of the counter's last charge wins, such as the limit of its tier.
                 oldest = msgspec.structs.replace(match.limit, revision=0)
-                matched.counters.append(policies.counter_of(match._replace(limit=oldest)))
+                counter = policies.counter_of(match._replace(limit=oldest))
+                matched = MatchedCheck([counter], peek.cost, is_refused=not oldest.rate)
         [outcome] = await Run(self._backend, self._turns, [matched], deadline).peek()
         if outcome.error is not None:
             raise outcome.error
+        if matched.shadows:
+            await self._try_shadows([outcome], Run.peek, deadline)
         return outcome
 
     async def reset(self, context: Context, reset: Reset) -> ops.ResetResult:
@@ -147,7 +154,7 @@ class RateLimits:
             raise InvalidArgument(f"{asked.policy} does not count this caller", field="policy")
         prefetch, counter = rule.policy.prefetch, self._policies.counter_of(match)
         context.shard, identity = counter.shard, context.identity
-        bound = outstanding_limit(match.limit, prefetch)
+        bound = None if match.is_shadow else outstanding_limit(match.limit, prefetch)
         if bound is not None and asked.unused:
             counters = (counter.packed, (taken_of(counter.group), counter.subject, bound.packed))
             op = ops.GiveBack(min(asked.unused, RATE_MAX), asked.at_ms, counters)
@@ -193,7 +200,35 @@ class RateLimits:
                     self.verdict_counts[
                         counter.group.decode(), "allowed" if verdict.allowed else "refused"
                     ] += 1
+        if any(check.shadows for check in checks):
+            # No shard has more ops above than there are checks, so these indexes of the identity are free.
+            identity = identity and msgspec.structs.replace(identity, first_index=len(checks))
+            charge = partial(Run.charge, room_bytes=self._room_bytes)
+            await self._try_shadows(outcomes, charge, deadline, identity)
+            for outcome in outcomes:
+                for name, _, tried in outcome.shadows:
+                    self.verdict_counts[name, "allowed" if tried.allowed else "would_refuse"] += 1
         return outcomes
+
+    async def _try_shadows(
+        self,
+        outcomes: list[Outcome],
+        evaluate: Callable[[Run], Awaitable[list[Outcome]]],
+        deadline: float,
+        identity: RequestIdentity | None = None,
+    ) -> None:
+        """Fill in `Outcome.shadows` of the admitted checks. A shadow policy must not fail a request, so a
+        counter whose shard fails or is late is left out, as are those beyond `check_counters_max`."""
+        admitted = (each for each in outcomes if each.is_allowed and each.error is None)
+        shadows = ((each, counter) for each in admitted for counter in each.check.shadows)
+        tried = list(islice(shadows, self._backend.limits.check_counters_max))
+        checks = [alone(counter, outcome.check.cost) for outcome, counter in tried]
+        now = self._backend.runtime.now()
+        deadline = now + min(SHADOW_S, (deadline - now) / 2)
+        results = await evaluate(Run(self._backend, self._turns, checks, deadline, identity))
+        for (outcome, _), result in zip(tried, results, strict=True):
+            if result.error is None:
+                outcome.shadows = [*outcome.shadows, *result.policy_verdicts]
 
     async def _write(self, context: Context, shard: ShardId, op: ops.Reset | ops.Take) -> Result:
         identity = context.identity

@@ -8,7 +8,6 @@ from typing import Any
 
 from kvstore.apps.limiter import Limiter
 from kvstore.apps.verdict import Verdict
-from kvstore.errors import Unavailable
 from kvstore.gateway.call import GatewayCall
 from kvstore.gateway.problems import CallerGone, LimitReached, StoreUnavailable
 from kvstore.gateway.store import Store
@@ -40,8 +39,11 @@ class SharedLimits:
     def __init__(self, store: Store, call_later: Callable[..., Any]) -> None:
         self._store = store
         self._call_later = call_later
-        self.knows_policies = True
-        """False while requests pass unchecked because the policies could never be loaded."""
+
+    @property
+    def knows_policies(self) -> bool:
+        """False while `without_policies` decides, because the policies could never be loaded."""
+        return self._store.limiter.has_policies or self._store.limiter.is_in_contact
 
     def __call__(self, call: GatewayCall) -> Promise[None] | None:
         """Raises, or the promise fails with: LimitReached, StoreUnavailable."""
@@ -66,11 +68,6 @@ class SharedLimits:
         return admitted
 
     def _checked(self, call: GatewayCall, checked: Promise[Verdict], admitted: Promise[None]) -> None:
-        if isinstance(checked.error, Unavailable):
-            self.knows_policies = False
-            admitted.resolve(None)  # the policies were never loaded, so let the request pass
-            return
-        self.knows_policies = True
         if not self._store.limiter.is_in_contact:
             self._store.report("the store did not answer a limit check: each policy applies its on_outage")
         try:

@@ -91,7 +91,7 @@ def test_other_ways_to_write_the_same(given, same_as):
         ({"by": ["all", "user"]}, "by", "all cannot be combined"),
         ({"by": ["user", "user"]}, "by", "different"),
         ({"rate": None}, "rate", "missing"),
-        ({"rate": 0}, "rate", "from 1 to"),
+        ({"rate": -1}, "rate", "from 0 to"),
         ({"rate": 1.5}, "rate", "whole number"),
         ({"rate": True}, "rate", "whole number"),
         ({"rate": "1,000"}, "rate", "whole number"),

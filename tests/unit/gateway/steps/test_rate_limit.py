@@ -74,6 +74,8 @@ async def test_policies_and_token_are_charged_together_or_not_at_all(cluster):
 async def test_what_no_policy_counts_asks_the_cluster_for_nothing(cluster):
     put_token(cluster)
     async with limited(cluster) as running:
+        running.store.limiter.start()
+        await until(lambda: running.store.limiter.has_policies)
         assert [status_of(await ask(running)) for _ in range(3)] == [200] * 3
         assert not cluster.limit_requests
 
@@ -159,3 +161,24 @@ async def test_an_address_is_limited_before_authentication():
             answers = [await ask_from(each) for each in callers]
             assert [status_of(each) for each in answers] == [200, 200, 429, 200, 200, 200, 429]
             assert b"Retry-After: 3" in answers[-1]
+
+
+async def test_a_gateway_that_starts_during_an_outage_goes_by_its_file_or_its_setting(cluster, tmp_path):
+    cluster.put_policy("all", {"by": "all", "rate": "2/hour"})
+    cluster.put_policy("tried", {"by": "all", "rate": 0, "shadow": True, "on_outage": "closed"})
+    file, endpoints = tmp_path / "policies", cluster.endpoints
+    idle = Store(endpoints, policies_file=str(file))
+    watching = asyncio.create_task(idle.watch_health())
+    await until(file.exists)
+    watching.cancel()
+    await idle.close()
+    cluster.stop()
+    for options, statuses in (
+        ({"policies_file": str(file)}, [200, 200, 429]),
+        ({"without_policies": "closed"}, [503] * 3),
+        ({}, [200] * 3),
+    ):
+        store = Store(endpoints, **options)
+        async with backend() as behind, gateway(to(behind.url), store=store) as running:
+            assert [status_of(await ask(running)) for _ in range(3)] == statuses
+        await store.close()
