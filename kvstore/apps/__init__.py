@@ -13,7 +13,7 @@ The modules:
     asgi, wsgi, aiohttp_middleware       rate-limiting middleware
     limits_storage                       a backend for `limits`, flask-limiter and slowapi
     caches, near_caches, shared_caches   caches in one process, in front of the store, and in the cluster
-    experiments                          assigns variants to users
+    experiments, flag_overrides          flags and the variants of users, and their values in tests
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from kvstore.apps.async_limiter import AsyncLimiter
     from kvstore.apps.caches import Cache
     from kvstore.apps.experiments import AsyncExperiments, Experiments
+    from kvstore.apps.flag_overrides import override_flags
     from kvstore.apps.near_caches import AsyncNearCache, NearCache
     from kvstore.apps.shared_caches import AsyncSharedCache, SharedCache
     from kvstore.apps.verdict import Verdict
@@ -48,6 +49,7 @@ __all__ = [
     "SharedCache",
     "Verdict",
     "limit_aiohttp",
+    "override_flags",
 ]
 
 _FIRST_USED = {
@@ -63,6 +65,7 @@ _FIRST_USED = {
     "SharedCache": "shared_caches",
     "Verdict": "verdict",
     "limit_aiohttp": "aiohttp_middleware",
+    "override_flags": "flag_overrides",
 }
 """The modules of the names that are imported on first use, so that a local `Limiter` loads no client."""
 

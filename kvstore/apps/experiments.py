@@ -1,67 +1,83 @@
-"""Experiments of the cluster, evaluated in this process."""
+"""Flags and experiments of the cluster, evaluated in this process."""
 
 from __future__ import annotations
 
 import asyncio
-import inspect
 import json
 import logging
 import threading
-from collections.abc import Callable, Coroutine, Mapping
-from concurrent.futures import Future
+import time
+from collections.abc import Callable
 from contextlib import suppress
 from copy import copy
-from types import CoroutineType
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, TypeVar, get_args
 
 from kvstore.apps.document_copy import DocumentCopy
+from kvstore.apps.exposures import Exposure as Exposure
+from kvstore.apps.exposures import OnExposure, Reporter
+from kvstore.apps.flag_overrides import overridden, overrides
 from kvstore.apps.following import AsyncBackgroundWatch, BackgroundWatch, WatchCallbacks, is_refusal
 from kvstore.client import Resynced, arguments
+from kvstore.documents import refuse
 from kvstore.errors import InvalidArgument, KvError, Unavailable
-from kvstore.experiments.document import parse_definition
-from kvstore.experiments.experiment import UNKNOWN, Experiment, Variant
+from kvstore.experiments import stored
+from kvstore.experiments.experiment import UNAVAILABLE, UNKNOWN, Experiment, Variant
 from kvstore.reserved import EXPERIMENTS
 
 if TYPE_CHECKING:
+    from kvstore.apps.document_file import FilePath
     from kvstore.client import AsyncClient, Change, Client
     from kvstore.client.arguments import Duration
 
 E = TypeVar("E", threading.Event, asyncio.Event)
+OnOutage = Literal["raise", "default"]
 
 FIRST_S: Final = 5.0
 """How long the first call waits for the experiments."""
-EXPOSURES_MAX: Final = 10_000
-"""The maximum number of running calls of an `async def` on_exposure. Further exposures are logged as lost."""
-EXPOSURES_S_MAX: Final = 5.0
-"""How long the end of an `async with` block waits for running calls of on_exposure."""
+WAIT_S: Final = 1.0
+"""How long it waits by default if the caller can do without them."""
+POLL_S: Final = 0.01
+WARNED_MAX: Final = 1000
+"""How many names `is_enabled` remembers, so that it warns only once about each."""
+
+_NOT_READ: Final = "the experiments have not been read in this process: `await ready()` first"
 
 log = logging.getLogger(__name__)
 
 
-class Exposure(NamedTuple):
-    """The event that a user was given a variant of an experiment."""
-
-    experiment: str
-    user: str
-    variant: Variant
-
-
-OnExposure = Callable[[Exposure], object]
+class _Running(NamedTuple):
+    experiment: Experiment
+    revision: int
 
 
 class _Copy(Generic[E]):
     """The local copy of the cluster's experiments, and the state of its watch."""
 
-    def __init__(self, on_exposure: OnExposure | None, new_event: Callable[[], E]) -> None:
-        self.is_current = False
-        """True once this process has read the experiments, or has fallen back to its parent's copy."""
+    def __init__(
+        self, new_event: Callable[[], E], file: FilePath | None, on_outage: OnOutage, wait: Duration
+    ) -> None:
+        if on_outage not in get_args(OnOutage):
+            refuse("on_outage", '"raise" or "default"', on_outage)
+        self._wait_s = arguments.seconds(wait, "wait", may_be_zero=True)
+        self._may_be_empty = on_outage == "default"
+        self.expects_outage = self._may_be_empty or file is not None
+        """Whether the caller has provided for a start during an outage."""
         self._new_event: Callable[[], E] = new_event
-        self.answered: E = new_event()
-        """Set when the store has sent the experiments, or has denied access to them."""
-        self._error: KvError | None = None
-        self._on_exposure = on_exposure
-        self.experiments = DocumentCopy(EXPERIMENTS, _parse, keeps_last_readable=True)
+        self.experiments = DocumentCopy(EXPERIMENTS, _parse, keeps_last_readable=True, file=file)
         self.callbacks = WatchCallbacks(self.on_change, self.on_fork, self.on_error)
+        self.on_fork()
+
+    def on_fork(self) -> None:
+        self.is_current = False
+        """True once this process has read the experiments, or has fallen back to older ones."""
+        self.answered: E = self._new_event()
+        """Set when the store has sent the experiments, or has denied access to them."""
+        self.is_followed = False
+        """Whether `AsyncExperiments.ready` has started the watch in this process."""
+        self._error: KvError | None = None
+        self._deadline: float | None = None
+        self._has_warned = False
 
     def on_error(self, error: KvError) -> None:
         self._error = error
@@ -69,9 +85,6 @@ class _Copy(Generic[E]):
             self.answered.set()
         else:
             self.answered.clear()
-
-    def on_fork(self) -> None:
-        self.is_current, self.answered, self._error = False, self._new_event(), None
 
     def check_read(self) -> None:
         """Raise the reason if the experiments are still unknown. Call this after waiting for `answered`."""
@@ -89,18 +102,258 @@ class _Copy(Generic[E]):
             self.is_current = True
             self.answered.set()
 
-    def assign(self, name: str, user: str, attributes: Mapping[str, Any]) -> Variant:
-        if not isinstance(user, str):
-            raise TypeError(f"user must be text, not {type(user).__name__}")
-        if not user:
-            raise InvalidArgument("user must not be empty: all without a name would get the same variant")
-        experiment = self.experiments.documents.get(name)
-        if experiment is None:
+    def is_worth_waiting(self, kv: Client | AsyncClient) -> bool:
+        """Whether a caller that can do without the store should still wait for it. All calls of a process
+        share one deadline, so an outage delays only the first ones."""
+        now, routes = time.monotonic(), kv._driver.core.routes
+        if self._deadline is None:
+            self._deadline = now + self._wait_s
+        if all(routes.is_suspect(address, now) for address in routes.addresses):
+            self._deadline = now
+        return now < self._deadline and not self.answered.is_set()
+
+    def fall_back(self, *, has_default: bool = False) -> None:
+        """Like `check_read`, but in an outage it accepts the experiments of the file or of the parent
+        process, or none if the caller has a default."""
+        try:
+            self.check_read()
+        except Unavailable as error:
+            if self.experiments.was_read:
+                self.is_current = True
+                self.warn_once(f"{error}, so those last seen stay in force until the store answers")
+            elif has_default or self._may_be_empty:
+                self.warn_once(f"{error}, so the defaults apply until the store answers")
+            else:
+                raise
+
+    def warn_once(self, message: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning("%s", message)
+
+
+class _Evaluations:
+    """The methods that `Experiments` and `AsyncExperiments` share."""
+
+    _copy: _Copy[Any]
+    _reporter: Reporter
+
+    def variant(self, experiment: str, /, user: str | None = None, **attributes: Any) -> Variant:
+        """Return the user's variant of the experiment. The same `user` always gets the same variant.
+
+        Raises Unavailable if no experiments could be read yet, unless `on_outage` is "default"."""
+        _check_user(user)
+        if overrides and (variant := overridden(experiment)) is not None:
+            return _private_copy(variant)
+        if not self._has_experiments(has_default=False):
+            return UNAVAILABLE
+        running = self._copy.experiments.documents.get(experiment)
+        if running is None:
             return UNKNOWN
-        variant = experiment.assign(user, attributes)
-        if self._on_exposure is not None and variant.is_exposed:
-            self._on_exposure(Exposure(name, user, _private_copy(variant)))
+        variant = running.experiment.assign(user, attributes)
+        if self._reporter.on_exposure is not None:
+            self._expose(experiment, user, variant, running.revision)
         return _private_copy(variant)
+
+    def is_enabled(
+        self, flag: str, /, user: str | None = None, *, default: bool = False, **attributes: Any
+    ) -> bool:
+        """Return whether the flag is on for this user, or for these attributes without a user.
+
+        Returns `default` if there is no such flag, if no flags could be read yet, if the flag needs a user
+        and got none, or if its value is not true or false."""
+        _check_user(user)
+        if overrides and (variant := overridden(flag)) is not None:
+            return _switch_of(flag, variant, default)
+        if not self._has_experiments(has_default=True):
+            return default
+        running = self._copy.experiments.documents.get(flag)
+        if running is None:
+            return default
+        variant = running.experiment.assign(user, attributes)
+        if self._reporter.on_exposure is not None and isinstance(variant.value, bool):
+            self._expose(flag, user, variant, running.revision)
+        return _switch_of(flag, variant, default)
+
+    def _has_experiments(self, *, has_default: bool) -> bool:
+        raise NotImplementedError
+
+    def _expose(self, name: str, user: str | None, variant: Variant, revision: int) -> None:
+        if user is not None and variant.is_exposed:
+            self._reporter.report(Exposure(name, user, _private_copy(variant)), revision)
+
+
+class Experiments(_Evaluations):
+    """Evaluates flags and assigns variants to users, without a request to the cluster. It is thread-safe.
+
+        experiments = Experiments(kv, on_exposure=track)
+        experiments.is_enabled("checkout", default=False)
+        experiments.variant("button", user="ann", country="de").name
+
+    A watch keeps the experiments up to date; while it is disconnected, the last known state applies.
+    `on_exposure` is called with an `Exposure` each time that a participating user is given a variant, or with
+    `exposure_once` only the first time for each revision of the experiment. Its errors are logged.
+
+    `file` keeps the experiments for a start during an outage. Without any, `variant` raises Unavailable, or
+    with `on_outage="default"` returns the reason `unavailable`. With either argument, and in `is_enabled`, a
+    process waits for the store only until every node has failed once, and at most for `wait`."""
+
+    def __init__(
+        self,
+        kv: Client,
+        *,
+        on_exposure: OnExposure | None = None,
+        exposure_once: bool = False,
+        file: FilePath | None = None,
+        on_outage: OnOutage = "raise",
+        wait: Duration = WAIT_S,
+    ) -> None:
+        self._kv = kv
+        self._reporter = Reporter(on_exposure, exposure_once, is_async=False)
+        self._copy = _Copy(lambda: threading.Event(), file, on_outage, wait)
+        self._following = BackgroundWatch(kv, self._copy.callbacks, prefix=EXPERIMENTS, snapshot=True)
+
+    def __enter__(self) -> Experiments:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Stop the watch. Closing the client also stops it."""
+        self._following.close()
+
+    def ready(self, timeout: Duration | None = None) -> None:
+        """Wait until all experiments have been read. The first evaluation of each process also waits.
+        `timeout` is 5 s by default, or `wait` with a `file` or `on_outage="default"`.
+
+        Raises:
+            Unavailable: the store did not answer in time, and neither `file` nor `on_outage` stands in.
+            Unauthenticated, Denied: the client has no token, or no grant to read `_experiments/`."""
+        self._following.start()
+        self._wait(_limit_of(timeout, self._copy.expects_outage))
+        if self._copy.expects_outage:
+            self._copy.fall_back()
+        else:
+            self._copy.check_read()
+
+    def _has_experiments(self, *, has_default: bool) -> bool:
+        self._following.start()
+        if not self._copy.is_current:
+            self._wait(_limit_of(None, has_default or self._copy.expects_outage))
+            self._copy.fall_back(has_default=has_default)
+        return self._copy.is_current
+
+    def _wait(self, limit_s: float | None) -> None:
+        if limit_s is not None and not self._copy.is_current:
+            self._copy.answered.wait(limit_s)
+        while limit_s is None and self._copy.is_worth_waiting(self._kv):
+            self._copy.answered.wait(POLL_S)
+
+
+class AsyncExperiments(_Evaluations):
+    """`Experiments` for an AsyncClient. `variant` is not awaited, so the experiments must be read first:
+
+        async with AsyncExperiments(kv) as experiments:
+            experiments.variant("button", user="ann").name
+
+    An `async def` on_exposure runs as a task of the client's event loop."""
+
+    def __init__(
+        self,
+        kv: AsyncClient,
+        *,
+        on_exposure: OnExposure | None = None,
+        exposure_once: bool = False,
+        file: FilePath | None = None,
+        on_outage: OnOutage = "raise",
+        wait: Duration = WAIT_S,
+    ) -> None:
+        self._kv = kv
+        self._reporter = Reporter(on_exposure, exposure_once, is_async=True)
+        self._copy = _Copy(asyncio.Event, file, on_outage, wait)
+        self._following = AsyncBackgroundWatch(kv, self._copy.callbacks, prefix=EXPERIMENTS, snapshot=True)
+
+    async def __aenter__(self) -> AsyncExperiments:
+        try:
+            await self.ready()
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        self.close()
+        await self._reporter.wait_for_tasks()
+
+    def close(self) -> None:
+        """Stop the watch. Closing the client also stops it."""
+        self._following.close()
+
+    async def ready(self, timeout: Duration | None = None) -> None:  # noqa: ASYNC109 - like every call of a client
+        """Like `Experiments.ready`. Call it in each process."""
+        self._following.start()
+        self._reporter.use_running_loop()
+        self._copy.is_followed = True
+        limit_s = _limit_of(timeout, self._copy.expects_outage)
+        if limit_s is not None and not self._copy.is_current:
+            await self._wait_for_answer(limit_s)
+        while limit_s is None and self._copy.is_worth_waiting(self._kv):
+            await self._wait_for_answer(POLL_S)
+        if self._copy.expects_outage:
+            self._copy.fall_back()
+        else:
+            self._copy.check_read()
+
+    async def _wait_for_answer(self, limit_s: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(limit_s):
+                await self._copy.answered.wait()
+
+    def _has_experiments(self, *, has_default: bool) -> bool:
+        """Raises RuntimeError if the event loop has ended while this object and its client are still open."""
+        self._following.check()
+        if self._copy.is_current:
+            return True
+        if self._copy.is_followed and (has_default or self._copy.expects_outage):
+            self._copy.fall_back(has_default=has_default)
+        elif has_default:
+            self._copy.warn_once(f"the defaults apply, because {_NOT_READ}")
+        else:
+            raise Unavailable(_NOT_READ)
+        return self._copy.is_current
+
+
+def _check_user(user: str | None) -> None:
+    if user is not None and not isinstance(user, str):
+        raise TypeError(f"user must be text, not {type(user).__name__}")
+    if user == "":
+        raise InvalidArgument("user must not be empty: all without a name would get the same variant")
+
+
+def _limit_of(timeout: Duration | None, is_brief: bool) -> float | None:
+    """The seconds to wait for the experiments, or None for as long as `_Copy.is_worth_waiting`."""
+    if timeout is None:
+        return None if is_brief else FIRST_S
+    return arguments.seconds(timeout, "timeout", may_be_zero=True)
+
+
+def _switch_of(name: str, variant: Variant, default: bool) -> bool:
+    if variant.reason == "off":
+        return False
+    if variant.reason == "no_user":
+        return default
+    if isinstance(variant.value, bool):
+        return variant.value
+    _warn_once(name)
+    return default
+
+
+@lru_cache(WARNED_MAX)
+def _warn_once(name: str) -> None:
+    log.warning(
+        "%s has a value that is not true or false, so is_enabled returns its default: use variant", name
+    )
 
 
 def _private_copy(variant: Variant) -> Variant:
@@ -116,148 +369,9 @@ def _deep_copy(value: Any) -> Any:
     return [_deep_copy(each) for each in value] if type(value) is list else value
 
 
-def _parse(name: str, value: bytes, revision: int) -> Experiment | None:
+def _parse(name: str, value: bytes, revision: int) -> _Running | None:
     try:
-        return Experiment(name, parse_definition(json.loads(value)))
+        return _Running(Experiment(name, stored.read(json.loads(value))), revision)
     except (ValueError, RecursionError, InvalidArgument) as error:
         log.warning("experiment %s cannot be read: %s", name, error)
         return None
-
-
-class Experiments:
-    """Assigns variants to users, without a request to the cluster. It is thread-safe.
-
-        experiments = Experiments(kv, on_exposure=track)
-        experiments.variant("button", user="ann", country="de").name
-
-    A watch keeps the experiments up to date; while it is disconnected, the last known state applies.
-    `on_exposure` is called with an `Exposure` each time that a participating user is given a variant."""
-
-    def __init__(self, kv: Client, *, on_exposure: OnExposure | None = None) -> None:
-        advice = "use AsyncExperiments, or a plain `def`"
-        if inspect.iscoroutinefunction(on_exposure):
-            raise TypeError(f"on_exposure is an `async def`, which is not awaited here: {advice}")
-
-        def expose(exposure: Exposure) -> None:
-            assert on_exposure is not None
-            arguments.synchronous(on_exposure(exposure), "on_exposure", advice)
-
-        self._copy = _Copy(None if on_exposure is None else expose, lambda: threading.Event())
-        self._following = BackgroundWatch(kv, self._copy.callbacks, prefix=EXPERIMENTS, snapshot=True)
-
-    def __enter__(self) -> Experiments:
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self.close()
-
-    def close(self) -> None:
-        """Stop the watch. Closing the client also stops it."""
-        self._following.close()
-
-    def ready(self, timeout: Duration = FIRST_S) -> None:
-        """Wait until all experiments have been read. The first `variant` call of each process also waits.
-
-        Raises:
-            Unavailable: the store did not answer in time.
-            Unauthenticated, Denied: the client has no token, or no grant to read `_experiments/`."""
-        self._following.start()
-        limit_s = arguments.seconds(timeout, "timeout", may_be_zero=True)
-        if not self._copy.is_current:
-            self._copy.answered.wait(limit_s)
-            self._copy.check_read()
-
-    def variant(self, experiment: str, /, user: str, **attributes: Any) -> Variant:
-        """Return the user's variant of the experiment. The same `user` always gets the same variant."""
-        self._following.start()
-        if not self._copy.is_current:
-            self._read_first()
-        return self._copy.assign(experiment, user, attributes)
-
-    def _read_first(self) -> None:
-        try:
-            self.ready(FIRST_S)
-        except Unavailable as error:
-            if not self._copy.experiments.was_read:
-                raise
-            # An outage: the parent process also continues with the experiments that it has.
-            log.warning("%s, so those from before the fork stay in force until the store answers", error)
-            self._copy.is_current = True
-
-
-class AsyncExperiments:
-    """`Experiments` for an AsyncClient. `variant` is not awaited, so the experiments must be read first:
-
-        async with AsyncExperiments(kv) as experiments:
-            experiments.variant("button", user="ann").name
-
-    An `async def` on_exposure runs as a task of the client's event loop."""
-
-    def __init__(self, kv: AsyncClient, *, on_exposure: OnExposure | None = None) -> None:
-        self._on_exposure = on_exposure
-        self._copy = _Copy(None if on_exposure is None else self._expose, asyncio.Event)
-        self._following = AsyncBackgroundWatch(kv, self._copy.callbacks, prefix=EXPERIMENTS, snapshot=True)
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._exposing = set[Future[Any]]()
-
-    async def __aenter__(self) -> AsyncExperiments:
-        try:
-            await self.ready()
-        except BaseException:
-            self.close()
-            raise
-        return self
-
-    async def __aexit__(self, *exception: object) -> None:
-        self.close()
-        if self._exposing:
-            await asyncio.wait([*map(asyncio.wrap_future, list(self._exposing))], timeout=EXPOSURES_S_MAX)
-
-    def close(self) -> None:
-        """Stop the watch. Closing the client also stops it."""
-        self._following.close()
-
-    async def ready(self, timeout: Duration = FIRST_S) -> None:  # noqa: ASYNC109 - like every call of a client
-        """Wait until all experiments have been read. Call it in each process. Raises like
-        `Experiments.ready`."""
-        self._following.start()
-        if self._loop is not asyncio.get_running_loop():
-            self._loop, self._exposing = asyncio.get_running_loop(), set()
-        limit_s = arguments.seconds(timeout, "timeout", may_be_zero=True)
-        if not self._copy.is_current:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(limit_s):
-                    await self._copy.answered.wait()
-            self._copy.check_read()
-
-    def variant(self, experiment: str, /, user: str, **attributes: Any) -> Variant:
-        """Return the user's variant of the experiment. Raises Unavailable before `ready`, and RuntimeError if
-        the event loop has ended while this object and its client are still open."""
-        self._following.check()
-        if not self._copy.is_current:
-            raise Unavailable("the experiments have not been read in this process: `await ready()` first")
-        return self._copy.assign(experiment, user, attributes)
-
-    def _expose(self, exposure: Exposure) -> None:
-        assert self._on_exposure is not None
-        result = self._on_exposure(exposure)
-        if isinstance(result, CoroutineType):
-            self._run(result)
-
-    def _run(self, exposing: Coroutine[Any, Any, Any]) -> None:
-        """Start the coroutine from any thread, because web frameworks run plain `def` handlers in threads."""
-        assert self._loop is not None, "`ready` has run"
-        if len(self._exposing) >= EXPOSURES_MAX:
-            exposing.close()
-            log.warning("an exposure is lost: %d calls of on_exposure have not ended yet", EXPOSURES_MAX)
-            return
-        running = asyncio.run_coroutine_threadsafe(exposing, self._loop)
-        self._exposing.add(running)
-        running.add_done_callback(self._on_exposed)
-
-    def _on_exposed(self, running: Future[Any]) -> None:
-        self._exposing.discard(running)
-        if running.cancelled():
-            log.warning("an exposure may be lost: its call of on_exposure was cancelled")
-        elif running.exception() is not None:
-            log.error("on_exposure has failed", exc_info=running.exception())

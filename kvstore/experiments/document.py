@@ -4,6 +4,12 @@
     traffic: 20%
     target: {country: {in: [de, at]}, age: {ge: 18}}
 
+or of a plain flag, which has `enabled` and no variants:
+
+    enabled: true
+    target: [{plan: {eq: pro}}, {app: {version_ge: "2.10"}}]
+    force: {on: [ann]}
+
 Errors are `InvalidArgument`s that name the field (see `kvstore.documents`).
 """
 
@@ -13,16 +19,18 @@ import math
 from collections.abc import Mapping
 from typing import Any, Final
 
-from kvstore.documents import check_fields, refuse, share_of
+from kvstore.documents import check_fields, field_error, refuse, share_of, shown
 from kvstore.experiments.buckets import BUCKETS, HASHES
-from kvstore.experiments.experiment import Definition, Weighted
-from kvstore.experiments.targeting import OPERATORS, ORDERS, Condition
+from kvstore.experiments.experiment import PLAIN_FLAG, Definition, Weighted
+from kvstore.experiments.targeting import OPERATORS, ORDERS, VERSIONS, Condition, Rule
+from kvstore.experiments.versions import version_of
 
 VARIANTS_MAX: Final = 100
 WEIGHT_MAX: Final = 1_000_000
 CONDITIONS_MAX: Final = 100
+"""The most conditions in all rules together."""
 VALUES_MAX: Final = 10_000
-"""The most values in the list of one `in` or `not_in` condition."""
+"""The most values in the list of one `in` or `not_in` condition, and the most forced users."""
 NAME_CHARS_MAX: Final = 128
 
 
@@ -30,32 +38,43 @@ def parse_definition(document: Any, at: str = "") -> Definition:
     """Accepts every document that any release has stored. A new document must also pass
     `validate_definition`. `at` is put before field names in errors."""
     given = _mapping(document, at.rstrip(".") or "the experiment", "fields like variants")
-    check_fields(given, at, ("variants", "traffic", "target", "hash"))
+    check_fields(given, at, ("variants", "traffic", "target", "hash", "enabled", "force"))
     scheme = given.get("hash", "fnv1a")
     if not isinstance(scheme, str) or scheme not in HASHES:
         refuse(f"{at}hash", f"one of {', '.join(HASHES)}", scheme)
-    return Definition(
-        _variants(given.get("variants"), f"{at}variants"),
-        _traffic(given.get("traffic"), f"{at}traffic"),
-        _target(given.get("target"), f"{at}target"),
-        scheme,
-    )
+    enabled = given.get("enabled")
+    if "enabled" in given and not isinstance(enabled, bool):
+        refuse(f"{at}enabled", "true or false", enabled)
+    is_plain = enabled is not None and "variants" not in given
+    variants = PLAIN_FLAG if is_plain else _variants(given.get("variants"), f"{at}variants")
+    traffic = _traffic(given.get("traffic"), f"{at}traffic")
+    target, *alternatives = _rules(given.get("target"), f"{at}target")
+    force = _force(given.get("force"), f"{at}force", variants)
+    return Definition(variants, traffic, target, scheme, tuple(alternatives), force, enabled)
 
 
 def document_of(definition: Definition) -> dict[str, Any]:
-    """The definition as it is stored and shown. `parse_definition` reads it back."""
-    target: dict[str, dict[str, Any]] = {}
-    for attribute, operator, wanted in definition.target:
-        target.setdefault(attribute, {})[operator] = wanted
-    return {
-        "variants": {
+    """The definition as it is shown. `parse_definition` reads it back."""
+    document: dict[str, Any] = {} if definition.enabled is None else {"enabled": definition.enabled}
+    if definition.enabled is None or definition.variants is not PLAIN_FLAG:
+        document["variants"] = {
             name: weight if value == name else {"weight": weight, "value": value}
             for name, weight, value in definition.variants
-        },
-        "traffic": f"{definition.traffic * 100 / BUCKETS:g}%",
-        **({"target": target} if target else {}),
-        "hash": definition.hash,
-    }
+        }
+    document["traffic"] = f"{definition.traffic * 100 / BUCKETS:g}%"
+    if definition.target:
+        rules = [by_attribute(rule) for rule in definition.rules]
+        document["target"] = rules if definition.alternatives else rules[0]
+    if definition.force:
+        document["force"] = {name: list(users) for name, users in definition.force}
+    return document | {"hash": definition.hash}
+
+
+def by_attribute(rule: Rule) -> dict[str, dict[str, Any]]:
+    conditions: dict[str, dict[str, Any]] = {}
+    for attribute, operator, wanted in rule:
+        conditions.setdefault(attribute, {})[operator] = wanted
+    return conditions
 
 
 def _variants(given: Any, at: str) -> tuple[Weighted, ...]:
@@ -85,9 +104,42 @@ def _traffic(given: Any, at: str) -> int:
     return round(buckets)
 
 
-def _target(given: Any, at: str) -> tuple[Condition, ...]:
-    if given is None:
+def _force(given: Any, at: str, variants: tuple[Weighted, ...]) -> tuple[tuple[str, tuple[str, ...]], ...]:
+    if given is None or given == {}:
         return ()
+    names = tuple(each.name for each in variants)
+    force, variant_of = [], dict[str, str]()
+    for name, written in _mapping(given, at, "variants with their users, like {new: [ann, bob]}").items():
+        _check_name(name, at)
+        if name not in names:
+            raise field_error(f"{at}.{name}", f": no such variant: there are {shown(names)}")
+        if not isinstance(written, list | tuple) or len(written) + len(variant_of) > VALUES_MAX:
+            refuse(f"{at}.{name}", f"a list of users, at most {VALUES_MAX} for all variants", written)
+        users = tuple(map(_user, written))
+        for user in users:
+            if not isinstance(user, str) or not user:
+                refuse(f"{at}.{name}", "a list of users, each as text that is not empty", user)
+            if variant_of.setdefault(user, name) != name:
+                raise field_error(f"{at}.{name}", f": {shown(user)} already gets {shown(variant_of[user])}")
+        force.append((name, users))
+    return tuple(force)
+
+
+def _rules(given: Any, at: str) -> list[Rule]:
+    if given is None:
+        return [()]
+    if not isinstance(given, list | tuple) or not any(isinstance(each, Mapping) for each in given):
+        return [_rule(given, at)]
+    rules, count = [], 0
+    for number, each in enumerate(given):
+        rules.append(_rule(each, f"{at}[{number}]"))
+        count += len(rules[-1])
+        if count > CONDITIONS_MAX:
+            refuse(at, f"at most {CONDITIONS_MAX} conditions in all rules together", given)
+    return rules
+
+
+def _rule(given: Any, at: str) -> Rule:
     found = []
     for attribute, conditions in _mapping(given, at, "attributes with conditions").items():
         _check_name(attribute, at)
@@ -121,6 +173,8 @@ def _wanted(operator: str, given: Any, at: str) -> Any:
             is_possible, expected = isinstance(given, str), "text"
         case "lt" | "le" | "gt" | "ge":
             is_possible, expected = _is_plain(given) and not isinstance(given, bool), "text or a number"
+        case _ if operator in VERSIONS:
+            is_possible, expected = version_of(given) is not None, 'a version as text, like "2.10.1"'
         case _:
             is_possible, expected = _is_plain(given), "text, a number, true or false"
     return given if is_possible else refuse(at, expected, given)

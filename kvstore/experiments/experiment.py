@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from itertools import accumulate, pairwise
-from typing import Any, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from kvstore.experiments.buckets import BUCKETS, HASHES
-from kvstore.experiments.targeting import Condition, Target
+from kvstore.experiments.targeting import Rule, Target
 
-Reason = Literal["split", "traffic", "target", "unknown"]
+Reason = Literal["split", "traffic", "target", "off", "forced", "match", "no_user", "unknown", "unavailable"]
 
 
 class Variant(NamedTuple):
@@ -19,9 +19,13 @@ class Variant(NamedTuple):
     name: str
     value: Any
     reason: Reason
-    """`split`: the user takes part. `traffic` and `target`: the user is outside the traffic share or fails
-    the target's conditions, and gets the first variant. `unknown`: there is no such experiment, and `name` is
-    empty."""
+    """- `split`: the user takes part.
+    - `traffic`, `target`: the user is outside the traffic share or the target, and gets the first variant.
+    - `off`: the experiment is switched off.
+    - `forced`: the variant was chosen for this user.
+    - `match`: no user was given, and all users with these attributes get this variant.
+    - `no_user`: no user was given, but the variant depends on the user. This is the first variant.
+    - `unknown`, `unavailable`: there is no such experiment, or none could be read yet. `name` is empty."""
 
     @property
     def is_exposed(self) -> bool:
@@ -30,6 +34,7 @@ class Variant(NamedTuple):
 
 
 UNKNOWN = Variant("", None, "unknown")
+UNAVAILABLE = Variant("", None, "unavailable")
 
 
 class Weighted(NamedTuple):
@@ -40,12 +45,47 @@ class Weighted(NamedTuple):
     value: Any
 
 
+OFF: Final = Weighted("off", 0, False)
+PLAIN_FLAG: Final = (OFF, Weighted("on", 1, True))
+"""The variants of a document that names none."""
+
+
 class Definition(NamedTuple):
     variants: tuple[Weighted, ...]
     traffic: int = BUCKETS
     """The number of buckets, out of `BUCKETS`, whose users take part."""
-    target: tuple[Condition, ...] = ()
+    target: Rule = ()
     hash: str = "fnv1a"
+    alternatives: tuple[Rule, ...] = ()
+    """Further rules, which a user may meet instead of `target`."""
+    force: tuple[tuple[str, tuple[str, ...]], ...] = ()
+    """Names of variants, each with the users who always get it."""
+    enabled: bool | None = None
+    """None if the document does not say, which means on."""
+
+    @property
+    def rules(self) -> tuple[Rule, ...]:
+        return (self.target, *self.alternatives)
+
+    @property
+    def is_flag(self) -> bool:
+        return self.enabled is not None or all(isinstance(each.value, bool) for each in self.variants)
+
+    @property
+    def sole_variant(self) -> Weighted | None:
+        """The variant that has all the weight, if one does."""
+        weighted = [each for each in self.variants if each.weight]
+        return weighted[0] if len(weighted) == 1 else None
+
+    @property
+    def off_variant(self) -> Weighted:
+        """What all users get while the experiment is switched off. Its value is never true."""
+        candidates = [
+            *(each for each in self.variants if each.value is False),
+            *(each for each in self.variants if each.name == OFF.name),
+            self.variants[0],
+        ]
+        return OFF if candidates[0].value is True else candidates[0]
 
     def ranges(self) -> list[range]:
         """For each variant, the buckets whose users take part and get that variant."""
@@ -61,21 +101,52 @@ class Experiment:
     range from its start. So raising the traffic adds users without moving any to another variant. Changing
     the weights does move some."""
 
-    __slots__ = ("_bucket_of", "_ends", "_outside", "_starts", "_taking_part", "_target", "_untargeted")
+    __slots__ = (
+        "_bucket_of",
+        "_ends",
+        "_forced",
+        "_forced_places",
+        "_off",
+        "_outside",
+        "_starts",
+        "_taking_part",
+        "_target",
+        "_untargeted",
+        "_without_user",
+    )
 
-    def __init__(self, name: str, definition: Definition) -> None:
-        variants, ranges = definition.variants, definition.ranges()
+    def __init__(
+        self, name: str, definition: Definition, encode: Callable[[Any], Any] = lambda value: value
+    ) -> None:
+        """`encode` converts each variant's value, once, to the form in which `assign` returns it."""
+        ranges, off, sole = definition.ranges(), definition.off_variant, definition.sole_variant
+        values = {each.name: encode(each.value) for each in definition.variants}
+        first = next(iter(values.items()))
         self._starts = [each.start for each in ranges]
         self._ends = [each.stop for each in ranges]
         self._bucket_of = HASHES[definition.hash](name)
-        self._target = Target(definition.target)
-        self._taking_part = [Variant(each.name, each.value, "split") for each in variants]
-        self._outside = Variant(variants[0].name, variants[0].value, "traffic")
-        self._untargeted = Variant(variants[0].name, variants[0].value, "target")
+        self._target = Target(*definition.rules)
+        self._off = Variant(off.name, encode(off.value), "off") if definition.enabled is False else None
+        self._taking_part = [Variant(*each, "split") for each in values.items()]
+        self._outside = Variant(*first, "traffic")
+        self._untargeted = Variant(*first, "target")
+        self._forced = [Variant(each, values[each], "forced") for each, _ in definition.force]
+        # Places instead of variants, because the garbage collector skips a dict of plain values.
+        self._forced_places = {user: at for at, (_, users) in enumerate(definition.force) for user in users}
+        if sole is not None and definition.traffic == BUCKETS:
+            self._without_user = Variant(sole.name, values[sole.name], "match")
+        else:
+            self._without_user = Variant(*first, "no_user") if definition.traffic else self._outside
 
-    def assign(self, user: str, attributes: Mapping[str, Any]) -> Variant:
+    def assign(self, user: str | None, attributes: Mapping[str, Any]) -> Variant:
+        if self._off is not None:
+            return self._off
+        if user in self._forced_places:
+            return self._forced[self._forced_places[user]]
         if not self._target.covers(user, attributes):
             return self._untargeted
+        if user is None:
+            return self._without_user
         bucket = self._bucket_of(user)
         place = bisect_right(self._starts, bucket) - 1
         return self._taking_part[place] if bucket < self._ends[place] else self._outside

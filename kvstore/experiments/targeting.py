@@ -1,10 +1,12 @@
-"""Conditions on the attributes of a user. A user must meet all of them to take part in an experiment."""
+"""Conditions on the attributes of a user. To take part, a user must meet all conditions of one rule."""
 
 from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
+
+from kvstore.experiments.versions import version_of
 
 Meets = Callable[[Any], bool]
 
@@ -15,24 +17,33 @@ class Condition(NamedTuple):
     wanted: Any
 
 
+Rule = tuple[Condition, ...]
+
+
 class Target:
-    """A list of conditions, compiled for fast evaluation."""
+    """Rules, compiled for fast evaluation."""
 
-    __slots__ = ("_checks",)
+    __slots__ = ("_rules",)
 
-    def __init__(self, conditions: Sequence[Condition]) -> None:
-        self._checks = [
-            (each.attribute, OPERATORS[each.operator](each.wanted), each.operator in MET_BY_ABSENCE)
-            for each in conditions
+    def __init__(self, *rules: Sequence[Condition]) -> None:
+        self._rules = [
+            [
+                (each.attribute, OPERATORS[each.operator](each.wanted), each.operator in MET_BY_ABSENCE)
+                for each in rule
+            ]
+            for rule in rules
         ]
 
-    def covers(self, user: str, attributes: Mapping[str, Any]) -> bool:
-        """Whether the user meets all conditions. The attribute named "user" is the `user` argument."""
-        for name, meets, is_met_by_absence in self._checks:
-            found = user if name == "user" else attributes.get(name)
-            if not (is_met_by_absence if found is None else meets(found)):
-                return False
-        return True
+    def covers(self, user: str | None, attributes: Mapping[str, Any]) -> bool:
+        """Whether the user meets any rule. The attribute named "user" is the `user` argument."""
+        for rule in self._rules:
+            for name, meets, is_met_by_absence in rule:
+                found = user if name == "user" else attributes.get(name)
+                if not (is_met_by_absence if found is None else meets(found)):
+                    break
+            else:
+                return True
+        return False
 
 
 def _one_of(wanted: Sequence[Any]) -> Meets:
@@ -47,6 +58,14 @@ def _ordered(compare: Callable[[Any, Any], bool]) -> Callable[[Any], Meets]:
     def ready(wanted: Any) -> Meets:
         kind = str if isinstance(wanted, str) else int | float
         return lambda found: isinstance(found, kind) and compare(found, wanted)
+
+    return ready
+
+
+def _as_versions(compare: Callable[[Any, Any], bool]) -> Callable[[Any], Meets]:
+    def ready(wanted: Any) -> Meets:
+        bound = version_of(wanted)
+        return lambda found: (version := version_of(found)) is not None and compare(version, bound)
 
     return ready
 
@@ -74,6 +93,14 @@ def _equals(wanted: Any) -> Meets:
     return lambda found: bool(found == wanted)
 
 
+VERSIONS: Final = {
+    "version_eq": _as_versions(operator.eq),
+    "version_ne": _not(_as_versions(operator.eq)),
+    "version_lt": _as_versions(operator.lt),
+    "version_le": _as_versions(operator.le),
+    "version_gt": _as_versions(operator.gt),
+    "version_ge": _as_versions(operator.ge),
+}
 OPERATORS: Final[dict[str, Callable[[Any], Meets]]] = {
     "eq": _equals,
     "ne": _not(_equals),
@@ -85,6 +112,7 @@ OPERATORS: Final[dict[str, Callable[[Any], Meets]]] = {
     "ge": _ordered(operator.ge),
     "contains": _contains,
     "starts_with": lambda wanted: lambda found: isinstance(found, str) and found.startswith(wanted),
+    **VERSIONS,
 }
-MET_BY_ABSENCE: Final = frozenset({"ne", "not_in"})
+MET_BY_ABSENCE: Final = frozenset({"ne", "not_in", "version_ne"})
 ORDERS: Final = frozenset({"lt", "le", "gt", "ge"})

@@ -10,8 +10,9 @@ from typing import Any, Final
 
 from kvstore.documents import field_error, refuse, shown
 from kvstore.experiments.buckets import BUCKETS
+from kvstore.experiments.document import by_attribute
 from kvstore.experiments.experiment import Definition
-from kvstore.experiments.targeting import OPERATORS, ORDERS
+from kvstore.experiments.targeting import OPERATORS, ORDERS, VERSIONS, Rule
 
 _PERCENT: Final = BUCKETS // 100
 
@@ -19,15 +20,8 @@ _PERCENT: Final = BUCKETS // 100
 def validate_definition(definition: Definition, at: str = "") -> None:
     """`at` is put before field names in errors. Raises: InvalidArgument."""
     _check_shares(definition, at)
-    by_attribute: dict[str, dict[str, Any]] = {}
-    for attribute, operator, wanted in definition.target:
-        by_attribute.setdefault(attribute, {})[operator] = wanted
-        if attribute == "user":
-            _check_user(operator, wanted, f"{at}target.user.{operator}")
-    for attribute, conditions in by_attribute.items():
-        if not _can_be_met(conditions):
-            problem = f": no value meets all of these conditions: {shown(conditions)}"
-            raise field_error(f"{at}target.{attribute}", problem)
+    for number, rule in enumerate(definition.rules):
+        _check_rule(rule, f"{at}target[{number}]" if definition.alternatives else f"{at}target")
 
 
 # --- shares ----------------------------------------------------------------------------------------
@@ -77,6 +71,16 @@ def _remedy(definition: Definition) -> str:
 # --- targets ---------------------------------------------------------------------------------------
 
 
+def _check_rule(rule: Rule, at: str) -> None:
+    for attribute, operator, wanted in rule:
+        if attribute == "user":
+            _check_user(operator, wanted, f"{at}.user.{operator}")
+    for attribute, conditions in by_attribute(rule).items():
+        if not (_can_be_met(conditions) and _has_version(conditions)):
+            problem = f": no value meets all of these conditions: {shown(conditions)}"
+            raise field_error(f"{at}.{attribute}", problem)
+
+
 def _check_user(operator: str, wanted: Any, at: str) -> None:
     for each in wanted if isinstance(wanted, list) else [wanted]:
         if not isinstance(each, str):
@@ -107,6 +111,15 @@ def _can_be_met(conditions: dict[str, Any]) -> bool:
             return False
         lows.append(prefix)
     return not lows or not highs or max(lows) < min(highs) or _is_met_by_any(conditions, [max(lows)])
+
+
+def _has_version(conditions: dict[str, Any]) -> bool:
+    """Returns False only if it is certain that no version meets the conditions that compare versions."""
+    wanted = {operator: conditions[operator] for operator in conditions if operator in VERSIONS}
+    lows = [wanted[each] for each in ("version_gt", "version_ge", "version_eq") if each in wanted]
+    highs = [wanted[each] for each in ("version_lt", "version_le", "version_eq") if each in wanted]
+    is_open = all(VERSIONS["version_lt"](high)(low) for low in lows for high in highs)
+    return is_open or _is_met_by_any(wanted, lows)
 
 
 def _is_met_by_any(conditions: dict[str, Any], values: list[Any]) -> bool:

@@ -33,3 +33,5 @@ class DocumentKind(NamedTuple, Generic[T]):
     levels_needed: Callable[[Any], Mapping[str, int]] = lambda content: {}
     """The parts of a normalized document that earlier releases do not know, each with the feature level that
     introduces it, such as `{"shadow": 2}`. Below that level the document is refused, and the part named."""
+    as_written: Callable[[Any], Any] = lambda content: content
+    """Returns what the routes show of a stored document, whatever its content is."""

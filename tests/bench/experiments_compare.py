@@ -19,7 +19,7 @@ from typing import Any
 from growthbook import GrowthBook
 
 from kvstore.apps.experiments import Experiments
-from kvstore.client import Client, Put
+from kvstore.client import Client, Put, Resynced
 from kvstore.reserved import EXPERIMENTS
 
 DOCUMENT = {"variants": {"old": 50, "new": 50}, "traffic": "50%", "target": {"country": {"in": ["de", "at"]}}}
@@ -42,8 +42,8 @@ FEATURE = {
 def ours() -> Callable[[str], Any]:
     with Client("127.0.0.1:1") as unused:  # closed at once, so it sends no requests
         experiments = Experiments(unused)
-    experiments._copy.take(Put(EXPERIMENTS + b"button", json.dumps(DOCUMENT).encode(), 1, ""))
-    experiments._whole.set()
+    experiments._copy.on_change(Resynced((), ""))
+    experiments._copy.on_change(Put(EXPERIMENTS + b"button", json.dumps(DOCUMENT).encode(), 1, ""))
     return lambda user: experiments.variant("button", user=user, country="de").value
 
 

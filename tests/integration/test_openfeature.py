@@ -22,6 +22,19 @@ BUTTON = {
 }
 PAGE = {"variants": {"on": {"weight": 1, "value": True}}}
 RULES = {"variants": {"a": {"weight": 1, "value": {"steps": [1, 2]}}}}
+CHECKOUT = {
+    "enabled": True,
+    "target": [{"plan": {"eq": "pro"}}, {"app": {"version_ge": "2.10"}}],
+    "force": {"on": ["ann"]},
+}
+DEFINITIONS = {
+    "button": BUTTON,
+    "page": PAGE,
+    "rules": RULES,
+    "checkout": CHECKOUT,
+    "stopped": CHECKOUT | {"enabled": False},
+    "rollout": {"enabled": True, "traffic": "50%"},
+}
 
 
 @pytest.fixture(scope="module")
@@ -30,7 +43,7 @@ def flags(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OpenFeatureClien
     with served_cluster(directory, nodes=1, shards=4) as cluster:
         [address] = cluster.client.values()
         with Client(address) as kv:
-            for name, definition in (("button", BUTTON), ("page", PAGE), ("rules", RULES)):
+            for name, definition in DEFINITIONS.items():
                 kv.fetch("PUT", f"/v1/experiments/{name}", definition, timeout=30)
         api.set_provider(OFREPProvider(f"http://{address}", timeout=30))
         yield api.get_client()
@@ -60,6 +73,7 @@ def test_a_program_learns_why(flags: OpenFeatureClient) -> None:
     [
         ("none", "ann", ErrorCode.FLAG_NOT_FOUND),
         ("button", None, ErrorCode.TARGETING_KEY_MISSING),
+        ("rollout", None, ErrorCode.TARGETING_KEY_MISSING),
         ("rules", "ann", ErrorCode.TYPE_MISMATCH),
     ],
 )
@@ -68,3 +82,22 @@ def test_what_goes_wrong_gives_the_default(
 ) -> None:
     details = flags.get_integer_details(name, 7, who(user))
     assert (details.value, details.error_code) == (7, code)
+
+
+@pytest.mark.parametrize(
+    ("name", "context", "value", "reason"),
+    [
+        ("stopped", who(), False, Reason.DISABLED),
+        ("stopped", None, False, Reason.DISABLED),
+        ("checkout", who(), True, Reason.TARGETING_MATCH),
+        ("checkout", who("bob", app="2.10.1"), True, Reason.SPLIT),
+        ("checkout", who("bob", app="2.9"), False, Reason.DEFAULT),
+        ("checkout", who(None, plan="pro"), True, Reason.TARGETING_MATCH),
+        ("checkout", None, False, Reason.DEFAULT),
+    ],
+)
+def test_flags_are_evaluated_with_and_without_a_user(
+    flags: OpenFeatureClient, name: str, context: EvaluationContext | None, value: bool, reason: Reason
+) -> None:
+    details = flags.get_boolean_details(name, not value, context)
+    assert (details.value, details.reason, details.error_code) == (value, reason, None)

@@ -1,4 +1,4 @@
-"""`kvctl experiment apply`, `ls`, `get`, `rm` and `eval`."""
+"""`kvctl experiment apply`, `ls`, `get`, `rm`, `on`, `off` and `eval`."""
 
 from __future__ import annotations
 
@@ -17,13 +17,14 @@ from kvstore.cli.global_settings import Settings
 if TYPE_CHECKING:
     from kvstore.config.yaml_scalars import Schema
 
-_HELP = """Manage experiments, which assign a variant to each user.
+_HELP = """Manage flags and experiments, which assign a variant to each user.
 
 \b
 Examples:
   kvctl experiment apply experiments.yaml --dry-run    show what would change
   kvctl experiment apply experiments.yaml              in force everywhere within a second
   kvctl experiment eval button ann country=de          show a user's variant
+  kvctl experiment off button                          switch it off for all users
 """
 
 experiment = LazyGroup("experiment", help=_HELP, no_args_is_help=True)
@@ -47,29 +48,72 @@ def _parse(tree: Any) -> Mapping[str, Document]:
 
 def _schema() -> Schema:
     from kvstore.config.yaml_scalars import Expected
-    from kvstore.experiments.targeting import ORDERS
+    from kvstore.experiments.targeting import ORDERS, VERSIONS
 
-    conditions = {"starts_with": Expected.TEXT, **dict.fromkeys(ORDERS, Expected.ORDERED)}
+    conditions = dict.fromkeys(("starts_with", *VERSIONS), Expected.TEXT) | dict.fromkeys(
+        ORDERS, Expected.ORDERED
+    )
     return {
         "variants": {"*": {"value": Expected.ANY}},
+        "force": {"*": Expected.TEXT},
         "target": {"user": {**conditions, "*": Expected.TEXT}, "*": {**conditions, "*": Expected.EQUAL}},
     }
 
 
 _EXPERIMENTS = Documents("/v1/experiments", "experiment", "experiments", _parse, _schema, ("variants",))
 _EXPERIMENTS.add_commands(
-    experiment, ("variants", "traffic", "target"), "button: {variants: {old: 50, green: 50}, traffic: 20%}"
+    experiment,
+    ("enabled", "variants", "traffic", "target", "force"),
+    "button: {variants: {old: 50, green: 50}, traffic: 20%}",
 )
+
+
+@experiment.command(is_write=True, short_help="Switch a flag or an experiment off.")
+@click.argument("name")
+@pass_settings
+def off(settings: Settings, name: str) -> None:
+    """Switch the flag or experiment NAME off for all users, and keep its other fields. Exits 3 if it does not
+    exist.
+
+    \b
+    Example:
+      kvctl experiment off button || true
+    """
+    _switch(settings, name, enabled=False)
+
+
+@experiment.command(is_write=True, short_help="Switch a flag or an experiment on.")
+@click.argument("name")
+@pass_settings
+def on(settings: Settings, name: str) -> None:
+    """Switch the flag or experiment NAME on. Users get the variants that they had before it was switched off.
+    Exits 3 if it does not exist.
+
+    \b
+    Example:
+      kvctl experiment on button || true
+    """
+    _switch(settings, name, enabled=True)
+
+
+def _switch(settings: Settings, name: str, *, enabled: bool) -> None:
+    document = _EXPERIMENTS.fetch(settings, name)
+    if document.get("enabled", True) != enabled:
+        settings.fetch("PUT", _EXPERIMENTS.path(name), document | {"enabled": enabled})
+    settings.hint(f"{name} is {'on' if enabled else 'off'}")
 
 
 @experiment.command("eval", short_help="Show a user's variant.")
 @click.argument("name")
-@click.argument("user")
+@click.argument("user", required=False)
 @click.argument("attributes", nargs=-1, metavar="[ATTRIBUTE=VALUE]...")
+@click.option("--no-user", is_flag=True, help="Evaluate without a user: all words after NAME are attributes.")
 @pass_settings
-def evaluate(settings: Settings, name: str, user: str, attributes: tuple[str, ...]) -> None:
+def evaluate(
+    settings: Settings, name: str, user: str | None, attributes: tuple[str, ...], no_user: bool
+) -> None:
     """Show which variant of the experiment NAME is assigned to USER. Attribute values that are valid JSON (7,
-    true) are read as JSON, others as text. Exits 3 if the experiment does not exist.
+    true) are read as JSON, others and versions as text. Exits 3 if the experiment does not exist.
 
     \b
     Example:
@@ -77,21 +121,31 @@ def evaluate(settings: Settings, name: str, user: str, attributes: tuple[str, ..
     """
     from kvstore.experiments.document import parse_definition
     from kvstore.experiments.experiment import Experiment
+    from kvstore.experiments.targeting import VERSIONS
 
-    if not user:
-        raise Failure("USER must not be empty", exit_codes.USAGE)
-    by_name = dict(map(_attribute, attributes))
+    if no_user and user is not None:
+        attributes = (user, *attributes)
+        user = None
+    if not user and not no_user:
+        raise Failure("USER must not be empty: give one, or --no-user", exit_codes.USAGE)
+    texts = dict(map(_attribute, attributes))
     definition = parse_definition(_EXPERIMENTS.fetch(settings, name))
+    versions = {each.attribute for rule in definition.rules for each in rule if each.operator in VERSIONS}
+    by_name = {each: text.strip('"') if each in versions else _value(text) for each, text in texts.items()}
     variant = Experiment(name, definition).assign(user, by_name)
     settings.show(variant._asdict())
 
 
-def _attribute(given: str) -> tuple[str, Any]:
+def _attribute(given: str) -> tuple[str, str]:
     name, is_there, value = given.partition("=")
     if not name or not is_there:
         raise Failure(f"expected ATTRIBUTE=VALUE, got {given!r}", exit_codes.USAGE)
+    return name, value
+
+
+def _value(text: str) -> Any:
     try:
         # Keep NaN and Infinity as text: they are not valid JSON.
-        return name, json.loads(value, parse_constant=str)
+        return json.loads(text, parse_constant=str)
     except (ValueError, RecursionError):
-        return name, value
+        return text

@@ -1,6 +1,7 @@
 """Experiments and feature flags."""
 
 from kvstore import reserved
+from kvstore.experiments import stored
 from kvstore.extensions.experiments import http, service
 from kvstore.extensions.extension import Extension
 from kvstore.service.document_kind import DocumentKind
@@ -11,7 +12,9 @@ EXTENSION = Extension(
         grant=service.GRANT,
         singular="experiment",
         plural="experiments",
-        normalize=service.normalize,
+        normalize=stored.normalize,
+        levels_needed=stored.levels_needed,
+        as_written=stored.as_written,
         load=service.load,
         # Dropping an experiment would take their variants away from its users.
         keeps_last_readable=True,

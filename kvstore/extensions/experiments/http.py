@@ -2,13 +2,14 @@
 
 import hashlib
 from collections.abc import Iterator
-from typing import Annotated, Any, Literal, NotRequired, Required, TypedDict
+from typing import Annotated, Any, Final, Literal, NotRequired, Required, TypedDict
 
 import msgspec
 from msgspec import Meta
 
 from kvstore.errors import InvalidArgument, NotFound, TooLarge
 from kvstore.experiments.buckets import HASHES
+from kvstore.experiments.experiment import Reason
 from kvstore.extensions.experiments.service import GRANT, Evaluation, Experiments
 from kvstore.http.messages import JSON, Response
 from kvstore.ports.http.answers import respond_in_pieces
@@ -19,6 +20,16 @@ from kvstore.wire.api import percent_decoded
 
 routes = Routes()
 
+OfrepReason = Literal["SPLIT", "TARGETING_MATCH", "DISABLED", "DEFAULT"]
+
+_REASONS: Final[dict[Reason, OfrepReason]] = {
+    "split": "SPLIT",
+    "forced": "TARGETING_MATCH",
+    "match": "TARGETING_MATCH",
+    "off": "DISABLED",
+}
+_NO_USER: Final = ("TARGETING_KEY_MISSING", "context.targetingKey must be text that names the user")
+
 
 class WeightedValue(TypedDict):
     weight: int
@@ -26,9 +37,13 @@ class WeightedValue(TypedDict):
 
 
 class Experiment(TypedDict, total=False):
-    variants: Required[dict[str, int | WeightedValue]]
+    enabled: Annotated[bool, Meta(description="False switches it off. A plain flag needs only this field.")]
+    variants: dict[str, int | WeightedValue]
     traffic: Annotated[str | float, Meta(description='A share, like "20%" or 0.2.')]
-    target: dict[str, dict[str, Any]]
+    target: dict[str, dict[str, Any]] | list[dict[str, dict[str, Any]]]
+    force: Annotated[
+        dict[str, list[str | int]], Meta(description="Variants, with users who always get them.")
+    ]
     hash: Annotated[str, Meta(extra_json_schema={"enum": list(HASHES)})]
 
 
@@ -40,18 +55,22 @@ class Evaluated(TypedDict):
     key: str
     value: Any
     variant: str
-    reason: Literal["SPLIT", "DEFAULT"]
+    reason: OfrepReason
     metadata: NotRequired[dict[str, Any]]
-
-
-class AllEvaluated(TypedDict):
-    flags: list[Evaluated]
 
 
 class NotEvaluated(TypedDict, total=False):
     key: str
     errorCode: Required[str]
     errorDetails: str
+
+
+# msgspec cannot describe a union of two TypedDicts.
+_EITHER: Final = [{"$ref": f"#/components/schemas/{each.__name__}"} for each in (Evaluated, NotEvaluated)]
+
+
+class AllEvaluated(TypedDict):
+    flags: Annotated[list[Any], Meta(extra_json_schema={"items": {"anyOf": _EITHER}})]
 
 
 class _BadRequest(Exception):
@@ -73,6 +92,8 @@ async def evaluate(experiments: Experiments, exchange: Exchange, encoded_name: s
     try:
         running = await experiments.find(exchange, name)
         content = _evaluated(running.evaluate(*_user_of(exchange)))
+        if content is None:
+            raise _BadRequest(*_NO_USER)
     except NotFound as error:
         _refuse(exchange, 404, "FLAG_NOT_FOUND", error.detail, key=key)
     except _BadRequest as error:
@@ -105,7 +126,10 @@ async def evaluate_all(experiments: Experiments, exchange: Exchange) -> None:
     # A node that is not ready reports that, whatever the body is.
     await experiments.documents.until_ready(exchange.deadline)
     try:
-        found = await experiments.evaluate_all(exchange, *_user_of(exchange))
+        user, attributes = _user_of(exchange)
+        found = await experiments.evaluate_all(exchange, user, attributes)
+        if user is None and all(each.variant is None for each in found):
+            raise _BadRequest(*_NO_USER)
     except _BadRequest as error:
         _refuse(exchange, 400, *error.args)
         return
@@ -132,7 +156,7 @@ def _refuse(exchange: Exchange, status: int, code: str, details: str, **fields: 
     exchange.reply({**fields, "errorCode": code, "errorDetails": details}, status)
 
 
-def _user_of(exchange: Exchange) -> tuple[str, dict[str, Any]]:
+def _user_of(exchange: Exchange) -> tuple[str | None, dict[str, Any]]:
     try:
         body = exchange.body(object, "an object")
     except InvalidArgument as error:
@@ -141,10 +165,10 @@ def _user_of(exchange: Exchange) -> tuple[str, dict[str, Any]]:
     if given is not None and not isinstance(given, dict):
         raise _BadRequest("INVALID_CONTEXT", "context must be an object with attributes of the user")
     user = (given or {}).get("targetingKey")
-    if not isinstance(user, str) or not user:
-        raise _BadRequest("TARGETING_KEY_MISSING", "context.targetingKey must be text that names the user")
+    if not isinstance(user, str | None) or not isinstance(body, dict):
+        raise _BadRequest(*_NO_USER)
     # Lists become sets, so that each `contains` condition is a lookup and not a search of a long list.
-    return user, {
+    return user or None, {
         name: frozenset(each for each in value if not isinstance(each, list | dict | msgspec.msgpack.Ext))
         if isinstance(value, list)
         else value
@@ -155,15 +179,20 @@ def _user_of(exchange: Exchange) -> tuple[str, dict[str, Any]]:
 def _parts(found: list[Evaluation]) -> Iterator[bytes]:
     yield b'{"flags":['
     for number, each in enumerate(found):
-        yield (b"," if number else b"") + msgspec.json.encode(_evaluated(each))
+        content = _evaluated(each) or NotEvaluated(
+            key=each.experiment, errorCode=_NO_USER[0], errorDetails=_NO_USER[1]
+        )
+        yield (b"," if number else b"") + msgspec.json.encode(content)
     yield b"]}"
 
 
-def _evaluated(found: Evaluation) -> Evaluated:
+def _evaluated(found: Evaluation) -> Evaluated | None:
+    if found.variant is None:
+        return None
     return {
         "key": found.experiment,
         "value": found.variant.value,
         "variant": found.variant.name,
-        "reason": "SPLIT" if found.variant.is_exposed else "DEFAULT",
+        "reason": _REASONS.get(found.variant.reason, "DEFAULT"),
         "metadata": {"revision": found.revision},
     }

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from kvstore.errors import InvalidArgument, NotFound, TooLarge
-from kvstore.experiments.document import document_of, parse_definition
+from kvstore.experiments import stored
 from kvstore.experiments.experiment import Experiment, Variant
 from kvstore.experiments.validation import validate_definition
 from kvstore.reserved import EXPERIMENTS, RESERVED
@@ -26,17 +26,20 @@ GRANT: Final = RESERVED[EXPERIMENTS].grant
 class Evaluation(NamedTuple):
     experiment: str
     revision: int
-    variant: Variant
-    """Its value is `msgspec.Raw` JSON."""
+    variant: Variant | None
+    """Its value is `msgspec.Raw` JSON. None if the experiment needs a user, and none was given."""
 
 
 class Running(NamedTuple):
     name: str
     revision: int
     experiment: Experiment
+    is_flag: bool
 
-    def evaluate(self, user: str, attributes: Mapping[str, Any]) -> Evaluation:
-        return Evaluation(self.name, self.revision, self.experiment.assign(user, attributes))
+    def evaluate(self, user: str | None, attributes: Mapping[str, Any]) -> Evaluation:
+        variant = self.experiment.assign(user, attributes)
+        lacks_user = user is None and (variant.reason == "no_user" or not self.is_flag)
+        return Evaluation(self.name, self.revision, None if lacks_user else variant)
 
 
 class Experiments:
@@ -54,13 +57,13 @@ class Experiments:
         return self.documents.copy.active[text]
 
     async def evaluate_all(
-        self, context: Context, user: str, attributes: Mapping[str, Any]
+        self, context: Context, user: str | None, attributes: Mapping[str, Any]
     ) -> list[Evaluation]:
         """Evaluate every experiment, in the order of their names."""
         context.caller.use(GRANT)
         await self.documents.until_ready(context.deadline)
         copy, bytes_max = self.documents.copy, self._backend.limits.evaluation_bytes_max
-        size, count = len(user.encode()), len(copy.active)
+        size, count = len((user or "").encode()), len(copy.active)
         # Each experiment hashes the user's name again.
         if size * count > bytes_max:
             detail = (
@@ -75,20 +78,12 @@ class Experiments:
         return found
 
 
-def normalize(document: Any) -> dict[str, Any]:
-    definition = parse_definition(document)
-    validate_definition(definition)
-    return document_of(definition)
-
-
 def load(name: str, document: Any, revision: int) -> Running:
-    definition = parse_definition(document)
-    # Keep the values as JSON: all answers share those bytes, and the garbage collector need not scan them.
-    variants = tuple(
-        each._replace(value=msgspec.Raw(msgspec.json.encode(each.value))) for each in definition.variants
-    )
+    definition = stored.read(document)
     try:
         validate_definition(definition)
     except InvalidArgument as error:
         log.warning("the experiment %s does not work as it is written: %s", name, error)
-    return Running(name, revision, Experiment(name, definition._replace(variants=variants)))
+    # Keep the values as JSON: all answers share those bytes, and the garbage collector need not scan them.
+    experiment = Experiment(name, definition, lambda value: msgspec.Raw(msgspec.json.encode(value)))
+    return Running(name, revision, experiment, definition.is_flag)

@@ -40,12 +40,13 @@ def document_routes(kind: DocumentKind[Any], schema: Any, name_prefix: str) -> l
         """List all {many} by name."""
         found, is_msgpack = await documents.all(exchange), exchange.wants_msgpack
         head = (MSGPACK if is_msgpack else JSON) + exchange.head()
-        await respond_in_pieces(exchange, head, _listing(many, found, is_msgpack))
+        await respond_in_pieces(exchange, head, _listing(kind, found, is_msgpack))
 
     @read(item, name=name, answers={200: ("", schema)}, errors=(404, *_READ_ERRORS))
     async def get(documents: Documents[Any], exchange: Exchange, name: str) -> None:
         """Read the {one} with this name."""
-        _respond(exchange, await documents.get(exchange, percent_decoded(name, "the name")), exchange.head())
+        document = await documents.get(exchange, percent_decoded(name, "the name"))
+        _respond(kind, exchange, document, exchange.head())
 
     stored = {200: (f"The {one} as it is stored.", schema)}
 
@@ -54,7 +55,9 @@ def document_routes(kind: DocumentKind[Any], schema: Any, name_prefix: str) -> l
         """Create or replace the {one}. All nodes use the new version within a second."""
         body, media = exchange.request.body, exchange.request.headers.get("Content-Type", "")
         document, done = await documents.put(exchange, percent_decoded(name, "the name"), body, media)
-        _respond(exchange, document, exchange.head(done.clock_ms) + (REPLAYED if done.replayed else b""))
+        _respond(
+            kind, exchange, document, exchange.head(done.clock_ms) + (REPLAYED if done.replayed else b"")
+        )
 
     @write("DELETE", name=f"{name}_delete", answers={200: ("It is absent.", Deleted)}, errors=_WRITE_ERRORS)
     async def delete(documents: Documents[Any], exchange: Exchange, name: str) -> None:
@@ -70,34 +73,35 @@ def revision_head(revision: int) -> bytes:
     return b'ETag: "%d"\r\nKV-Revision: %d\r\n' % (revision, revision)
 
 
-def _listing(field: str, found: dict[bytes, Document], is_msgpack: bool) -> Iterator[bytes]:
-    """Encode `{field: {name: document}}` in parts, one for each document."""
+def _listing(kind: DocumentKind[Any], found: dict[bytes, Document], is_msgpack: bool) -> Iterator[bytes]:
+    """Encode `{plural: {name: document}}` in parts, one for each document."""
     encode = msgspec.msgpack.encode if is_msgpack else msgspec.json.encode
     if is_msgpack:
-        yield b"\x81%b\xdf%b" % (encode(field), len(found).to_bytes(4, "big"))
+        yield b"\x81%b\xdf%b" % (encode(kind.plural), len(found).to_bytes(4, "big"))
     else:
-        yield b"{%b:{" % encode(field)
+        yield b"{%b:{" % encode(kind.plural)
     for number, (name, document) in enumerate(found.items()):
-        key, value = encode(name.decode("utf-8", "replace")), _encoded(document.value, is_msgpack)
+        key, value = encode(name.decode("utf-8", "replace")), _encoded(kind, document.value, is_msgpack)
         yield key + value if is_msgpack else b"%b%b:%b" % (b"," if number else b"", key, value)
     if not is_msgpack:
         yield b"}}"
 
 
-def _respond(exchange: Exchange, document: Document, head: bytes) -> None:
+def _respond(kind: DocumentKind[Any], exchange: Exchange, document: Document, head: bytes) -> None:
     is_msgpack = exchange.wants_msgpack
     head = (MSGPACK if is_msgpack else JSON) + revision_head(document.revision) + head
-    exchange.respond(Response(200, head, _encoded(document.value, is_msgpack)))
+    exchange.respond(Response(200, head, _encoded(kind, document.value, is_msgpack)))
 
 
-def _encoded(value: bytes, is_msgpack: bool) -> bytes:
+def _encoded(kind: DocumentKind[Any], value: bytes, is_msgpack: bool) -> bytes:
     """Convert a stored document to the format of the answer. A document that cannot be converted is replaced
     by an error object, so that it does not break the whole listing."""
     encode = msgspec.msgpack.encode if is_msgpack else msgspec.json.encode
     try:
         document = msgspec.json.decode(value)
         if value.count(b"[") + value.count(b"{") <= SHOWN_DEPTH_MAX or depth_of(document) <= SHOWN_DEPTH_MAX:
-            return encode(document) if is_msgpack else value
+            written = kind.as_written(document)
+            return encode(written) if is_msgpack or written is not document else value
         reason = "it is nested too deeply"
     except RecursionError:
         reason = "it is nested too deeply"

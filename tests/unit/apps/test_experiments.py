@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 
 import pytest
@@ -11,6 +12,7 @@ from kvstore.apps import AsyncExperiments, Experiments
 from kvstore.client import AsyncClient, Client, Denied, InvalidArgument, Unavailable
 from tests.support.live_cluster import LiveCluster, problem
 from tests.support.processes import until
+from tests.unit.apps.test_document_file import wait_for_files
 
 ALL_NEW = {"variants": {"old": 0, "new": {"weight": 1, "value": 7}}, "target": {"country": {"eq": "de"}}}
 
@@ -84,7 +86,7 @@ def test_without_a_store_it_says_so(cluster):
         Experiments(kv).ready(timeout=0.1)
 
 
-@pytest.mark.parametrize(("user", "error"), [("", InvalidArgument), (7, TypeError), (None, TypeError)])
+@pytest.mark.parametrize(("user", "error"), [("", InvalidArgument), (7, TypeError)])
 def test_values_that_are_no_user(kv, user, error):
     with Experiments(kv) as experiments, pytest.raises(error, match="^user must"):
         experiments.variant("button", user=user)
@@ -151,3 +153,104 @@ async def test_a_missing_grant_is_named_until_it_is_given(cluster, kv, caplog):
         cluster.before = lambda seen: None
         until(lambda: experiments._copy.is_current)
         assert experiments.variant("button", user="ann").name == "old"
+
+
+# ---- flags ---------------------------------------------------------------------------------------
+
+
+def test_a_flag_follows_its_switch(kv):
+    write(kv, "f", {"enabled": True})
+    with Experiments(kv, wait=60) as flags:
+        assert flags.is_enabled("f") is flags.is_enabled("f", user="ann") is True
+        write(kv, "f", {"enabled": False})
+        until(lambda: flags.is_enabled("f", default=True) is False)
+
+
+def test_the_default_stands_in_where_a_flag_has_no_answer(kv, caplog):
+    write(kv, "rollout", {"enabled": True, "traffic": "50%"})
+    write(kv, "sizes", ALL_NEW)
+    write(kv, "stopped", ALL_NEW | {"enabled": False})
+    reported = []
+    with Experiments(kv, on_exposure=reported.append, wait=60) as flags:
+        for default in (True, False):
+            assert flags.is_enabled("none", default=default) is default
+            assert flags.is_enabled("rollout", default=default) is default
+            assert flags.is_enabled("sizes", "ann", default=default, country="de") is default
+            assert flags.is_enabled("stopped", "ann", default=default) is False
+    assert caplog.text.count("sizes has a value that is not true or false") == 1
+    assert not reported
+
+
+def test_on_request_an_exposure_is_reported_once_for_a_user_and_revision(kv):
+    write(kv, "f", {"enabled": True})
+    users = []
+    with Experiments(kv, on_exposure=lambda each: users.append(each.user), exposure_once=True) as flags:
+        flags.ready()
+        for user in ("ann", "bob", "ann", None):
+            flags.is_enabled("f", user)
+        assert users == ["ann", "bob"]
+        write(kv, "f", {"enabled": True, "force": {"off": ["eve"]}})
+        until(lambda: not flags.is_enabled("f", "eve"))
+        users.clear()
+        assert flags.variant("f", "ann") == flags.variant("f", "ann")
+        assert users == ["ann"]
+
+
+def test_a_failing_callback_fails_no_evaluation(kv, caplog):
+    write(kv, "f", {"enabled": True})
+    with Experiments(kv, on_exposure=lambda each: 1 / 0, exposure_once=True) as flags:
+        assert flags.variant("f", "ann").value
+        assert flags.is_enabled("f", "ann")
+    assert caplog.text.count("on_exposure has failed") == 2
+
+
+# ---- a start during an outage --------------------------------------------------------------------
+
+NOWHERE = "127.0.0.1:1"
+FOREVER = 3600
+"""A test that waited this long would time out."""
+
+
+async def test_a_start_during_an_outage_goes_by_the_file(kv, tmp_path):
+    write(kv, "f", {"enabled": True, "force": {"off": ["bob"]}})
+    options = {"file": tmp_path / "flags", "wait": FOREVER}
+    with Experiments(kv, **options) as flags:
+        flags.ready()
+    wait_for_files()
+    with Client(NOWHERE) as down, Experiments(down, **options) as flags:
+        assert (flags.is_enabled("f"), flags.variant("f", "bob").name) == (True, "off")
+    async with AsyncClient(NOWHERE) as down, AsyncExperiments(down, **options) as flags:
+        assert (flags.is_enabled("f"), flags.variant("f", "bob").name) == (True, "off")
+    write(kv, "f", {"enabled": False})
+    with Experiments(kv, **options) as flags:
+        assert not flags.is_enabled("f")
+    wait_for_files()
+
+
+async def test_without_any_experiments_the_callers_choice_applies_at_once(tmp_path, caplog):
+    with Client(NOWHERE, timeout=FOREVER) as down:
+        flags = Experiments(down, wait=FOREVER)
+        assert (flags.is_enabled("f", default=True), flags.is_enabled("f")) == (True, False)
+        assert caplog.text.count("the defaults apply") == 1
+        assert Experiments(down, on_outage="default", wait=FOREVER).variant("f") == ("", None, "unavailable")
+        with pytest.raises(Unavailable):
+            Experiments(down, file=tmp_path / "none", wait=FOREVER).variant("f")
+        with pytest.raises(InvalidArgument, match='on_outage must be "raise" or "default"'):
+            Experiments(down, on_outage="allow")
+    async with AsyncClient(NOWHERE, timeout=FOREVER) as down:
+        assert AsyncExperiments(down).is_enabled("f", default=True)
+        assert "`await ready()` first" in caplog.text
+        async with AsyncExperiments(down, on_outage="default", wait=FOREVER) as flags:
+            assert (flags.is_enabled("f", default=True), flags.variant("f").reason) == (True, "unavailable")
+
+
+def test_nodes_that_hang_delay_only_the_first_call_and_are_followed_later(cluster, kv):
+    write(kv, "f", {"enabled": True})
+    is_back = threading.Event()
+    cluster.before = lambda seen: is_back.wait(60) and None
+    with Experiments(kv, wait=0.05) as flags:
+        try:
+            assert not any(flags.is_enabled("f") for _ in range(10_000))
+        finally:
+            is_back.set()
+        until(lambda: flags.is_enabled("f"))

@@ -130,3 +130,25 @@ def test_text_of_an_experiment_does_not_control_the_terminal(run: Run, form: str
         shown = run("experiment", *words, "-o", form, stdin=text).stdout
         assert "]0;a" in shown
         assert shown.replace("\n", "").isprintable()
+
+
+def test_a_flag_is_switched_off_and_on_and_keeps_its_fields(run: Run) -> None:
+    text = b"e: {enabled: on, force: {on: [007]}, target: [{plan: {eq: pro}}, {app: {version_ge: 2.10}}]}"
+    assert run("experiment", "apply", "-", stdin=text).exit_code == 0
+    assert run("experiment", "off", "e").exit_code == 0
+    assert evaluated(run, "007") == {"name": "off", "value": False, "reason": "off"}
+    assert run("experiment", "on", "e").exit_code == 0
+    assert "same" in run("experiment", "apply", "-", stdin=text).stdout
+    cases = (["007"], ["ann", "app=2.10"], ["ann", "app=2.9"], ["--no-user", "plan=pro"], ["--no-user"])
+    reasons = [evaluated(run, *words)["reason"] for words in cases]
+    assert reasons == ["forced", "split", "target", "match", "target"]
+    assert run("experiment", "eval", "e").exit_code == 2
+    assert run("experiment", "off", "none").exit_code == 3
+
+
+def test_an_exported_flag_can_be_imported(run: Run) -> None:
+    run("experiment", "apply", "-", stdin=b"e: {enabled: true, force: {off: [ann]}}")
+    exported = run("export", "_experiments/").stdout
+    run("experiment", "rm", "e")
+    assert run("import", stdin=exported.encode()).exit_code == 0
+    assert evaluated(run, "ann")["reason"] == "forced"

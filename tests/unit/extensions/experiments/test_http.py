@@ -193,3 +193,42 @@ def test_what_cannot_work_is_refused_and_goes_on_running_where_it_is_stored(node
     found = [evaluate(node, "/old", targetingKey=f"u{number}").content for number in range(300)]
     assert {each["variant"] for each in found if each["reason"] == "SPLIT"} == {"a", "b"}
     assert "the experiment old does not work as it is written: traffic" in caplog.text
+
+
+# ---- flags ---------------------------------------------------------------------------------------
+
+
+def test_a_flag_is_shown_as_it_was_written(node: ApiNode) -> None:
+    shown = {"enabled": False, "traffic": "100%", "hash": "fnv1a"}
+    assert write(node, "f", {"enabled": False}).content == shown
+    assert node.ask("GET", "/v1/experiments/f").content == shown
+    assert node.ask("GET", "/v1/experiments", accept="application/msgpack").content == {
+        "experiments": {"f": shown}
+    }
+
+
+@pytest.mark.parametrize(
+    ("fields", "named"),
+    [
+        ({"enabled": False}, "enabled"),
+        ({"force": {"old": ["ann"]}}, "force"),
+        ({"target": [{"a": {"eq": 1}}, {"b": {"eq": 1}}]}, "target[1]"),
+        ({"target": {"app": {"version_ge": "2"}}}, "version_ge"),
+    ],
+)
+def test_below_level_2_the_new_fields_are_refused_by_name(node: ApiNode, fields: Any, named: str) -> None:
+    node.view.level = 1
+    write(node)
+    refused = node.problem(
+        node.ask_json("PUT", "/v1/experiments/button", BUTTON | fields), 501, "unsupported"
+    )
+    assert f"`{named}` in the experiment needs feature level 2" in refused["detail"]
+
+
+def test_without_a_user_all_flags_are_evaluated_and_the_experiments_are_errors(node: ApiNode) -> None:
+    write(node)
+    write(node, "f", {"enabled": True})
+    write(node, "g", {"variants": {"on": {"weight": 1, "value": True}}})
+    write(node, "h", {"enabled": True, "traffic": "50%"})
+    found = [each.get("value", each.get("errorCode")) for each in evaluate(node, "").content["flags"]]
+    assert found == ["TARGETING_KEY_MISSING", True, True, "TARGETING_KEY_MISSING"]
