@@ -33,6 +33,7 @@ from kvstore.http.refusals import (
     tls_expected,
 )
 from kvstore.http.stream import Stream, StreamedExchange
+from kvstore.http.upgrade import Upgrade, is_handshake
 from kvstore.http.upload import Upload
 
 if TYPE_CHECKING:
@@ -106,6 +107,21 @@ class UploadExchange(Exchange):
             self.is_last, self.closing = True, b"Connection: close\r\n"
 
 
+class UpgradeExchange(Exchange):
+    """A WebSocket handshake. It is the last request of its connection, whatever the response."""
+
+    __slots__ = ("upgrade",)
+
+    def __init__(self, head: Head, upgrade: Upgrade, connection: Connection) -> None:
+        super().__init__(head, b"", connection, True, b"Connection: close\r\n")
+        self.upgrade = upgrade
+
+    def respond_stream(self, response: Response) -> BodyStream:
+        if response.status == 101:
+            self.closing = b"Connection: Upgrade\r\n"
+        return super().respond_stream(response)
+
+
 class _Unread:
     """A placeholder for a request head that could not be parsed."""
 
@@ -137,6 +153,7 @@ class Connection(asyncio.Protocol):
         "_parse",
         "_parser",
         "_server",
+        "_upgrade",
         "_upload",
         "_uploaded_bytes",
         "address",
@@ -168,6 +185,8 @@ class Connection(asyncio.Protocol):
         self._body_limit = ("", 0)
         self._upload: UploadExchange | None = None
         """The request whose body is being received, if that request was already dispatched."""
+        self._upgrade: Upgrade | None = None
+        """Takes all input after a WebSocket handshake."""
         self._uploaded_bytes = 0
         """Bytes of the current upload received since `since_s`."""
         self._expects_continue = False
@@ -209,6 +228,8 @@ class Connection(asyncio.Protocol):
         self.transport = None
         self._account_body(0)
         self._server.forget(self)
+        if self._upgrade is not None:
+            self._upgrade.end()
         for exchange in tuple(self._open):
             if exchange.stream is not None:
                 exchange.stream.wake()
@@ -251,6 +272,8 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self._is_refusing:
+            if self._upgrade is not None:
+                self._upgrade.push(data)
             return
         if self._is_stopping and not self._is_pumping:
             # Parse all requests before answering any, so that only the last response announces the close.
@@ -306,6 +329,9 @@ class Connection(asyncio.Protocol):
             if head.method == "CONNECT":
                 self._refuse(MethodNotAllowed("CONNECT is for proxies, and this is none"), head)
                 return end
+            if self._server.takes_uploads and is_handshake(head):
+                self._accept_handshake(head, data[end:])
+                return len(data)
             # We ignore the upgrade (RFC 9110 7.8), but the old parser now expects another protocol.
             self._parser = self._new_parser()
         headers = head.headers
@@ -381,6 +407,8 @@ class Connection(asyncio.Protocol):
         assert body is not None
         try:
             at = body.feed(data, at)
+            if upload.bytes_max is not None and body.size > upload.bytes_max:
+                raise body_too_large("body_bytes_max", upload.bytes_max, body.size)
         except KvError as error:
             self._break_upload(exchange, error)
             return len(data)
@@ -504,6 +532,19 @@ class Connection(asyncio.Protocol):
         else:
             self._open.append(exchange)
             self._server.dispatch(exchange)
+
+    def _accept_handshake(self, head: Head, early: bytes) -> None:
+        if self.transport is None:
+            return
+        self.is_in_head = False
+        self._is_refusing = self.is_lingering = True
+        self._stop_waiting_for_peer()
+        self._upgrade = upgrade = Upgrade(self.transport)
+        upgrade.push(early)
+        if self._is_stopping:
+            upgrade.stop()
+        self._held.append(UpgradeExchange(head, upgrade, self))
+        self._pump()
 
     def _pump(self) -> None:
         """Dispatch the held requests that may run now: one unsafe request, or any number of safe ones.
@@ -667,6 +708,9 @@ class Connection(asyncio.Protocol):
             self._account_body(0)
             self.is_lingering = True
             transport.resume_reading()
+        if self._upgrade is not None:
+            self._upgrade.end()
+            transport.resume_reading()
         # The peer of a stopping server may still be sending, which must not reset the connection.
         self.is_lingering = self.is_lingering or self._is_stopping
         if not self.is_lingering:
@@ -689,6 +733,8 @@ class Connection(asyncio.Protocol):
         """Close after the last response. An idle peer may still send a request until `end_idle`, because
         closing at once would lose a request in transit."""
         self._is_stopping = True
+        if self._upgrade is not None:
+            self._upgrade.stop()
 
     def end_idle(self) -> None:
         """Close the connection if it has no request in progress."""

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from http import HTTPStatus
-from typing import Any, ClassVar, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 import msgspec
 from multidict import CIMultiDict, CIMultiDictProxy
 
 from kvstore.http.upload import Upload
+
+if TYPE_CHECKING:
+    from kvstore.http.upgrade import Upgrade
 
 Headers = CIMultiDictProxy[str]
 
@@ -127,6 +130,8 @@ class Request:
 
     may_stream = True
     """False where `respond_stream` must not be used."""
+    upgrade: Upgrade | None = None
+    """Set if the request is a WebSocket handshake. Only a server with `takes_uploads` has such requests."""
 
     @property
     def upload(self) -> Upload | None:

@@ -8,7 +8,7 @@ enforces all deadlines, so they are only as exact as its period.
 connection that has had its last response; failing that, the one that has waited longest for its peer; failing
 that, the one idle longest. Only then does it refuse the new connection.
 
-Compression and protocol upgrades are deliberately absent. TLS is in `kvstore/tls/transport.py`.
+Compression is deliberately absent. TLS is in `kvstore/tls/transport.py`.
 """
 
 from __future__ import annotations
@@ -106,7 +106,8 @@ class HttpServer:
     `body_limit(method, target)` returns the name and the size of a request's body limit, and is called before
     the body is read. `refusal(error, headers)` builds the response to an unreadable request; the headers are
     empty if they could not be parsed. With `takes_uploads`, a request is dispatched with an `upload` before
-    its body has arrived, and limiting that body is up to the handler."""
+    its body has arrived, and limiting that body is up to the handler. A WebSocket handshake then has an
+    `upgrade`."""
 
     def __init__(
         self,

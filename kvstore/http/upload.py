@@ -30,6 +30,7 @@ class Upload:
         "_is_paused",
         "_pieces",
         "_take",
+        "bytes_max",
         "error",
         "is_complete",
         "size",
@@ -38,6 +39,8 @@ class Upload:
 
     def __init__(self, connection: UploadConnection, size: int | None) -> None:
         self.size = size
+        self.bytes_max: int | None = None
+        """A limit that the handler may set. The upload fails as soon as it exceeds that."""
         self.is_complete = False
         """The whole body has arrived, though the handler may not have consumed it yet."""
         self.error: KvError | None = None
