@@ -13,15 +13,16 @@ from kvstore.gateway import passport
 from kvstore.gateway.call import Step
 from kvstore.gateway.chain import Chain
 from kvstore.gateway.registry import Registry, Upstream
-from kvstore.gateway.settings import Auth, Settings
+from kvstore.gateway.settings import Auth, RouteSettings, Settings
 from kvstore.gateway.steps.authentication import Authentication, NoTokens, Verifier
-from kvstore.gateway.steps.body import BodyHolder
+from kvstore.gateway.steps.body import BodyHolder, BodyLimit
 from kvstore.gateway.steps.idempotency import Idempotency, without_store
 from kvstore.gateway.steps.identity_headers import IdentityHeaders
 from kvstore.gateway.steps.pages import PAGE_ONLY_HEADERS, PageComposer, PageSection
 from kvstore.gateway.steps.preflights import answer_options
 from kvstore.gateway.steps.proxy import Proxy
 from kvstore.gateway.steps.rate_limit import SharedLimits
+from kvstore.gateway.steps.rewriting import Rewriting
 from kvstore.gateway.steps.routes import Routes
 from kvstore.gateway.steps.tokens import TokenAuthentication
 from kvstore.patterns import Pattern
@@ -79,20 +80,40 @@ def assemble(settings: Settings, parts: Parts, jwt: Verifier | None) -> Chain:
             )
             for name, each in page.sections.items()
         }
-        last = PageComposer(sections, page.budget, parts.now, parts.call_later)
+        last = PageComposer(path, sections, page.budget, parts.now, parts.call_later)
         before = steps(settings.auth_of(page), PAGE_ONLY_HEADERS)
         routes.append((Pattern(f"GET {path}"), [*before, answer_options, last]))
+    hosts: dict[Pattern, str] = {}
     for route in settings.routes:
-        has_streams = route.streams is not UNSET
-        upstream = parts.registry.stream_upstreams[route.match] if has_streams else upstreams[route.backend]
+        pattern = route.pattern()
+        hosts[pattern] = route.host_name
         before = steps(settings.auth_of(route), frozenset(), keeps_answers=route.idempotency is not None)
-        routes.append((Pattern(route.match), [*before, *_through(upstream, parts, has_streams=has_streams)]))
+        if route.body_bytes_max is not UNSET:
+            before.insert(before.index(parts.bodies), BodyLimit(route.body_bytes_max))
+        routes.append((pattern, [*before, *_to_backend(route, parts)]))
     parts.registry.route_names = {pattern.text for pattern, _ in routes}
     callers = Callers(map(network_of, settings.trusted_proxies))
     address_limit = parts.registry.address_limit
-    return Chain(Routes(routes), callers, parts.getrandbits, parts.scheme, address_limit)
+    return Chain(Routes(routes, hosts), callers, parts.getrandbits, parts.scheme, address_limit)
 
 
-def _through(upstream: Upstream, parts: Parts, *, has_streams: bool = False) -> list[Step]:
-    proxy = Proxy(upstream.backend, parts.now, upstream.shedder.offer, has_streams=has_streams)
+def _through(upstream: Upstream, parts: Parts) -> list[Step]:
+    return [upstream.shedder, Proxy(upstream.backend, parts.now, upstream.shedder.offer)]
+
+
+def _to_backend(route: RouteSettings, parts: Parts) -> list[Step]:
+    registry, has_streams = parts.registry, route.streams is not UNSET
+    upstream = (
+        registry.stream_upstreams[route.pattern().text] if has_streams else registry.upstreams[route.backend]
+    )
+    changes = route.strip_prefix, route.preserve_host, route.request_headers, route.response_headers
+    proxy = Proxy(
+        upstream.backend,
+        parts.now,
+        upstream.shedder.offer,
+        has_streams=has_streams,
+        timeout_s=route.timeout or None,
+        stream_idle_s=route.stream_idle or None,
+        rewriting=Rewriting(*changes) if any(changes) else None,
+    )
     return [upstream.shedder, proxy]

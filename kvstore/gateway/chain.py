@@ -28,7 +28,7 @@ from kvstore.gateway.call import GatewayCall, Step
 from kvstore.gateway.steps.paths import host_of, normalize_path
 from kvstore.gateway.steps.preflights import asked_method
 from kvstore.gateway.steps.rate_limit import AddressLimit
-from kvstore.gateway.steps.routes import Routes
+from kvstore.gateway.steps.routes import Routes, requested_host
 from kvstore.gateway.steps.trace import next_traceparent
 from kvstore.wire.api import split_target
 
@@ -67,7 +67,10 @@ class Chain:
         if self._address_limit is not None:
             self._address_limit(call)
         call.path = path = normalize_path(path)
-        pattern, steps = self._routes.find(call.method, path, asked_method(call))
+        routes = self._routes
+        if routes.has_hosts:
+            routes = routes.for_host(requested_host(call.request))
+        pattern, steps = routes.find(call.method, path, asked_method(call))
         call.route = pattern.text
         return steps
 

@@ -14,10 +14,12 @@ from kvstore.client.routes import addresses_of
 from kvstore.config import split_address
 from kvstore.errors import InvalidArgument
 from kvstore.gateway import passport
+from kvstore.gateway.route_checks import wrong_in_route
 from kvstore.gateway.settings import Auth, BackendSettings, PageSettings, Settings, origin_of
-from kvstore.gateway.steps.paths import why_unmatchable
+from kvstore.gateway.steps.paths import base_path_of, why_unmatchable
+from kvstore.gateway.steps.routes import covers_host
 from kvstore.limiter.policy import parse_rate
-from kvstore.patterns import Pattern, is_placeholder
+from kvstore.patterns import Pattern
 
 _HOST: Final = re.compile(rb"[\w.:%-]+")
 """A host name or an IP address. Rejects unexpanded templates like `${HOST}`."""
@@ -53,6 +55,8 @@ def contradictions(parsed: Settings) -> Iterator[tuple[str, str]]:
         where = f"routes[{number}]"
         if problem := _error_of(Pattern, route.match):
             yield f"{where}.match", problem.replace("a pattern must be", "expected a pattern")
+        else:
+            yield from wrong_in_route(where, route)
         if route.idempotency is not None and (parsed.auth_of(route) == "none" or not parsed.store):
             yield f"{where}.idempotency", "expected store, and auth: token or jwt: keys are per caller"
         yield from _wrong_references(where, route.backend, parsed)
@@ -86,8 +90,14 @@ def _wrong_in_backend(where: str, backend: BackendSettings) -> Iterator[tuple[st
     if not backend.urls:
         yield f"{where}.urls", "expected at least one URL"
     for number, url in enumerate(backend.urls):
-        if problem := _error_of(origin_of, url):
+        if problem := _error_of(origin_of, url) or _error_of(base_path_of, url):
             yield f"{where}.urls[{number}]", problem
+        elif backend.tls is not None and urlsplit(url).scheme != "https":
+            yield f"{where}.urls[{number}]", f"expected https://, because the backend has tls, found {url!r}"
+    if backend.tls is not None and backend.tls.key is not None and backend.tls.certificate is None:
+        yield f"{where}.tls", "expected the certificate that belongs to the key"
+    if backend.health is not None and not re.fullmatch("/[!-~]*", path := backend.health.path):
+        yield f"{where}.health.path", f'expected a path like "/healthz", percent-encoded, found {path!r}'
 
 
 def _wrong_in_page(where: str, path: str, page: PageSettings, parsed: Settings) -> Iterator[tuple[str, str]]:
@@ -139,8 +149,6 @@ def ineffective_settings(parsed: Settings) -> Iterator[tuple[str, str]]:
             where = f"pages.{path}.sections.{name}.path"
             if not _is_sendable(section.path):
                 yield where, f"expected a path with blanks written as %20, found {section.path!r}"
-            elif any(map(is_placeholder, section.path.partition("?")[0].split("/"))):
-                yield where, f"{section.path!r} is sent literally: a section has no parameters"
     keys = "" if parsed.jwt is None else parsed.jwt.keys
     if "://" in keys and not (_is_reachable(keys) and _is_sendable(keys)):
         yield "jwt.keys", f"expected a URL with a valid host and port, and without blanks, found {keys!r}"
@@ -150,18 +158,18 @@ def ineffective_settings(parsed: Settings) -> Iterator[tuple[str, str]]:
 
 def _unreachable_routes(parsed: Settings) -> Iterator[tuple[str, str]]:
     # Pages are tried before routes.
-    patterns = [(f"pages.{path}", f"GET {path}") for path in parsed.pages]
-    patterns += [(f"routes[{number}].match", route.match) for number, route in enumerate(parsed.routes)]
-    earlier: list[Pattern] = []
-    for where, text in patterns:
-        pattern = Pattern(text)
+    patterns = [(f"pages.{path}", Pattern(f"GET {path}"), "") for path in parsed.pages]
+    patterns += [
+        (f"routes[{n}].match", each.pattern(), each.host_name) for n, each in enumerate(parsed.routes)
+    ]
+    for number, (where, pattern, host) in enumerate(patterns):
+        earlier = [each for _, each, its_host in patterns[:number] if covers_host(its_host, host)]
         if problem := why_unmatchable(pattern):
             yield where, problem
         elif pattern.is_hidden_by(earlier):
             first = next((repr(each.text) for each in earlier if pattern.is_hidden_by([each])), "others")
             problem = f"{pattern.text!r} is never taken, because its requests go to {first}"
             yield where, f"{problem}: pages are tried first, then routes in their order"
-        earlier.append(pattern)
 
 
 def _is_reachable(url: str) -> bool:

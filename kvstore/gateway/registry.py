@@ -3,26 +3,42 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+import os
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from msgspec import UNSET
 
+from kvstore.config import ConfigError
 from kvstore.gateway.backends.backend import Backend
 from kvstore.gateway.backends.breaker import Breaker
+from kvstore.gateway.backends.health import HealthCheck
 from kvstore.gateway.backends.target import Target
+from kvstore.gateway.backends.tls import BackendTls
 from kvstore.gateway.settings import (
-    BackendSettings,
+    BackendTlsSettings,
     BreakerSettings,
+    HealthSettings,
     RouteSettings,
     Seconds,
     Settings,
     origin_of,
 )
+from kvstore.gateway.steps.paths import base_path_of
 from kvstore.gateway.steps.rate_limit import AddressLimit
 from kvstore.gateway.steps.shedder import Shedder
+from kvstore.tls.certificates import CertificateError
 
-_Key = tuple[str, BreakerSettings, Seconds]
+
+class _Key(NamedTuple):
+    """A target is shared by backends, and kept over a reload, if all of this is equal."""
+
+    origin: str
+    path: str
+    breaker: BreakerSettings
+    timeout: Seconds
+    health: HealthSettings | None
+    tls: BackendTls | None
 
 
 class Upstream(NamedTuple):
@@ -34,10 +50,12 @@ class Registry:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._targets: dict[_Key, Target] = {}
+        self._checks: dict[_Key, HealthCheck] = {}
+        self._tls: dict[BackendTlsSettings, BackendTls] = {}
         self.upstreams: dict[str, Upstream] = {}
         """By backend name."""
         self.stream_upstreams: dict[str, Upstream] = {}
-        """For the routes that set `streams` and so have their own shedder, by the route's `match`."""
+        """For the routes that set `streams` and so have their own shedder, by the route's name."""
         self.route_names: set[str] = set()
         """The patterns of all routes and pages, as they appear in logs and metrics."""
         self.address_limit: AddressLimit | None = None
@@ -47,45 +65,88 @@ class Registry:
         return list(self._targets.values())
 
     def configure(self, wanted: Settings) -> None:
-        """Apply new settings. Connections to a removed target close when their requests have finished."""
-        self._configure_backends(wanted.backends)
+        """Apply new settings. Connections to a removed target close when their requests have finished.
+
+        Raises: ConfigError."""
+        self._configure_tls(wanted)
+        self._configure_backends(wanted)
         self._configure_streams(wanted.routes)
         if wanted.address_limit is None:
             self.address_limit = None
         elif self.address_limit is None or self.address_limit.limit != wanted.address_limit:
             self.address_limit = AddressLimit(wanted.address_limit)
 
-    def _configure_backends(self, wanted: Mapping[str, BackendSettings]) -> None:
+    def check_health(self) -> None:
+        """Start the health checks of new targets. `configure` does not, because a configuration may only be
+        tried."""
+        for key, target in self._targets.items():
+            if key.health is not None and key not in self._checks:
+                self._checks[key] = HealthCheck(target, key.health, key.health.timeout or key.timeout)
+
+    def refresh_certificates(self) -> None:
+        """Blocks."""
+        for tls in self._tls.values():
+            tls.refresh()
+
+    def certificate_warnings(self, wall_s: float) -> list[str]:
+        return [warning for tls in self._tls.values() if (warning := tls.dates.warning(wall_s))]
+
+    def close(self) -> None:
+        for key in self._targets:
+            self._retire(key)
+
+    def _retire(self, key: _Key) -> None:
+        if key in self._checks:
+            self._checks.pop(key).stop()
+        self._targets[key].retire()
+
+    def _configure_tls(self, wanted: Settings) -> None:
+        found: dict[BackendTlsSettings, BackendTls] = {}
+        directory = os.path.dirname(wanted.file)
+        for name, backend in wanted.backends.items():
+            if (tls := backend.tls) is not None and tls not in found:
+                paths = [
+                    each and os.path.join(directory, each) for each in (tls.ca, tls.certificate, tls.key)
+                ]
+                try:
+                    found[tls] = self._tls.get(tls) or BackendTls(*paths)
+                except CertificateError as error:
+                    raise ConfigError(wanted.file, f"backends.{name}.tls", str(error)) from None
+        self._tls = found
+
+    def _configure_backends(self, wanted: Settings) -> None:
         targets: dict[_Key, Target] = {}
         upstreams: dict[str, Upstream] = {}
-        for name, each in wanted.items():
+        for name, each in wanted.backends.items():
             of_backend = []
+            tls = None if each.tls is None else self._tls[each.tls]
             for url in each.urls:
-                key = (origin_of(url), each.breaker, each.timeout)
+                key = _Key(origin_of(url), base_path_of(url), each.breaker, each.timeout, each.health, tls)
                 if key not in targets:
-                    targets[key] = self._targets.get(key) or self._target(*key)
+                    targets[key] = self._targets.get(key) or self._target(key)
                 of_backend.append(targets[key])
             shedder = _shedder(self.upstreams.get(name), name, each.concurrent)
-            upstreams[name] = Upstream(Backend(name, of_backend, each.timeout), shedder)
-        for key, target in self._targets.items():
-            if key not in targets:
-                target.retire()
+            upstreams[name] = Upstream(
+                Backend(name, of_backend, each.timeout, each.breaker.statuses), shedder
+            )
+        for key in self._targets.keys() - targets.keys():
+            self._retire(key)
         self._targets, self.upstreams = targets, upstreams
 
     def _configure_streams(self, routes: Iterable[RouteSettings]) -> None:
         upstreams: dict[str, Upstream] = {}
         for route in routes:
-            if route.streams is not UNSET and route.match not in upstreams:
-                earlier = self.stream_upstreams.get(route.match)
-                shedder = _shedder(earlier, f"the route {route.match}", route.streams)
-                upstreams[route.match] = Upstream(self.upstreams[route.backend].backend, shedder)
+            if route.streams is not UNSET and (name := route.pattern().text) not in upstreams:
+                shedder = _shedder(self.stream_upstreams.get(name), f"the route {name}", route.streams)
+                upstreams[name] = Upstream(self.upstreams[route.backend].backend, shedder)
         self.stream_upstreams = upstreams
 
-    def _target(self, url: str, breaker: BreakerSettings, timeout_s: float) -> Target:
+    def _target(self, key: _Key) -> Target:
         # Cap the probe time: if the probe is a long poll, a recovered backend would otherwise get no other
         # request until the timeout.
-        probe_s = min(2 * timeout_s, breaker.open)
-        return Target(self._loop, url, Breaker(breaker.failures, breaker.open, probe_s))
+        probe_s = min(2 * key.timeout, key.breaker.open)
+        breaker = Breaker(key.breaker.failures, key.breaker.open, probe_s)
+        return Target(self._loop, key.origin, breaker, key.path, key.tls)
 
 
 def _shedder(earlier: Upstream | None, name: str, limit: int) -> Shedder:

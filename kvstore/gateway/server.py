@@ -114,6 +114,7 @@ class Server:
         self._loop.add_signal_handler(signal.SIGHUP, self._hangup.set)
         settings = self._loaded.settings
         self._keys.fetch()
+        self._parts.registry.check_health()
         tls = None if self._certificates.own is None else TlsPort(self._certificates.own.accepting)
         await _listen(self._http, "listen", settings.listen, is_shared=True, tls=tls)
         # The admin port opens last, because traffic may arrive as soon as /readyz answers.
@@ -143,6 +144,7 @@ class Server:
         await self._http.stop(STOP_S)
         await self._admin.stop(0.0)
         self._keys.stop()
+        self._parts.registry.close()
         if self._store is not None:
             await self._store.close()
         self._journal.flush()
@@ -159,6 +161,7 @@ class Server:
             is_hangup = self._hangup.is_set()
             self._hangup.clear()
             await asyncio.to_thread(self._certificates.refresh, self._wall_s(), is_hangup)
+            await asyncio.to_thread(self._parts.registry.refresh_certificates)
             found = await self._contents()
             # Keep retrying after an error: the fix may be in an unwatched file that only the rejected
             # configuration names.
@@ -191,6 +194,7 @@ class Server:
             return
         self._gateway.chain = self._assemble(loaded)
         self._keys.fetch()
+        self._parts.registry.check_health()
         self._loaded = loaded
         log.info("reloaded the configuration")
         self._log_warnings()
@@ -235,6 +239,7 @@ class Server:
 
     def _readiness(self) -> Readiness:
         warnings = self._warnings() + self._certificates.warnings(self._wall_s())
+        warnings += self._parts.registry.certificate_warnings(self._wall_s())
         if self._config_problem:
             warnings.append(f"the configuration was not reloaded: {self._config_problem}")
         for target in self._parts.registry.targets:

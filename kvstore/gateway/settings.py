@@ -9,7 +9,8 @@ from msgspec import UNSET, Meta, UnsetType
 
 from kvstore.config.conversion import SettingsGroup
 from kvstore.errors import InvalidArgument
-from kvstore.units import duration_ms
+from kvstore.patterns import Pattern
+from kvstore.units import bytes_of, duration_ms
 
 DURATION_MS_MAX: Final = 86_400_000
 
@@ -31,10 +32,43 @@ class Seconds(float):
             raise ValueError('expected a duration like "750ms", "2s" or "1m"') from None
 
 
+class Bytes(int):
+    """Written as "64KiB", "10MiB", or as a plain number of bytes."""
+
+    @classmethod
+    def parse(cls, value: object) -> Bytes:
+        count = bytes_of(str(value))
+        if count is None:
+            raise ValueError('expected a size like "64KiB" or "10MiB"')
+        return cls(count)
+
+
 class BreakerSettings(SettingsGroup, frozen=True):
     failures: Count = 5
     """Consecutive failures after which a URL gets no requests for the time `open`."""
     open: Seconds = Seconds(10)
+    statuses: tuple[Annotated[int, Meta(ge=400, le=599)], ...] = tuple(range(500, 1000))
+    """The statuses that count as failures."""
+
+
+class HealthSettings(SettingsGroup, frozen=True):
+    path: str
+    interval: Seconds = Seconds(5)
+    timeout: Seconds | UnsetType = UNSET
+    """The default is the backend's."""
+    failures: Count = 2
+    """Consecutive failed checks after which a URL gets no requests."""
+    successes: Count = 1
+    """Consecutive passed checks after which it gets them again."""
+
+
+class BackendTlsSettings(SettingsGroup, frozen=True):
+    """PEM files for connections to a backend."""
+
+    ca: str | None = None
+    """The default is the system's certificate authorities."""
+    certificate: str | None = None
+    key: str | None = None
 
 
 class BackendSettings(SettingsGroup, frozen=True):
@@ -43,6 +77,13 @@ class BackendSettings(SettingsGroup, frozen=True):
     """Limits the wait for the response head, and then each wait for a piece of the body."""
     concurrent: Count = 50
     breaker: BreakerSettings = BreakerSettings()
+    health: HealthSettings | None = None
+    tls: BackendTlsSettings | None = None
+
+
+class HeaderSettings(SettingsGroup, frozen=True):
+    set: dict[str, str] = {}
+    remove: tuple[str, ...] = ()
 
 
 class RouteSettings(SettingsGroup, frozen=True):
@@ -53,6 +94,27 @@ class RouteSettings(SettingsGroup, frozen=True):
     """If set, the response to a request with an Idempotency-Key is saved for retries."""
     streams: Count | UnsetType = UNSET
     """Gives the route its own limit of concurrent requests, so that long streams do not use the backend's."""
+    stream_idle: Seconds | UnsetType = UNSET
+    """How long a stream or a WebSocket may be silent."""
+    host: str | None = None
+    strip_prefix: str | None = None
+    preserve_host: bool = False
+    timeout: Seconds | UnsetType = UNSET
+    """The default is the backend's."""
+    body_bytes_max: Bytes | UnsetType = UNSET
+    request_headers: HeaderSettings | None = None
+    response_headers: HeaderSettings | None = None
+
+    @property
+    def host_name(self) -> str:
+        """`host` as it is compared, or empty."""
+        return (self.host or "").lower().removesuffix(".")
+
+    def pattern(self) -> Pattern:
+        """Its `text` names the route in logs and metrics, and so has the host: `GET api.example/users/*`."""
+        pattern = Pattern(self.match)
+        pattern.text = pattern.text.replace("/", f"{self.host_name}/", 1)
+        return pattern
 
 
 class SectionSettings(SettingsGroup, frozen=True):
@@ -158,7 +220,7 @@ def origin_of(url: str) -> str:
         raise ValueError(problem) from None
     if parts.scheme not in ("http", "https") or not parts.hostname or parts.username is not None:
         raise ValueError(problem)
-    if parts.path not in ("", "/") or parts.query or parts.fragment:
-        raise ValueError(f"{problem}: the path comes from the request")
+    if parts.query or parts.fragment:
+        raise ValueError(f"{problem}: the query comes from the request")
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
     return f"{parts.scheme}://{host}:{port or (443 if parts.scheme == 'https' else 80)}"

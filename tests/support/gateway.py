@@ -116,6 +116,7 @@ class RunningGateway(Running):
 
     def reconfigure(self, config: str) -> None:
         self.gateway.chain = assemble(parse(config, "gateway.yaml", {}), self.parts, None)
+        self.parts.registry.check_health()
 
 
 @asynccontextmanager
@@ -146,12 +147,12 @@ async def gateway(
     limits = HttpLimits(sweep_s=0.02, linger_s=0.3)
     server = HttpServer(serving.handle, limits, refusal=serving.refusal, takes_uploads=True)
     await server.start("127.0.0.1", 0)
+    parts.registry.check_health()
     try:
         yield RunningGateway(server, serving, parts, calls)
     finally:
         await server.stop(grace_s=0.2)
-        for target in parts.registry.targets:
-            target.retire()
+        parts.registry.close()
 
 
 def to(*urls: str, more: str = "", route: str = "") -> str:

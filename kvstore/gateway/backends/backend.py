@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterable, Sequence
 from typing import Final
 
 from kvstore.errors import Unavailable
@@ -19,11 +19,19 @@ class CircuitOpen(Unavailable):
 
 
 class Backend:
-    def __init__(self, name: str, targets: Sequence[Target], timeout_s: float) -> None:
+    def __init__(
+        self,
+        name: str,
+        targets: Sequence[Target],
+        timeout_s: float,
+        failing: Iterable[int] = range(500, 1000),
+    ) -> None:
         self.name = name
         self.targets = tuple(targets)
         self.timeout_s = timeout_s
-        self.links = OwnLinks(target.url for target in self.targets)
+        self.failing = frozenset(failing)
+        """The statuses that count as failures for the breakers."""
+        self.links = OwnLinks(target.origin for target in self.targets)
         self._rotation = self.targets
         """The targets in round-robin order, starting after the target that was chosen last."""
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 
 class Breaker:
     """Pure: `now_s` comes from any monotonic clock.
@@ -18,13 +20,26 @@ class Breaker:
         """The number of consecutive failures."""
         self.is_closed = True
         """True in the normal state, in which all requests are allowed."""
-        self._open_until_s = self._probe_until_s = 0.0
+        self._open_until_s = self._probe_until_s = self._held_wait_s = 0.0
+
+    @property
+    def is_held(self) -> bool:
+        return self._open_until_s == math.inf
+
+    def hold(self, wait_s: float) -> None:
+        """Stay open, without probes, until `release`. Meanwhile callers are told to wait for `wait_s`."""
+        self.is_closed = False
+        self._open_until_s, self._held_wait_s = math.inf, float(wait_s)
+
+    def release(self) -> None:
+        self._open_until_s = self._held_wait_s = 0.0
+        self.succeed(0.0)
 
     def wait_s(self, now_s: float) -> float:
         """Seconds until the next request is allowed, or 0 if a request is allowed now."""
         if self.is_closed:
             return 0.0
-        return max(0.0, self._open_until_s - now_s, self._probe_until_s - now_s)
+        return self._held_wait_s or max(0.0, self._open_until_s - now_s, self._probe_until_s - now_s)
 
     def begin(self, now_s: float) -> None:
         """Record the start of a request. Report its result by `succeed`, `fail` or `abandon`."""

@@ -29,6 +29,9 @@ class Receiver(Protocol):
 
     def on_interim(self, head: AnswerHead) -> None: ...
 
+    def on_switch(self, head: AnswerHead) -> None:
+        """Called for a 101 in place of `on_answer`. All further bytes are pieces. Raises: InvalidArgument."""
+
     def on_answer(self, head: AnswerHead, piece: bytes, is_last: bool) -> None: ...
 
     def on_piece(self, piece: bytes, is_last: bool) -> None: ...
@@ -128,7 +131,7 @@ class BackendConnection(asyncio.Protocol):
 
     def write(self, piece: bytes) -> bool:
         """Returns False if the send buffer is full. Wait for `on_drain` then."""
-        if self._transport is None:
+        if self._transport is None or self._transport.is_closing():
             return True
         self._restart_timeout()
         self._transport.write(piece)
@@ -140,6 +143,20 @@ class BackendConnection(asyncio.Protocol):
     def end(self) -> None:
         """Mark the request as completely written."""
         self._is_sent_completely = True
+        self._restart_timeout()
+
+    def write_eof(self) -> None:
+        """Close the sending side once its buffer is sent. With TLS that closes the whole connection."""
+        if self._transport is None or self._transport.is_closing():
+            return
+        if self._transport.can_write_eof():
+            self._transport.write_eof()
+        else:
+            self._transport.close()
+
+    def set_timeout(self, timeout_s: float) -> None:
+        """Replace the timeout of the current request, counting from now."""
+        self._timeout_s = timeout_s
         self._restart_timeout()
 
     def limit_waits(self, timeout_s: float) -> None:
@@ -235,7 +252,10 @@ class BackendConnection(asyncio.Protocol):
             return
         if head.code < 200:
             if head.code == 101:
-                raise InvalidArgument("it switched protocols unexpectedly")
+                receiver.on_switch(head)
+                self._body = _UntilClose()
+                self._read_body(data[head.end :], receiver)
+                return
             receiver.on_interim(head)
             if head.end < len(data) and self._receiver is receiver:
                 self._read_head(data[head.end :], receiver)

@@ -13,6 +13,8 @@ from typing import Final
 _FIELD: Final = re.compile(rb"(?im)^(?:location|content-location|link|refresh):.*")
 _START: Final = rb"(^[a-z-]+:\s*+(?:[0-9]+\s*[;,]\s*(?:url\s*=\s*)?['\"]?)?|<)"
 """Matches the text before a URL: the header's name, the delay of a Refresh, or the `<` of a Link."""
+_LOCAL: Final = re.compile(_START + rb"(/(?![/\\])[^?#>'\"\s]*)", re.IGNORECASE)
+"""Matches the path of a link that has no host."""
 _DEFAULT_PORTS: Final = {"http": "80", "https": "443"}
 
 
@@ -27,6 +29,26 @@ class OwnLinks:
         """Make the backend's links in the header `lines` relative. `scheme` is X-Forwarded-Proto."""
         pattern = self._patterns[scheme]
         return _FIELD.sub(lambda field: pattern.sub(_relative, field[0]), lines)
+
+
+def moved(lines: bytes, base: bytes, prefix: bytes) -> bytes:
+    """Turn links to the backend's paths under `base` into the gateway's paths under `prefix`. Each of these
+    is empty or a path without a final slash."""
+
+    def move(found: re.Match[bytes]) -> bytes:
+        path = found[2]
+        # A backend that reads X-Forwarded-Prefix has added the prefix itself.
+        has_prefix = len(prefix) > len(base) and _is_under(path, prefix)
+        if has_prefix or not _is_under(path, base):
+            return found[0]
+        path = prefix + path.removeprefix(base) or b"/"
+        return found[1] + (b"/." + path if path.startswith((b"//", b"/\\")) else path)
+
+    return _FIELD.sub(lambda field: _LOCAL.sub(move, field[0]), lines)
+
+
+def _is_under(path: bytes, start: bytes) -> bool:
+    return (path + b"/").startswith(start + b"/")
 
 
 def _pattern(urls: Iterable[str], forwarded_scheme: str) -> re.Pattern[bytes]:

@@ -12,8 +12,8 @@ from typing import Final
 from kvstore.gateway.backends.breaker import Breaker
 from kvstore.gateway.backends.connection import BackendConnection
 from kvstore.gateway.backends.failures import BackendFailure, BackendTimeout
+from kvstore.gateway.backends.tls import BackendTls
 from kvstore.gateway.failure_log import FailureLog
-from kvstore.tls.certificates import client_context
 
 NAME_S: Final = 5.0
 """A connection to a host name is reused only for this long. Each new connection resolves the name again, so
@@ -23,22 +23,30 @@ log = logging.getLogger(__name__)
 
 
 class Target:
-    """`url` is `http://host:port` or `https://host:port`. With https, the server's host name is verified."""
+    """`origin` is `http://host:port` or `https://host:port`. With https, the server's host name is verified.
+    `path` is put before the path of each request, and has no final slash."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, url: str, breaker: Breaker) -> None:
-        scheme, _, authority = url.partition("://")
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        origin: str,
+        breaker: Breaker,
+        path: str = "",
+        tls: BackendTls | None = None,
+    ) -> None:
+        scheme, _, authority = origin.partition("://")
         host, _, port = authority.rpartition(":")
-        self.url = url
+        self.origin, self.path, self.url = origin, path, origin + path
         self.breaker = breaker
         is_default = port == ("443" if scheme == "https" else "80")
-        self.host_line = f"Host: {host if is_default else authority}\r\n".encode()
+        self.host_line = f"Host: {host if is_default else authority}\r\n"
         self.running = 0
         """The number of requests in flight to this URL."""
-        self._loop = loop
+        self.loop = loop
         self._host, self._port = host.strip("[]"), int(port)
         self._age_s_max = math.inf if _is_address(self._host) else NAME_S
         self._failures = FailureLog(log)
-        self._tls = client_context() if scheme == "https" else None
+        self._tls = (tls or BackendTls(None, None, None)) if scheme == "https" else None
         self._idle: list[BackendConnection] = []
         self._connections: set[BackendConnection] = set()
         self._openings: set[asyncio.Task[None]] = set()
@@ -91,11 +99,14 @@ class Target:
         """Open a connection in the background, then call `on_open` or `on_failure`."""
 
         async def open_one() -> None:
-            connection = BackendConnection(self._loop, self._free, self._forget, self._age_s_max)
+            connection = BackendConnection(self.loop, self._free, self._forget, self._age_s_max)
             try:
                 async with asyncio.timeout(timeout_s):
-                    await self._loop.create_connection(
-                        lambda: connection, self._host, self._port, ssl=self._tls
+                    await self.loop.create_connection(
+                        lambda: connection,
+                        self._host,
+                        self._port,
+                        ssl=None if self._tls is None else self._tls.context,
                     )
             except TimeoutError:
                 on_failure(BackendTimeout(f"connecting took more than {timeout_s:g} s", is_sent=False))
@@ -110,7 +121,7 @@ class Target:
                     on_failure(BackendFailure("it closed the connection at once", is_sent=False))
 
         # Keep a reference until the task is done, because the loop has only a weak reference.
-        task = self._loop.create_task(open_one())
+        task = self.loop.create_task(open_one())
         self._openings.add(task)
         task.add_done_callback(self._openings.discard)
 

@@ -6,10 +6,26 @@ from typing import Final
 
 from kvstore.gateway.call import GatewayCall
 from kvstore.gateway.problems import CallerGone
+from kvstore.http.refusals import body_too_large
 from kvstore.runtime.promises import Promise
 
 HELD_BYTES_MAX: Final = 8 * 1024 * 1024
 ALL_HELD_BYTES_MAX: Final = 256 * 1024 * 1024
+
+
+class BodyLimit:
+    """Rejects a body above `bytes_max` as soon as its size shows. Must run before any step reads the body."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = int(bytes_max)
+
+    def __call__(self, call: GatewayCall) -> None:
+        upload = call.request.upload
+        size = len(call.body) if upload is None else upload.size or upload.waiting_bytes
+        if size > self._bytes_max:
+            raise body_too_large("body_bytes_max", self._bytes_max, size)
+        if upload is not None:
+            upload.bytes_max = self._bytes_max
 
 
 class BodyHolder:

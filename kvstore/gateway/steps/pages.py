@@ -20,6 +20,7 @@ from kvstore.gateway.call import GatewayCall, Step
 from kvstore.gateway.failure_log import FailureLog
 from kvstore.gateway.own_requests import fetch
 from kvstore.gateway.problems import CallerGone
+from kvstore.gateway.steps.section_paths import PageParameters, filled, has_parameters
 from kvstore.http.messages import JSON, Response
 from kvstore.runtime.promises import Promise, spawn
 
@@ -47,12 +48,15 @@ class PageSection(NamedTuple):
 class PageComposer:
     def __init__(
         self,
+        path: str,
         sections: Mapping[str, PageSection],
         budget_s: float,
         now: Callable[[], float],
         call_later: Callable[[float, Callable[[], None]], Timer],
     ) -> None:
         self._sections = sections
+        self._paths = {name: section.path for name, section in sections.items()}
+        self._parameters = PageParameters(path) if any(map(has_parameters, self._paths.values())) else None
         self._budget_s = budget_s
         self._now = now
         self._call_later = call_later
@@ -75,6 +79,10 @@ class PageComposer:
         call.respond(Response(200, JSON + head, msgspec.json.encode({"sections": results})))
 
     def _run_all(self, call: GatewayCall) -> Promise[dict[str, dict[str, Any]]]:
+        paths = self._paths
+        if self._parameters is not None:
+            values = self._parameters.of(call.path, call.query)
+            paths = {name: filled(template, values) for name, template in paths.items()}
         began_s = self._now()
         done: Promise[dict[str, dict[str, Any]]] = Promise()
         found: dict[str, dict[str, Any]] = {}
@@ -115,7 +123,7 @@ class PageComposer:
         )
         for number, (name, section) in enumerate(self._sections.items()):
             section_id = f"{call.id}.{number}"
-            running[name], promise = fetch(section.steps, section.path, call.fields, section_id, began_s)
+            running[name], promise = fetch(section.steps, paths[name], call.fields, section_id, began_s)
             promise.on_done(partial(settle, name))
         return done
 

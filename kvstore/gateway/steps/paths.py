@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from typing import Final
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 from kvstore.errors import InvalidArgument
 from kvstore.patterns import Pattern
@@ -52,6 +52,11 @@ def why_unmatchable(pattern: Pattern) -> str | None:
     except InvalidArgument as error:
         return f"{pattern.text!r:.80} cannot match, because the gateway refuses such requests: {error.detail}"
     return None
+
+
+def base_path_of(url: str) -> str:
+    """The normalized path of a backend's URL, without a final slash. Raises: InvalidArgument."""
+    return normalize_path(urlsplit(url).path or "/").removesuffix("/")
 
 
 def host_of(target: str) -> str:

@@ -8,15 +8,17 @@ from email.utils import formatdate
 from functools import lru_cache
 from typing import Final
 
-from kvstore.errors import KvError
+from kvstore.errors import InvalidArgument, KvError
 from kvstore.gateway import headers
 from kvstore.gateway.backends.backend import Backend
 from kvstore.gateway.backends.connection import BackendConnection
 from kvstore.gateway.backends.failures import BackendFailure, BackendTimeout
 from kvstore.gateway.backends.heads import AnswerHead
 from kvstore.gateway.backends.target import Target
+from kvstore.gateway.backends.tunnel import Tunnel
 from kvstore.gateway.call import GatewayCall
 from kvstore.gateway.problems import CallerGone
+from kvstore.gateway.steps.rewriting import Rewriting
 from kvstore.http.messages import BodyStream, RelayedResponse
 from kvstore.runtime.promises import Promise
 
@@ -24,11 +26,15 @@ REPEATABLE: Final = frozenset({"GET", "HEAD"})
 ATTEMPTS_MAX: Final = 3
 HALF_CLOSED_S: Final = 2.0
 """A call whose caller has half-closed its connection is abandoned if the backend is silent for this long."""
+WEBSOCKET_IDLE_S: Final = 60.0
+"""How long a WebSocket may be silent by default, unless the timeout is longer."""
+_UPGRADE: Final = b"Upgrade: websocket\r\n"
 
 
 class Proxy:
     """`offer_slot` is called with calls whose caller has
-    probably left. With `has_streams`, every response is treated as a long-lived stream."""
+    probably left. With `has_streams`, every response is treated as a long-lived stream. `timeout_s`
+    replaces the backend's timeout, and `stream_idle_s` replaces that after the head of a stream."""
 
     def __init__(
         self,
@@ -37,11 +43,19 @@ class Proxy:
         offer_slot: Callable[[GatewayCall], None] = lambda _: None,
         *,
         has_streams: bool = False,
+        timeout_s: float | None = None,
+        stream_idle_s: float | None = None,
+        rewriting: Rewriting | None = None,
     ) -> None:
         self.backend = backend
         self.now = now
         self.offer_slot = offer_slot
         self.has_streams = has_streams
+        self.timeout_s = timeout_s or backend.timeout_s
+        self.stream_idle_s = stream_idle_s
+        self.failing = backend.failing
+        has_paths = any(target.path for target in backend.targets)
+        self.rewriting = rewriting or (Rewriting() if has_paths else None)
 
     def __call__(self, call: GatewayCall) -> Promise[None]:
         call.backend = self.backend.name
@@ -55,6 +69,8 @@ class Proxy:
 
 class _Relay:
     """Relays one call, with retries. `done` resolves once a response has been forwarded."""
+
+    _tunnel: Tunnel | None = None
 
     def __init__(self, call: GatewayCall, proxy: Proxy) -> None:
         self._call = call
@@ -74,7 +90,7 @@ class _Relay:
         target.running += 1
         if not target.breaker.is_closed:
             target.breaker.begin(self._proxy.now())
-        timeout_s = self._proxy.backend.timeout_s
+        timeout_s = self._proxy.timeout_s
         connection = target.idle_connection()
         if connection is not None:
             self._send(connection, timeout_s, 0.0)
@@ -97,7 +113,9 @@ class _Relay:
             self.leave()
             return
         self._proxy.offer_slot(self._call)
-        if self._call.is_half_closed and self._connection is not None:
+        if self._tunnel is not None:
+            self._tunnel.on_end_of_input()
+        elif self._call.is_half_closed and self._connection is not None:
             self._connection.limit_waits(HALF_CLOSED_S)
 
     # --- the end of an attempt --------------------------------------------------------------------
@@ -157,16 +175,19 @@ class _Relay:
     # --- reporting to the breaker ----------------------------------------------------------------
 
     def _report_head(self, head: AnswerHead) -> None:
-        """Report a response that is a 5xx or still incomplete. For a stream only the head counts: a stream
+        """Report a response that has failed or is incomplete. For a stream only the head counts: a stream
         may last for hours, and all streams break at once when their backend restarts."""
         target, now_s = self._target, self._proxy.now()
-        if head.code >= 500:
+        if head.code in self._proxy.failing:
             self._is_reported = True
             target.fail(now_s, self._described(f"it answered {head.code}"))
             return
-        self._is_reported = self._proxy.has_streams or b"text/event-stream" in head.lines
+        self._is_reported = head.code == 101 or self._is_stream(head)
         if self._is_reported or not target.breaker.is_closed:
             target.succeed(now_s)
+
+    def _is_stream(self, head: AnswerHead) -> bool:
+        return self._proxy.has_streams or b"text/event-stream" in head.lines
 
     def _report_failure(self, failure: KvError, is_stale: bool) -> None:
         target, now_s = self._target, self._proxy.now()
@@ -202,20 +223,23 @@ class _Relay:
         call, body = self._call, self._call.body
         upload = call.request.upload
         is_complete = upload is None or (upload.is_complete and not upload.waiting_bytes)
-        line = f"{call.method} {call.path}{call.query} HTTP/1.1\r\n".encode("utf-8", "surrogateescape")
         framing = b"\r\n"
         if is_complete:
             if body or call.method not in REPEATABLE:
                 framing = b"Content-Length: %d\r\n\r\n" % len(body)
+            elif call.request.upgrade is not None:
+                framing = _UPGRADE + b"Connection: Upgrade\r\n\r\n"
         elif upload is not None and upload.size is not None:
             framing = b"Content-Length: %d\r\n\r\n" % upload.size
         else:
             self._is_chunked = True
             framing = b"Transfer-Encoding: chunked\r\n\r\n"
             body = _chunk(body) if body else b""
-        request = b"".join(
-            (line, self._target.host_line, call.fields.encode("utf-8", "surrogateescape"), framing, body)
-        )
+        if self._proxy.rewriting is None:
+            head = f"{call.method} {call.path}{call.query} HTTP/1.1\r\n{self._target.host_line}{call.fields}"
+        else:
+            head = self._proxy.rewriting.request_head(call, self._target)
+        request = b"".join((head.encode("utf-8", "surrogateescape"), framing, body))
         is_head = call.method == "HEAD"
         connection.send(request, self, timeout_s, spent_s, is_head=is_head, is_complete=is_complete)
         if call.is_half_closed:
@@ -240,14 +264,41 @@ class _Relay:
 
     def on_interim(self, head: AnswerHead) -> None:
         if head.code != 100:  # the gateway sends its own 100 Continue
-            self._call.request.inform(b"".join((head.status_line, head.lines, b"\r\n")))
+            self._call.request.inform(b"".join((head.status_line, self._rewritten(head).lines, b"\r\n")))
+
+    def on_switch(self, head: AnswerHead) -> None:
+        call, connection, upgrade = self._call, self._connection, self._call.request.upgrade
+        assert connection is not None
+        if upgrade is None or b"\nsec-websocket-accept:" not in b"\n" + head.lines.lower():
+            raise InvalidArgument("it switched protocols unexpectedly")
+        self._head = head
+        self._report_head(head)
+        own = f"X-Request-Id: {call.id}\r\n{call.answer_fields}".encode()
+        lines = b"".join((head.status_line, self._rewritten(head).lines, own, _UPGRADE))
+        self._stream = call.respond_stream(RelayedResponse(101, lines, b"", True))
+        idle_s = self._proxy.stream_idle_s or max(WEBSOCKET_IDLE_S, self._proxy.timeout_s)
+        late = BackendTimeout("it did not close its WebSocket", is_sent=True)
+        self._tunnel = Tunnel(
+            self._target.loop, upgrade, self._stream, connection, idle_s, lambda: self._give_up(late)
+        )
+        call.at_end(self._tunnel.stop)
+        if call.is_half_closed:
+            self._tunnel.on_end_of_input()
+
+    def _rewritten(self, head: AnswerHead) -> AnswerHead:
+        rewriting = self._proxy.rewriting
+        if rewriting is None:
+            return head
+        return head._replace(lines=rewriting.response_lines(head.lines, self._call, self._target))
 
     def on_answer(self, head: AnswerHead, piece: bytes, is_last: bool) -> None:
-        call = self._call
+        call, proxy = self._call, self._proxy
         if b"//" in head.lines:
-            head = head._replace(lines=self._proxy.backend.links.made_relative(head.lines, call.scheme))
+            head = head._replace(lines=proxy.backend.links.made_relative(head.lines, call.scheme))
+        if proxy.rewriting is not None:
+            head = self._rewritten(head)
         self._head = head
-        if head.code >= 500 or not is_last:
+        if head.code in proxy.failing or not is_last:
             self._report_head(head)
         own = f"X-Request-Id: {call.id}\r\n{call.answer_fields}".encode()
         length = len(piece) if is_last else None
@@ -260,10 +311,15 @@ class _Relay:
         self._stream = call.respond_stream(response)
         if call.is_late:
             self.leave()
+        elif proxy.stream_idle_s and self._is_stream(head) and not call.is_half_closed:
+            assert self._connection is not None
+            self._connection.set_timeout(proxy.stream_idle_s)
 
     def on_piece(self, piece: bytes, is_last: bool) -> None:
         stream, connection = self._stream, self._connection
         assert stream is not None
+        if self._tunnel is not None:
+            piece = self._tunnel.from_backend(piece)
         self._call.sent_bytes += len(piece)
         is_taken = not piece or stream.write(piece)
         if is_last:

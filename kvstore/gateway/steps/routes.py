@@ -2,21 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Generic, TypeVar
 
 from kvstore.errors import MethodNotAllowed
 from kvstore.gateway.problems import NoRoute
+from kvstore.gateway.steps.paths import host_of
+from kvstore.http.messages import Request
 from kvstore.patterns import Pattern, canonical_path
 
 T = TypeVar("T")
 
 
 class Routes(Generic[T]):
-    """An ordered list of patterns, like `POST /api/*`, each with its destination."""
+    """An ordered list of patterns, like `POST /api/*`, each with its destination. `hosts` has the host of
+    each pattern that is only for one: a name in lower case, which may begin with `*.`."""
 
-    def __init__(self, routes: Iterable[tuple[Pattern, T]]) -> None:
-        self._routes = list(routes)
+    def __init__(self, routes: Iterable[tuple[Pattern, T]], hosts: Mapping[Pattern, str] = {}) -> None:
+        listed = list(routes)
+        self._routes = [route for route in listed if not hosts.get(route[0])]
+        self._by_host: dict[str, Routes[T]] = {
+            host: Routes(route for route in listed if covers_host(hosts.get(route[0], ""), host))
+            for host in filter(None, set(hosts.values()))
+        }
+        self._wildcards = sorted((host for host in self._by_host if host[0] == "*"), key=len, reverse=True)
+        self.has_hosts = bool(self._by_host)
+
+    def for_host(self, authority: str) -> Routes[T]:
+        """The routes for a request whose Host is `authority`. Its case and its port do not count."""
+        host = authority if authority.endswith("]") else authority.rsplit(":", 1)[0]
+        host = host.lower().removesuffix(".")
+        if host not in self._by_host:
+            host = next((each for each in self._wildcards if covers_host(each, host)), "")
+        return self._by_host.get(host, self)
 
     def find(self, method: str, path: str, asked_method: str | None = None) -> tuple[Pattern, T]:
         """A CORS preflight takes the route of its `asked_method`, unless its first match names OPTIONS
@@ -45,3 +63,14 @@ class Routes(Generic[T]):
             if path.startswith(route[0].prefix) and route[0].covers(endpoint):
                 return route
         return None
+
+
+def covers_host(wanted: str, host: str) -> bool:
+    """Whether a route for the host `wanted`, or for any host if that is empty, takes requests for `host`."""
+    return wanted in ("", host) or (wanted[0] == "*" and host.endswith(wanted[1:]))
+
+
+def requested_host(request: Request) -> str:
+    """The host and port that the caller asked for, or empty. The chain has validated them."""
+    in_target = "" if request.target[0] == "/" else host_of(request.target)
+    return in_target or request.headers.get("Host", "")

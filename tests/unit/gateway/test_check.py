@@ -68,7 +68,6 @@ def test_a_good_file_passes_without_a_word(check, changed):
         ),
         (routes("GET /home") | page("/home"), "routes[0].match: 'GET /home' is never taken"),
         (page("/users/<id>"), "pages./users/<id>: 'GET /users/<id>' cannot match"),
-        (page("/users/{id}", "/users/{id}"), "is sent literally"),
         (page("/home", "/a b"), "pages./home.sections.s.path"),
         ({"admin": "127.0.0.1:8080"}, "admin: expected another port"),
         ({"backends": {"b": {"urls": ["http://a..b"]}}}, "backends.b.urls[0]"),

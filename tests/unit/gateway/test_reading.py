@@ -105,9 +105,9 @@ def test_durations_are_written_as_people_write_them():
         ("backends: {u: {}}", "backends.u: expected 'urls', which is missing"),
         ("backends: {u: {urls: []}}", "backends.u.urls: expected at least one URL"),
         (
-            "backends: {u: {urls: ['http://a/b']}}",
+            "backends: {u: {urls: ['http://a?b']}}",
             'backends.u.urls[0]: expected a URL like "http://users:9000", '
-            "found 'http://a/b': the path comes from the request",
+            "found 'http://a?b': the query comes from the request",
         ),
         (
             "backends: {u: {urls: ['http://a'], timeout: 2x}}",

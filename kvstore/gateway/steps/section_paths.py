@@ -1,0 +1,81 @@
+"""Fills `{name}` in the path of a section from the path or the query of its page. Pure.
+
+Values are percent-encoded. In a path that is not enough, because many servers decode `%2F` before they route,
+so a value that could leave its segment there is rejected.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final
+from urllib.parse import quote, unquote_to_bytes
+
+from kvstore.errors import InvalidArgument
+from kvstore.patterns import Pattern, is_placeholder
+
+Values = Mapping[str, list[bytes]]
+"""The decoded values of each name."""
+
+_NAME: Final = re.compile(r"\{([\w-]+(?:\.[\w-]+)*)\}")
+_LEAVES_SEGMENT: Final = re.compile(rb"[/\\\x00]|\n\Z|\A\.{0,2}(?:;|\Z)")
+
+
+class PageParameters:
+    """`page_path` is a pattern like `/users/{id}`."""
+
+    def __init__(self, page_path: str) -> None:
+        segments = Pattern(page_path).path.split("/")
+        self._positions = {each[1:-1]: at for at, each in enumerate(segments) if is_placeholder(each)}
+
+    def of(self, path: str, query: str) -> Values:
+        """The values in a request for the page. A name in the path hides the same name in the query."""
+        values: dict[str, list[bytes]] = {}
+        for pair in query.removeprefix("?").replace("+", " ").split("&"):
+            name, _, value = pair.partition("=")
+            values.setdefault(_decoded(name).decode(errors="replace"), []).append(_decoded(value))
+        segments = path.split("/")
+        return values | {name: [_decoded(segments[at])] for name, at in self._positions.items()}
+
+
+def has_parameters(template: str) -> bool:
+    return any(map(_names_in, re.split("[/?&]", template)))
+
+
+def filled(template: str, values: Values) -> str:
+    """A parameter of the query is left out if a value for it is missing. Raises: InvalidArgument."""
+    path, _, query = template.partition("?")
+    path = "/".join(_segment(each, values) for each in path.split("/"))
+    pairs = [each for each in query.split("&") if all(name in values for name in _names_in(each))]
+    query = "&".join(_substituted(each, values) for each in pairs)
+    return f"{path}?{query}" if query else path
+
+
+def _segment(template: str, values: Values) -> str:
+    segment = _substituted(template, values)
+    if (names := _names_in(template)) and _LEAVES_SEGMENT.search(_decoded(segment)):
+        raise InvalidArgument(
+            f"the parameter {names[0]!r} must be one segment of a path: not empty, '.' or '..', and without "
+            f"'/', '\\', %00 or a final %0A"
+        )
+    return segment
+
+
+def _substituted(template: str, values: Values) -> str:
+    def escaped(found: re.Match[str]) -> str:
+        given = values.get(found[1], [])
+        if len(given) != 1:
+            raise InvalidArgument(f"this page needs one query parameter {found[1]!r}, and got {len(given)}")
+        return quote(given[0], safe="")
+
+    return _NAME.sub(escaped, template) if _names_in(template) else template
+
+
+def _names_in(part: str) -> list[str]:
+    """A part that has other braces too, as JSON and GraphQL do, is plain text."""
+    names = _NAME.findall(part)
+    return names if len(names) == part.count("{") else []
+
+
+def _decoded(text: str) -> bytes:
+    return unquote_to_bytes(text.encode("utf-8", "surrogateescape"))
