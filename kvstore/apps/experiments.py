@@ -55,13 +55,13 @@ class _Copy(Generic[E]):
     """The local copy of the cluster's experiments, and the state of its watch."""
 
     def __init__(
-        self, new_event: Callable[[], E], file: FilePath | None, on_outage: OnOutage, wait: Duration
+        self, new_event: Callable[[], E], file: FilePath | None, on_outage: OnOutage, wait: Duration | None
     ) -> None:
         if on_outage not in get_args(OnOutage):
             refuse("on_outage", '"raise" or "default"', on_outage)
-        self._wait_s = arguments.seconds(wait, "wait", may_be_zero=True)
+        self._wait_s = WAIT_S if wait is None else arguments.seconds(wait, "wait", may_be_zero=True)
         self._may_be_empty = on_outage == "default"
-        self.expects_outage = self._may_be_empty or file is not None
+        self.expects_outage = self._may_be_empty or file is not None or wait is not None
         """Whether the caller has provided for a start during an outage."""
         self._new_event: Callable[[], E] = new_event
         self.experiments = DocumentCopy(EXPERIMENTS, _parse, keeps_last_readable=True, file=file)
@@ -195,8 +195,8 @@ class Experiments(_Evaluations):
     `exposure_once` only the first time for each revision of the experiment. Its errors are logged.
 
     `file` keeps the experiments for a start during an outage. Without any, `variant` raises Unavailable, or
-    with `on_outage="default"` returns the reason `unavailable`. With either argument, and in `is_enabled`, a
-    process waits for the store only until every node has failed once, and at most for `wait`."""
+    with `on_outage="default"` returns the reason `unavailable`. With these arguments or `wait`, and in
+    `is_enabled`, a process waits only until every node has failed once, and at most for `wait` (1 s)."""
 
     def __init__(
         self,
@@ -206,7 +206,7 @@ class Experiments(_Evaluations):
         exposure_once: bool = False,
         file: FilePath | None = None,
         on_outage: OnOutage = "raise",
-        wait: Duration = WAIT_S,
+        wait: Duration | None = None,
     ) -> None:
         self._kv = kv
         self._reporter = Reporter(on_exposure, exposure_once, is_async=False)
@@ -225,7 +225,7 @@ class Experiments(_Evaluations):
 
     def ready(self, timeout: Duration | None = None) -> None:
         """Wait until all experiments have been read. The first evaluation of each process also waits.
-        `timeout` is 5 s by default, or `wait` with a `file` or `on_outage="default"`.
+        `timeout` is 5 s by default, or `wait` if that, `file` or `on_outage="default"` was given.
 
         Raises:
             Unavailable: the store did not answer in time, and neither `file` nor `on_outage` stands in.
@@ -267,7 +267,7 @@ class AsyncExperiments(_Evaluations):
         exposure_once: bool = False,
         file: FilePath | None = None,
         on_outage: OnOutage = "raise",
-        wait: Duration = WAIT_S,
+        wait: Duration | None = None,
     ) -> None:
         self._kv = kv
         self._reporter = Reporter(on_exposure, exposure_once, is_async=True)

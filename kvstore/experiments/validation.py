@@ -1,7 +1,7 @@
 """Finds experiments that parse but cannot work as intended, like a variant that no user can get.
 
 Such a definition is rejected when it is written. An experiment that is already stored keeps running, so that
-its users keep their variants.
+its users keep their variants. It can always be switched off, so it is checked only while it is on.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ _PERCENT: Final = BUCKETS // 100
 
 def validate_definition(definition: Definition, at: str = "") -> None:
     """`at` is put before field names in errors. Raises: InvalidArgument."""
+    if definition.enabled is False:
+        return
     _check_shares(definition, at)
     for number, rule in enumerate(definition.rules):
         _check_rule(rule, f"{at}target[{number}]" if definition.alternatives else f"{at}target")

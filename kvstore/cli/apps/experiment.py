@@ -126,11 +126,14 @@ def evaluate(
     if no_user and user is not None:
         attributes = (user, *attributes)
         user = None
-    if not user and not no_user:
-        raise Failure("USER must not be empty: give one, or --no-user", exit_codes.USAGE)
+    if user == "":
+        raise Failure("USER must not be empty", exit_codes.USAGE)
     texts = dict(map(_attribute, attributes))
     definition = parse_definition(_EXPERIMENTS.fetch(settings, name))
-    versions = {each.attribute for rule in definition.rules for each in rule if each.operator in VERSIONS}
+    conditions = [each for rule in definition.rules for each in rule]
+    if user is not None and any(user.startswith(f"{each.attribute}=") for each in conditions):
+        output.warn(f"{user!r} is read as the user: give --no-user if it is an attribute")
+    versions = {each.attribute for each in conditions if each.operator in VERSIONS}
     by_name = {each: text.strip('"') if each in versions else _value(text) for each, text in texts.items()}
     variant = Experiment(name, definition).assign(user, by_name)
     settings.show(variant._asdict())

@@ -235,6 +235,8 @@ async def test_without_any_experiments_the_callers_choice_applies_at_once(tmp_pa
         assert Experiments(down, on_outage="default", wait=FOREVER).variant("f") == ("", None, "unavailable")
         with pytest.raises(Unavailable):
             Experiments(down, file=tmp_path / "none", wait=FOREVER).variant("f")
+        with pytest.raises(Unavailable):
+            Experiments(down, wait=FOREVER).ready()
         with pytest.raises(InvalidArgument, match='on_outage must be "raise" or "default"'):
             Experiments(down, on_outage="allow")
     async with AsyncClient(NOWHERE, timeout=FOREVER) as down:

@@ -106,3 +106,7 @@ def test_without_a_user_only_a_split_is_undecided(document, expected):
 def test_what_is_no_flag(fields, message):
     with pytest.raises(InvalidArgument, match="^" + re.escape(message)):
         stored.normalize(FLAG | fields)
+
+
+def test_a_stored_experiment_that_cannot_work_can_still_be_switched_off():
+    assert assign(SPLIT | {"traffic": "1%", "hash": "fnv1a-mod100", "enabled": False}).reason == "off"

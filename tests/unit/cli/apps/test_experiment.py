@@ -139,10 +139,10 @@ def test_a_flag_is_switched_off_and_on_and_keeps_its_fields(run: Run) -> None:
     assert evaluated(run, "007") == {"name": "off", "value": False, "reason": "off"}
     assert run("experiment", "on", "e").exit_code == 0
     assert "same" in run("experiment", "apply", "-", stdin=text).stdout
-    cases = (["007"], ["ann", "app=2.10"], ["ann", "app=2.9"], ["--no-user", "plan=pro"], ["--no-user"])
+    cases = (["007"], ["ann", "app=2.10"], ["ann", "app=2.9"], ["--no-user", "plan=pro"], [])
     reasons = [evaluated(run, *words)["reason"] for words in cases]
     assert reasons == ["forced", "split", "target", "match", "target"]
-    assert run("experiment", "eval", "e").exit_code == 2
+    assert "give --no-user" in run("experiment", "eval", "e", "plan=pro").stderr
     assert run("experiment", "off", "none").exit_code == 3
 
 
