@@ -11,6 +11,8 @@ The modules:
     limiter                              a rate limiter for one process
     async_limiter, blocking_limiter      limiters for the cluster's policies; `shared_limits` has their logic
     asgi, wsgi, aiohttp_middleware       rate-limiting middleware
+    flask_limits, django_limits,         limits that see the framework's user; `request_limiter` has the
+    fastapi_limits                       logic of these and of the middlewares
     limits_storage                       a backend for `limits`, flask-limiter and slowapi
     caches, near_caches, shared_caches   caches in one process, in front of the store, and in the cluster
     experiments, flag_overrides          flags and the variants of users, and their values in tests
@@ -28,8 +30,13 @@ if TYPE_CHECKING:
     from kvstore.apps.asgi import LimitASGI
     from kvstore.apps.async_limiter import AsyncLimiter
     from kvstore.apps.caches import Cache
+    from kvstore.apps.django_limits import LimitDjango as LimitDjango
+    from kvstore.apps.django_limits import limit_django as limit_django
     from kvstore.apps.experiments import AsyncExperiments, Experiments
+    from kvstore.apps.fastapi_limits import LimitExceeded as LimitExceeded
+    from kvstore.apps.fastapi_limits import limit_fastapi as limit_fastapi
     from kvstore.apps.flag_overrides import override_flags
+    from kvstore.apps.flask_limits import limit_flask as limit_flask
     from kvstore.apps.near_caches import AsyncNearCache, NearCache
     from kvstore.apps.shared_caches import AsyncSharedCache, SharedCache
     from kvstore.apps.verdict import Verdict
@@ -66,6 +73,12 @@ _FIRST_USED = {
     "Verdict": "verdict",
     "limit_aiohttp": "aiohttp_middleware",
     "override_flags": "flag_overrides",
+    # Not in `__all__`, so that `import *` needs no framework.
+    "LimitDjango": "django_limits",
+    "LimitExceeded": "fastapi_limits",
+    "limit_django": "django_limits",
+    "limit_fastapi": "fastapi_limits",
+    "limit_flask": "flask_limits",
 }
 """The modules of the names that are imported on first use, so that a local `Limiter` loads no client."""
 

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from inspect import isawaitable
 from typing import Final
 
 from aiohttp import web
 
 from kvstore.apps.async_limiter import AsyncLimiter
-from kvstore.apps.middleware import UNKNOWN, Requests, refusal
+from kvstore.apps.middleware import Requests, refusal
+from kvstore.apps.request_limiter import CostOf, LocalLimit, NameOf, Origin, RequestLimiter, awaited
 from kvstore.apps.verdict import Verdict
-from kvstore.errors import Unavailable
 from kvstore.patterns import canonical
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -22,46 +20,55 @@ _FIELDS: Final = web.RequestKey("kvstore.limit_fields", dict[str, str])
 
 def limit_aiohttp(
     app: web.Application,
-    limiter: AsyncLimiter,
+    limiter: AsyncLimiter | LocalLimit,
     *,
-    user: Callable[[web.Request], str | None | Awaitable[str | None]] | None = None,
+    user: NameOf[web.Request] = None,
+    tier: NameOf[web.Request] = None,
+    key: NameOf[web.Request] = None,
+    cost: CostOf[web.Request] = None,
+    on_refused: Callable[[web.Request, Verdict], web.StreamResponse | Awaitable[web.StreamResponse]]
+    | None = None,
     trusted_proxies: Iterable[str] = (),
     skip: Iterable[str] = (),
 ) -> web.Application:
     """Add rate limits to an application that has not started yet: `limit_aiohttp(app, AsyncLimiter(kv))`. The
     middleware is appended, so that earlier middlewares can authenticate the user.
 
-    Args:
-        user: returns the user of a request, or None; may be a coroutine function. It must rely on
-            credentials, like a session or a token, and not on a name that the caller merely states.
-        trusted_proxies: the networks whose `X-Forwarded-For` header is trusted.
-        skip: endpoints that are never limited, like "/livez"."""
-    if not isinstance(limiter, AsyncLimiter):
-        raise TypeError(f"limiter must be an AsyncLimiter, not {type(limiter).__name__}")
-    requests = Requests(trusted_proxies, skip)
+    The arguments are those of `RequestLimiter`."""
+    limits = RequestLimiter(
+        limiter,
+        is_async=True,
+        user=user,
+        tier=tier,
+        key=key,
+        cost=cost,
+        on_refused=on_refused,
+        trusted_proxies=trusted_proxies,
+    )
 
-    async def check(request: web.Request, endpoint: str) -> Verdict:
-        name = None if user is None else user(request)
-        ip = requests.address_of(request.remote, ", ".join(request.headers.getall("X-Forwarded-For", ())))
-        try:
-            return await limiter.check(
-                user=await name if isawaitable(name) else name, ip=ip, endpoint=endpoint
-            )
-        except Unavailable:
-            return UNKNOWN
+    is_skipped = Requests((), skip).is_skipped  # asked before `canonical` removes what is never skipped
+
+    async def refuse(request: web.Request, verdict: Verdict) -> web.StreamResponse:
+        response: web.StreamResponse | None = await awaited(limits.own_refusal(request, verdict))
+        if response is None:
+            headers, body = refusal(verdict)
+            return web.Response(status=verdict.status, headers=headers, body=body)
+        for name, value in verdict.headers.items():
+            response.headers.setdefault(name, value)
+        return response
 
     @web.middleware
     async def limited(request: web.Request, handler: Handler) -> web.StreamResponse:
         # aiohttp routes before it decodes `%2F`, so an escaped slash does not separate segments.
         endpoint = f"{request.method} {request.rel_url.path_safe.replace('?', '%3F')}"
-        if requests.is_skipped(endpoint):
+        if is_skipped(endpoint):
             return await handler(request)
-        verdict = await check(request, canonical(endpoint))
+        forwarded_for = ", ".join(request.headers.getall("X-Forwarded-For", ()))
+        verdict = await limits.admit_async(
+            request, Origin(canonical(endpoint), request.remote, forwarded_for)
+        )
         if not verdict.allowed:
-            headers, body = refusal(verdict)
-            return web.Response(status=verdict.status, headers=headers, body=body)
-        if verdict.delay:
-            await asyncio.sleep(verdict.delay)
+            return await refuse(request, verdict)
         fields = request[_FIELDS] = verdict.headers
         try:
             response = await handler(request)

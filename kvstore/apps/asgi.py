@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
-from inspect import isawaitable
 from typing import Any
 
 from kvstore.apps.async_limiter import AsyncLimiter
-from kvstore.apps.middleware import UNKNOWN, Requests, endpoint_of, refusal
+from kvstore.apps.middleware import endpoint_of, refusal
+from kvstore.apps.request_limiter import CostOf, LocalLimit, NameOf, Origin, RequestLimiter, awaited
 from kvstore.apps.verdict import Verdict
-from kvstore.errors import Unavailable
 
 Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]
@@ -22,78 +20,78 @@ POLICY_VIOLATION = 1008
 
 
 class LimitASGI:
-    """Applies the cluster's rate limits: `app = LimitASGI(app, AsyncLimiter(kv), user=name_of)`.
+    """Applies rate limits: `app = LimitASGI(app, AsyncLimiter(kv), user=name_of)`.
 
-    Args:
-        user: returns the user of an ASGI scope, or None; may be a coroutine function. It must rely on
-            credentials, like a session or a token, and not on a name that the caller merely states.
-        trusted_proxies: the networks whose `X-Forwarded-For` header is trusted.
-        skip: endpoints that are never limited, like "/livez"."""
+    The arguments are those of `RequestLimiter`. The functions get the ASGI scope. `on_refused` returns an
+    ASGI application, such as a response of Starlette."""
 
     def __init__(
         self,
         app: Application,
-        limiter: AsyncLimiter,
+        limiter: AsyncLimiter | LocalLimit,
         *,
-        user: Callable[[Scope], str | None | Awaitable[str | None]] | None = None,
+        user: NameOf[Scope] = None,
+        tier: NameOf[Scope] = None,
+        key: NameOf[Scope] = None,
+        cost: CostOf[Scope] = None,
+        on_refused: Callable[[Scope, Verdict], Application | Awaitable[Application]] | None = None,
         trusted_proxies: Iterable[str] = (),
         skip: Iterable[str] = (),
     ) -> None:
-        if not isinstance(limiter, AsyncLimiter):
-            raise TypeError(f"limiter must be an AsyncLimiter, not {type(limiter).__name__}")
+        self._limits = RequestLimiter(
+            limiter,
+            is_async=True,
+            user=user,
+            tier=tier,
+            key=key,
+            cost=cost,
+            on_refused=on_refused,
+            trusted_proxies=trusted_proxies,
+            skip=skip,
+        )
         self._app = app
         root_path = getattr(app, "root_path", "")
         self._root_path = root_path if isinstance(root_path, str) else ""
         """Read from the app, because `FastAPI(root_path=…)` adds it to the scope only after this
         middleware."""
-        self._limiter = limiter
-        self._user = user
-        self._requests = Requests(trusted_proxies, skip)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] not in ("http", "websocket"):
             return await self._app(scope, receive, send)
-        root = self._root_path or scope.get("root_path", "")
-        endpoint = endpoint_of(scope.get("method", "GET"), scope["path"], root)
-        if self._requests.is_skipped(endpoint):
-            return await self._app(scope, receive, send)
-        verdict = await self._check(scope, endpoint)
-        if not verdict.allowed:
-            return await _refuse(scope, receive, send, verdict)
-        if verdict.delay:
-            await asyncio.sleep(verdict.delay)
+        verdict = await self._limits.admit_async(scope, origin_of(scope, self._root_path))
         fields = _lines(verdict.headers)
-
-        async def send_with_fields(message: Message) -> None:
-            if message["type"] in ("http.response.start", "websocket.accept"):
-                message["headers"] = [*message.get("headers", ()), *fields]
-            await send(message)
-
-        await self._app(scope, receive, send_with_fields)
-
-    async def _check(self, scope: Scope, endpoint: str) -> Verdict:
-        user = None if self._user is None else self._user(scope)
-        forwarded_for = b", ".join(value for name, value in scope["headers"] if name == b"x-forwarded-for")
-        peer = scope.get("client")
-        ip = self._requests.address_of(peer[0] if peer else None, forwarded_for.decode("latin-1"))
-        try:
-            return await self._limiter.check(
-                user=await user if isawaitable(user) else user, ip=ip, endpoint=endpoint
-            )
-        except Unavailable:
-            return UNKNOWN
+        if verdict.allowed:
+            return await self._app(scope, receive, _adding(fields, send) if fields else send)
+        kind = "http.response"
+        if scope["type"] == "websocket":
+            await receive()  # the `websocket.connect` message
+            if "websocket.http.response" not in scope.get("extensions", {}):
+                return await send({"type": "websocket.close", "code": POLICY_VIOLATION})
+            kind = "websocket.http.response"
+        if (own := await awaited(self._limits.own_refusal(scope, verdict))) is not None:
+            await own(scope, receive, _adding(fields, send, only_missing=True))
+            return None
+        headers, body = refusal(verdict)
+        await send({"type": f"{kind}.start", "status": verdict.status, "headers": _lines(headers)})
+        await send({"type": f"{kind}.body", "body": body})
 
 
-async def _refuse(scope: Scope, receive: Receive, send: Send, verdict: Verdict) -> None:
-    kind = "http.response"
-    if scope["type"] == "websocket":
-        await receive()  # the `websocket.connect` message
-        if "websocket.http.response" not in scope.get("extensions", {}):
-            return await send({"type": "websocket.close", "code": POLICY_VIOLATION})
-        kind = "websocket.http.response"
-    headers, body = refusal(verdict)
-    await send({"type": f"{kind}.start", "status": verdict.status, "headers": _lines(headers)})
-    await send({"type": f"{kind}.body", "body": body})
+def origin_of(scope: Scope, root_path: str = "") -> Origin:
+    endpoint = endpoint_of(scope.get("method", "GET"), scope["path"], root_path or scope.get("root_path", ""))
+    forwarded_for = b", ".join(value for name, value in scope["headers"] if name == b"x-forwarded-for")
+    peer = scope.get("client")
+    return Origin(endpoint, peer[0] if peer else None, forwarded_for.decode("latin-1"))
+
+
+def _adding(fields: list[tuple[bytes, bytes]], send: Send, *, only_missing: bool = False) -> Send:
+    async def send_with_fields(message: Message) -> None:
+        if message["type"] in ("http.response.start", "websocket.accept", "websocket.http.response.start"):
+            headers = list(message.get("headers", ()))
+            present = {name.lower() for name, _ in headers} if only_missing else ()
+            message["headers"] = [*headers, *(each for each in fields if each[0] not in present)]
+        await send(message)
+
+    return send_with_fields
 
 
 def _lines(headers: dict[str, str]) -> list[tuple[bytes, bytes]]:

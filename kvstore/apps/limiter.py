@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, overload
 from kvstore import forks
 from kvstore.apps import verdict
 from kvstore.apps.waiting import Queues
-from kvstore.errors import InvalidArgument
+from kvstore.errors import CostTooHigh, InvalidArgument
 from kvstore.limiter.algorithms import Verdict
 from kvstore.limiter.counters import Counters
 from kvstore.limiter.headers import PolicyVerdict
@@ -121,6 +121,5 @@ class Limiter:
         if not isinstance(name, str):
             raise TypeError(f"name must be text, not {type(name).__name__}")
         if not isinstance(cost, int) or not 1 <= cost <= self._limit.capacity:
-            raise InvalidArgument(
-                f"cost must be a whole number from 1 to {self._limit.capacity}, got {cost!r}"
-            )
+            kind = CostTooHigh if isinstance(cost, int) and cost > 1 else InvalidArgument
+            raise kind(f"cost must be a whole number from 1 to {self._limit.capacity}, got {cost!r}")

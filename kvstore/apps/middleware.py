@@ -1,4 +1,4 @@
-"""The logic that all middlewares share: a request's endpoint and client address, and the rejection."""
+"""A web request's endpoint and client address, and the rejection."""
 
 from __future__ import annotations
 

@@ -53,7 +53,9 @@ class Verdict(msgspec.Struct, frozen=True):
         if self.is_outage:
             return problem_document(Unavailable("rate limits cannot be checked at the moment"))
         names = [each.policy for each in self.judged if not each.verdict.allowed]
-        detail = f"the limit of {' and '.join(names)} is reached"
+        detail = (
+            f"the limit of {' and '.join(names)} is reached" if names else "the request exceeds a rate limit"
+        )
         return problem_document(RateLimited(detail, **{"violated-policies": names}))
 
 

@@ -6,9 +6,11 @@ import asyncio
 import json
 from wsgiref.util import setup_testing_defaults
 
+import flask
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
+from fastapi.responses import PlainTextResponse
 
 from kvstore.apps import AsyncLimiter, LimitASGI, Limiter, LimitWSGI, Verdict, limit_aiohttp
 from kvstore.apps.blocking_limiter import BlockingLimiter
@@ -200,9 +202,8 @@ async def test_a_leaky_bucket_holds_requests_back(before, monkeypatch):
     async def sleep(seconds):
         slept.append(seconds)
 
-    monkeypatch.setattr("kvstore.apps.wsgi.time.sleep", slept.append)
-    for name in ("asgi", "aiohttp_middleware"):
-        monkeypatch.setattr(f"kvstore.apps.{name}.asyncio", type("asyncio", (), {"sleep": sleep}))
+    monkeypatch.setattr("kvstore.apps.request_limiter.time.sleep", slept.append)
+    monkeypatch.setattr("kvstore.apps.request_limiter.asyncio", type("asyncio", (), {"sleep": sleep}))
     before.judge.delay = 0.25
     await before()
     assert slept == [0.25]
@@ -283,12 +284,63 @@ def test_what_cannot_be_meant_is_named(proxies, skip, says):
 
 
 def test_each_takes_a_limiter_of_its_kind():
-    alone = Limiter("2/minute")
-    with pytest.raises(TypeError, match=r"limiter must be what Limiter\(kv\) makes, not Limiter"):
-        LimitWSGI(None, alone)
+    with pytest.raises(TypeError, match=r"limiter must be what Limiter\(kv\) makes .* not AsyncLocalLimiter"):
+        LimitWSGI(None, AsyncLocalLimiter())
     for limited in (LimitASGI, limit_aiohttp):
-        with pytest.raises(TypeError, match="limiter must be an AsyncLimiter, not Limiter"):
-            limited(None, alone)
+        with pytest.raises(TypeError, match="limiter must be an AsyncLimiter .* not LocalLimiter"):
+            limited(None, LocalLimiter())
+
+
+async def test_tier_key_and_cost_reach_the_limiter(before):
+    await before(tier=lambda _: "premium", key=lambda _: b"k\xff", cost=lambda _: 2)
+    await before(key=lambda _: 7, cost=3)
+    assert (await before(cost=lambda _: 0))[0] == 200
+    found = [(each.get("tier"), each["key"], each["cost"]) for each in before.judge.asked]
+    assert found == [("premium", "k\\xff", 2), (None, "7", 3)]
+
+
+@pytest.mark.parametrize("call", [call_asgi, call_wsgi, call_aiohttp])
+async def test_a_limiter_of_one_process_counts_by_user_or_key_or_address(call):
+    limiter = Limiter("1/hour")
+
+    async def status(peer, headers=(), **options):
+        return (await call(limiter, "/x", peer, list(headers), named=True, **options))[0]
+
+    assert [await status(peer) for peer in ("10.0.0.1", "10.0.0.2", "10.0.0.1")] == [200, 200, 429]
+    assert [await status(peer, [("Session", "ann")]) for peer in ("10.0.0.1", "10.0.0.3")] == [200, 429]
+    assert [await status("10.0.0.1", key=lambda _: "ann") for _ in range(2)] == [200, 429]
+    assert await status("10.0.0.4", cost=lambda _: 2) == 429, "a cost that can never pass"
+
+
+@pytest.mark.parametrize(
+    ("call", "response"),
+    [
+        (call_asgi, lambda text, **more: PlainTextResponse(text, 429, **more)),
+        (call_wsgi, lambda text, **more: flask.Response(text, 429, **more)),
+        (call_aiohttp, lambda text, **more: web.Response(text=text, status=429, **more)),
+    ],
+)
+async def test_a_function_makes_the_429_and_the_missing_headers_are_added(call, response):
+    def on_refused(request, verdict):
+        return response(f"wait for {verdict.policy}", headers={"Cache-Control": "private"})
+
+    (limiter := Limiter("1/hour")).allow("ip:10.0.0.1")
+    status, fields, body = await call(limiter, "/x", "10.0.0.1", [], on_refused=on_refused)
+    assert (status, body, fields["cache-control"]) == (429, b"wait for local", "private")
+    assert int(fields["retry-after"]) > 3000
+
+
+@pytest.mark.parametrize(
+    ("options", "says"),
+    [
+        ({"tier": len}, "tier needs the policies"),
+        ({"key": "X-Key"}, "key must be a function"),
+        ({"cost": 0}, "cost must"),
+    ],
+)
+def test_an_option_that_could_not_take_effect_is_refused(options, says):
+    with pytest.raises((TypeError, InvalidArgument), match=says):
+        LimitWSGI(None, "1/hour", **options)
 
 
 def test_wsgi_refuses_an_async_user_before_the_first_request():

@@ -1,0 +1,100 @@
+"""Rate limits for Django, which see `request.user`: a decorator for views, and a class for `MIDDLEWARE`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import wraps
+from itertools import dropwhile
+from typing import Any, TypeVar, Unpack, cast
+
+from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.http import HttpRequest, HttpResponse
+from django.utils.module_loading import import_string
+
+from kvstore.apps.blocking_limiter import BlockingLimiter
+from kvstore.apps.middleware import endpoint_of, refusal
+from kvstore.apps.request_limiter import LocalLimit, Options, Origin, RequestLimiter
+from kvstore.apps.verdict import Verdict
+
+V = TypeVar("V", bound=Callable[..., Any])
+
+
+def limit_django(limiter: BlockingLimiter | LocalLimit, **options: Unpack[Options]) -> Callable[[V], V]:
+    """Return a decorator for views, which may be `async def`: `@limit_django("5/minute")`.
+
+    The options are those of `RequestLimiter`. Their functions are plain `def`s, and may use the database.
+    `user` defaults to the name of the logged-in user. `on_refused` returns an `HttpResponse`."""
+    options.setdefault("user", _logged_in_user)
+    limits = RequestLimiter(limiter, is_async=False, **options)
+
+    def refuse(request: HttpRequest, verdict: Verdict) -> Any:
+        if (own := limits.own_refusal(request, verdict)) is not None:
+            return own
+        headers, body = refusal(verdict)
+        return HttpResponse(body, status=verdict.status, headers=headers)
+
+    def decorate(view: V) -> V:
+        def limited(request: HttpRequest, *arguments: Any, **named: Any) -> Any:
+            verdict = limits.admit(request, _origin_of(request))
+            response = view(request, *arguments, **named) if verdict.allowed else refuse(request, verdict)
+            return _with_fields(response, verdict)
+
+        async def limited_async(request: HttpRequest, *arguments: Any, **named: Any) -> Any:
+            verdict = await sync_to_async(limits.check)(request, _origin_of(request))
+            if not verdict.allowed:
+                return _with_fields(await sync_to_async(refuse)(request, verdict), verdict)
+            if verdict.delay:
+                await asyncio.sleep(verdict.delay)
+            return _with_fields(await view(request, *arguments, **named), verdict)
+
+        return cast(V, wraps(view)(limited_async if iscoroutinefunction(view) else limited))
+
+    return decorate
+
+
+class LimitDjango:
+    """Limits all requests. List "kvstore.apps.LimitDjango" in `MIDDLEWARE`, after the authentication.
+
+    The setting `KVSTORE_LIMITS` holds the arguments of `limit_django`. The limiter and the functions may be
+    given as dotted paths: `{"limiter": "shop.limits.limiter", "skip": ["/livez"]}`."""
+
+    sync_capable = async_capable = True
+
+    def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
+        options = dict(getattr(settings, "KVSTORE_LIMITS", {}))
+        if "limiter" not in options:
+            raise ImproperlyConfigured(
+                'LimitDjango needs a setting like KVSTORE_LIMITS = {"limiter": "100/minute"}'
+            )
+        classes = [each.rpartition(".")[2] for each in settings.MIDDLEWARE]
+        later = dropwhile(lambda name: name != type(self).__name__, classes)
+        if "AuthenticationMiddleware" in later and "user" not in options:
+            raise ImproperlyConfigured("in MIDDLEWARE, LimitDjango must come after AuthenticationMiddleware")
+        for name, value in options.items():
+            is_path = isinstance(value, str) and "." in value and all(map(str.isidentifier, value.split(".")))
+            options[name] = import_string(value) if is_path else value
+        self._limited = limit_django(**options)(get_response)
+        if iscoroutinefunction(get_response):
+            markcoroutinefunction(self)
+
+    def __call__(self, request: HttpRequest) -> Any:
+        return self._limited(request)
+
+
+def _logged_in_user(request: HttpRequest) -> Any:
+    user = getattr(request, "user", None)
+    return user.get_username() if user is not None and user.is_authenticated else None
+
+
+def _origin_of(request: HttpRequest) -> Origin:
+    endpoint = endpoint_of(request.method, request.path, request.path.removesuffix(request.path_info))
+    return Origin(endpoint, request.META.get("REMOTE_ADDR"), request.META.get("HTTP_X_FORWARDED_FOR", ""))
+
+
+def _with_fields(response: Any, verdict: Verdict) -> Any:
+    for name, value in verdict.headers.items():
+        response.setdefault(name, value)
+    return response

@@ -1,0 +1,73 @@
+"""Rate limits as a FastAPI dependency, which sees the user that other dependencies have authenticated."""
+
+from collections.abc import Awaitable, Callable, Iterable
+from inspect import Parameter, signature
+from typing import Any
+
+from fastapi import Depends, HTTPException, Response, params
+from fastapi.requests import HTTPConnection
+
+from kvstore.apps.asgi import origin_of
+from kvstore.apps.async_limiter import AsyncLimiter
+from kvstore.apps.request_limiter import LocalLimit, RequestLimiter
+from kvstore.apps.verdict import Verdict
+
+Dependency = Callable[..., Any] | params.Depends | None
+
+
+class LimitExceeded(HTTPException):
+    """The 429. To change the response, register a handler: `@app.exception_handler(LimitExceeded)`."""
+
+    def __init__(self, verdict: Verdict) -> None:
+        super().__init__(verdict.status, verdict.problem()["detail"], verdict.headers)
+        self.verdict = verdict
+
+
+def limit_fastapi(
+    limiter: AsyncLimiter | LocalLimit,
+    *,
+    user: Dependency = None,
+    tier: Dependency = None,
+    key: Dependency = None,
+    cost: Dependency | int = None,
+    trusted_proxies: Iterable[str] = (),
+    skip: Iterable[str] = (),
+) -> Callable[..., Awaitable[Verdict]]:
+    """Return a dependency for a route, a router or an application, whose value is the verdict.
+
+        @app.get("/report", dependencies=[Depends(limit_fastapi(limiter, user=current_user))])
+
+    The arguments are those of `RequestLimiter`, but `user`, `tier`, `key` and `cost` are dependencies. A
+    function with one bare parameter, like `lambda request: …`, gets the request instead."""
+    given = {"user": user, "tier": tier, "key": key, "cost": cost}
+    functions: dict[str, Any] = {
+        name: each.dependency if isinstance(each, params.Depends) else each for name, each in given.items()
+    }
+    limits = RequestLimiter(limiter, is_async=True, trusted_proxies=trusted_proxies, skip=skip, **functions)
+
+    async def limited(request: HTTPConnection, response: Response, **known: Any) -> Verdict:
+        verdict = await limits.admit_async(request, origin_of(request.scope), known)
+        if verdict.is_outage:
+            raise HTTPException(verdict.status, verdict.problem()["detail"], verdict.headers)
+        if not verdict.allowed:
+            raise LimitExceeded(verdict)
+        response.headers.update(verdict.headers)
+        return verdict
+
+    # FastAPI finds the dependencies of a function in its signature.
+    *fixed, _known = signature(limited).parameters.values()
+    dependencies = [
+        Parameter(
+            name, Parameter.KEYWORD_ONLY, default=each if isinstance(each, params.Depends) else Depends(each)
+        )
+        for name, each in given.items()
+        if isinstance(each, params.Depends) or (callable(each) and not _takes_request(each))
+    ]
+    limited.__signature__ = signature(limited).replace(parameters=[*fixed, *dependencies])  # type: ignore[attr-defined]
+    return limited
+
+
+def _takes_request(function: Callable[..., Any]) -> bool:
+    """FastAPI would fill a bare parameter from the query, and so let the caller name any user."""
+    parameters = list(signature(function).parameters.values())
+    return len(parameters) == 1 and parameters[0].annotation is parameters[0].default is Parameter.empty
