@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
@@ -55,6 +56,8 @@ class Backend:
         self.watches = watches
         self.metrics = NodeMetrics(__version__, view.me)
         self.guard = Guard(config.limits, access, view.feature_level)
+        self.before_restore: list[Callable[[bytes, bytes], None]] = []
+        """Further checks of each key and value of a backup."""
         self.leases = Leases(router, runtime)
         self.turns = Turns(runtime)
         self.answers = AnswerBudget(config.limits)

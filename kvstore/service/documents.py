@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from kvstore.access.grants import ADMIN
+from kvstore.access.grants import ADMIN, printable
 from kvstore.documents import check_name, depth_of
 from kvstore.errors import InvalidArgument, KvError, NotFound, TooLarge
+from kvstore.node.features import SUPPORTED
 from kvstore.runtime.promises import gather, spawn
 from kvstore.runtime.turns import Slices
 from kvstore.service.backend import Backend
@@ -47,6 +49,7 @@ class Documents(Generic[T]):
         self._router = backend.router
         self._writing: list[tuple[bytes, int]] = []
         """The name and size of each put in progress. They count against the bounds like stored ones."""
+        backend.before_restore.append(self._check_restored)
 
     def check_level(self) -> None:
         self._guard.check_reserved(self.kind.prefix, self.kind.plural)
@@ -96,8 +99,7 @@ class Documents(Generic[T]):
         check_objects(headers, body, limits.body_objects_max)
         deadline, parse = context.deadline, partial(self._parse, headers, body)
         content, value = await run_parser(parse, len(body), Slices(copy.turns, deadline))
-        for part, level in self.kind.levels_needed(content).items():
-            self._guard.check_level(level, f"`{part}` in the {self.kind.singular}")
+        self._check_parts(content, f"the {self.kind.singular}")
         for check in self.before_put:
             await check(name.decode(), content, deadline)
         await copy.until_listed(deadline, or_has=name)
@@ -117,6 +119,18 @@ class Documents(Generic[T]):
         changed = await self._write(context, Delete, commands.delete(self._key_of(context, name)))
         self.copy.delete(name, changed.revision)
         return changed
+
+    def _check_parts(self, content: Any, what: str) -> None:
+        for part, level in self.kind.levels_needed(content).items():
+            self._guard.check_level(level, f"`{part}` in {what}")
+
+    def _check_restored(self, key: bytes, value: bytes) -> None:
+        """A backup may come from a cluster at a higher feature level."""
+        if key.startswith(self.kind.prefix) and self._backend.view.feature_level() < SUPPORTED:
+            # An unreadable document is restored as it is: it was not in force there either.
+            with suppress(InvalidArgument, msgspec.DecodeError, ValueError, RecursionError):
+                content = self.kind.normalize(msgspec.json.decode(value))
+                self._check_parts(content, f"the backup's {printable(key)}")
 
     def _key_of(self, context: Context, name: bytes) -> bytes:
         self.check_level()

@@ -150,6 +150,8 @@ class _AllShards:
         puts: dict[ShardId, list[Any]] = {}
         for key, value, content_type, lease, ttl_ms in rows:
             self._backend.guard.check_restorable(key)
+            for check in self._backend.before_restore:
+                check(key, value)
             given = {"content_type": content_type, "lease": lease, "ttl_ms": ttl_ms}
             options: Any = {name: option for name, option in given.items() if option is not None}
             puts.setdefault(self._router.shard_of(key), []).append(Put(key, value, options or None))

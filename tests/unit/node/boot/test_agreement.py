@@ -517,7 +517,7 @@ def test_a_seed_that_goes_back_before_the_end_has_the_cluster_begin_at_its_level
         for node in SEEDS:
             seeds.tick(node)
         seeds.run_dry()
-    assert [seeds.life[node].durable.min_level for node in SEEDS] == [1, 1, 0]
+    assert [seeds.life[node].durable.min_level for node in SEEDS] == [SUPPORTED, SUPPORTED, 0]
     seeds.crash(N3)
     seeds.supported[N3] = 0
     seeds.cut = lambda source, target: False
@@ -589,7 +589,7 @@ def test_no_schedule_of_releases_makes_a_cluster_that_a_seed_cannot_follow(block
         seeds.settle()
         assert stages(seeds) == [MEMBER] * 3, f"seed {seed}: stuck at {stages(seeds)}"
         founded |= {life.durable.level for life in seeds.members()}
-    assert founded == {0, 1}
+    assert founded == {0, SUPPORTED}
 
 
 class TakesAnyDirectory(Boot):

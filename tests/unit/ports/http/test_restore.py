@@ -231,3 +231,26 @@ def test_a_late_end_brings_no_removed_role_back() -> None:
     node.ask("DELETE", "/v1/roles/shop")
     done(node, "end", restore_id, rows=rows)
     assert node.access.directory.roles == {}
+
+
+@pytest.mark.parametrize(
+    ("level", "key", "value", "says"),
+    [
+        (2, b"_etcd/a", b"", "the backup has the key _etcd/a"),
+        (1, b"_etcd/a", b"", None),
+        (
+            1,
+            b"_limits/a",
+            b'{"by":"all","rate":0}',
+            "`rate: 0` in the backup's _limits/a needs feature level 2",
+        ),
+        (2, b"_limits/a", b'{"by":"all","rate":0}', None),
+        (1, b"_limits/a", b"\xff", None),
+    ],
+)
+def test_a_key_that_does_not_fit_the_feature_level_is_named(level, key, value, says) -> None:
+    node = ApiNode()
+    node.view.level = level
+    restore_id = done(node, "begin")["id"]
+    reply = step(node, "keys", restore_id, rows=[[key, value, None, None, None]])
+    assert reply.status == 200 if says is None else says.encode() in reply.body
