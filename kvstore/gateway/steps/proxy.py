@@ -135,7 +135,8 @@ class _Relay:
         if not isinstance(failure, BackendFailure) or failure.is_sent:
             call.is_sent = True
         if failure is None:
-            if not self._is_reported:
+            # Nearly always the breaker has nothing to forget, and the calls are saved.
+            if not self._is_reported and (target.breaker.failures or not target.breaker.is_closed):
                 target.succeed(self._proxy.now())
             self.done.resolve(None)
             return
