@@ -85,6 +85,25 @@ async def test_health_checks_and_the_breaker():
             assert {(await seen(caller, "/"))["url"] for _ in range(2)} == {first.url, second.url}
 
 
+@pytest.mark.slow
+async def test_the_process_checks_health_from_its_start_and_after_a_reload(tmp_path):
+    async def until_reported(service):
+        async with asyncio.timeout(20):
+            while service.url not in str((await asyncio.to_thread(process.readiness))["warnings"]):
+                await asyncio.sleep(0.02)
+
+    async with web_service() as first, web_service() as second, web_service() as third:
+        first.health = third.health = 503
+        config = example("Health checks and the breaker", first, second).replace("5s", "20ms")
+        with gateway_process.gateway(tmp_path, config) as process:
+            await until_reported(first)
+            process.file.write_text(config.replace(first.url, third.url))
+            await until_reported(third)
+    assert (
+        f"{third.url} fails its health check and gets no requests: it answered 503" in process.err.read_text()
+    )
+
+
 def demanding_a_certificate(authority):
     files = authority.node("payments")
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=authority.ca)

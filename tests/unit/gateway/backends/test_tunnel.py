@@ -5,11 +5,15 @@ import os
 from contextlib import asynccontextmanager
 
 import aiohttp
+import msgspec
 import pytest
 
 from kvstore.gateway.backends import tunnel
+from kvstore.gateway.store import Store
+from kvstore.gateway.tokens import parse_record
 from tests.support.gateway import OK, backend, gateway, to
 from tests.support.http_socket import get, reset, status_of, until
+from tests.support.live_cluster import LiveCluster
 from tests.support.web_service import web_service
 
 HANDSHAKE = get("/", b"Connection: keep-alive, Upgrade\r\nUpgrade: WebSocket\r\nSec-WebSocket-Key: a\r\n")
@@ -67,11 +71,25 @@ async def test_messages_subprotocol_and_close_code_pass_unchanged(compress):
         assert "X-Passport" in service.handshakes[0]
 
 
-async def test_a_handshake_needs_the_token_of_its_route():
-    async with chat(auth="token") as (service, _, connect):
+@pytest.fixture
+def cluster():
+    with LiveCluster(1) as made:
+        yield made
+
+
+async def test_a_handshake_needs_a_token_and_is_charged_to_its_limit(cluster):
+    secret = "kvg_0123456789abcdef"
+    token = parse_record({"api_key": secret, "allowed_routes": ["/*"], "rate_limit": 1, "period": "hour"})
+    cluster.fill({token.key.encode(): msgspec.json.encode(token)})
+    store, headers = Store(cluster.endpoints), {"Authorization": f"Bearer {secret}"}
+    async with chat(auth="token", store=store) as (service, _, connect):
         with pytest.raises(aiohttp.WSServerHandshakeError, match="401"):
             await connect()
-        assert not service.handshakes
+        await (await connect(headers=headers)).close()
+        with pytest.raises(aiohttp.WSServerHandshakeError, match="429"):
+            await connect(headers=headers)
+        assert ["Authorization" in each for each in service.handshakes] == [False]
+    await store.close()
 
 
 async def test_a_websocket_holds_a_slot_of_its_route_until_it_closes():
