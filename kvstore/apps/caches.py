@@ -6,11 +6,18 @@ import functools
 import inspect
 import threading
 import time
-from collections.abc import Awaitable, Callable, Hashable
-from types import CoroutineType
-from typing import Any, Final, Generic, NamedTuple, TypeVar, cast, overload
+from collections.abc import Awaitable, Callable, Hashable, Iterable
+from types import CoroutineType, MethodType
+from typing import Any, Final, Generic, NamedTuple, TypedDict, TypeVar, Unpack, cast, overload
 
-from kvstore.apps.functions import FunctionCall, not_cached, qualified_name, unwrapped
+from kvstore.apps.functions import (
+    FunctionCall,
+    check_keys,
+    check_options,
+    not_cached,
+    qualified_name,
+    unwrapped,
+)
 from kvstore.apps.loads import ABSENT, Absent, Loads
 from kvstore.cache.entries import Entries
 from kvstore.errors import InvalidArgument
@@ -22,6 +29,14 @@ D = TypeVar("D")
 F = TypeVar("F", bound=Callable[..., Any])
 
 TTL_MS_MAX: Final = 3650 * 86_400_000
+_KEYS: Final = "_kvstore_local_keys"
+"""The attribute of a function with a `key` or a `name` that holds, by the cache's id, what makes its keys."""
+
+
+class CachedOptions(TypedDict, total=False):
+    key: Callable[..., Hashable] | None
+    ttl: float | str | None
+    name: str | None
 
 
 class CacheStats(NamedTuple):
@@ -57,7 +72,7 @@ class Cache(Generic[K, V]):
         self._ttl_s = _seconds(ttl)
         self._weigh = weigh
         self._decorated: set[str] = set()
-        """The qualified names of the functions that `cached` has decorated."""
+        """The qualified names of the functions that `cached` has decorated without a `key` or a `name`."""
         if type(self).get is Cache.get:
             # Bypass the `get` method, which would be a quarter of the time of a hit.
             self.get = self._entries.get  # type: ignore[method-assign]
@@ -72,6 +87,11 @@ class Cache(Generic[K, V]):
 
     def get(self, key: K, default: Any = None) -> Any:
         return self._entries.get(key, default)
+
+    def get_many(self, keys: Iterable[K]) -> dict[K, V]:
+        """Return the values of those keys that are cached."""
+        found = ((key, self.get(key, ABSENT)) for key in check_keys(keys))
+        return {key: value for key, value in found if value is not ABSENT}
 
     def put(self, key: K, value: V, *, ttl: float | str | None = None) -> None:
         """Store a value, unless it is heavier than the capacity. `ttl` overrides the cache's TTL."""
@@ -111,34 +131,68 @@ class Cache(Generic[K, V]):
         found: V | Absent = self._entries.get(key, ABSENT)
         return await self._loads.get_async(key, load) if found is ABSENT else found
 
-    def cached(self, function: F) -> F:
+    @overload
+    def cached(self, function: F, **options: Unpack[CachedOptions]) -> F: ...
+    @overload
+    def cached(self, **options: Unpack[CachedOptions]) -> Callable[[F], F]: ...
+
+    def cached(
+        self,
+        function: Any = None,
+        *,
+        key: Callable[..., Hashable] | None = None,
+        ttl: float | str | None = None,
+        name: str | None = None,
+    ) -> Any:
         """Decorate a `def` or `async def` to cache its results by its arguments, which must be hashable.
         Several functions may share a cache.
 
             @users.cached
-            def load_user(name): ..."""
+            def load_user(name): ...
+
+        Args:
+            key: gets the arguments of a call, and returns what identifies the result in their place.
+            ttl: overrides the cache's TTL.
+            name: functions with the same name share their results."""
+        check_options(key, name)
+        ttl_s = _seconds(ttl)
+        if function is None:
+            return functools.partial(self.cached, key=key, ttl=ttl, name=name)
         calls = cast("Cache[Any, Any]", self)
-        self._decorated.add(qualified_name(function))
+
+        def key_of(args: tuple[Any, ...], keywords: dict[str, Any]) -> Hashable:
+            owner = name or function
+            call = (
+                _call(owner, args, keywords) if key is None else _call(owner, (key(*args, **keywords),), {})
+            )
+            return call if ttl_s is None else _TimedCall(call, ttl_s)
+
         made: Any
         if inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__):
 
             async def made(*args: Any, **keywords: Any) -> Any:
-                return await calls.get_or_await(
-                    _call(function, args, keywords), lambda _: function(*args, **keywords)
-                )
+                return await calls.get_or_await(key_of(args, keywords), lambda _: function(*args, **keywords))
         else:
 
             def made(*args: Any, **keywords: Any) -> Any:
-                return calls.get_or_load(
-                    _call(function, args, keywords), lambda _: function(*args, **keywords)
-                )
+                return calls.get_or_load(key_of(args, keywords), lambda _: function(*args, **keywords))
 
-        return cast("F", functools.wraps(function)(made))
+        functools.update_wrapper(made, function)
+        if key is None and name is None:
+            self._decorated.add(qualified_name(function))
+        else:
+            setattr(made, _KEYS, getattr(made, _KEYS, {}) | {id(self): key_of})
+        return made
 
     def forget(self, cached: Callable[..., Any], *args: Any, **keywords: Any) -> bool:
         """Remove a decorated function's result for these arguments, and return whether it was cached:
         `users.forget(load_user, "ann")`. Raises TypeError if this cache has not decorated the function."""
-        layers = unwrapped(FunctionCall(cached, args, keywords))
+        layers = list(unwrapped(FunctionCall(cached, args, keywords)))
+        for layer in layers:
+            key_of = getattr(layer.function, _KEYS, {}).get(id(self))
+            # A bound method exposes its function's attributes, but its arguments lack `self`.
+            if key_of is not None and not isinstance(layer.function, MethodType):
+                return self.delete(key_of(layer.args, layer.keywords))
         calls = [each for each in layers if qualified_name(each.function) in self._decorated]
         if not calls:
             raise not_cached(cached)
@@ -157,7 +211,8 @@ class Cache(Generic[K, V]):
         return found
 
     def _keep(self, key: K, value: V) -> None:
-        self._entries.put(key, value, self._weight(value), self._ttl_s)
+        ttl_s = key.ttl_s if isinstance(key, _TimedCall) else self._ttl_s
+        self._entries.put(key, value, self._weight(value), ttl_s)
 
     def _weight(self, value: V) -> int:
         if self._weigh is None:
@@ -168,7 +223,18 @@ class Cache(Generic[K, V]):
         return weight or 1
 
 
-def _call(function: Callable[..., Any], args: tuple[Any, ...], keywords: dict[str, Any]) -> Hashable:
+class _TimedCall(tuple[Any, ...]):
+    """The key of a result with a TTL of its own. It equals the plain tuple."""
+
+    ttl_s: float
+
+    def __new__(cls, call: tuple[Any, ...], ttl_s: float) -> _TimedCall:
+        made = super().__new__(cls, call)
+        made.ttl_s = ttl_s
+        return made
+
+
+def _call(function: object, args: tuple[Any, ...], keywords: dict[str, Any]) -> tuple[Any, ...]:
     return function, args, tuple(sorted(keywords.items()))
 
 

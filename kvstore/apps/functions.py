@@ -7,15 +7,19 @@ import hashlib
 import inspect
 import json
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import partial
 from pathlib import PurePath
 from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 from uuid import UUID
+
+from kvstore.apps.serializers import tagged
+
+K = TypeVar("K")
 
 KEY_CHARS_MAX: Final = 1000
 """A key that is derived from a call is hashed if it is longer than this."""
@@ -26,8 +30,11 @@ DEPTH_MAX: Final = 8
 """Wrappers and tuples that are nested deeper count as opaque objects."""
 
 _ADVICE: Final = 'give each function its own name, as in cached(function, name="price/north")'
-_NAME: Final = "_kvstore_name"
-"""The attribute in which a decorated function stores its name in a shared cache."""
+_KEYS: Final = "_kvstore_keys"
+"""The attribute in which a decorated function stores the `KeyOf` of its results in a shared cache."""
+
+KeyOf = Callable[[tuple[Any, ...], dict[str, Any]], str]
+"""Returns the key of a result, given the arguments of the call."""
 
 log = logging.getLogger(__name__)
 
@@ -70,10 +77,32 @@ def not_cached(function: Any) -> TypeError:
 def key_of(name: str, args: tuple[Any, ...], keywords: dict[str, Any]) -> str:
     """Return the key of a call's result in a shared cache. It is the same in every process."""
     try:
-        key = name + json.dumps([args, keywords], sort_keys=True, separators=(",", ":"))
+        key = name + json.dumps([args, keywords], sort_keys=True, separators=(",", ":"), default=_typed)
     except TypeError as error:
-        raise TypeError(f"arguments of {name.partition('#')[0]} must be what JSON knows: {error}") from None
+        raise TypeError(
+            f"arguments of {name.partition('#')[0]} must be what JSON knows, dates or dataclasses: {error}; "
+            "cached(key=...) chooses the arguments that count"
+        ) from None
     return key if len(key) <= KEY_CHARS_MAX else hashlib.sha256(key.encode()).hexdigest()
+
+
+def _typed(argument: Any) -> dict[str, Any]:
+    return {"\0": tagged(argument, sorts_keys=True)}
+
+
+def check_options(key: Callable[..., Any] | None, name: str | None) -> None:
+    """Check the arguments of `cached`. Raises TypeError."""
+    if key is not None and not callable(key):
+        raise TypeError(f"key must be a function of the same arguments as the cached one, got {key!r:.80}")
+    if name is not None and (type(name) is not str or not name):
+        raise TypeError(f"name must be some text, got {name!r:.80}")
+
+
+def check_keys(keys: Iterable[K]) -> list[K]:
+    """Check the argument of `get_many`. Raises TypeError for one key, which would be read as letters."""
+    if isinstance(keys, str | bytes):
+        raise TypeError(f"expected a list of keys, got {keys!r:.80}")
+    return list(keys)
 
 
 class FunctionNames:
@@ -89,15 +118,30 @@ class FunctionNames:
         """The first function that was seen with each qualified name."""
         self._objects: dict[str, list[Any]] = {}
         """The opaque objects that each function has captured, by derived name."""
+        self._keyed: set[str] = set()
+        """The qualified names of the functions that were decorated with a `key`."""
 
-    def give(self, function: Callable[..., Any], made: Callable[..., Any], name: str | None) -> str:
-        """Return the function's name, and record it on `made`, the decorated function. Raises TypeError."""
-        if name is None:
-            name = self._derive(function)
-        elif type(name) is not str or not name:
-            raise TypeError(f"name must be some text, got {name!r:.80}")
-        setattr(made, _NAME, name)
-        return name
+    def give(
+        self,
+        function: Callable[..., Any],
+        made: Callable[..., Any],
+        key: Callable[..., Any] | None,
+        name: str | None,
+    ) -> KeyOf:
+        """Return what makes the function's keys, and record it on `made`, the decorated function. Raises
+        TypeError."""
+        check_options(key, name)
+        named = name or self._derive(function)
+
+        def keys(args: tuple[Any, ...], keywords: dict[str, Any]) -> str:
+            if key is None:
+                return key_of(named, args, keywords)
+            return key_of(named, (key(*args, **keywords),), {})
+
+        if key is not None:
+            self._keyed.add(qualified_name(function))
+        setattr(made, _KEYS, keys)
+        return keys
 
     def _derive(self, function: Callable[..., Any]) -> str:
         qualified, captured = qualified_name(function), _Captured(function)
@@ -127,10 +171,13 @@ class FunctionNames:
         """Return the cache key of a call of a decorated function. Raises TypeError for any other function."""
         for function, args, keywords in unwrapped(call):
             # A bound method exposes its function's attributes, but its arguments lack `self`.
-            if not isinstance(function, MethodType) and hasattr(function, _NAME):
-                return key_of(getattr(function, _NAME), args, keywords)
+            if not isinstance(function, MethodType) and hasattr(function, _KEYS):
+                keys: KeyOf = getattr(function, _KEYS)
+                return keys(args, keywords)
         # The function is not decorated here, but another program may have decorated it.
         function, args, keywords = call
+        if qualified_name(function) in self._keyed:
+            raise not_cached(function)
         if _is_global(function):
             return key_of(qualified_name(function), args, keywords)
         if qualified_name(function) in self._first:

@@ -4,29 +4,38 @@ from __future__ import annotations
 
 import functools
 import inspect
-import json
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Callable, Hashable, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, TypeVar, Unpack, overload
 
+from kvstore.apps.cache_outage import CacheOutage
 from kvstore.apps.following import check_client
-from kvstore.apps.functions import FunctionCall, FunctionNames, key_of
+from kvstore.apps.functions import FunctionCall, FunctionNames, check_keys, qualified_name
+from kvstore.apps.serializers import Outdated, Serializer, TypedJson, check_serializer
 from kvstore.apps.store_loads import loads_of
-from kvstore.client import Item, arguments, cached, op
+from kvstore.client import Item, api_calls, arguments, cached, op
 from kvstore.client.op import Operation
-from kvstore.client.plan import is_session_unknown
+from kvstore.client.plan import ApiCall, is_session_unknown
 from kvstore.documents import check_name
 from kvstore.errors import KvError, OutcomeUnknown
-from kvstore.reserved import CACHED
+from kvstore.reserved import CACHED, CACHES
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient, Client
     from kvstore.client.arguments import Duration
 
 D = TypeVar("D")
+K = TypeVar("K", bound=str | bytes)
 F = TypeVar("F", bound=Callable[..., Any])
 
 REPLICATED_TTL: Final = "10m"
+
+
+class CachedOptions(TypedDict, total=False):
+    key: Callable[..., Any] | None
+    ttl: Duration | None
+    name: str | None
+    serializer: Serializer | None
 
 
 class _Entries:
@@ -34,40 +43,69 @@ class _Entries:
 
     def __init__(self, name: str, replicated: bool, ttl: Duration | None) -> None:
         check_name(name)
-        self._name, self._is_replicated = name, replicated
-        self._prefix = CACHED + f"{name}/".encode()
+        self._name, self.is_replicated = name, replicated
+        self.prefix = CACHED + f"{name}/".encode()
         default_ttl = REPLICATED_TTL if replicated else None
         self._ttl = default_ttl if ttl is None else arguments.seconds(ttl, "ttl")
 
     def get(self, key: str | bytes) -> Operation[Any]:
-        return op.get(self._key(key)) if self._is_replicated else cached.get(self._name, key)
+        return op.get(self._key(key)) if self.is_replicated else cached.get(self._name, key)
 
     def put(
         self, key: str | bytes, value: str | bytes, ttl: Duration | None, *, if_absent: bool = False
     ) -> Operation[Any]:
         ttl = self._ttl if ttl is None else ttl
-        if self._is_replicated:
+        if self.is_replicated:
             return op.put(self._key(key), value, ttl=ttl, if_absent=if_absent)
         return cached.put(self._name, key, value, ttl, if_absent=if_absent)
 
     def delete(self, key: str | bytes) -> Operation[Any]:
-        return op.delete(self._key(key)) if self._is_replicated else cached.delete(self._name, key)
+        return op.delete(self._key(key)) if self.is_replicated else cached.delete(self._name, key)
+
+    def describe(self) -> ApiCall[Any]:
+        """Read the settings and statistics. The node asks all leaders, which first catch up with its version
+        of the settings: after `redefine`, that makes them drop their entries."""
+        return self._on_settings("GET", None)
+
+    def redefine(self, described: dict[str, Any]) -> ApiCall[Any]:
+        """Write the settings unchanged, which empties the cache."""
+        settings = {field: described[field] for field in ("capacity", "policy", "ttl") if field in described}
+        return self._on_settings("PUT", settings)
+
+    def _on_settings(self, method: str, body: Any) -> ApiCall[Any]:
+        """The key routes all these calls to one node, which so has the latest settings."""
+        call = api_calls.fetch(method, f"/v1/caches/{self._name}", body)
+        return call._replace(key=CACHES + self._name.encode())
+
+    def values(self, reads: dict[K, Operation[Any]]) -> dict[K, bytes]:
+        found = ((key, self.value(read.pending.result())) for key, read in reads.items())
+        return {key: value for key, value in found if value is not None}
 
     def value(self, found: Item | bytes | None) -> bytes | None:
         return found.value if isinstance(found, Item) else found
 
     def was_there(self, result: Any) -> bool:
-        return bool(result.deleted if self._is_replicated else result)
+        return bool(result.deleted if self.is_replicated else result)
 
     def _key(self, key: str | bytes) -> bytes:
-        return self._prefix + arguments.octets(key, "key")
+        return self.prefix + arguments.octets(key, "key")
 
 
 class _Shared:
     """The state of `SharedCache` and `AsyncSharedCache`."""
 
-    def __init__(self, kv: Client | AsyncClient, name: str, replicated: bool, ttl: Duration | None) -> None:
+    def __init__(
+        self,
+        kv: Client | AsyncClient,
+        name: str,
+        replicated: bool,
+        ttl: Duration | None,
+        on_outage: str,
+        serializer: Serializer | None,
+    ) -> None:
         self._entries = _Entries(name, replicated, ttl)
+        self._outage = CacheOutage(kv, name, on_outage)
+        self._serializer = TypedJson() if serializer is None else check_serializer(serializer)
         self._cache = (name, replicated)
         # Stored with the client, because a program may create several objects for the same cache.
         self._loads = loads_of(kv)
@@ -77,6 +115,10 @@ class _Shared:
 
     def _load_key(self, key: str | bytes) -> Hashable:
         return self._cache, arguments.octets(key, "key")
+
+    def _keys_in_progress(self) -> list[Hashable]:
+        keys = self._loads.keys_in_progress()
+        return [key for key in keys if isinstance(key, tuple) and key[0] == self._cache]
 
 
 class SharedCache(_Shared):
@@ -89,14 +131,26 @@ class SharedCache(_Shared):
     the entry is gone. Create the cache and set its size with `kvctl cache create pages`. With
     `replicated=True`, entries are instead the keys `_cached/NAME/KEY`, which survive the loss of a node.
 
-    `ttl` is the lifetime of an entry. The default is the cache's setting, or 10 minutes if it is replicated.
+    Args:
+        ttl: the lifetime of an entry. The default is the cache's setting, or 10 minutes if it is replicated.
+        on_outage: with "open", a read that the store does not answer is a miss, so cached functions run.
+            `put`, `delete`, `forget` and `clear` raise in any case.
+        serializer: has `dumps` and `loads` for the results of cached functions. The default is JSON, with
+            datetimes and dataclasses.
     """
 
     def __init__(
-        self, kv: Client, name: str, *, replicated: bool = False, ttl: Duration | None = None
+        self,
+        kv: Client,
+        name: str,
+        *,
+        replicated: bool = False,
+        ttl: Duration | None = None,
+        on_outage: Literal["open", "closed"] = "closed",
+        serializer: Serializer | None = None,
     ) -> None:
         check_client(kv, is_blocking=True)
-        super().__init__(kv, name, replicated, ttl)
+        super().__init__(kv, name, replicated, ttl, on_outage, serializer)
         self._kv = kv
 
     @overload
@@ -105,8 +159,23 @@ class SharedCache(_Shared):
     def get(self, key: str | bytes, default: D) -> bytes | D: ...
 
     def get(self, key: str | bytes, default: object = None) -> object:
-        found = self._entries.value(self._kv._call(self._entries.get(key), None))
+        read, found = self._entries.get(key), None
+        if self._outage.may_read():
+            with self._outage.asking() as timeout:
+                found = self._entries.value(self._kv._call(read, timeout))
         return default if found is None else found
+
+    def get_many(self, keys: Iterable[K]) -> dict[K, bytes]:
+        """Return the values of those keys that are cached, with one request to each node. Each key is read by
+        itself, not from a snapshot."""
+        reads = {key: self._entries.get(key) for key in check_keys(keys)}
+        if reads and self._outage.may_read():
+            with self._outage.asking() as timeout:
+                with self._kv.batch(timeout=timeout) as batch:
+                    for read in reads.values():
+                        batch.add(read)
+                return self._entries.values(reads)
+        return {}
 
     def put(self, key: str | bytes, value: str | bytes, *, ttl: Duration | None = None) -> None:
         """Store a value. `ttl` overrides the cache's TTL."""
@@ -124,49 +193,86 @@ class SharedCache(_Shared):
         with self._loads.writing(self._load_key(key)):
             return self._entries.was_there(self._kv._call(self._entries.delete(key), None))
 
+    def clear(self) -> None:
+        """Remove all entries, for all programs. Unless the cache is replicated, this writes its settings
+        again, which needs the grant `admin`."""
+        entries, call = self._entries, self._kv._driver.call
+        with self._loads.writing(*self._keys_in_progress()):
+            if entries.is_replicated:
+                self._kv.delete_range(entries.prefix)
+            else:
+                call(entries.redefine(call(entries.describe(), None)), None)
+                call(entries.describe(), None)
+
     def get_or_load(self, key: str | bytes, load: Callable[[str | bytes], str | bytes]) -> bytes:
         """Return the cached value. If there is none, return `load(key)` and cache it, unless another process
         has cached a value first. Concurrent callers in this process share one load."""
+        return self._get_or_load(key, load, None)
 
+    def _get_or_load(
+        self, key: str | bytes, load: Callable[[str | bytes], str | bytes], ttl: Duration | None
+    ) -> bytes:
         def loaded() -> bytes:
             value = arguments.synchronous(load(key), "load", "use an AsyncSharedCache")
             return arguments.octets(value, "what was loaded")
 
         def put(value: bytes) -> None:
-            # The caller gets the loaded value even if caching it fails.
-            with suppress(KvError):
-                self._kv._call(self._entries.put(key, value, None, if_absent=True), None)
+            if self._outage.may_fill():
+                # The caller gets the loaded value even if caching it fails.
+                with suppress(KvError), self._outage.asking() as timeout:
+                    self._kv._call(self._entries.put(key, value, ttl, if_absent=True), timeout)
 
         return self._loads.load_and_put(self._load_key(key), lambda: self.get(key), loaded, put)
 
     @overload
-    def cached(self, function: F, *, name: str | None = None) -> F: ...
+    def cached(self, function: F, **options: Unpack[CachedOptions]) -> F: ...
     @overload
-    def cached(self, *, name: str) -> Callable[[F], F]: ...
+    def cached(self, **options: Unpack[CachedOptions]) -> Callable[[F], F]: ...
 
-    def cached(self, function: Any = None, *, name: str | None = None) -> Any:
-        """Decorate a function to cache its results as JSON, keyed by its name and arguments, for all
-        programs.
+    def cached(
+        self,
+        function: Any = None,
+        *,
+        key: Callable[..., Any] | None = None,
+        ttl: Duration | None = None,
+        name: str | None = None,
+        serializer: Serializer | None = None,
+    ) -> Any:
+        """Decorate a function to cache its results, keyed by its name and arguments, for all programs.
 
             @pages.cached
             def load_user(name): ...
 
-        `name` replaces the function's name in the keys. Closures and bound methods need it if they differ
-        only in the objects that they use; without it, decorating the second one raises TypeError."""
+        Args:
+            key: gets the arguments of a call, and returns what identifies the result in their place.
+            ttl: overrides the cache's TTL.
+            name: replaces the function's name in the keys. Closures and bound methods need it if they differ
+                only in the objects that they use; without it, decorating the second one raises TypeError.
+            serializer: overrides the cache's serializer."""
         if function is None:
-            return functools.partial(self.cached, name=name)
+            return functools.partial(self.cached, key=key, ttl=ttl, name=name, serializer=serializer)
         if inspect.iscoroutinefunction(function):
             raise TypeError("an `async def` is not awaited here: decorate it with an AsyncSharedCache")
+        ttl_s = None if ttl is None else arguments.seconds(ttl, "ttl")
+        codec = self._serializer if serializer is None else check_serializer(serializer)
 
         @functools.wraps(function)
         def made(*args: Any, **keywords: Any) -> Any:
-            def load(_: str | bytes) -> str:
-                result = function(*args, **keywords)
-                return json.dumps(arguments.synchronous(result, named, "use an AsyncSharedCache"))
+            def load(_: str | bytes) -> str | bytes:
+                result = arguments.synchronous(
+                    function(*args, **keywords), qualified_name(function), "use an AsyncSharedCache"
+                )
+                return codec.dumps(result)
 
-            return json.loads(self.get_or_load(key_of(named, args, keywords), load))
+            entry = key_of(args, keywords)
+            stored = self._get_or_load(entry, load, ttl_s)
+            with suppress(Outdated):
+                return codec.loads(stored)
+            with suppress(KvError):
+                self.delete(entry)
+            return codec.loads(arguments.octets(load(entry), "what was loaded"))
 
-        named = self._names.give(function, made, name)
+        key_of = self._names.give(function, made, key, name)
         return made
 
     def forget(self, cached: Callable[..., Any], *args: Any, **keywords: Any) -> bool:
@@ -178,10 +284,17 @@ class AsyncSharedCache(_Shared):
     """`SharedCache` for an AsyncClient."""
 
     def __init__(
-        self, kv: AsyncClient, name: str, *, replicated: bool = False, ttl: Duration | None = None
+        self,
+        kv: AsyncClient,
+        name: str,
+        *,
+        replicated: bool = False,
+        ttl: Duration | None = None,
+        on_outage: Literal["open", "closed"] = "closed",
+        serializer: Serializer | None = None,
     ) -> None:
         check_client(kv, is_blocking=False)
-        super().__init__(kv, name, replicated, ttl)
+        super().__init__(kv, name, replicated, ttl, on_outage, serializer)
         self._kv = kv
 
     @overload
@@ -190,8 +303,23 @@ class AsyncSharedCache(_Shared):
     async def get(self, key: str | bytes, default: D) -> bytes | D: ...
 
     async def get(self, key: str | bytes, default: object = None) -> object:
-        found = self._entries.value(await self._kv._call(self._entries.get(key), None))
+        read, found = self._entries.get(key), None
+        if self._outage.may_read():
+            with self._outage.asking() as timeout:
+                found = self._entries.value(await self._kv._call(read, timeout))
         return default if found is None else found
+
+    async def get_many(self, keys: Iterable[K]) -> dict[K, bytes]:
+        """Return the values of those keys that are cached, with one request to each node. Each key is read by
+        itself, not from a snapshot."""
+        reads = {key: self._entries.get(key) for key in check_keys(keys)}
+        if reads and self._outage.may_read():
+            with self._outage.asking() as timeout:
+                async with self._kv.batch(timeout=timeout) as batch:
+                    for read in reads.values():
+                        batch.add(read)
+                return self._entries.values(reads)
+        return {}
 
     async def put(self, key: str | bytes, value: str | bytes, *, ttl: Duration | None = None) -> None:
         """Store a value. `ttl` overrides the cache's TTL."""
@@ -208,38 +336,73 @@ class AsyncSharedCache(_Shared):
         async with self._loads.writing_async(self._load_key(key)):
             return self._entries.was_there(await self._kv._call(self._entries.delete(key), None))
 
+    async def clear(self) -> None:
+        """Remove all entries, for all programs. Unless the cache is replicated, this writes its settings
+        again, which needs the grant `admin`."""
+        entries, call = self._entries, self._kv._driver.call
+        async with self._loads.writing_async(*self._keys_in_progress()):
+            if entries.is_replicated:
+                await self._kv.delete_range(entries.prefix)
+            else:
+                await call(entries.redefine(await call(entries.describe(), None)), None)
+                await call(entries.describe(), None)
+
     async def get_or_load(
         self, key: str | bytes, load: Callable[[str | bytes], Awaitable[str | bytes]]
     ) -> bytes:
         """Like `SharedCache.get_or_load`, but awaits `load`."""
+        return await self._get_or_load(key, load, None)
 
+    async def _get_or_load(
+        self, key: str | bytes, load: Callable[[str | bytes], Awaitable[str | bytes]], ttl: Duration | None
+    ) -> bytes:
         async def loaded() -> bytes:
-            return arguments.octets(await load(key), "what was loaded")
+            value = await load(key)
+            return arguments.octets(value, "what was loaded")
 
         async def put(value: bytes) -> None:
-            with suppress(KvError):
-                await self._kv._call(self._entries.put(key, value, None, if_absent=True), None)
+            if self._outage.may_fill():
+                # The caller gets the loaded value even if caching it fails.
+                with suppress(KvError), self._outage.asking() as timeout:
+                    await self._kv._call(self._entries.put(key, value, ttl, if_absent=True), timeout)
 
         return await self._loads.load_and_put_async(self._load_key(key), lambda: self.get(key), loaded, put)
 
     @overload
-    def cached(self, function: F, *, name: str | None = None) -> F: ...
+    def cached(self, function: F, **options: Unpack[CachedOptions]) -> F: ...
     @overload
-    def cached(self, *, name: str) -> Callable[[F], F]: ...
+    def cached(self, **options: Unpack[CachedOptions]) -> Callable[[F], F]: ...
 
-    def cached(self, function: Any = None, *, name: str | None = None) -> Any:
+    def cached(
+        self,
+        function: Any = None,
+        *,
+        key: Callable[..., Any] | None = None,
+        ttl: Duration | None = None,
+        name: str | None = None,
+        serializer: Serializer | None = None,
+    ) -> Any:
         """Like `SharedCache.cached`, but decorates an `async def`."""
         if function is None:
-            return functools.partial(self.cached, name=name)
+            return functools.partial(self.cached, key=key, ttl=ttl, name=name, serializer=serializer)
+        ttl_s = None if ttl is None else arguments.seconds(ttl, "ttl")
+        codec = self._serializer if serializer is None else check_serializer(serializer)
 
         @functools.wraps(function)
         async def made(*args: Any, **keywords: Any) -> Any:
-            async def load(_: str | bytes) -> str:
-                return json.dumps(await function(*args, **keywords))
+            async def load(_: str | bytes) -> str | bytes:
+                result = await function(*args, **keywords)
+                return codec.dumps(result)
 
-            return json.loads(await self.get_or_load(key_of(named, args, keywords), load))
+            entry = key_of(args, keywords)
+            stored = await self._get_or_load(entry, load, ttl_s)
+            with suppress(Outdated):
+                return codec.loads(stored)
+            with suppress(KvError):
+                await self.delete(entry)
+            return codec.loads(arguments.octets(await load(entry), "what was loaded"))
 
-        named = self._names.give(function, made, name)
+        key_of = self._names.give(function, made, key, name)
         return made
 
     async def forget(self, cached: Callable[..., Any], *args: Any, **keywords: Any) -> bool:

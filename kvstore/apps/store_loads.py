@@ -89,28 +89,33 @@ class StoreLoads(Loads[Hashable, bytes]):
                 putting.set_result(None)
 
     @contextmanager
-    def writing(self, key: Hashable) -> Iterator[None]:
-        """Wraps a put or a delete of the key."""
-        if (putting := self._outdate(key)) is not None:
+    def writing(self, *keys: Hashable) -> Iterator[None]:
+        """Wraps a put or a delete of the keys."""
+        for putting in self._outdate(keys):
             putting.result()  # bounded by the client's timeout
         try:
             yield
         finally:
-            self._outdate(key)
+            self._outdate(keys)
 
     @asynccontextmanager
-    async def writing_async(self, key: Hashable) -> AsyncIterator[None]:
-        if (putting := self._outdate(key)) is not None:
+    async def writing_async(self, *keys: Hashable) -> AsyncIterator[None]:
+        for putting in self._outdate(keys):
             await asyncio.wrap_future(putting)
         try:
             yield
         finally:
-            self._outdate(key)
+            self._outdate(keys)
 
-    def _outdate(self, key: Hashable) -> Future[None] | None:
+    def keys_in_progress(self) -> set[Hashable]:
         with self.lock:
-            self.forget(key)
-            return self._putting.get(key)
+            return {*self._loads, *self._putting}
+
+    def _outdate(self, keys: tuple[Hashable, ...]) -> list[Future[None]]:
+        with self.lock:
+            for key in keys:
+                self.forget(key)
+            return [self._putting[key] for key in keys if key in self._putting]
 
 
 def loads_of(kv: Client | AsyncClient) -> StoreLoads:

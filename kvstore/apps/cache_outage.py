@@ -1,0 +1,60 @@
+"""Decides whether a shared cache asks the store, and whether a request without an answer is a miss."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from kvstore.apps.contact import Contact
+from kvstore.client.plan import is_session_unknown
+from kvstore.errors import InvalidArgument, KvError, NotApplied
+
+if TYPE_CHECKING:
+    from kvstore.client import AsyncClient, Client
+
+log = logging.getLogger(__name__)
+
+
+class CacheOutage:
+    def __init__(self, kv: Client | AsyncClient, name: str, on_outage: str) -> None:
+        if on_outage not in ("open", "closed"):
+            raise InvalidArgument(f'on_outage must be "open" or "closed", got {on_outage!r:.80}')
+        self._kv, self._name, self._is_open = kv, name, on_outage == "open"
+        # Stored with the client, because a program may create an object for each request.
+        self._contact: Contact = kv._driver.attached.setdefault((CacheOutage, name), Contact())
+
+    def may_read(self) -> bool:
+        return not self._is_open or self._contact.may_ask(time.monotonic())
+
+    def may_fill(self) -> bool:
+        """Whether to store a loaded value. After a failed read, its caller would only wait once more."""
+        return not self._is_open or self._contact.is_healthy
+
+    @contextmanager
+    def asking(self) -> Iterator[float | None]:
+        """Wraps a request that the caller can do without, and yields its timeout. With "open", an error is
+        suppressed unless it is a refusal, such as a missing grant."""
+        if not self._is_open:
+            yield None
+            return
+        contact, asked_at = self._contact, time.monotonic()
+        try:
+            yield min(self._kv._driver.timeout_s, contact.timeout_s(asked_at))
+        except KvError as error:
+            is_refusal = isinstance(error, NotApplied) and not error.retryable
+            if is_refusal or is_session_unknown(error) or self._kv.is_closed:
+                self._answered()
+                raise
+            if contact.is_healthy:
+                log.warning("the cache %s is bypassed until the store answers: %s", self._name, error)
+            contact.failed(asked_at, time.monotonic())
+        else:
+            self._answered()
+
+    def _answered(self) -> None:
+        if not self._contact.is_healthy:
+            log.info("the cache %s is in use again", self._name)
+        self._contact.answered()

@@ -1,0 +1,168 @@
+"""Turns the results of cached functions into bytes, and back.
+
+What JSON can hold is stored as plain JSON. Anything else is stored as `TYPED` and a JSON document in which
+each value other than a scalar is a list `[tag, ...]`. Reading it imports no module and calls no `__init__`.
+"""
+
+from __future__ import annotations
+
+import base64
+import dataclasses
+import json
+import sys
+from collections.abc import Callable
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import reduce
+from typing import Any, Final, Protocol
+from uuid import UUID
+from weakref import WeakValueDictionary
+from zoneinfo import ZoneInfo
+
+TYPED: Final = b"typed:"
+"""No JSON begins like this, so a plain result is never taken for a typed one."""
+
+_COLLECTIONS: Final[dict[str, Any]] = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
+_FROM_TEXT: Final[dict[str, Callable[[str], Any]]] = {
+    "bytes": base64.b64decode,
+    "date": date.fromisoformat,
+    "Decimal": Decimal,
+    "UUID": UUID,
+}
+_written: WeakValueDictionary[str, type] = WeakValueDictionary()
+"""The classes that this process has written. A class inside a function cannot be found in its module."""
+
+
+class Serializer(Protocol):
+    """Modules like `json`, `orjson` and `msgpack` are serializers."""
+
+    def dumps(self, value: Any, /) -> str | bytes: ...
+
+    def loads(self, stored: bytes, /) -> Any: ...
+
+
+class Outdated(Exception):
+    """A stored value is of a class that this program does not have, or has with other fields."""
+
+
+class TypedJson:
+    """The default serializer."""
+
+    def dumps(self, value: Any, /) -> bytes:
+        try:
+            return json.dumps(value).encode()
+        except TypeError:
+            pass
+        try:
+            return TYPED + json.dumps(tagged(value), separators=(",", ":")).encode()
+        except TypeError as error:
+            raise TypeError(f"{error}: return another type, or give the cache a serializer") from None
+
+    def loads(self, stored: bytes, /) -> Any:
+        if not stored.startswith(TYPED):
+            return json.loads(stored)
+        try:
+            return _untagged(json.loads(stored.removeprefix(TYPED)))
+        except (LookupError, ValueError) as error:
+            raise Outdated(str(error)) from None
+
+
+def check_serializer(serializer: Any) -> Serializer:
+    if not all(callable(getattr(serializer, name, None)) for name in ("dumps", "loads")):
+        raise TypeError(f"a serializer must have the functions dumps and loads, got {serializer!r:.80}")
+    checked: Serializer = serializer
+    return checked
+
+
+def tagged(value: Any, *, sorts_keys: bool = False) -> Any:
+    """Describe a value and its type in terms of JSON. Raises TypeError."""
+
+    def each_of(values: Any) -> list[Any]:
+        return [tagged(each, sorts_keys=sorts_keys) for each in values]
+
+    kind = type(value)
+    if isinstance(value, Enum):
+        return ["enum", _name_of(kind), *each_of([value.value])]
+    if value is None or isinstance(value, str | int | float):
+        return value
+    if (names := _fields_of(kind)) is not None:
+        return ["record", _name_of(kind), names, *each_of(getattr(value, name) for name in names)]
+    if isinstance(value, dict):
+        pairs = [each_of(pair) for pair in value.items()]
+        return ["dict", *(sorted(pairs, key=json.dumps) if sorts_keys else pairs)]
+    if kind in (list, tuple):
+        return [kind.__name__, *each_of(value)]
+    if kind in (set, frozenset):
+        return [kind.__name__, *sorted(each_of(value), key=json.dumps)]
+    if isinstance(value, datetime | time):
+        zone = value.tzinfo.key if isinstance(value.tzinfo, ZoneInfo) else None
+        return ["time" if isinstance(value, time) else "datetime", value.isoformat(), zone, value.fold]
+    if isinstance(value, timedelta):
+        return ["timedelta", value.days, value.seconds, value.microseconds]
+    if isinstance(value, bytes):
+        return ["bytes", base64.b64encode(value).decode()]
+    for base in (date, Decimal, UUID):
+        if isinstance(value, base):
+            return [base.__name__, str(value)]
+    raise TypeError(f"a {kind.__name__} cannot be stored")
+
+
+def _untagged(described: Any) -> Any:
+    match described:
+        case ["enum", name, value]:
+            kind = _class_of(name)
+            if not issubclass(kind, Enum):
+                raise LookupError(f"{name} is no enum")
+            return kind(_untagged(value))
+        case ["record", name, names, *values]:
+            return _record(_class_of(name), names, [*map(_untagged, values)])
+        case ["dict", *pairs]:
+            return {_untagged(key): _untagged(value) for key, value in pairs}
+        case ["datetime" | "time" as tag, text, zone, fold]:
+            moment = (time if tag == "time" else datetime).fromisoformat(text)
+            return moment.replace(tzinfo=ZoneInfo(zone) if zone else moment.tzinfo, fold=fold)
+        case ["timedelta", *parts]:
+            return timedelta(*parts)
+        case [tag, *values] if tag in _COLLECTIONS:
+            return _COLLECTIONS[tag](map(_untagged, values))
+        case [tag, *values]:
+            return _FROM_TEXT[tag](*values)
+    return described
+
+
+def _fields_of(kind: type) -> list[str] | None:
+    """The names of the fields of a dataclass or a named tuple. None for any other class."""
+    if issubclass(kind, tuple) and hasattr(kind, "_fields"):
+        return list(kind._fields)
+    return [each.name for each in dataclasses.fields(kind)] if dataclasses.is_dataclass(kind) else None
+
+
+def _record(kind: type, names: list[str], values: list[Any]) -> Any:
+    if _fields_of(kind) != names:
+        raise LookupError(f"{kind.__name__} has other fields")
+    if issubclass(kind, tuple):
+        return tuple.__new__(kind, values)
+    record: Any = object.__new__(kind)
+    for name, value in zip(names, values, strict=True):
+        object.__setattr__(record, name, value)  # also sets the fields of a frozen dataclass
+    return record
+
+
+def _name_of(kind: type) -> str:
+    name = f"{kind.__module__}:{kind.__qualname__}"
+    _written[name] = kind
+    return name
+
+
+def _class_of(name: str) -> type:
+    module, _, path = name.partition(":")
+    found = _written.get(name) or reduce(_member, path.split("."), sys.modules.get(module))
+    if not isinstance(found, type):
+        raise LookupError(f"there is no class {name}")
+    return found
+
+
+def _member(owner: Any, name: str) -> Any:
+    """Unlike `getattr`, this does not run a module's `__getattr__`, which may import."""
+    return getattr(owner, "__dict__", {}).get(name)

@@ -1,0 +1,82 @@
+import json
+import sys
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from enum import StrEnum
+from typing import NamedTuple
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from kvstore.apps import serializers
+from kvstore.apps.functions import key_of
+from kvstore.apps.serializers import Outdated, TypedJson
+
+dumps, loads = TypedJson().dumps, TypedJson().loads
+
+
+class Size(StrEnum):
+    LARGE = "large"
+
+
+class Point(NamedTuple):
+    x: int
+    y: int
+
+
+@dataclass(frozen=True, slots=True)
+class Box:
+    content: object
+    count: int = field(default=1, init=False)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        datetime(2025, 1, 2, 3, 4, 5, 6, UTC),
+        datetime(2025, 10, 26, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"), fold=1),
+        [date(2025, 1, 2), time(3, 4), timedelta(-1, 2, 3), Decimal("1.10"), UUID(int=7), b"\xff"],
+        {date(2025, 1, 2): {1}, 2: frozenset("a")},
+        Box(Box((Size.LARGE, Point(1, 2), ["date", "x"], None, True, 1.5))),
+    ],
+)
+def test_a_value_comes_back_with_its_types_also_in_another_process(value):
+    stored = dumps(value)
+    serializers._written.clear()
+    assert repr(loads(stored)) == repr(value)
+
+
+def test_what_json_can_hold_is_plain_json():
+    value = {"a": (1, "é"), 2: ["date", "2025-01-02"]}
+    assert dumps(value) == json.dumps(value).encode()
+    assert loads(dumps(value)) == {"a": [1, "é"], "2": ["date", "2025-01-02"]}
+    assert key_of("f", (1, "a"), {"b": None}) == 'f[[1,"a"],{"b":null}]'
+
+
+def test_arguments_differ_by_type_and_not_by_the_order_of_a_dict():
+    day = date(2025, 1, 2)
+    assert key_of("f", (day,), {}) != key_of("f", (str(day),), {})
+    assert key_of("f", (Box({1: 1, 2: 2}),), {}) == key_of("f", (Box({2: 2, 1: 1}),), {})
+
+
+def test_another_type_is_refused_by_name():
+    with pytest.raises(TypeError, match="a complex cannot be stored: .* serializer"):
+        dumps(Box(1j))
+
+
+@pytest.mark.parametrize(
+    "described",
+    [
+        ["record", "this:s", []],
+        ["record", "subprocess:Popen", ["args"], "true"],
+        ["enum", "builtins:float", "1"],
+        ["record", f"{__name__}:Box", ["content"], 1],
+        ["unknown", 1],
+    ],
+)
+def test_only_loaded_classes_with_the_same_fields_are_built(described):
+    with pytest.raises(Outdated):
+        loads(serializers.TYPED + json.dumps(described).encode())
+    assert "this" not in sys.modules
