@@ -28,7 +28,7 @@ def start(
             env={**importable(), **(environment or {})},
             # Keep the terminal's Ctrl-C from reaching the process: kvctl stops it in order.
             start_new_session=True,
-            preexec_fn=_die_with_parent if sys.platform == "linux" else None,
+            preexec_fn=die_with_parent if sys.platform == "linux" else None,
         )
 
 
@@ -71,8 +71,8 @@ def importable() -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, [here, os.environ.get("PYTHONPATH")]))}
 
 
-def _die_with_parent() -> None:
-    """Has Linux send SIGTERM to the calling process when kvctl dies, even by SIGKILL."""
+def die_with_parent() -> None:
+    """Has Linux send SIGTERM to the calling process when its parent dies, even by SIGKILL."""
     import ctypes
 
     set_parent_death_signal = 1

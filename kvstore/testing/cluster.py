@@ -1,0 +1,147 @@
+"""A new cluster of real node processes for one test."""
+
+from __future__ import annotations
+
+import shutil
+import socket
+import sys
+import tempfile
+import time
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final
+
+from kvstore.cli.cluster.init import cluster_yaml
+from kvstore.client import Client
+from kvstore.config.addresses import split_address
+from kvstore.errors import KvError
+from kvstore.http.single_request import request_once
+from kvstore.node.features import SUPPORTED
+from kvstore.testing.fork_server import ForkServer
+
+SHARDS: Final = 4
+READY_S_MAX: Final = 60.0
+POLL_S: Final = 0.01
+LOG_TAIL_CHARS: Final = 2000
+STORAGE: Final = "storage: {wal_segment_bytes: 4194304, reserve_bytes: 1048576, free_bytes_min: 0}\n"
+TIMEOUTS_ALONE: Final = (
+    "tick_ms: 10, heartbeat_ms: 20, election_ms_min: 60, election_ms_max: 80, lease_ms: 50"
+)
+"""A single node has no rival, so it need not wait long before it elects itself."""
+TIMEOUTS: Final = "election_ms_min: 500, election_ms_max: 1000, lease_ms: 350"
+
+
+class Cluster:
+    """Runs during a `with` block. The nodes are called n1, n2, …, and each holds all data."""
+
+    def __init__(self, server: ForkServer, node_count: int) -> None:
+        self.nodes = [f"n{number + 1}" for number in range(node_count)]
+        self._server = server
+        self._addresses: dict[str, str] = {}
+        self._pids: dict[str, int] = {}
+        """The nodes that have not been killed."""
+
+    @property
+    def endpoints(self) -> list[str]:
+        """The address of each node, in the order of `nodes`. A restart does not change it."""
+        return list(self._addresses.values())
+
+    def client(self, *, timeout: float | str = 5.0) -> Client:
+        """Return a new client, which is closed before the nodes end."""
+        return self._cleanup.enter_context(Client(*self.endpoints, timeout=timeout))
+
+    def leader_of(self, key: str | bytes) -> str:
+        """Return the node that leads the key's shard. Waits for an election to end."""
+        deadline = time.monotonic() + READY_S_MAX
+        with Client(*self.endpoints, direct=False) as kv:
+            while (leader := kv.explain(key)["leader"]) not in self._pids:
+                if time.monotonic() > deadline:
+                    raise RuntimeError(f"the shard of {key!r:.80} has no leader after {READY_S_MAX:g} s")
+                time.sleep(POLL_S)
+        return str(leader)
+
+    def kill(self, *nodes: str) -> None:
+        """End these nodes with SIGKILL, or all that run. Their data stays."""
+        for node in self._chosen(nodes, list(self._pids), "running"):
+            self._server.kill(self._pids.pop(node))
+
+    def restart(self, *nodes: str) -> None:
+        """Start these killed nodes again, or all of them. If a majority runs then, wait until it serves."""
+        for node in self._chosen(nodes, [each for each in self.nodes if each not in self._pids], "killed"):
+            arguments = ["--config", str(self._config), "--node", node, "--data", str(self._data / node)]
+            self._pids[node] = self._server.start(arguments, self.log_of(node))
+        self._wait_until_ready()
+
+    def log_of(self, node: str) -> Path:
+        """The node's log file, which stays in pytest's temporary directory after the test."""
+        return self._config.with_name(f"{node}.log")
+
+    def __enter__(self) -> Cluster:
+        directory = Path(tempfile.mkdtemp(prefix="cluster-", dir=self._server.directory))
+        self._config, self._data = directory / "cluster.yaml", directory / "data"
+        with ExitStack() as cleanup:
+            plan = [
+                {"id": node, "client": _free_address(cleanup), "peer": _free_address(cleanup), "host": node}
+                for node in self.nodes
+            ]
+            self._addresses = {each["id"]: each["client"] for each in plan}
+            timeouts = f"timeouts: {{founding_s: 0, {TIMEOUTS if len(plan) > 1 else TIMEOUTS_ALONE}}}\n"
+            self._config.write_text(cluster_yaml("test", plan, SHARDS, len(plan)) + timeouts + STORAGE)
+            self._data.mkdir()
+            cleanup.callback(shutil.rmtree, self._data, ignore_errors=True)
+            cleanup.callback(self.kill)
+            self.restart()
+            self._cleanup = cleanup.pop_all()
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self._cleanup.close()
+
+    @staticmethod
+    def _chosen(nodes: tuple[str, ...], possible: list[str], state: str) -> list[str]:
+        for node in nodes:
+            if node not in possible:
+                raise ValueError(
+                    f"expected a {state} node ({', '.join(possible) or 'none is'}), got {node!r}"
+                )
+        return list(dict.fromkeys(nodes)) or possible
+
+    def _wait_until_ready(self) -> None:
+        deadline = time.monotonic() + READY_S_MAX
+        for node, pid in self._pids.items():
+            while not self._is_ready(self._addresses[node]):
+                is_alive = self._server.is_alive(pid)
+                if not is_alive or time.monotonic() > deadline:
+                    problem = f"is not ready after {READY_S_MAX:g} s" if is_alive else "has ended"
+                    log = self.log_of(node).read_text(errors="replace")[-LOG_TAIL_CHARS:]
+                    raise RuntimeError(f"node {node} {problem}; its log ends with:\n{log}")
+                time.sleep(POLL_S)
+
+    def _is_ready(self, address: str) -> bool:
+        has_majority = 2 * len(self._pids) > len(self.nodes)
+        try:
+            if (
+                request_once(split_address(address), "/readyz" if has_majority else "/livez", 1.0).status
+                != 200
+            ):
+                return False
+            return not has_majority or self._has_all_features(address)
+        except (OSError, KvError):
+            return False
+
+    def _has_all_features(self, address: str) -> bool:
+        """A new cluster raises its feature level a moment after it has begun to serve."""
+        with Client(address, direct=False, timeout=1) as kv:
+            cluster = kv.fetch("GET", "/v1/cluster")
+        return bool(cluster["feature_level"] == SUPPORTED and not cluster["shards_without_leader"])
+
+
+def _free_address(cleanup: ExitStack) -> str:
+    """On Linux the port stays bound, without listening, so that nothing takes it while its node is down."""
+    holder = cleanup.enter_context(socket.socket())
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    holder.bind(("127.0.0.1", 0))
+    port = holder.getsockname()[1]
+    if sys.platform != "linux":
+        holder.close()
+    return f"127.0.0.1:{port}"

@@ -1,0 +1,114 @@
+"""A process that imports the node's code once, and forks nodes on request.
+
+Imports are most of the time that a node takes to start. The server kills its nodes when its input ends, so
+none outlives the tests, however they end. Requests and answers are lines of JSON.
+"""
+
+from __future__ import annotations
+
+import json
+import multiprocessing
+import os
+import subprocess
+import sys
+from contextlib import suppress
+from importlib import import_module
+from multiprocessing.process import BaseProcess
+from pathlib import Path
+from typing import Any
+
+from kvstore.cli.processes import background
+
+
+class ForkServer:
+    """The tests' side of the server. Nodes keep their files below `directory`."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self._log = directory / "fork_server.log"
+        # The variables that configure a node are meant for some other cluster.
+        variables = {
+            name: value for name, value in background.importable().items() if not name.startswith("KVSTORE_")
+        }
+        with self._log.open("wb") as log:
+            self._process = subprocess.Popen(
+                # -P keeps the user's modules in the working directory from hiding those of the node.
+                [sys.executable, "-P", "-m", __name__],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=log,
+                env=variables,
+                start_new_session=True,  # Ctrl-C must not end the server before its nodes
+            )
+
+    def start(self, arguments: list[str], log: Path) -> int:
+        """Start `kvstored` with these arguments, and return its pid."""
+        return self._ask("start", arguments, str(log))
+
+    def is_alive(self, pid: int) -> bool:
+        return bool(self._ask("is_alive", pid))
+
+    def kill(self, pid: int) -> None:
+        """Return when the node has ended."""
+        self._ask("kill", pid)
+
+    def close(self) -> None:
+        # The input may not end by itself: a child that a test has forked holds it open too.
+        self._process.communicate(b'["exit"]\n')
+
+    def _ask(self, *request: Any) -> int:
+        requests, answers = self._process.stdin, self._process.stdout
+        assert requests is not None
+        assert answers is not None
+        with suppress(BrokenPipeError):
+            os.write(requests.fileno(), json.dumps(request).encode() + b"\n")
+        if not (answer := answers.readline()):
+            raise RuntimeError(f"the process that starts nodes has ended:\n{self._log.read_text()}")
+        return int(answer)
+
+
+def serve() -> None:
+    for module in ("kvstore.server.main", "kvstore.server.process", "ctypes"):
+        import_module(module)
+    nodes: dict[int, BaseProcess] = {}
+    try:
+        for line in sys.stdin:
+            match json.loads(line):
+                case ["start", arguments, log]:
+                    node = multiprocessing.get_context("fork").Process(
+                        target=_run_node, args=(arguments, log)
+                    )
+                    node.start()
+                    answer = node.pid or 0
+                    nodes[answer] = node
+                case ["is_alive", pid]:
+                    answer = nodes[pid].is_alive()
+                case ["kill", pid]:
+                    _kill(nodes.pop(pid))
+                    answer = 0
+                case _:
+                    return
+            os.write(sys.stdout.fileno(), b"%d\n" % answer)
+    finally:
+        for each in nodes.values():
+            _kill(each)
+
+
+def _run_node(arguments: list[str], log: str) -> None:
+    from kvstore.server.main import main
+
+    if sys.platform == "linux":
+        background.die_with_parent()
+    with open(log, "ab") as sink:
+        os.dup2(sink.fileno(), sys.stdout.fileno())
+        os.dup2(sink.fileno(), sys.stderr.fileno())
+    main(arguments)
+
+
+def _kill(node: BaseProcess) -> None:
+    node.kill()
+    node.join()
+
+
+if __name__ == "__main__":
+    serve()

@@ -1,0 +1,98 @@
+"""The pytest plugin, in runs of pytest as users start them."""
+
+import os
+import signal
+import subprocess
+import sys
+import tomllib
+
+import pytest
+
+from tests.support.pages import ROOT, blocks_of
+from tests.support.processes import is_alive, until
+
+PLUGIN = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["entry-points"]["pytest11"][
+    "kvstore"
+]
+
+EMPTY = """
+import pytest
+from kvstore.apps import SharedCache
+
+@pytest.mark.parametrize("turn", range(2))
+def test_empty(kv, turn):
+    assert (kv.count(), kv.leases()) == (0, [])
+    for path, document in {
+        "limits/policies": {"by": "user", "rate": "1/hour"},
+        "caches": {"capacity": "1MiB"},
+        "experiments": {"enabled": True},
+    }.items():
+        assert kv.fetch("GET", f"/v1/{path}") == {path.split("/")[-1]: {}}
+        kv.fetch("PUT", f"/v1/{path}/a", document)
+    assert kv.fetch("POST", "/v1/limits/check", {"user": "ann"})["allowed"]
+    assert SharedCache(kv, "a").get_or_load("k", lambda key: str(turn)) == b"%d" % turn
+    kv.fetch("POST", "/v1/locks/jobs", {"ttl": "1h"})
+    kv.put("a", "1", lease=kv.grant(3600).id)
+
+def test_restart(kv, kv_node):
+    kv.put("a", "1")
+    with pytest.raises(ValueError, match="expected a killed node"):
+        kv_node.restart("n1")
+    kv_node.kill("n1")
+    kv_node.restart("n1")
+    assert kv.get("a").text == "1"
+"""
+
+HANGS = """
+import os, pathlib, time
+
+def test_hangs(kv_node):
+    pids = [*kv_node._pids.values(), kv_node._server._process.pid, os.getpid()]
+    pathlib.Path("pids.new").write_text(" ".join(map(str, pids)))
+    os.rename("pids.new", "pids")
+    time.sleep(100)
+"""
+
+
+def start_pytest(directory, source, *options):
+    (directory / "test_mine.py").write_text(source)
+    command = [sys.executable, "-m", "pytest", "-p", PLUGIN, "--basetemp", directory / "tmp", *options]
+    variables = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(ROOT), "KVSTORE_SHARDS": "wrong"}
+    return subprocess.Popen(
+        command, cwd=directory, env=os.environ | variables, stdout=subprocess.PIPE, text=True
+    )
+
+
+def test_loading_the_plugin_imports_nothing_else_of_the_package():
+    code = f"import sys, {PLUGIN}; print(*sorted(name for name in sys.modules if 'kvstore' in name))"
+    printed = subprocess.check_output([sys.executable, "-c", code], cwd=ROOT, text=True)
+    assert printed.split() == ["kvstore", "kvstore.testing", PLUGIN]
+
+
+def test_each_test_has_an_empty_node(tmp_path):
+    output, _ = start_pytest(tmp_path, EMPTY).communicate()
+    assert " 3 passed in " in output, output
+
+
+@pytest.mark.slow
+def test_the_example_of_the_page_passes(tmp_path):
+    (example,) = blocks_of((ROOT / "docs/pytest.md").read_text())
+    options = ("-p", "pytest_asyncio.plugin", "-o", "asyncio_default_fixture_loop_scope=function")
+    output, _ = start_pytest(tmp_path, example.text, *options, "-W", "error").communicate()
+    assert " 5 passed in " in output, output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("ending", "options"),
+    [(signal.SIGINT, ()), (signal.SIGKILL, ("-p", "xdist.plugin", "-n1", "--max-worker-restart=0"))],
+    ids=["ctrl-c", "killed-worker"],
+)
+def test_no_node_outlives_pytest(tmp_path, ending, options):
+    with start_pytest(tmp_path, HANGS, *options) as run:
+        until((tmp_path / "pids").exists)
+        *started, runner = map(int, (tmp_path / "pids").read_text().split())
+        assert all(map(is_alive, started))
+        os.kill(runner, ending)
+        run.communicate()
+    until(lambda: not any(map(is_alive, started)))
