@@ -119,6 +119,7 @@ def _expectation(message: str, wanted: Any) -> str:
     if "matching regex" in message:
         return "expected a name of at most 64 letters, digits, '.', '_' or '-' that starts with no sign"
     message = message.partition(", got ")[0].replace("Expected", "expected", 1).replace(" | null`", "`")
+    message = message.replace("`str | array`", "a string or a list of strings")
     for name, words in _TYPE_NAMES.items():
         message = message.replace(f"`{name}`", words)
     return message

@@ -18,6 +18,7 @@ from kvstore.runtime.log_lines import LogLines
 
 OK, USAGE = 0, 2
 STDERR = 2
+WORKERS_MAX = 256
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -34,6 +35,13 @@ def run(arguments: Sequence[str]) -> int:
     )
     parser.add_argument("--config", metavar="FILE", help="gateway.yaml; optional if KVGATEWAY_ROUTES is set")
     parser.add_argument("--check", action="store_true", help="validate the configuration and exit")
+    parser.add_argument(
+        "--workers",
+        metavar="N",
+        type=_worker_count,
+        default=1,
+        help="processes that serve: one for each core (default: 1)",
+    )
     parser.add_argument("--log-level", default="info", choices=["debug", "info", "warning", "error"])
     parser.add_argument("--version", action="version", version=f"kvgateway {__version__}")
     options = parser.parse_args(arguments)
@@ -46,9 +54,13 @@ def run(arguments: Sequence[str]) -> int:
     try:
         with as_config_error(source):
             loaded = load(source)
-        if not options.check:
+        if not options.check and options.workers == 1:
             return server.run(source, loaded)
         server.check(source, loaded)
+        if not options.check:
+            from kvstore.gateway.workers.supervisor import Supervisor
+
+            return server.run_loop(Supervisor(source, loaded, options.workers).run())
     except ConfigError as error:
         _complain(str(error))
         return USAGE
@@ -60,6 +72,12 @@ def run(arguments: Sequence[str]) -> int:
         return USAGE
     print(f"{settings.file}: good")  # noqa: T201
     return OK
+
+
+def _worker_count(text: str) -> int:
+    if not (text.isdecimal() and 1 <= int(text) <= WORKERS_MAX):
+        raise argparse.ArgumentTypeError(f"expected a number from 1 to {WORKERS_MAX}, found {text!r}")
+    return int(text)
 
 
 def _complain(text: str) -> None:

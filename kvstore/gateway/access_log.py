@@ -6,6 +6,8 @@ so a slow reader of the log delays no request. Lines beyond `WAITING_MAX` are dr
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
 import logging
 import os
 import time
@@ -43,7 +45,10 @@ class Line(msgspec.Struct, omit_defaults=True):
 
 
 class AccessLog:
-    def __init__(self, descriptor: int) -> None:
+    """`is_shared` says that other workers write to the same descriptor."""
+
+    def __init__(self, descriptor: int, *, is_shared: bool = False) -> None:
+        self._is_shared = is_shared
         self._descriptor = descriptor
         self._writer = ThreadPoolExecutor(1, thread_name_prefix="access-log")
         self._failures = FailureLog(log)
@@ -68,13 +73,21 @@ class AccessLog:
         self._writer.shutdown()
 
     def _write_all(self, content: bytes, line_count: int) -> None:
+        self._lock(fcntl.LOCK_EX)
         try:
             while content:
                 content = content[os.write(self._descriptor, content) :]
         except OSError as error:  # a closed pipe or a full disk must not stop requests
             self._failed_count += content.count(b"\n")
             self._failures.write(time.monotonic(), f"the access log cannot be written: {error}")
+        self._lock(fcntl.LOCK_UN)
         self._done_count += line_count
+
+    def _lock(self, operation: int) -> None:
+        """A pipe mixes large writes of several processes in the middle of lines."""
+        if self._is_shared:
+            with contextlib.suppress(OSError):  # the log is written even where it cannot be locked
+                fcntl.lockf(self._descriptor, operation)
 
 
 def _encoded(lines: list[Line]) -> bytes:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from msgspec import UNSET
@@ -13,17 +13,20 @@ from kvstore.gateway import passport
 from kvstore.gateway.call import Step
 from kvstore.gateway.chain import Chain
 from kvstore.gateway.registry import Registry, Upstream
-from kvstore.gateway.settings import Auth, RouteSettings, Settings
+from kvstore.gateway.settings import Auth, PageSettings, RouteSettings, Settings
 from kvstore.gateway.steps.authentication import Authentication, NoTokens, Verifier
 from kvstore.gateway.steps.body import BodyHolder, BodyLimit
+from kvstore.gateway.steps.cors import Cors
 from kvstore.gateway.steps.idempotency import Idempotency, without_store
 from kvstore.gateway.steps.identity_headers import IdentityHeaders
+from kvstore.gateway.steps.issuers import ByIssuer
 from kvstore.gateway.steps.pages import PAGE_ONLY_HEADERS, PageComposer, PageSection
 from kvstore.gateway.steps.preflights import answer_options
 from kvstore.gateway.steps.proxy import Proxy
 from kvstore.gateway.steps.rate_limit import SharedLimits
 from kvstore.gateway.steps.rewriting import Rewriting
 from kvstore.gateway.steps.routes import Routes
+from kvstore.gateway.steps.scopes import Scopes
 from kvstore.gateway.steps.tokens import TokenAuthentication
 from kvstore.patterns import Pattern
 
@@ -48,28 +51,35 @@ class Parts(NamedTuple):
     """The scheme of the port that callers connect to."""
 
 
-def assemble(settings: Settings, parts: Parts, jwt: Verifier | None) -> Chain:
-    """`jwt` verifies JSON Web Tokens. It is None if the settings have no `jwt` section."""
+def assemble(settings: Settings, parts: Parts, verifiers: Mapping[str, Verifier]) -> Chain:
+    """`verifiers` has a verifier of JSON Web Tokens for each of `settings.jwt_sections`."""
     parts.registry.configure(settings)
     upstreams = parts.registry.upstreams
     wall_s = time.time  # noqa: TID251 - tokens and passports expire by the wall clock
     authentications: dict[Auth, Step] = {"token": parts.tokens or Authentication(NoTokens(), wall_s)}
-    if jwt is not None:
-        authentications["jwt"] = Authentication(jwt, wall_s)
+    if verifiers:
+        authentications["jwt"] = _jwt_authentication(settings, verifiers, wall_s)
     keys = passport.parse_keys(settings.passport_keys) if settings.passport_keys else {}
 
-    def steps(auth: Auth, dropped: frozenset[str], *, keeps_answers: bool = False) -> list[Step]:
+    def steps(
+        route: RouteSettings | PageSettings, dropped: frozenset[str], *, keeps_answers: bool = False
+    ) -> list[Step]:
         """The steps that a request passes before it reaches its backend or page."""
         first: list[Step] = []
-        if auth != "none":
+        if (cors := route.cors or settings.cors) is not None:
+            first.append(Cors(cors))
+        if (auth := settings.auth_of(route)) != "none":
             first.append(authentications[auth])
-            dropped = dropped | _CREDENTIALS
+            if not route.pass_token:
+                dropped = dropped | _CREDENTIALS
+        if route.scopes:
+            first.append(Scopes(route.scopes))
         if parts.limits is not None:
             first.append(parts.limits)
         first.append(parts.bodies)
         if keeps_answers:
             first.append(parts.idempotency or without_store)
-        first.append(IdentityHeaders(parts.via, keys, wall_s, dropped))
+        first.append(IdentityHeaders(parts.via, keys, wall_s, dropped, passes_token=route.pass_token))
         return first
 
     routes: list[tuple[Pattern, Sequence[Step]]] = []
@@ -81,20 +91,38 @@ def assemble(settings: Settings, parts: Parts, jwt: Verifier | None) -> Chain:
             for name, each in page.sections.items()
         }
         last = PageComposer(path, sections, page.budget, parts.now, parts.call_later)
-        before = steps(settings.auth_of(page), PAGE_ONLY_HEADERS)
+        before = steps(page, PAGE_ONLY_HEADERS)
         routes.append((Pattern(f"GET {path}"), [*before, answer_options, last]))
     hosts: dict[Pattern, str] = {}
     for route in settings.routes:
         pattern = route.pattern()
         hosts[pattern] = route.host_name
-        before = steps(settings.auth_of(route), frozenset(), keeps_answers=route.idempotency is not None)
+        before = steps(route, frozenset(), keeps_answers=route.idempotency is not None)
         if route.body_bytes_max is not UNSET:
             before.insert(before.index(parts.bodies), BodyLimit(route.body_bytes_max))
         routes.append((pattern, [*before, *_to_backend(route, parts)]))
     parts.registry.route_names = {pattern.text for pattern, _ in routes}
     callers = Callers(map(network_of, settings.trusted_proxies))
     address_limit = parts.registry.address_limit
-    return Chain(Routes(routes, hosts), callers, parts.getrandbits, parts.scheme, address_limit)
+    return Chain(
+        Routes(routes, hosts),
+        callers,
+        parts.getrandbits,
+        parts.scheme,
+        address_limit,
+        cors=None if settings.cors is None else Cors(settings.cors),
+        has_cors=any(isinstance(each[0], Cors) for _, each in routes),
+    )
+
+
+def _jwt_authentication(
+    settings: Settings, verifiers: Mapping[str, Verifier], wall_s: Callable[[], float]
+) -> Step:
+    steps = {where: Authentication(verifier, wall_s) for where, verifier in verifiers.items()}
+    if len(steps) == 1:
+        return next(iter(steps.values()))
+    sections = settings.jwt_sections.items()
+    return ByIssuer({issuer: steps[where] for where, jwt in sections for issuer in jwt.issuers})
 
 
 def _through(upstream: Upstream, parts: Parts) -> list[Step]:

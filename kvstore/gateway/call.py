@@ -22,6 +22,10 @@ class Principal(msgspec.Struct, frozen=True):
     scope: str = ""
     tier: str = ""
     country: str = ""
+    issuer: str = ""
+    """Set only if the gateway accepts several issuers, whose subjects may be equal."""
+    claims: str = ""
+    """Further claims for the passport, as a JSON object, or empty. Text keeps the principal hashable."""
 
 
 class GatewayCall(msgspec.Struct, eq=False):
@@ -55,6 +59,8 @@ class GatewayCall(msgspec.Struct, eq=False):
     principal: Principal | None = None
     token: Token | None = None
     """The caller's API token, on routes with `auth: token`."""
+    has_api_key: bool = False
+    """Whether the token came in X-API-Key. Otherwise that header is the backend's business."""
     backend: str = ""
     is_sent: bool = False
     """Whether a backend may have received part of the request. Valid once the call has ended."""

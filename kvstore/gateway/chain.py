@@ -1,8 +1,8 @@
 """The chain of steps that a request passes. It is rebuilt whenever the configuration changes.
 
 1. Set the trace context, find the caller's address, and apply this process's limit per address.
-2. Normalize the path and find the route.
-3. Authenticate the caller by JWT, or by an API token that allows the route.
+2. Normalize the path and find the route. With `cors`, answer a preflight.
+3. Authenticate the caller by a JWT with the route's scopes, or by an API token that allows the route.
 4. Check all shared rate limits, in one request to the store.
 5. Buffer the body.
 6. Replay the stored response, if the Idempotency-Key has one.
@@ -23,8 +23,9 @@ from typing import Final
 from multidict import istr
 
 from kvstore.apps.callers import Callers
-from kvstore.errors import InvalidArgument, MethodNotAllowed
+from kvstore.errors import InvalidArgument, KvError, MethodNotAllowed
 from kvstore.gateway.call import GatewayCall, Step
+from kvstore.gateway.steps.cors import Cors
 from kvstore.gateway.steps.paths import host_of, normalize_path
 from kvstore.gateway.steps.preflights import asked_method
 from kvstore.gateway.steps.rate_limit import AddressLimit
@@ -40,7 +41,8 @@ _HOST_FORM: Final = re.compile(r"(?:[A-Za-z0-9._~%!$&'()*+,;=-]*|\[[0-9A-Fa-f:.]
 
 
 class Chain:
-    """Runs the steps that all requests share (1 and 2), and finds the remaining steps by the route."""
+    """Runs the steps that all requests share (1 and 2), and finds the remaining steps by the route.
+    `has_cors` says whether the steps of any route begin with `Cors`."""
 
     def __init__(
         self,
@@ -49,7 +51,13 @@ class Chain:
         getrandbits: Callable[[int], int],
         scheme: str,
         address_limit: AddressLimit | None = None,
+        *,
+        cors: Cors | None = None,
+        has_cors: bool = False,
     ) -> None:
+        self.cors = cors
+        """For requests without a route."""
+        self._has_cors = has_cors or cors is not None
         self._routes = routes
         self._callers = callers
         self._getrandbits = getrandbits
@@ -70,9 +78,23 @@ class Chain:
         routes = self._routes
         if routes.has_hosts:
             routes = routes.for_host(requested_host(call.request))
-        pattern, steps = routes.find(call.method, path, asked_method(call))
+        pattern, steps = routes.find(
+            call.method, path, asked_method(call) if call.method == "OPTIONS" else None
+        )
         call.route = pattern.text
         return steps
+
+    def cors_of(self, call: GatewayCall) -> Cors | None:
+        """The CORS step for a call that `route` has refused, perhaps before it looked for the route."""
+        if not self._has_cors:
+            return None
+        try:
+            path = normalize_path(split_target(call.request.target)[0])
+            routes = self._routes.for_host(requested_host(call.request))
+            first = routes.find(call.method, path, asked_method(call))[1][0]
+        except KvError:
+            return self.cors
+        return first if isinstance(first, Cors) else None
 
     def _set_origin(self, call: GatewayCall) -> None:
         """Set the caller's address and scheme, and the X-Forwarded and trace headers for the backend."""

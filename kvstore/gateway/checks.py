@@ -14,6 +14,7 @@ from kvstore.client.routes import addresses_of
 from kvstore.config import split_address
 from kvstore.errors import InvalidArgument
 from kvstore.gateway import passport
+from kvstore.gateway.caller_checks import wrong_for_callers
 from kvstore.gateway.route_checks import wrong_in_route
 from kvstore.gateway.settings import Auth, BackendSettings, PageSettings, Settings, origin_of
 from kvstore.gateway.steps.paths import base_path_of, why_unmatchable
@@ -42,13 +43,12 @@ def contradictions(parsed: Settings) -> Iterator[tuple[str, str]]:
         yield "address_limit", f'expected a limit like "100/second": {problem}'
     if parsed.passport_keys and (problem := _error_of(passport.parse_keys, parsed.passport_keys)):
         yield "passport_keys", problem
-    if parsed.jwt is not None and importlib.util.find_spec("jwt") is None:
+    if parsed.jwt_sections and importlib.util.find_spec("jwt") is None:
         yield "jwt", "needs the package PyJWT; in kvstore's source directory: pip install '.[auth]'"
-    if parsed.jwt is not None and "://" in parsed.jwt.keys:
-        try:
-            origin_of("{}://{}".format(*urlsplit(parsed.jwt.keys)))
-        except ValueError:
-            yield "jwt.keys", f"expected a file, or an http(s) URL without a user, found {parsed.jwt.keys!r}"
+    for where, jwt in parsed.jwt_sections.items():
+        if "://" in jwt.keys and _error_of(lambda url: origin_of("{}://{}".format(*urlsplit(url))), jwt.keys):
+            yield f"{where}.keys", f"expected a file, or an http(s) URL without a user, found {jwt.keys!r}"
+    yield from wrong_for_callers(parsed)
     for name, backend in parsed.backends.items():
         yield from _wrong_in_backend(f"backends.{name}", backend)
     for number, route in enumerate(parsed.routes):
@@ -128,7 +128,7 @@ def _wrong_references(where: str, backend: str, parsed: Settings) -> Iterator[tu
 
 
 def _wrong_auth(where: str, auth: Auth, parsed: Settings) -> Iterator[tuple[str, str]]:
-    if auth == "jwt" and parsed.jwt is None:
+    if auth == "jwt" and not parsed.jwt_sections:
         yield where, "expected 'jwt' with its keys in this file, which is missing"
 
 
@@ -149,11 +149,12 @@ def ineffective_settings(parsed: Settings) -> Iterator[tuple[str, str]]:
             where = f"pages.{path}.sections.{name}.path"
             if not _is_sendable(section.path):
                 yield where, f"expected a path with blanks written as %20, found {section.path!r}"
-    keys = "" if parsed.jwt is None else parsed.jwt.keys
-    if "://" in keys and not (_is_reachable(keys) and _is_sendable(keys)):
-        yield "jwt.keys", f"expected a URL with a valid host and port, and without blanks, found {keys!r}"
-    if parsed.jwt is not None and not parsed.jwt.algorithms:
-        yield "jwt.algorithms", "expected at least one algorithm"
+    for where, jwt in parsed.jwt_sections.items():
+        if "://" in jwt.keys and not (_is_reachable(jwt.keys) and _is_sendable(jwt.keys)):
+            expected = "expected a URL with a valid host and port, and without blanks"
+            yield f"{where}.keys", f"{expected}, found {jwt.keys!r}"
+        if not jwt.algorithms:
+            yield f"{where}.algorithms", "expected at least one algorithm"
 
 
 def _unreachable_routes(parsed: Settings) -> Iterator[tuple[str, str]]:

@@ -12,7 +12,8 @@ from kvstore.errors import KvError, Unauthenticated
 from kvstore.gateway.backends.failures import BackendFailure
 from kvstore.gateway.call import GatewayCall, run_steps
 from kvstore.gateway.chain import Chain
-from kvstore.gateway.problems import CallerGone, LimitReached
+from kvstore.gateway.problems import CallerGone, InsufficientScope, LimitReached
+from kvstore.gateway.steps.cors import with_cors
 from kvstore.http.messages import Headers, Request, Response
 from kvstore.wire.api import REQUEST_ID, problem
 
@@ -43,13 +44,16 @@ class Gateway:
         try:
             steps = self.chain.route(call)
         except KvError as error:
+            if (cors := self.chain.cors_of(call)) is not None:
+                cors.add_to(request)
             self._on_end(call, error)
         else:
             run_steps(iter(steps), call, self._on_end)
 
     def refusal(self, error: KvError, headers: Headers) -> Response:
         """The response to a request that the HTTP server could not parse."""
-        return _problem(error, self._request_id(headers))
+        response, cors = _problem(error, self._request_id(headers)), self.chain.cors
+        return response if cors is None else with_cors(response, cors.fields_for(headers))
 
     def _on_end(self, call: GatewayCall, error: BaseException | None) -> None:
         if error is not None:
@@ -86,6 +90,9 @@ def _problem(error: KvError, request_id: str) -> Response:
     head += b"X-Request-Id: %b\r\n" % request_id.encode()
     if isinstance(error, Unauthenticated):
         head += b"WWW-Authenticate: Bearer\r\n"
+    if isinstance(error, InsufficientScope):
+        challenge = f'Bearer error="insufficient_scope", scope="{error.fields["scope"]}"'
+        head += f"WWW-Authenticate: {challenge}\r\n".encode()
     if isinstance(error, LimitReached):
         head += "".join(f"{name}: {value}\r\n" for name, value in error.headers.items()).encode()
     if status == 429:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
@@ -29,6 +29,48 @@ TIMEOUT_S: Final = 5.0
 log = logging.getLogger(__name__)
 
 
+class KeyRing:
+    """The `JwtKeys` of every section of `jwt`. `new_keys` creates one."""
+
+    def __init__(self, new_keys: Callable[[], JwtKeys]) -> None:
+        self._new_keys = new_keys
+        self._keys: dict[str, JwtKeys] = {}
+        """By the path or URL of the keys and the issuers, so that a reload may reorder the sections."""
+
+    def configure(
+        self, wanted: Mapping[str, JwtSettings], jwks: Mapping[str, bytes]
+    ) -> dict[str, JwtVerifier]:
+        """Return the verifiers. All three mappings have the keys of `Settings.jwt_sections`."""
+        earlier, self._keys, verifiers = self._keys, {}, {}
+        issuer_count = sum(len(each.issuers) for each in wanted.values())
+        for where, settings in wanted.items():
+            name = f"{settings.keys} {settings.issuers}"
+            self._keys[name] = keys = earlier.pop(name, None) or self._new_keys()
+            verifier = keys.configure(settings, jwks.get(where), names_issuer=issuer_count > 1)
+            assert verifier is not None
+            verifiers[where] = verifier
+        for keys in earlier.values():
+            keys.stop()
+        return verifiers
+
+    def fetch(self) -> None:
+        for keys in self._keys.values():
+            keys.fetch()
+
+    @property
+    def are_loaded(self) -> bool:
+        """Whether any token can be verified. One issuer's outage must not make all gateways unready."""
+        return not self._keys or any(keys.are_loaded for keys in self._keys.values())
+
+    @property
+    def problem(self) -> str:
+        return "; ".join(keys.problem for keys in self._keys.values() if keys.problem)
+
+    def stop(self) -> None:
+        for keys in self._keys.values():
+            keys.stop()
+
+
 class JwtKeys:
     """Keeps the verifier and its keys across reloads. `target_of` creates the target for a URL."""
 
@@ -41,23 +83,32 @@ class JwtKeys:
         self._target_of = target_of
         self._now = now
         self._call_later = call_later
-        self._source: tuple[JwtSettings | None, bytes | None] = (None, None)
+        self._source: tuple[JwtSettings | None, bytes | None, bool] = (None, None, False)
         self._verifier: JwtVerifier | None = None
         self._refresher: _Refresher | None = None
 
-    def configure(self, wanted: JwtSettings | None, jwks: bytes | None) -> JwtVerifier | None:
+    def configure(
+        self, wanted: JwtSettings | None, jwks: bytes | None, *, names_issuer: bool = False
+    ) -> JwtVerifier | None:
         """Return the verifier for these settings. `jwks` is the key file's content, or None for a URL."""
-        if (wanted, jwks) == self._source:
+        if (wanted, jwks, names_issuer) == self._source:
             return self._verifier
         self.stop()
-        self._source = (wanted, jwks)
+        self._source = (wanted, jwks, names_issuer)
         self._verifier = self._refresher = None
         if wanted is None:
             return None
         # Imported late because PyJWT is an optional dependency.
         from kvstore.gateway.steps.jwt import JwtVerifier
 
-        self._verifier = verifier = JwtVerifier(wanted.algorithms, wanted.issuer, wanted.audience)
+        self._verifier = verifier = JwtVerifier(
+            wanted.algorithms,
+            wanted.issuer,
+            wanted.audience,
+            wanted.scope_claim,
+            wanted.claims,
+            names_issuer=names_issuer,
+        )
         if jwks is not None:
             verifier.set_keys(jwks)
         else:

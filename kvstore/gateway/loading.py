@@ -36,8 +36,8 @@ class Loaded(NamedTuple):
     settings: Settings
     content: bytes | None
     """The content of the configuration file."""
-    jwks: bytes | None
-    """The validated content of the JWT key file, if `jwt.keys` names a file."""
+    jwks: dict[str, bytes]
+    """The validated content of each JWT key file, by the place of its settings in `jwt_sections`."""
     certificate: Certificate | None
     """The certificate that callers see."""
     store_tls: ssl.SSLContext | None
@@ -45,32 +45,32 @@ class Loaded(NamedTuple):
     policies_file: str | None = None
 
 
-def load(source: Source) -> Loaded:
-    """Blocks. Raises: ConfigError."""
+def load(source: Source, content: bytes | None = None) -> Loaded:
+    """`content` is used in place of what the configuration file holds. Blocks. Raises: ConfigError."""
     name = source.file or "environment"
-    content = None if source.file is None else _content(source.file, name, "")
+    if content is None and source.file is not None:
+        content = _content(source.file, name, "")
     settings = parse(content, name, source.environment)
-    jwks = None
-    if (path := _keys_file(settings)) is not None:
-        jwks = _content(path, name, "jwt.keys")
-        settings = _check_jwks(settings, path, jwks)
+    jwks = {}
+    for where, path in _key_files(settings).items():
+        jwks[where] = _content(path, name, f"{where}.keys")
+        settings = _check_jwks(settings, where, path, jwks[where])
     return Loaded(
         settings, content, jwks, _certificate(settings), *_store_tls(settings), _policies_file(settings)
     )
 
 
-def _check_jwks(settings: Settings, path: str, jwks: bytes) -> Settings:
+def _check_jwks(settings: Settings, where: str, path: str, jwks: bytes) -> Settings:
     from kvstore.gateway.steps.jwt import JwtVerifier
 
-    assert settings.jwt is not None
-    verifier = JwtVerifier(settings.jwt.algorithms, None, None)
+    verifier = JwtVerifier(settings.jwt_sections[where].algorithms, None, None)
     try:
         verifier.set_keys(jwks)
     except ValueError as error:
-        raise ConfigError(settings.file, "jwt.keys", f"{path}: {error}") from None
+        raise ConfigError(settings.file, f"{where}.keys", f"{path}: {error}") from None
     if verifier.problem is None:
         return settings
-    problem = f"jwt.keys: {path}: {verifier.problem}"
+    problem = f"{where}.keys: {path}: {verifier.problem}"
     return msgspec.structs.replace(settings, ineffective=(*settings.ineffective, problem))
 
 
@@ -106,12 +106,13 @@ def _store_tls(settings: Settings) -> tuple[ssl.SSLContext | None, Dates | None]
         raise ConfigError(settings.file, "store_tls", str(error)) from None
 
 
-Contents = tuple[bytes | None, bytes | None]
+Contents = tuple[bytes | None, Mapping[str, bytes | None]]
 
 
 def contents(source: Source, settings: Settings) -> Contents:
-    """Read the configuration file and the JWT key file. An absent or unreadable file gives None. Blocks."""
-    return _content_or_none(source.file), _content_or_none(_keys_file(settings))
+    """Read the configuration file and the JWT key files. An unreadable file gives None. Blocks."""
+    jwks = {where: _content_or_none(path) for where, path in _key_files(settings).items()}
+    return _content_or_none(source.file), jwks
 
 
 def _content_or_none(path: str | None) -> bytes | None:
@@ -121,10 +122,9 @@ def _content_or_none(path: str | None) -> bytes | None:
         return None
 
 
-def _keys_file(settings: Settings) -> str | None:
-    if settings.jwt is None or "://" in settings.jwt.keys:
-        return None
-    return _resolved(settings, settings.jwt.keys)
+def _key_files(settings: Settings) -> dict[str, str]:
+    sections = settings.jwt_sections.items()
+    return {where: _resolved(settings, jwt.keys) for where, jwt in sections if "://" not in jwt.keys}
 
 
 def _resolved(settings: Settings, path: str) -> str:

@@ -7,7 +7,7 @@ from typing import Any, Final
 import msgspec
 
 from kvstore import __version__
-from kvstore.gateway.settings import Settings
+from kvstore.gateway.settings import PageSettings, RouteSettings, Settings
 from kvstore.patterns import Pattern, is_placeholder
 
 Schema = dict[str, Any]
@@ -50,7 +50,7 @@ def document(settings: Settings) -> bytes:
         }
         template, parameters = _template(path)
         response = {"description": "All sections.", "content": {"application/json": {"schema": answer}}}
-        operation = _operation(f"The page {path}.", settings.auth_of(page), response)
+        operation = _operation(f"The page {path}.", _security(settings, page), response)
         paths[template] = {"get": operation | ({"parameters": parameters} if parameters else {})}
     for route in settings.routes:
         method, _, path = Pattern(route.match).text.rpartition(" ")
@@ -58,7 +58,7 @@ def document(settings: Settings) -> bytes:
         item = paths.setdefault(template, {})
         for each in [method.lower()] if method else _METHODS:
             summary = f"Passed on to {route.backend}."
-            operation = _operation(summary, settings.auth_of(route), {"description": "From the backend."})
+            operation = _operation(summary, _security(settings, route), {"description": "From the backend."})
             item.setdefault(each, operation | {"parameters": parameters})
     complete = {
         "openapi": "3.1.0",
@@ -66,19 +66,29 @@ def document(settings: Settings) -> bytes:
         "paths": paths,
         "components": {
             "schemas": {"Problem": _PROBLEM},
-            "securitySchemes": {"bearer": {"type": "http", "scheme": "bearer"}},
+            "securitySchemes": {
+                "bearer": {"type": "http", "scheme": "bearer"},
+                "key": {"type": "apiKey", "in": "header", "name": "X-API-Key"},
+            },
         },
     }
     return msgspec.json.encode(complete)
 
 
-def _operation(summary: str, auth: str, answer: Schema) -> Schema:
+def _security(settings: Settings, route: RouteSettings | PageSettings) -> list[Schema]:
+    auth = settings.auth_of(route)
+    if auth == "token":
+        return [{"bearer": []}, {"key": []}]
+    return [{"bearer": route.scopes}] if auth == "jwt" else []
+
+
+def _operation(summary: str, security: list[Schema], answer: Schema) -> Schema:
     problem = {"application/problem+json": {"schema": {"$ref": "#/components/schemas/Problem"}}}
     refused = {"description": "Refused, or failed at the gateway.", "content": problem}
     return {
         "summary": summary,
         "responses": {"200": answer, "default": refused},
-        "security": [] if auth == "none" else [{"bearer": []}],
+        "security": security,
     }
 
 

@@ -7,7 +7,8 @@
 
 The header is `base64url(JSON).base64url(HMAC-SHA256 of the part before the dot)`. The JSON has `sub`, `auth`
 (`jwt`, `token` or `none`), `iat` and `exp` (seconds since 1970), `kid` (the id of the key), `req` (the id of
-the request) and, if known, `scope`, `tier` and `country`. This module needs only the standard library.
+the request) and, if known, `scope`, `tier` and `country`. It has `iss` if the gateway accepts several
+issuers, and the claims that `jwt.claims` names. This module needs only the standard library.
 """
 
 from __future__ import annotations

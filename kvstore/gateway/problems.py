@@ -5,11 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from kvstore.errors import KvError, NotFound, RateLimited, Unavailable
+from kvstore.errors import Denied, KvError, NotFound, RateLimited, Unavailable
 
 
 class NoRoute(NotFound):
     code, title = "no-route", "No route"
+
+
+class InsufficientScope(Denied):
+    """The field `scope` has all scopes that the route needs (RFC 6750 3.1)."""
 
 
 class Shed(Unavailable):

@@ -13,7 +13,7 @@ from kvstore.config.errors import ConfigError, printable
 from kvstore.config.yaml_scalars import schema_of
 from kvstore.config.yaml_text import read_yaml, shown
 from kvstore.gateway.checks import contradictions, ineffective_settings
-from kvstore.gateway.settings import Settings
+from kvstore.gateway.settings import JwtSettings, Settings
 
 PREFIX: Final = "KVGATEWAY_"
 _LISTS: Final = ("store", "trusted_proxies", "jwt.algorithms")
@@ -52,8 +52,14 @@ def parse(content: bytes | str | None, file: str, environment: Mapping[str, str]
             conversion.override(tree, path, value, file)
         else:
             warnings += conversion.misspelling(variable, PREFIX, list(_SETTABLE))
-    parsed: Settings = conversion.convert(tree, Settings, file)
-    parsed = msgspec.structs.replace(parsed, file=file, passport_keys=passport_keys, unused=tuple(warnings))
+    listed = tree.pop("jwt") if isinstance(tree.get("jwt"), list) else []
+    parsed: Settings = msgspec.structs.replace(
+        conversion.convert(tree, Settings, file),
+        jwt_list=conversion.convert(listed, tuple[JwtSettings, ...], file, "jwt"),
+        file=file,
+        passport_keys=passport_keys,
+        unused=tuple(warnings),
+    )
     for path, problem in contradictions(parsed):
         raise ConfigError(file, path, problem)
     ineffective = tuple(printable(f"{path}: {problem}") for path, problem in ineffective_settings(parsed))

@@ -13,7 +13,8 @@ import random
 import signal
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Coroutine, Sequence
+from typing import Any
 
 from kvstore.config import ConfigError, split_address
 from kvstore.errors import Fatal
@@ -26,7 +27,7 @@ from kvstore.gateway.certificates import GatewayCertificates
 from kvstore.gateway.chain import Chain
 from kvstore.gateway.gateway import Gateway
 from kvstore.gateway.journal import Journal, RequestRecord
-from kvstore.gateway.jwks import JwtKeys
+from kvstore.gateway.jwks import JwtKeys, KeyRing
 from kvstore.gateway.loading import Contents, Loaded, Source, as_config_error, contents, load
 from kvstore.gateway.metrics import GatewayMetrics
 from kvstore.gateway.openapi import document
@@ -55,11 +56,25 @@ DRAIN_S = 5.0
 """Time for load balancers to notice that a stopping gateway is not ready."""
 STOP_S = 30.0
 """Time for running requests to finish, after `DRAIN_S`."""
+READ_AT_START = (
+    "listen",
+    "tls",
+    "admin",
+    "store",
+    "store_tls",
+    "store_token",
+    "policies_file",
+    "without_policies",
+)
 GC_THRESHOLDS = (50_000, 20, 50)
 
 
 class Server:
-    def __init__(self, source: Source, loaded: Loaded) -> None:
+    """A worker leaves the admin port to its supervisor."""
+
+    def __init__(self, source: Source, loaded: Loaded, *, is_worker: bool = False) -> None:
+        self._is_worker = is_worker
+        self._drain_s = DRAIN_S
         self._source = source
         self._loaded = loaded
         self._started_with = loaded.settings
@@ -90,7 +105,7 @@ class Server:
         )
         self._keys = _token_keys(loop)
         self._metrics = GatewayMetrics()
-        self._access_log = AccessLog(STDOUT)
+        self._access_log = AccessLog(STDOUT, is_shared=is_worker)
         self._journal = Journal(self._publish, wall_s, loop.call_later)
         self._gateway = Gateway(self._assemble(loaded), time.monotonic, self._journal.note, name)
         files = raise_limit(CONNECTIONS_MAX + FILES_RESERVED)
@@ -104,11 +119,17 @@ class Server:
         self._http = HttpServer(
             self._gateway.handle, limits, refusal=self._gateway.refusal, takes_uploads=True
         )
-        admin = Admin(self._readiness, self._scrape, lambda: document(self._loaded.settings))
+        admin = Admin(
+            self.readiness, lambda: self.metrics().exposition(), lambda: document(self._loaded.settings)
+        )
         self._admin = HttpServer(admin.handle)
 
     async def run(self) -> int:
         """Serve until SIGTERM or SIGINT. Raises: Fatal, if an address cannot be listened on."""
+        await self.listen()
+        return await self.serve()
+
+    async def listen(self) -> None:
         for number in (signal.SIGTERM, signal.SIGINT):
             self._loop.add_signal_handler(number, self._stopping.set)
         self._loop.add_signal_handler(signal.SIGHUP, self._hangup.set)
@@ -116,14 +137,18 @@ class Server:
         self._keys.fetch()
         self._parts.registry.check_health()
         tls = None if self._certificates.own is None else TlsPort(self._certificates.own.accepting)
-        await _listen(self._http, "listen", settings.listen, is_shared=True, tls=tls)
-        # The admin port opens last, because traffic may arrive as soon as /readyz answers.
-        await _listen(self._admin, "admin", settings.admin, is_shared=False)
+        await listen_on(self._http, "listen", settings.listen, is_shared=True, tls=tls)
+        if not self._is_worker:
+            # The admin port opens last, because traffic may arrive as soon as /readyz answers.
+            await listen_on(self._admin, "admin", settings.admin, is_shared=False)
         gc.collect()
         gc.freeze()
         gc.set_threshold(*GC_THRESHOLDS)
         self._log_warnings()
-        log.info("serves on %s, admin on %s", settings.listen, settings.admin)
+        if not self._is_worker:
+            log.info("serves on %s, admin on %s", settings.listen, settings.admin)
+
+    async def serve(self) -> int:
         async with asyncio.TaskGroup() as group:
             watching = [group.create_task(self._watch_config())]
             if self._store is not None:
@@ -134,12 +159,17 @@ class Server:
         await self._shut_down()
         return 0
 
+    def stop_at_once(self) -> None:
+        """Stop without waiting for load balancers. Running requests still finish."""
+        self._drain_s = 0.0
+        self._stopping.set()
+
     async def _shut_down(self) -> None:
         log.info("stopping")
         self._is_leaving = True
         self._stopping.clear()
         with contextlib.suppress(TimeoutError):  # a second signal ends the wait
-            async with asyncio.timeout(DRAIN_S):
+            async with asyncio.timeout(self._drain_s):
                 await self._stopping.wait()
         await self._http.stop(STOP_S)
         await self._admin.stop(0.0)
@@ -152,8 +182,16 @@ class Server:
 
     # --- configuration ----------------------------------------------------------------------------
 
+    @property
+    def content(self) -> bytes | None:
+        """The content of the configuration file that is in use."""
+        return self._loaded.content
+
+    async def reload(self) -> None:
+        await self._load_again(True, await self._contents())
+
     async def _watch_config(self) -> None:
-        seen = self._loaded.content, self._loaded.jwks
+        seen: Contents = self._loaded.content, self._loaded.jwks
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(POLL_S):
@@ -206,38 +244,32 @@ class Server:
         with as_config_error(self._source):
             loaded = load(self._source)
             if loaded.settings != self._loaded.settings:
-                verifier = _token_keys(self._loop).configure(loaded.settings.jwt, loaded.jwks)
-                assemble(loaded.settings, self._parts._replace(registry=Registry(self._loop)), verifier)
+                verifiers = _token_keys(self._loop).configure(loaded.settings.jwt_sections, loaded.jwks)
+                assemble(loaded.settings, self._parts._replace(registry=Registry(self._loop)), verifiers)
         return loaded
 
     def _assemble(self, loaded: Loaded) -> Chain:
-        verifier = self._keys.configure(loaded.settings.jwt, loaded.jwks)
-        return assemble(loaded.settings, self._parts, verifier)
+        verifiers = self._keys.configure(loaded.settings.jwt_sections, loaded.jwks)
+        return assemble(loaded.settings, self._parts, verifiers)
 
     def _log_warnings(self) -> None:
         for warning in self._warnings():
             log.warning("%s", warning)
 
     def _warnings(self) -> list[str]:
+        changed = [f"{name} has changed, which needs a restart" for name in self.awaiting_restart()]
+        return self._loaded.settings.warnings() + changed
+
+    def awaiting_restart(self) -> list[str]:
+        """The names of the settings whose changes are not in effect."""
         settings = self._loaded.settings
-        found = settings.warnings()
-        for name in (
-            "listen",
-            "tls",
-            "admin",
-            "store",
-            "store_tls",
-            "store_token",
-            "policies_file",
-            "without_policies",
-        ):
-            if getattr(settings, name) != getattr(self._started_with, name):
-                found.append(f"{name} has changed, which needs a restart")
-        return found
+        return [
+            name for name in READ_AT_START if getattr(settings, name) != getattr(self._started_with, name)
+        ]
 
     # --- readiness, metrics and the access log ---------------------------------------------------
 
-    def _readiness(self) -> Readiness:
+    def readiness(self) -> Readiness:
         warnings = self._warnings() + self._certificates.warnings(self._wall_s())
         warnings += self._parts.registry.certificate_warnings(self._wall_s())
         if self._config_problem:
@@ -261,7 +293,7 @@ class Server:
         self._metrics.count(records)
         self._access_log.write(records)
 
-    def _scrape(self) -> bytes:
+    def metrics(self) -> GatewayMetrics:
         self._journal.flush()
         metrics = self._metrics
         metrics.show(self._parts.registry)
@@ -272,18 +304,17 @@ class Server:
         metrics.refused.of().value = self._http.refused
         metrics.is_config_good.of().value = not self._config_problem
         metrics.log_lost.of().value = self._access_log.lost_count
-        return metrics.exposition()
+        return metrics
 
 
-def _token_keys(loop: asyncio.AbstractEventLoop) -> JwtKeys:
-    return JwtKeys(
-        lambda url: Target(loop, origin_of(url), Breaker(failures_max=sys.maxsize, open_s=0, probe_s=0)),
-        time.monotonic,
-        loop.call_later,
-    )
+def _token_keys(loop: asyncio.AbstractEventLoop) -> KeyRing:
+    def target_of(url: str) -> Target:
+        return Target(loop, origin_of(url), Breaker(failures_max=sys.maxsize, open_s=0, probe_s=0))
+
+    return KeyRing(lambda: JwtKeys(target_of, time.monotonic, loop.call_later))
 
 
-async def _listen(
+async def listen_on(
     server: HttpServer, name: str, address: str, *, is_shared: bool, tls: TlsPort | None = None
 ) -> None:
     host, port = split_address(address)
@@ -305,6 +336,16 @@ def check(source: Source, loaded: Loaded) -> None:
 
 def run(source: Source, loaded: Loaded) -> int:
     """Run the gateway until SIGTERM or SIGINT, and return the exit code. Raises: ConfigError."""
+
+    async def main() -> int:
+        server = await _build(source, loaded)
+        return await server.run()
+
+    return run_loop(main())
+
+
+def run_loop(main: Coroutine[Any, Any, int]) -> int:
+    """Run a process's main coroutine, and return the exit code."""
     keep_large_blocks()
     try:
         import uvloop
@@ -313,12 +354,8 @@ def run(source: Source, loaded: Loaded) -> int:
     else:
         runner = uvloop.run
 
-    async def main() -> int:
-        server = await _build(source, loaded)
-        return await server.run()
-
     try:
-        return runner(main())
+        return runner(main)
     except Fatal as error:
         log.critical("cannot start: %s", error)
         return 1

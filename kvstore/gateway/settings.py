@@ -43,6 +43,26 @@ class Bytes(int):
         return cls(count)
 
 
+class CacheSeconds(Seconds):
+    """May also be 0."""
+
+    @classmethod
+    def parse(cls, value: object) -> Seconds:
+        return cls(0 if str(value) in ("0", "0s") else super().parse(value))
+
+
+class CorsSettings(SettingsGroup, frozen=True):
+    origins: tuple[str, ...]
+    methods: tuple[str, ...] = ("*",)
+    headers: tuple[str, ...] = ("*",)
+    """The request headers that scripts may set."""
+    expose: tuple[str, ...] = ()
+    """The response headers of backends that scripts may read."""
+    credentials: bool = False
+    max_age: CacheSeconds = CacheSeconds(600)
+    """How long a browser may cache the answer to a preflight."""
+
+
 class BreakerSettings(SettingsGroup, frozen=True):
     failures: Count = 5
     """Consecutive failures after which a URL gets no requests for the time `open`."""
@@ -90,6 +110,12 @@ class RouteSettings(SettingsGroup, frozen=True):
     match: str
     backend: str
     auth: Auth | UnsetType = UNSET
+    scopes: tuple[str, ...] = ()
+    """The caller's JSON Web Token needs all of these."""
+    pass_token: bool = False
+    """Whether the backend gets the token that the gateway has verified."""
+    cors: CorsSettings | None = None
+    """Replaces the `cors` at the top of the file."""
     idempotency: Literal["optional"] | None = None
     """If set, the response to a request with an Idempotency-Key is saved for retries."""
     streams: Count | UnsetType = UNSET
@@ -128,14 +154,25 @@ class PageSettings(SettingsGroup, frozen=True):
     sections: dict[str, SectionSettings]
     budget: Seconds = Seconds(0.5)
     auth: Auth | UnsetType = UNSET
+    scopes: tuple[str, ...] = ()
+    pass_token: bool = False
+    cors: CorsSettings | None = None
 
 
 class JwtSettings(SettingsGroup, frozen=True):
     keys: str
     """The path or the URL of a JWKS document."""
-    issuer: str | None = None
-    audience: str | None = None
+    issuer: str | tuple[str, ...] | None = None
+    audience: str | tuple[str, ...] | None = None
     algorithms: tuple[Algorithm, ...] = ("RS256",)
+    scope_claim: str = "scope"
+    claims: tuple[str, ...] = ()
+    """The claims to copy into the passport."""
+
+    @property
+    def issuers(self) -> tuple[str, ...]:
+        """Empty if every issuer is accepted."""
+        return (self.issuer,) if isinstance(self.issuer, str) else self.issuer or ()
 
 
 class TlsSettings(SettingsGroup, frozen=True):
@@ -156,7 +193,7 @@ class StoreTlsSettings(SettingsGroup, frozen=True):
 
 
 class Settings(SettingsGroup, frozen=True):
-    NOT_IN_FILE = ("file", "passport_keys", "unused", "ineffective")
+    NOT_IN_FILE = ("file", "passport_keys", "jwt_list", "unused", "ineffective")
 
     file: str = "gateway.yaml"
     listen: str = "0.0.0.0:8080"
@@ -177,6 +214,9 @@ class Settings(SettingsGroup, frozen=True):
     auth: Auth = "token"
     """The default for routes and pages."""
     jwt: JwtSettings | None = None
+    jwt_list: tuple[JwtSettings, ...] = ()
+    """Takes the place of `jwt` if the file has a list there."""
+    cors: CorsSettings | None = None
     backends: dict[str, BackendSettings] = {}
     routes: tuple[RouteSettings, ...] = ()
     pages: dict[str, PageSettings] = {}
@@ -194,6 +234,13 @@ class Settings(SettingsGroup, frozen=True):
             return list(self.store)
         return [each if "://" in each else f"https://{each}" for each in self.store]
 
+    @property
+    def jwt_sections(self) -> dict[str, JwtSettings]:
+        """Each set of JWT keys with its settings, by its place in the file."""
+        if self.jwt is not None:
+            return {"jwt": self.jwt}
+        return {f"jwt[{number}]": each for number, each in enumerate(self.jwt_list)}
+
     def auth_of(self, route: RouteSettings | PageSettings) -> Auth:
         return self.auth if route.auth is UNSET else route.auth
 
@@ -207,6 +254,9 @@ class Settings(SettingsGroup, frozen=True):
                 f"all requests are rejected at {', '.join(patterns)}: tokens are looked up in the store; "
                 f"set store, or auth to jwt or none"
             )
+        for where, jwt in self.jwt_sections.items():
+            if jwt.claims and not self.passport_keys:
+                found.append(f"{where}.claims reach no service: passports need KVGATEWAY_PASSPORT_KEYS")
         return found
 
 

@@ -36,6 +36,7 @@ PAGES = (
     "docs/kvctl.md",
     "docs/limited_apps.md",
     "docs/gateway.md",
+    "docs/gateway_callers.md",
 )
 LANGUAGES = {"sh": SHELL, "python": PYTHON}
 LEFT_OUT = {

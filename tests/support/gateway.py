@@ -115,7 +115,7 @@ class RunningGateway(Running):
         """The completed calls."""
 
     def reconfigure(self, config: str) -> None:
-        self.gateway.chain = assemble(parse(config, "gateway.yaml", {}), self.parts, None)
+        self.gateway.chain = assemble(parse(config, "gateway.yaml", {}), self.parts, {})
         self.parts.registry.check_health()
 
 
@@ -142,7 +142,9 @@ async def gateway(
         idempotency=None if store is None else Idempotency(store, wall_s, random.getrandbits),
     )
     calls: list[GatewayCall] = []
-    chain = assemble(parse(config, "gateway.yaml", environment or {}), parts, jwt)
+    chain = assemble(
+        parse(config, "gateway.yaml", environment or {}), parts, {} if jwt is None else {"jwt": jwt}
+    )
     serving = Gateway(chain, loop.time, lambda call, now_s: calls.append(call), "test")
     limits = HttpLimits(sweep_s=0.02, linger_s=0.3)
     server = HttpServer(serving.handle, limits, refusal=serving.refusal, takes_uploads=True)

@@ -67,10 +67,10 @@ def service(name: str, jwks: bytes = b"") -> Iterator[Service]:
 
 
 class Process:
-    def __init__(self, directory: Path, config: str | None, **environment: str) -> None:
+    def __init__(self, directory: Path, config: str | None, *arguments: str, **environment: str) -> None:
         self.port, self.admin_port = free_ports(2)
         self.file, self.out, self.err = (directory / name for name in ("gateway.yaml", "out", "err"))
-        command = [sys.executable, "-m", "kvstore.gateway"]
+        command = [sys.executable, "-m", "kvstore.gateway", *arguments]
         if config is not None:
             self.file.write_text(config)
             command += ["--config", str(self.file)]
@@ -115,8 +115,8 @@ def exchange(port: int, method: str, path: str, headers: dict[str, str]) -> tupl
 
 
 @contextmanager
-def gateway(directory: Path, config: str | None, **environment: str) -> Iterator[Process]:
-    running = Process(directory, config, **environment)
+def gateway(directory: Path, config: str | None, *arguments: str, **environment: str) -> Iterator[Process]:
+    running = Process(directory, config, *arguments, **environment)
     try:
         assert running.process.poll() is None, running.err.read_text()
         yield running

@@ -138,3 +138,9 @@ class Session:
         self._errors.close()
         assert self._process.stdout is not None
         self._process.stdout.close()
+
+
+def yaml_under(page: str, heading: str) -> str:
+    """The first YAML block after a heading of a page in `docs/`."""
+    _, rest = (ROOT / "docs" / page).read_text().split(f"# {heading}\n")
+    return next(block.text for block in blocks_of(rest) if block.language == "yaml")

@@ -45,30 +45,36 @@ gateway.add_command(token)
 
 
 @token.command("create", is_write=True, short_help="Create a token and print its secret.")
+@click.option("--name", metavar="TEXT", help="Who or what the token is for; `ls` shows it.")
 @click.option(
     "--routes", multiple=True, metavar="PATTERN", help="Allowed routes; may be repeated.  [default /*]"
 )
 @click.option("--rate", metavar="N/PERIOD", help="Rate limit across all gateways.  [default: none]")
 @click.option("--expires", metavar="DURATION", help="Lifetime, like 12h or 90d.  [default: unlimited]")
 @pass_settings
-def create(settings: Settings, routes: tuple[str, ...], rate: str | None, expires: str | None) -> None:
+def create(
+    settings: Settings, name: str | None, routes: tuple[str, ...], rate: str | None, expires: str | None
+) -> None:
     """Create a token and print its secret. The secret is not shown again: only its hash is stored.
 
     \b
     Examples:
-      kvctl gateway token create --routes 'GET /api/*' --rate 100/minute --expires 90d
+      kvctl gateway token create --name billing --routes 'GET /api/*' --rate 100/minute --expires 90d
       TOKEN=$(kvctl gateway token create)
     """
     with settings.client() as client:
-        secret, record = new_token(client, routes or ("/*",), rate, expires)
+        secret, record = new_token(client, routes or ("/*",), rate, expires, name)
     print_secret(settings, secret)
     settings.hint(f"token {record.id}: its secret is not shown again")
 
 
 def new_token(
-    client: Client, routes: Sequence[str], rate: str | None, expires: str | None
+    client: Client, routes: Sequence[str], rate: str | None, expires: str | None, name: str | None = None
 ) -> tuple[str, Record]:
     """Stores a new token, and returns its secret and its record. Only the secret's hash is stored."""
+    from kvstore.gateway.token_names import parse_name
+
+    name = parse_name(name, "--name")
     secret = SECRET_PREFIX + secrets.token_urlsafe(32)
     count, _, period = (rate or "").partition("/")
     if rate is not None and not (_is_number(count.strip()) and period.strip()):
@@ -82,7 +88,7 @@ def new_token(
             "allowed_routes": list(routes),
         }
     )
-    _write(client, [record])
+    _write(client, [(record, name)])
     return secret, record
 
 
@@ -95,15 +101,25 @@ def ls(settings: Settings) -> None:
     Example:
       kvctl gateway token ls -o json > tokens.json
     """
+    from kvstore.gateway import token_names
     from kvstore.gateway.tokens import ID_CHARS, PREFIX
 
     with settings.client() as client:
-        rows = [
-            {"id": item.key.decode(errors="replace")[len(PREFIX) :][:ID_CHARS], **_fields(item.value)}
-            for item in client.scan(prefix=PREFIX)
-        ]
-    columns = ("id", "rate_limit", "period", "expires_at", "allowed_routes")
+        names, records = _by_hash(client, token_names.PREFIX), _by_hash(client, PREFIX)
+    rows = [
+        {"id": digest[:ID_CHARS]}
+        | ({"name": names[digest].decode(errors="replace")} if digest in names else {})
+        | _fields(value)
+        for digest, value in records.items()
+    ]
+    columns = ("id", "name", "rate_limit", "period", "expires_at", "allowed_routes")
     output.show_rows(settings.form(), "tokens", rows, columns)
+
+
+def _by_hash(client: Client, prefix: str) -> dict[str, bytes]:
+    return {
+        item.key.decode(errors="replace")[len(prefix) :]: item.value for item in client.scan(prefix=prefix)
+    }
 
 
 @token.command("revoke", is_write=True, short_help="Revoke a token.")
@@ -116,6 +132,7 @@ def revoke(settings: Settings, id: str) -> None:
     Example:
       kvctl gateway token revoke 5e884898da280471 || true
     """
+    from kvstore.gateway import token_names
     from kvstore.gateway.tokens import ID_CHARS, PREFIX
 
     if len(id) < ID_CHARS or not id.isalnum():
@@ -124,6 +141,8 @@ def revoke(settings: Settings, id: str) -> None:
         found = [item.key for item in client.scan(prefix=PREFIX + id, keys_only=True)]
         if sum(client.delete(key).deleted for key in found) == 0:
             raise Failure(f"token not found: {id}", exit_codes.NOT_FOUND)
+        for key in found:
+            client.delete(token_names.key_of(key.decode(errors="replace")))
 
 
 @token.command("import", is_write=True, short_help="Import tokens from a JSON file.")
@@ -167,23 +186,26 @@ def _describe_error(error: Exception) -> str:
     return "it is nested too deeply" if isinstance(error, RecursionError) else str(error)
 
 
-def _records(found: Any, file: str) -> list[Record]:
+def _records(found: Any, file: str) -> list[tuple[Record, str | None]]:
     if isinstance(found, Mapping):
         found = found.get("tokens", [found])
     if not isinstance(found, list):
         raise Failure(f"{file}: expected a list of tokens", exit_codes.USAGE)
     try:
-        return [
-            _new_record(
-                {name: value for name, value in each.items() if name != "id"}
-                if isinstance(each, Mapping)
-                else each,
-                f"tokens[{number}].",
-            )
-            for number, each in enumerate(found)
-        ]
+        return [_named_record(each, f"tokens[{number}].") for number, each in enumerate(found)]
     except InvalidArgument as error:
         raise Failure(f"{file}: {error.detail}", exit_codes.USAGE) from error
+
+
+def _named_record(row: Any, at: str) -> tuple[Record, str | None]:
+    """Parses a row of `ls`. Raises InvalidArgument."""
+    from kvstore.gateway.token_names import parse_name
+
+    name = None
+    if isinstance(row, Mapping):
+        name = parse_name(row.get("name"), f"{at}name")
+        row = {field: value for field, value in row.items() if field not in ("id", "name")}
+    return _new_record(row, at), name
 
 
 def _new_record(document: Any, at: str = "") -> Record:
@@ -199,8 +221,11 @@ def _new_record(document: Any, at: str = "") -> Record:
     return record
 
 
-def _write(client: Client, records: Iterable[Record]) -> None:
+def _write(client: Client, records: Iterable[tuple[Record, str | None]]) -> None:
+    """Stores records and their names. A record without a name keeps the name that it has."""
     import msgspec
+
+    from kvstore.gateway import token_names
 
     level = client.fetch("GET", "/v1/cluster").get("feature_level", 0)
     if level < TOKENS_LEVEL:
@@ -208,7 +233,9 @@ def _write(client: Client, records: Iterable[Record]) -> None:
             f"tokens need a later feature level than the cluster's, {level}",
             next_step="once all nodes are upgraded: kvctl cluster upgrade",
         )
-    for record in records:
+    for record, name in records:
+        if name is not None:  # first, so that a failure leaves no valid token without its name
+            client.put(token_names.key_of(record.key), name)
         client.put(record.key, msgspec.json.encode(record), content_type="application/json")
 
 

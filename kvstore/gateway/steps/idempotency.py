@@ -44,7 +44,8 @@ class Idempotency:
             raise TooLarge("the body is too large for a request with Idempotency-Key")
         principal = call.principal
         assert principal is not None, "only routes with authentication save responses"
-        keys = self._answers.keys_of(f"{principal.kind}:{principal.subject}", call.route, given[0])
+        kind = f"{principal.kind} {principal.issuer!r}" if principal.issuer else principal.kind
+        keys = self._answers.keys_of(f"{kind}:{principal.subject}", call.route, given[0])
         own = IdempotencyRecord(
             _fingerprint(call), self._getrandbits(128).to_bytes(16, "big"), self._wall_s()
         )

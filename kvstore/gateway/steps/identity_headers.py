@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from base64 import b64encode
 from collections.abc import Callable, Mapping
 from functools import lru_cache
@@ -26,20 +27,30 @@ _PLATFORMS: Final = (
 
 
 class IdentityHeaders:
-    """`dropped` has the lower-case names of further caller headers that this backend must not get."""
+    """`dropped` has the lower-case names of further caller headers that this backend must not get. With
+    `passes_token` the backend gets a token that came in X-API-Key."""
 
     def __init__(
-        self, via: str, keys: Mapping[str, bytes], wall_s: Callable[[], float], dropped: frozenset[str]
+        self,
+        via: str,
+        keys: Mapping[str, bytes],
+        wall_s: Callable[[], float],
+        dropped: frozenset[str],
+        *,
+        passes_token: bool = False,
     ) -> None:
         self._via = via
         self._keys = keys
         self._wall_s = wall_s
         self._dropped = dropped
+        self._dropped_with_key = dropped if passes_token else dropped | {"x-api-key"}
 
     def __call__(self, call: GatewayCall) -> None:
         headers = call.request.headers
         state = proxy_state(call.principal, headers.get(_USER_AGENT, ""))
-        passed = request_fields(headers, self._dropped, self._via)
+        passed = request_fields(
+            headers, self._dropped_with_key if call.has_api_key else self._dropped, self._via
+        )
         call.fields = f"{passed}{call.fields}X-Proxy-State: {state}\r\n"
         if self._keys:
             call.fields += f"X-Passport: {passport.sign(_claims(call), self._keys, self._wall_s())}\r\n"
@@ -49,9 +60,14 @@ def _claims(call: GatewayCall) -> dict[str, Any]:
     principal = call.principal
     if principal is None:
         return {"sub": "", "auth": "none", "req": call.id}
-    optional = {"scope": principal.scope, "tier": principal.tier, "country": principal.country}
-    known = {name: value for name, value in optional.items() if value}
-    return {"sub": principal.subject, "auth": principal.kind, "req": call.id, **known}
+    claims = {"sub": principal.subject, "auth": principal.kind, "req": call.id}
+    if principal.claims:
+        claims |= json.loads(principal.claims)
+    optional = ("scope", principal.scope), ("tier", principal.tier), ("country", principal.country)
+    for name, value in (*optional, ("iss", principal.issuer)):
+        if value:
+            claims[name] = value
+    return claims
 
 
 @lru_cache(4096)

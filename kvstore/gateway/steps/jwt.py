@@ -35,9 +35,23 @@ class _Key(NamedTuple):
 
 
 class JwtVerifier:
-    def __init__(self, algorithms: Collection[str], issuer: str | None, audience: str | None) -> None:
+    """`copied` names the claims for the passport. `names_issuer` sets `Principal.issuer`."""
+
+    def __init__(
+        self,
+        algorithms: Collection[str],
+        issuer: str | tuple[str, ...] | None,
+        audience: str | tuple[str, ...] | None,
+        scope_claim: str = "scope",
+        copied: Collection[str] = (),
+        *,
+        names_issuer: bool = False,
+    ) -> None:
         self._algorithms = list(algorithms)
-        self._issuer = issuer
+        self._issuers = (issuer,) if isinstance(issuer, str) else issuer
+        self._scope_claim = scope_claim
+        self._copied = copied
+        self._names_issuer = names_issuer
         self._audience = audience
         self.fetch_keys: Callable[[], Promise[None] | None] = lambda: None
         """See `Verifier.fetch_keys`. `JwtKeys` replaces this default if the keys come from a URL."""
@@ -105,8 +119,15 @@ class JwtVerifier:
         subject = claims["sub"]
         if not isinstance(subject, str) or not subject:
             raise _refused("it names no subject")
-        optional = {name: _text(claims.get(name)) for name in ("scope", "tier", "country")}
-        return Principal(subject, "jwt", **optional), from_s, until_s
+        if self._issuers is not None and claims.get("iss") not in self._issuers:
+            raise _refused("Invalid issuer" if "iss" in claims else 'Token is missing the "iss" claim')
+        scope, tier, country = (_text(claims.get(name)) for name in (self._scope_claim, "tier", "country"))
+        copied = {name: claims[name] for name in self._copied if name in claims}
+        issuer = claims["iss"] if self._names_issuer else ""
+        principal = Principal(
+            subject, "jwt", scope, tier, country, issuer, json.dumps(copied) if copied else ""
+        )
+        return principal, from_s, until_s
 
     def _claims(self, token: str, keys: list[_Key]) -> dict[str, Any]:
         """Try every key that may have signed the token: `kid` can be missing or shared (RFC 7517 4.5)."""
@@ -123,7 +144,6 @@ class JwtVerifier:
                     token,
                     key.material,
                     algorithms=key.algorithms,
-                    issuer=self._issuer,
                     audience=self._audience,
                     options={
                         "require": ["exp", "sub"],

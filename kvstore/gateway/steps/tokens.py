@@ -32,7 +32,10 @@ class TokenAuthentication:
         """Raises, or the promise fails with: Unauthenticated, Denied, LimitReached, StoreUnavailable."""
         if is_preflight(call):
             return None
-        digest = hash_of(bearer_token(call.request.headers))
+        try:
+            digest = hash_of(bearer_token(call.request.headers))
+        except Unauthenticated:
+            digest = hash_of(_api_key(call))
         value, is_current = self._store.tokens.peek(PREFIX + digest)
         if value is not None and is_current:
             self._authorize(call, digest, value)
@@ -76,6 +79,14 @@ class TokenAuthentication:
             raise Denied("the token does not allow this route")
         call.token = token
         call.principal = Principal(token.record.id, "token")
+
+
+def _api_key(call: GatewayCall) -> str:
+    given = call.request.headers.getall("X-API-Key", ())
+    if len(given) != 1 or not given[0].strip():
+        raise Unauthenticated("this route needs one header Authorization: Bearer TOKEN, or X-API-Key: TOKEN")
+    call.has_api_key = True
+    return given[0].strip()
 
 
 @lru_cache(10_000)

@@ -133,4 +133,4 @@ async def test_a_change_that_cannot_be_built_leaves_the_running_gateway_as_it_wa
     monkeypatch.setattr("kvstore.gateway.assembly.Chain", None)  # the last step of the check fails
     await running._load_again(True, (None, None))
     assert (running._gateway.chain, running._parts.registry.targets) == (chain, targets)
-    assert "the configuration was not reloaded" in running._readiness().warnings[0]
+    assert "the configuration was not reloaded" in running.readiness().warnings[0]

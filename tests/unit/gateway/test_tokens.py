@@ -246,3 +246,22 @@ async def test_in_an_outage_known_tokens_go_on_for_ten_minutes(cluster, monkeypa
         assert (status_of(refused), problem_of(refused)["code"]) == (503, "store-unavailable")
         late[0] = 601
         assert status_of(await ask(running)) == 503
+
+
+async def test_a_token_may_come_in_x_api_key_and_then_does_not_reach_the_backend(cluster):
+    async def status(fields):
+        head = f"GET /a HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{fields}\r\n"
+        return status_of(await running.exchange(head.encode()))
+
+    key = f"X-API-Key: {SECRET}\r\n"
+    async with protected(cluster) as (running, store, behind):
+        await put(store)
+        assert await status(key) == 200
+        assert "x-api-key" not in behind.fields()
+        assert await status(f"Authorization: Bearer {SECRET}\r\nX-API-Key: theirs\r\n") == 200
+        assert behind.fields()["x-api-key"] == "theirs"
+        for refused in ("X-API-Key: unknown\r\n", "X-API-Key:\r\n", key + key):
+            assert await status(refused) == 401
+        running.reconfigure(to(behind.url, route="pass_token: true").replace("auth: none", "auth: token"))
+        assert await status(key) == 200
+        assert behind.fields()["x-api-key"] == SECRET

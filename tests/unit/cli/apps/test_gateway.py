@@ -106,3 +106,25 @@ def test_doctor_names_a_token_with_a_placeholder(
     record = {"api_key": "sha256:" + "a" * 64, "allowed_routes": ["/users/{id}"]}
     run("put", PREFIX + "a" * 64, json.dumps(record))
     assert f"token {'a' * 16} '/users/{{id}}'" in run("doctor").stdout
+
+
+def test_a_name_is_listed_exported_and_revoked_with_its_token(run: Run, cluster: LiveCluster) -> None:
+    assert run("gateway", "token", "create", "--name", "Zoë's job").exit_code == 0
+    assert "Zoë's job" in run("gateway", "token", "ls", "-o", "table").stdout
+    listed = run("gateway", "token", "ls", "-o", "json").stdout
+    assert run("gateway", "token", "revoke", json.loads(listed)["tokens"][0]["id"]).exit_code == 0
+    assert not cluster.keys
+    assert run("gateway", "token", "import", "-", stdin=listed.encode()).exit_code == 0
+    assert run("gateway", "token", "ls", "-o", "json").stdout == listed
+
+
+def test_the_record_of_a_named_token_has_only_fields_that_every_gateway_knows(run, cluster) -> None:
+    secret = run("gateway", "token", "create", "--name", "billing").stdout.strip()
+    record = json.loads(cluster.keys[(PREFIX + hash_of(secret)).encode()].value)
+    assert set(record) == {"api_key", "rate_limit", "period", "expires_at", "allowed_routes"}
+
+
+@pytest.mark.parametrize("name", ["", "a\nb", "n" * 101])
+def test_a_bad_name_is_refused(run: Run, cluster: LiveCluster, name: str) -> None:
+    refused = run("gateway", "token", "create", "--name", name)
+    assert (refused.exit_code, "--name must be" in refused.stderr, cluster.keys) == (2, True, {})

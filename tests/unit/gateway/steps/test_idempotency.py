@@ -228,3 +228,32 @@ async def test_reads_need_no_key(cluster):
     async with keeping(cluster, CREATED, OK) as running:
         assert body_of(await running.exchange(request(line="GET /x"))) == b"first"
         assert body_of(await running.exchange(request(line="GET /x"))) == b"ok"
+
+
+async def test_a_replay_has_the_cors_headers_of_its_own_origin(cluster):
+    async with keeping(cluster, CREATED, OK) as running:
+        running.reconfigure(
+            f"store: {cluster.endpoints}\nbackends: {{b: {{urls: ['{running.behind.url}']}}}}\n"
+            "routes: [{match: /*, backend: b, idempotency: optional, cors: {origins: ['http://a', 'http://b']}}]"
+        )
+        for origin in (b"http://a", b"http://b"):
+            answer = await running.exchange(request().replace(b"Host:", b"Origin: %b\r\nHost:" % origin))
+            await settled(running)
+            assert (body_of(answer), answer.count(b"Allow-Origin")) == (b"first", 1)
+            assert b"Allow-Origin: %b\r\n" % origin in answer
+
+
+async def test_equal_subjects_of_two_issuers_share_no_answer(cluster):
+    class TokenIsIssuer:
+        def verify(self, token, now_s):
+            return Principal("ann", "jwt", issuer=token)
+
+    async with keeping(cluster, CREATED, OK) as running:
+        config = (
+            f"store: {cluster.endpoints}\nbackends: {{b: {{urls: ['{running.behind.url}']}}}}\n"
+            "jwt: {keys: k}\nroutes: [{match: /*, backend: b, auth: jwt, idempotency: optional}]"
+        )
+        async with gateway(config, TokenIsIssuer(), store=running.store) as second:
+            for issuer, body in (("a", b"first"), ("b", b"ok"), ("a", b"first")):
+                assert body_of(await second.exchange(request(secret=issuer))) == body
+                await settled(running)

@@ -1,0 +1,31 @@
+"""Chooses the keys for a JSON Web Token by its issuer, so that no issuer can sign for another. Pure."""
+
+from __future__ import annotations
+
+import json
+from base64 import urlsafe_b64decode
+from collections.abc import Mapping
+from typing import Any
+
+from kvstore.errors import Unauthenticated
+from kvstore.gateway.call import GatewayCall, Step
+from kvstore.gateway.steps.authentication import bearer_token
+from kvstore.gateway.steps.preflights import is_preflight
+from kvstore.runtime.promises import Promise
+
+
+class ByIssuer:
+    """`steps` has the authentication of each issuer. That step verifies the token, including its `iss`."""
+
+    def __init__(self, steps: Mapping[str, Step]) -> None:
+        self._steps = steps
+
+    def __call__(self, call: GatewayCall) -> Promise[Any] | None:
+        if is_preflight(call):
+            return None
+        token = bearer_token(call.request.headers)
+        try:
+            step = self._steps[json.loads(urlsafe_b64decode(token.split(".")[1] + "=="))["iss"]]
+        except (ValueError, LookupError, TypeError, RecursionError):
+            raise Unauthenticated("invalid token: it names no known issuer", error="invalid_token") from None
+        return step(call)
