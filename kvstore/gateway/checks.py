@@ -56,7 +56,7 @@ def contradictions(parsed: Settings) -> Iterator[tuple[str, str]]:
         if problem := _error_of(Pattern, route.match):
             yield f"{where}.match", problem.replace("a pattern must be", "expected a pattern")
         else:
-            yield from wrong_in_route(where, route)
+            yield from wrong_in_route(where, route, has_cors=bool(route.cors or parsed.cors))
         if route.idempotency is not None and (parsed.auth_of(route) == "none" or not parsed.store):
             yield f"{where}.idempotency", "expected store, and auth: token or jwt: keys are per caller"
         yield from _wrong_references(where, route.backend, parsed)

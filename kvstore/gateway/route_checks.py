@@ -29,9 +29,10 @@ _KEPT_IN_REQUESTS: Final = {
 _KEPT_IN_RESPONSES: Final = _FRAMING | dict.fromkeys(
     ("x-request-id", "date", "ratelimit", "ratelimit-policy", "idempotency-replayed"), "the gateway sets it"
 )
+_KEPT_WITH_CORS: Final = _KEPT_IN_RESPONSES | {"access-control-(allow-.*|max-age)": "cors sets it"}
 
 
-def wrong_in_route(where: str, route: RouteSettings) -> Iterator[tuple[str, str]]:
+def wrong_in_route(where: str, route: RouteSettings, has_cors: bool) -> Iterator[tuple[str, str]]:
     """The route's `match` must be a valid pattern."""
     if route.host is not None and not _HOST.fullmatch(route.host_name):
         expected = 'expected a name like "api.example" or "*.example", in ASCII and without a port'
@@ -42,7 +43,8 @@ def wrong_in_route(where: str, route: RouteSettings) -> Iterator[tuple[str, str]
             expected = f'expected the first segments of {route.match!r}, like "/api" for "/api/*"'
             yield f"{where}.strip_prefix", f"{expected}, found {prefix!r}"
     yield from _wrong_in_headers(f"{where}.request_headers", route.request_headers, _KEPT_IN_REQUESTS)
-    yield from _wrong_in_headers(f"{where}.response_headers", route.response_headers, _KEPT_IN_RESPONSES)
+    kept = _KEPT_WITH_CORS if has_cors else _KEPT_IN_RESPONSES
+    yield from _wrong_in_headers(f"{where}.response_headers", route.response_headers, kept)
 
 
 def _wrong_in_headers(

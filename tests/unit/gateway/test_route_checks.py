@@ -22,6 +22,7 @@ from tests.support.gateway import gateway, to
         ("request_headers: {remove: [x-forwarded-for]}", "x-forwarded-for cannot be set or removed"),
         ("request_headers: {set: {Host: a}}", "preserve_host"),
         ("response_headers: {remove: [Transfer-Encoding]}", "Transfer-Encoding cannot be set or removed"),
+        ("cors: {origins: ['*']}, response_headers: {remove: [Access-Control-Max-Age]}", "cors sets it"),
         ("response_headers: {remove: ['X-*']}", "expected the name of a header"),
         ("response_headers: {set: {A: b}, remove: [a]}", "expected each header once"),
         ('response_headers: {set: {A: "b\\r\\nC: d"}}', "set.A: expected one line"),
