@@ -1,5 +1,8 @@
 """The state machine of one replica: an MVCC store in a tablet, driven by committed log entries.
 
+A tablet is the database of one replica. A request's identity is its session and sequence number, by which a
+retry is recognized.
+
 Start with `machine`, the interface to the replica host. `commands`, `ops`, `results` and `queries` define
 what goes in and comes out. `apply`, `sessions`, `expiry` and `write_batch` execute entries. `format/` has the
 bytes of a tablet and `engine/` the databases that store them. Every other folder is one subject: `ops.py`

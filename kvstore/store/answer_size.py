@@ -23,7 +23,7 @@ LookUp = Callable[[list[bytes]], list[bytes | None]]
 
 
 def read_heads(look_up: LookUp, keys: Sequence[bytes]) -> list[bytes | None]:
-    """Reads the head record of each key. A single key is always read, whatever its size.
+    """Reads each key's head, the record of its newest version. A single key is read whatever its size.
 
     Raises: TooLarge, whose field `fits` is the number of leading keys that stay within the bound."""
     found: list[bytes | None] = []

@@ -1,4 +1,4 @@
-"""Executes the ops of a command, exactly once if the command has an identity."""
+"""Executes the ops of a command, exactly once if it has an identity (a session and sequence number)."""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """Builds, packs and validates the commands in NORMAL log entries.
 
+A request's identity is its session and sequence number, by which a retry is recognized. A tablet is the
+database of one replica.
+
 An entry's payload is the msgpack array `[clock_ms, command, ...]`, and a command is `[identity or None, op,
 ...]`. The node that accepts a request packs the command once. The same bytes reach every tablet; the leader
 only concatenates them.

@@ -1,5 +1,7 @@
 """One index, ordered by shard clock, of everything in a tablet that expires.
 
+A tablet is the database of one replica. The shard clock is the replicated time that log entries carry.
+
 A deadline is an empty record whose key holds the due time, a kind and a subject. Code that sets a deadline
 must remove it when the subject is deleted or gets another deadline. `expiry` has a handler for each kind. The
 kinds are disk format; the comments below describe their subjects.
@@ -20,9 +22,9 @@ LEASE_TOMBSTONE: Final = 3
 TXN_REFUSAL: Final = 4
 """The transaction id."""
 LOCK_ENTRY: Final = 5
-"""The length of the lock's name, the name, and the entry's order."""
+"""The length of the lock's name, the name, and the number of the queue entry."""
 LOCK_CLAIM: Final = 6
-"""The length of the lock's name, the name, and the claim."""
+"""The length of the lock's name, the name, and the claim (the id of a request for the lock)."""
 TXN_GROUP: Final = 7
 """The first transaction id in a group of finished transactions."""
 COUNTER: Final = 8

@@ -1,5 +1,8 @@
 """The replicated state machine of one replica: it applies log entries to a tablet and answers queries.
 
+A tablet is the database of one replica. A head is the record of a key's newest version. A request's identity
+is its session and sequence number, by which a retry is recognized.
+
 The replica host calls it from one thread. `apply` takes committed entries in order, each exactly once. They
 become one engine write, together with the applied index, term, configuration, revision, clock, sessions and
 state hash. So a crash leaves the tablet as it was after some entry, and the tablet names that entry. The log
@@ -55,10 +58,10 @@ _NOTHING: dict[bytes, bytes | None] = {}
 
 
 class Machine:
-    """An empty engine needs `bootstrap` or an installed snapshot before entries can be applied.
+    """Applies committed entries to one tablet and answers queries from it.
 
-    `limits` come from this node's configuration and take effect only through `limits_to_propose`. `budget`
-    bounds the cache of head records."""
+    An empty engine first needs `bootstrap` or an installed snapshot. `limits` come from this node's
+    configuration and take effect only through `limits_to_propose`. `budget` bounds the cache of heads."""
 
     def __init__(
         self, engine: Engine, limits: StoreLimits = _DEFAULT_LIMITS, budget: HeadCacheBudget | None = None
@@ -125,7 +128,7 @@ class Machine:
 
     @property
     def has_lease_ends(self) -> bool:
-        """Whether leases of this home shard have ended whose keys are not all deleted yet."""
+        """Whether any lease that this shard stored has ended and may still have keys to delete."""
         return self._ends.open_count > 0
 
     @property

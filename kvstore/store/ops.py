@@ -46,7 +46,7 @@ class Runs(enum.Flag):
 
     NORMALLY = 0
     ON_FULL_DISK = 1
-    """Required for every op that releases something, or that data could never be deleted."""
+    """Required for every op that releases something. Otherwise a full disk could never be freed."""
     IN_RESTORE = 2
     IN_RECOVERY = 4
     """While transactions are settled after the loss of a majority."""

@@ -1,5 +1,7 @@
 """How a read of a tablet is declared, validated and dispatched.
 
+A tablet is the database of one replica.
+
 A query is the list `[name, argument, ...]`, and its answer is any value that msgpack can pack. Both are wire
 format. To add a query, derive a struct from `Query` in the `queries.py` of its subject, with the name as its
 tag, and decorate the struct with `@since_level`.
@@ -29,13 +31,13 @@ class Query(Shape, frozen=True):
         raise NotImplementedError
 
     def conflicting_keys(self, locked: Collection[bytes]) -> Iterable[bytes]:
-        """The keys whose newest version the query reads; a range names only those that are in `locked`. The
-        query must wait for the prepared transactions that write them."""
+        """The keys whose newest version the query reads. For a range, only the keys that are in `locked`. If
+        a prepared transaction writes one of these keys, the query must wait for its decision."""
         return ()
 
 
 class WaitingQuery(Query, frozen=True):
-    """A query for long polls. It is run again after each apply that writes one of its topics."""
+    """A query for long polls. It is run again whenever a record named by `topics` is written."""
 
     def topics(self) -> tuple[bytes, ...]:
         """The keys of the tablet records on which the answer depends."""

@@ -25,8 +25,9 @@ class RequestIdentity(msgspec.Struct, frozen=True, array_like=True):
     acked_below: Count = 0
     """The client has the results of all lower sequences, so the shard may delete them."""
     since_ms: Count | None = None
-    """The shard clock that the client knew at its first try. More than half a session lifetime later, a
-    missing result no longer proves that the write was not applied."""
+    """The shard's replicated clock as the client knew it at its first try. More than half a session lifetime
+    later, a stored result may have expired, so its absence no longer proves that the write was not applied.
+    """
     body_hash: bytes | None = None
     principal: Annotated[bytes, Meta(max_length=PRINCIPAL_BYTES_MAX)] = b""
     """The user, or else the client address, whose share of the session storage this request uses."""

@@ -42,7 +42,8 @@ LOCKED: Final = 7
 LEASE_NOT_FOUND: Final = 8
 LOCK_LOST: Final = 9
 REFUSED: Final = 10
-"""The op's `not_after` has passed or is too far ahead: rebuild the op. Sessions do not store this result."""
+"""The op's deadline (`not_after`) has passed or is too far ahead, so the sender must build the op again with
+a new deadline. Sessions do not store this result."""
 TXN_FAILED: Final = 11
 """Followed by the failed op's index in its branch, the op's result, and whether the compares held."""
 READS_TOO_LARGE: Final = 12
@@ -81,7 +82,8 @@ class CommandResult(msgspec.Struct, frozen=True, array_like=True):
 
 
 def is_txn_result(result: Result) -> bool:
-    """False if `result` is a success of an op that is not a transaction, as when an identity was reused."""
+    """False if `result` is the success of an op other than a transaction. That happens when a client reuses a
+    session and sequence number for a different request."""
     return result[0] != OK or (len(result) == 4 and isinstance(result[2], list))
 
 

@@ -1,5 +1,8 @@
 """Applies retried writes exactly once, by storing their results in the tablet.
 
+A tablet is the database of one replica. A principal is the user, or else the client address, whose storage
+quota a session counts against.
+
 A session is one client's series of numbered requests. One record per request holds the results by op index,
 so a request that is split over several entries resumes where it stopped. The record is deleted when the
 client acknowledges it, when it falls out of the session's window, or after its lifetime. A session is deleted
@@ -98,8 +101,8 @@ class Sessions:
         )
 
     def _load(self, session_id: bytes) -> Session:
-        """Loads a session from the engine, which is current: a session that this batch has changed is
-        cached."""
+        """Loads an uncached session from the engine. The engine's record is up to date, because every session
+        that the current batch has changed is in the cache."""
         record = self._engine.get(keys.session(session_id))
         session = Session(session_id)
         if record is not None:
@@ -167,7 +170,8 @@ class Sessions:
         if sequence >= session.floor:
             known: dict[int, Result] = {}
             if sequence in session.kept:
-                # Preserve what the coordinator stored earlier to record the request's body hash.
+                # The coordinator may have stored a record for this request already, to register its body
+                # hash. Keep the results in that record.
                 known = self._kept(batch, session, sequence)[1]
             self.keep(batch, session, sequence, identity.body_hash, runs_of(known | {0: result}))
         self.settle(batch, session, identity.acked_below, sequence)
@@ -275,8 +279,8 @@ class Sessions:
         session.kept_bytes = 0
         self._count(batch, session)
         batch.writes[keys.session(session.session_id)] = None
-        # Keep an empty cache entry: the engine has the session until this batch is written, and must not be
-        # asked.
+        # Cache the session as absent. The engine still has the old record until this batch is written, so a
+        # look-up must not reach the engine.
         self._cache[session.session_id] = Session(session.session_id)
 
 

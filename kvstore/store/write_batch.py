@@ -1,5 +1,7 @@
 """Collects the writes of a run of entries, so that the engine gets them atomically.
 
+A head is the record of a key's newest version.
+
 Ops must see the writes of earlier ops, so reads look in the batch first. The state hash covers each entry's
 records in the order in which they were first written. That order must depend only on the entries and the
 replicated state.
@@ -21,8 +23,7 @@ from kvstore.store.format import keys, records
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.store.format.records import CHANGE_FIELDS, INLINE_BYTES_MAX, SAME_REVISION, Logged, Meta
 
-# These modules import this one: ops reach their caches through the batch, and the caches write into the
-# batch.
+# Imported only for type checking, because these modules import this one.
 if TYPE_CHECKING:
     from kvstore.store.leases.apply import EndedCount
     from kvstore.store.restore.apply import Restoring
@@ -82,8 +83,8 @@ class WriteBatch:
         """The record keys of the version markers and large old versions that belong to `changes`."""
         self._first_revision = meta.revision + 1
         self._shared: bool | None = None
-        """None while each change gets its own revision. Otherwise whether the shared revision is allocated
-        yet."""
+        """None if each change gets its own revision. While changes share a revision: whether that revision
+        has been allocated yet."""
 
     def get(self, record_key: bytes) -> bytes | None:
         """Reads any record except a head."""

@@ -75,7 +75,7 @@ class Truncate(msgspec.Struct, frozen=True):
 class SnapshotInstalled(msgspec.Struct, frozen=True):
     """The commit point of a snapshot install: the tablet is `directory`, and the log is empty and starts
     after `meta.index`. Must not be written for a log that contains (meta.index, meta.term), because the
-    entries after that one may be acknowledged (pitfall 15; Raft figure 13, step 6)."""
+    entries after that one may be acknowledged (pitfall 15 in docs/pitfalls.md; Raft figure 13, step 6)."""
 
     shard: ShardId
     incarnation: Incarnation

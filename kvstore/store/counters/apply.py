@@ -1,5 +1,7 @@
 """Applies the ops of rate limit counters. Counters have no versions and are invisible to watches.
 
+A counter belongs to a subject, such as a user, within a group. The counters of a group share a size bound.
+
 | record | content |
 |---|---|
 | `a` length of group, group, subject | the counter's deadline (8 bytes) and state (`limiter.algorithms`) |
@@ -156,7 +158,8 @@ def apply_take(batch: WriteBatch, op: Take) -> Result:
 
 
 def taken_of(group: bytes) -> bytes:
-    """The group that counts the allowances which processes hold for the counters of `group`."""
+    """The name of the companion group of `group`. Its counters track the quota that processes have taken in
+    advance to spend locally."""
     return group + b"/"
 
 
@@ -244,9 +247,9 @@ class _GroupUsage:
         self._looked_at = record[8:]
 
     def take(self, growth: int) -> None:
-        # The sum can be too low: `_Counter.keep` records no growth if a new state has the same length,
-        # although it may reserve more under another limit. Recording that would make replicas of two releases
-        # differ.
+        # The total can be too low, so clamp it at 0. A counter whose limit changes may reserve more bytes
+        # with a state of the same length, and `_Counter.keep` does not record that growth. Fixing this would
+        # make replicas that run different releases diverge.
         self._taken = max(0, self._taken + growth)
         record = self._taken.to_bytes(8, "big") + self._looked_at if self._taken else None
         self._batch.set_head(self._key, record)

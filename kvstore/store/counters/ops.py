@@ -71,13 +71,14 @@ class Charge(BaseOp, frozen=True, tag=CHARGE):
     SPEC = Spec(level=1, result=ChargeResult, runs=Runs.WHILE_CLOSED)
     cost: Cost
     room_bytes: Count
-    """The bytes that the counters of each group may occupy in this tablet."""
+    """The bytes that the counters of each group may occupy in this shard."""
     counters: Counters
     position: Count = 0
     """The check's position in its request. A retry uses it to detect that the policies have changed."""
     is_kept: bool = False
-    """Log a refusal too if the command has an identity, so that a duplicate gets the same result. Needed if a
-    duplicate is in flight, or if other shards refund their part of the check after this refusal."""
+    """Write the op to the log even if it is refused, so that a duplicate (same session and sequence number)
+    gets the same result. Needed if a duplicate is in flight, or if other shards refund their part of the
+    check after this refusal."""
 
     def problem(self) -> str | None:
         return _problem(self.counters)

@@ -17,7 +17,7 @@ from kvstore.store.sessions import Sessions
 
 class CountersAnswer(Fields):
     is_known: bool
-    """A request with the query's identity may have been applied already."""
+    """The request with the query's session and sequence number may have been applied already."""
     states: list[bytes | None]
 
 

@@ -1,1 +1,1 @@
-"""The ordered key-value engines under a tablet."""
+"""The ordered key-value engines that store a tablet, the database of one replica."""

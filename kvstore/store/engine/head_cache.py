@@ -1,5 +1,7 @@
 """Caches recently used head records, so that a hot key costs 0.1 us instead of 2 to 4 us in RocksDB.
 
+A head is the record of a key's newest version. A tablet is the database of one replica.
+
 Between write batches every cached record equals the engine's, because all writes to a tablet pass through its
 one machine. A write batch updates the young generation directly, so call `clear` after a batch fails.
 
@@ -18,7 +20,7 @@ from kvstore.store.engine.interface import Engine
 RECORD_BYTES_MAX: Final = 512
 """Longer records are dropped after each write batch."""
 _COLD_SHARE: Final = 16
-"""The cache counts as cold if more than one in this many look-ups of a write batch missed."""
+"""The cache counts as cold if more than 1/16 of the look-ups in a write batch were cache misses."""
 _UNKNOWN: Final = object()
 
 
@@ -54,8 +56,9 @@ class HeadCache:
         self._missed = 0
         self._large: list[bytes] = []
         self.is_cold = True
-        """The last write batch missed so often that the next should `fetch` first. A bulk look-up costs two
-        thirds as much per key as single ones, but collecting the keys has a cost too."""
+        """The last write batch had many cache misses, so the next batch should load its keys with `fetch`
+        first. A bulk look-up costs a third less per key, but collecting the keys pays off only if many of
+        them miss."""
         budget.join(self)
 
     def get(self, record_key: bytes) -> bytes | None:

@@ -1,5 +1,7 @@
 """The interface of the ordered key-value engine under a tablet, implemented by RocksDB and in memory.
 
+A tablet is the database of one replica.
+
 - `write` is atomic and ordered: after a crash, a write is either complete or absent, and if it is complete,
   so are all earlier writes. It is *not* durable; the Raft log replays what a crash has lost.
 - `flush` makes all earlier writes durable. The Raft log may be cut only below what a flush has covered.

@@ -89,7 +89,7 @@ class MemoryEngine:
 
 
 def load(files: Files, directory: str) -> dict[bytes, bytes]:
-    """Reads the tablet in `directory`; empty if it has no file. Raises: Corrupt, DiskFailed."""
+    """Reads the database in `directory`; empty if it has no file. Raises: Corrupt, DiskFailed."""
     path = join(directory, FILE)
     try:
         if not files.exists(path):

@@ -1,5 +1,7 @@
 """The RocksDB engine. Only this module imports the binding, and it translates the binding's errors.
 
+A tablet is the database of one replica.
+
 Each tablet is its own database, so a snapshot is a directory of hard links and dropping a replica deletes a
 directory. The write-ahead log is off, because the Raft log replays what a crash has lost. There is only one
 column family: without that log RocksDB flushes families separately, and a crash could leave the data and the
@@ -53,7 +55,7 @@ class RocksEngine:
     def __init__(self, engines: RocksEngines, directory: str, options: Options) -> None:
         self.engines = engines
         self.directory = directory
-        # Any: the binding's types allow for keys that are not bytes, which raw mode refuses.
+        # Typed as Any, because the binding's annotations allow non-bytes keys, which never occur in raw mode.
         self._database: Any
         try:
             self._database = Rdict(directory, options)
@@ -90,7 +92,8 @@ class RocksEngine:
                     yield cursor.key(), cursor.value()
                     cursor.next()
             else:
-                # The binding's lower bound sets the upper one (0.3.29), so compare with `start` here.
+                # In rocksdict 0.3.29, setting the lower bound sets the upper bound instead. So check `start`
+                # here.
                 cursor.seek_to_last()
                 while cursor.valid() and (key := cursor.key()) >= start:
                     yield key, cursor.value()
@@ -147,7 +150,8 @@ class RocksEngine:
 class RocksEngines:
     """Opens tablets that share one block cache and one budget of write buffers.
 
-    `shard_count` is that of the cluster, because moves can bring a tablet of every shard to this node."""
+    `shard_count` is the number of shards in the whole cluster, because moves can bring any of them to this
+    node."""
 
     kind = "rocksdb"
 
@@ -215,7 +219,7 @@ class RocksEngines:
             raise _translated(error, f"cannot read tablet {directory}") from error
 
     def are_buffers_filling(self) -> bool:
-        # RocksDB begins to flush at seven eighths.
+        # Report at 3/4 of the budget, before RocksDB itself begins to flush at 7/8.
         return self._buffers.get_usage() > self.write_buffer_bytes * 3 // 4
 
     def trim_cache(self, stored_bytes: int) -> None:
@@ -237,7 +241,7 @@ class RocksEngines:
         # look-ups.
         options.set_min_write_buffer_number_to_merge(2)
         options.set_arena_block_size(self._arena_block_bytes)
-        # A put of a new key looks up an absent head: 0.28 us with this filter, 1.1 without.
+        # A put of a new key first looks that key up in vain: 0.28 us with this bloom filter, 1.1 without.
         options.set_memtable_prefix_bloom_ratio(self._filter_ratio)
         options.set_memtable_whole_key_filtering(True)
         options.set_block_based_table_factory(self._table_options())

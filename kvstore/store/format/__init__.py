@@ -1,1 +1,1 @@
-"""The layout of keys and records in a tablet."""
+"""The layout of keys and records in a tablet, the database of one replica."""

@@ -1,5 +1,7 @@
 """The keys of a tablet's records. The first byte gives the kind of record.
 
+A tablet is the database of one replica. A lease id gets a new generation number each time it is granted.
+
 | key | record |
 |---|---|
 | `m` | counters and the applied position, rewritten by every apply (`records.Meta`) |
@@ -64,8 +66,8 @@ LEASE_OWNER: Final = b"l\x05"
 LEASED_KEY: Final = b"k"
 LEASE_TOMBSTONE: Final = b"n"
 HOME_SHARD: Final = (1 << 32) - 1
-"""Stands for the home shard in a lease's registrations, because a tablet does not know its own shard
-number."""
+"""In the list of shards that have keys of a lease, this number stands for the shard that stores the lease
+itself. A tablet does not know its own shard number."""
 
 REVISION_MAX: Final = (1 << 63) - 1
 _ALL_ONES: Final = (1 << 64) - 1
@@ -142,7 +144,7 @@ def queue_subject_parts(subject: bytes) -> tuple[bytes, bytes]:
 
 
 def queue(name: bytes) -> bytes:
-    """The record key of a queue's head, which is also the prefix of its entries."""
+    """The key of the summary record of a lock's queue. It is also the prefix of the queue's entries."""
     return b"q" + queue_subject(name, b"")
 
 

@@ -1,5 +1,8 @@
 """The values of a tablet's records. See `keys.py` for their keys, and `docs/data_on_disk.md`.
 
+A tablet is the database of one replica. A head is the record of a key's newest version. The shard clock is
+the replicated time that log entries carry.
+
 A replaced version is stored as the unchanged head record, so keeping history needs no repacking.
 """
 
@@ -44,7 +47,7 @@ _decode = msgspec.msgpack.Decoder().decode
 class Attributes(NamedTuple):
     content_type: str | None = None
     lease: bytes | None = None
-    """The generation in 8 bytes, followed by the lease id."""
+    """The lease's generation (which tells reuses of an id apart) in 8 bytes, followed by the lease id."""
     deadline_ms: int | None = None
 
 

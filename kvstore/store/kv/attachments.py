@@ -1,4 +1,8 @@
-"""Attaches keys to leases. `leases/apply.py` describes the protocol and the records."""
+"""Attaches keys to leases. `leases/apply.py` describes the protocol and the records.
+
+A lease id gets a new generation number each time it is granted. A lease's home shard is the shard that stores
+the lease itself. `not_after` is a deadline in the shard clock, after which a shard refuses the op.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,8 @@ AHEAD_MS_MAX: Final = 60_000
 """A `not_after` that is further ahead comes from a node with a wrong estimate of the shard clock."""
 RESERVED: Final = b"\x01"
 ATTACHED: Final = "tied"
-"""An option that `reserve` adds to a prepared put: its packed generation and lease id. Never in the log."""
+"""The name of an option that `reserve` adds to a transaction's put. Its value is the packed generation and
+lease id. The option is stored with the prepared transaction, but never appears in the Raft log."""
 
 _LEASE: Final = struct.Struct(">QQQBI")
 

@@ -32,7 +32,7 @@ _RECORDS_KEPT: Final = 1024
 PINS_MAX: Final = 16
 
 Pins = dict[int, int]
-"""Maps each pinned revision to the shard clock at which the pin expires."""
+"""Maps each pinned revision to the time, in the shard's replicated clock, at which the pin expires."""
 _decode_pins = msgspec.msgpack.Decoder(Pins).decode
 
 

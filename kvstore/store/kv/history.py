@@ -1,4 +1,8 @@
-"""Reads keys and ranges as of an earlier revision, by following the change records backwards."""
+"""Reads keys and ranges as of an earlier revision, by following the change records backwards.
+
+A head is the record of a key's newest version. A version marker is an index record that points to one change
+of a key.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
 """Applies the ops on keys.
 
+A head is the record of a key's newest version.
+
 A write replaces the key's head and moves the old head, unchanged, into the entry's change record. So history
 needs no records of its own. Every op that changes a key gets the next revision.
 """

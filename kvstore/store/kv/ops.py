@@ -1,5 +1,7 @@
 """Ops on keys, and the two maintenance ops of a leader. `mvcc` and `expiry` apply them.
 
+The shard clock is the replicated time that log entries carry.
+
 An op without options is packed without that field, which `commands.put` and its siblings ensure.
 """
 
@@ -54,11 +56,11 @@ class PutOptions(DeleteOptions, total=False):
     ttl_ms: Count
     """The key expires this long after the entry's shard clock."""
     lease: Annotated[bytes, Meta(min_length=1, max_length=LEASE_ID_BYTES_MAX)]
-    """The lease to attach the key to. The next two options are needed if its home is another shard."""
+    """The lease to attach the key to. The next two options are needed if another shard stores the lease."""
     lease_generation: Count
-    """0 if the home shard reported that the lease does not exist."""
+    """Tells reuses of the lease id apart. 0 if the lease's shard reported that the lease does not exist."""
     lease_until_ms: Count
-    """The put's `not_after`: it is refused once the clock of the key's shard has passed this value."""
+    """The put is refused once the clock of the key's shard has passed this value."""
 
 
 class RangeOptions(TypedDict, total=False):

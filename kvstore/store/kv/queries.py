@@ -95,7 +95,7 @@ class Revision(Query, frozen=True, tag="revision"):
 
 @since_level(0)
 class Clock(Query, frozen=True, tag="clock"):
-    """Answers None. It is sent to learn the shard clock, which accompanies every answer."""
+    """Answers None. It is sent to learn the shard's replicated clock, which accompanies every answer."""
 
     def answer(self, engine: Engine, meta: Meta) -> None:
         return None
@@ -217,7 +217,8 @@ class ChangeRow(Fields):
     """The replaced `Item`, if the option `prev` is set."""
     before: int
     after: int
-    """`before` and `after` count the other changes of the same revision, including unselected keys."""
+    """How many changes of the same revision precede (`before`) and follow (`after`) this change, including
+    changes of keys that the query did not select."""
 
 
 class ChangePage(Fields):

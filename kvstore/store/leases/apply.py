@@ -1,7 +1,7 @@
 """Applies the ops of leases on their home shard, which alone decides when a lease ends.
 
 Each time an id is granted it gets a new generation, so that a late message about one generation never affects
-another (pitfall 43).
+another (pitfall 43 in docs/pitfalls.md).
 
 | record | content |
 |---|---|

@@ -1,5 +1,8 @@
 """Deletes the keys of an ended lease in one shard.
 
+A lease id gets a new generation number each time it is granted. A shard is registered with a lease before any
+of its keys is attached. `not_after` is a deadline in the shard clock, after which a shard refuses the op.
+
 Each registered shard gets `Ended` ops until it has no keys of that generation left. The shard first writes a
 tombstone, so that a late put is refused, and then deletes a slice of the keys with each op. The op is
 idempotent.

@@ -1,4 +1,8 @@
-"""Ops of leases. All but `Ended` are sent to the lease's home shard."""
+"""Ops of leases. All but `Ended` are sent to the lease's home shard.
+
+A lease's home shard is the shard that stores the lease itself. A lease id gets a new generation number each
+time it is granted.
+"""
 
 from __future__ import annotations
 
@@ -43,8 +47,8 @@ class Grant(BaseOp, frozen=True, tag=GRANT):
 
 
 class GrantTo(BaseOp, frozen=True, tag=GRANT_TO):
-    """Like `Grant`, but the lease has an owner. Unlike `Grant` it runs in a closed shard, as in release
-    0.2.0."""
+    """Like `Grant`, but the lease has an owner. Unlike `Grant`, it also runs during a restore or recovery,
+    because it did so in release 0.2.0 and all replicas must apply it alike."""
 
     SPEC = Spec(level=1, result=GenerationResult, runs=Runs.WHILE_CLOSED)
     lease_id: LeaseId

@@ -1,4 +1,8 @@
-"""Queries of leases. All but `LeaseKeys` are sent to the home shard."""
+"""Queries of leases. All but `LeaseKeys` are sent to the home shard.
+
+A lease's home shard is the shard that stores the lease itself. A lease id gets a new generation number each
+time it is granted. Other shards are registered with a generation before their keys are attached to it.
+"""
 
 from __future__ import annotations
 

@@ -27,7 +27,8 @@ VALUE_BYTES_MAX: Final = 4096
 TTL_MS_MIN: Final = 1_000
 TTL_MS_MAX: Final = 86_400_000
 WAIT_MS_MAX: Final = 590_000
-"""A request's deadline is 5 s after its wait, and must stay below the longest allowed deadline."""
+"""A request's deadline is 5 s after the end of its wait. This bound keeps that deadline below the longest
+that a request may have."""
 
 Name = Annotated[bytes, Meta(min_length=1, max_length=(1 << 16) - 1)]
 Claim = Annotated[bytes, Meta(min_length=CLAIM_BYTES_MIN, max_length=CLAIM_BYTES_MAX)]
@@ -37,7 +38,7 @@ class LockResult(Ok):
     holds: bool
     """The op's claim holds the lock."""
     fence: int
-    """The fence of the current holder; 0 if the lock is free."""
+    """The current holder's fencing token, which increases with each new holder; 0 if the lock is free."""
     left_ms: int
     """Time until the claim's queue entry expires; 0 if the claim is not in the queue."""
 

@@ -1,4 +1,4 @@
-"""Queries of locks and elections."""
+"""Queries of locks and elections. A claim is the id of one caller's request for a lock."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvstore.store.results import Fields
 
 class ClaimAnswer(Fields):
     fence: int
-    """0 while the claim waits in the queue."""
+    """The holder's fencing token; 0 while the claim waits in the queue."""
 
 
 @since_level(0)

@@ -1,5 +1,9 @@
 """Applies the ops of locks and elections, which are first-come, first-served queues.
 
+A *claim* is the id of one caller's request for a lock, and an *attempt* is one try of that request. An
+entry's *order* is its serial number in the queue. The shard clock is the replicated time that log entries
+carry, and an attempt's `not_after` is a deadline in that clock.
+
 A queue is stored in the shard of the key `name`, and its first entry is the holder. While there is a holder,
 that key has the holder's value. The revision of that write is the holder's *fence*, so fences only increase.
 The op that removes a holder also writes the key for the next one, or deletes it.
@@ -10,7 +14,7 @@ The op that removes a holder also writes the key for the next one, or deletes it
 | `q` length of name, name, order | a `QueueEntry` |
 | `u` length of name, name, claim | a `ClaimRecord` |
 
-**A late `Enter` must not acquire a lock for a caller that has given up** (pitfall 44):
+**A late `Enter` must not acquire a lock for a caller that has given up** (pitfall 44 in docs/pitfalls.md):
 
 - An `Enter` is refused once the shard clock has passed its `not_after`.
 - Until then the claim's record voids the withdrawn attempts. A retry has a higher `not_after` and may enter.
@@ -203,7 +207,8 @@ class Queue:
         raise AssertionError(f"the queue of {self.name!r} counts {self.count} entries and has none")
 
     def result_of(self, order: int, entry: QueueEntry) -> Result:
-        """Builds the result for an entry. For the holder this confirms the lock and starts its TTL."""
+        """Returns the op result that reports whether `entry` holds the lock. The first such report to a new
+        holder also marks the entry as confirmed (`is_taken`) and starts its TTL."""
         if order != self.holder:
             return LockResult(OK, False, self.fence(), entry.due_ms - self.batch.clock_ms).as_list()
         if not entry.is_taken:
@@ -242,7 +247,7 @@ def _enter(batch: WriteBatch, op: Enter) -> Result:
     if not is_in_time or (known is not None and not_after_ms <= known.void_ms):
         return EnterRefused(REFUSED, 0 if known is None else known.void_ms).as_list()
     if queue.count and not wait_ms:
-        # Void this attempt, so that a duplicate of the op cannot acquire the lock later.
+        # Mark this attempt as withdrawn, so that a duplicate of the op cannot acquire the lock later.
         queue.write_claim(claim, known, ClaimRecord(0, not_after_ms, 0, not_after_ms + 1))
         return LockResult(OK, False, queue.fence(), 0).as_list()
     if queue.count >= ENTRIES_MAX:
@@ -273,7 +278,7 @@ def _leave(batch: WriteBatch, op: Leave) -> Result:
         return queue.left(ended=True)
     known_void_ms = 0 if known is None else known.void_ms
     if not_after_ms is not None and not_after_ms > known_void_ms and not_after_ms >= batch.clock_ms:
-        # The `Enter` is still in flight, or was refused. Void it in case it arrives after this op.
+        # The `Enter` is still in flight, or was refused. Record the withdrawal in case it arrives later.
         over = 0 if known is None else known.over
         due_ms = max(not_after_ms + 1, 0 if known is None else known.due_ms)
         queue.write_claim(op.claim, known, ClaimRecord(0, not_after_ms, over, due_ms))

@@ -1,5 +1,7 @@
 """Applies the ops by which a shard continues from one copy after losing the majority of its replicas.
 
+The "copy" is the data of the surviving replica that the shard continues from.
+
 Entries that were committed beyond the copy are gone, possibly including one side of a transaction. So the
 shard stays closed (`SETTLING`) until the recovery has examined all shards and decided the open transactions.
 Nothing expires meanwhile, because one shard's transaction records are the evidence of what another has lost.
@@ -24,10 +26,11 @@ def _apply_begin(batch: WriteBatch, op: BeginRecovery) -> Result:
     restoring = batch.restoring
     current = restoring.current
     if current.state == SETTLING:
-        # Keep the clock of the first recovery, which shows how far the data really goes.
+        # A recovery is already running. Keep its stored clock, which shows how recent the surviving data is.
         restoring.write(batch, op.recovery_id, SETTLING, current.clock_ms)
     elif restoring.is_closed:
-        # Data that the running restore saw acknowledged may be lost, so abort the restore.
+        # The shard is being restored from a backup, and may have lost writes that the restore counts as done.
+        # So abort the restore.
         restoring.write(batch, current.restore_id, EMPTYING)
     else:
         restoring.write(batch, op.recovery_id, SETTLING, batch.clock_ms)

@@ -1,4 +1,4 @@
-"""Ops of a shard that continues from one copy after losing the majority of its replicas."""
+"""Ops of a shard that continues from one surviving replica after losing the majority of its replicas."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Settle(BaseOp, frozen=True, tag=SETTLE):
     SPEC = Spec(level=1, result=SettleResult, runs=Runs.ALWAYS)
     recovery_id: RecoveryId
     ops: list[Any]
-    """Each is a `Decide`, or an `Ask` that forces a no."""
+    """Each is a `Decide`, or an `Ask` that makes the shard vote no if it has not voted yet."""
 
     def problem(self) -> str | None:
         if any(checked_among(op, _SETTLING) is None for op in self.ops):

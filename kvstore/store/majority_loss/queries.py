@@ -24,14 +24,14 @@ class TxnRow(Fields):
     txid: bytes
     state: int
     participants: list[tuple[int, int]]
-    """Pairs of shard and `not_after_ms`; empty in state NO."""
+    """Each participating shard with its deadline for the prepare (`not_after_ms`); empty in state NO."""
     detail: Any
     """The `Vote` in state YES, `[branch, revision]` in state COMMITTED, else None."""
 
 
 class TxnPage(Fields):
     copy_clock_ms: int | None
-    """The shard clock that the surviving copy had reached; None unless a recovery has closed the shard."""
+    """The shard's clock as the surviving replica had it; None unless a recovery has closed the shard."""
     rows: list[Packed]
     """Each is a `TxnRow`."""
     has_more: bool

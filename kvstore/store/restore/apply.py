@@ -42,14 +42,15 @@ COMPLETE: Final = 2
 EMPTYING: Final = 3
 """The restore was aborted. The shard stays closed until all its keys are deleted."""
 SETTLING: Final = 4
-"""The shard was recovered from one copy, and is closed until transactions are settled (`majority_loss/`)."""
+"""The shard continues from one surviving replica, and is closed until its open transactions are decided
+(`majority_loss/`)."""
 
 
 class RestoreState(msgspec.Struct, frozen=True, array_like=True):
     restore_id: bytes = b""
     state: int = OPEN
     clock_ms: int = 0
-    """In state SETTLING, the shard clock that the surviving copy had reached."""
+    """In state SETTLING, the shard's clock as the surviving replica had it."""
 
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -5,7 +5,8 @@ its keys and votes, and then a `Decide`. Once every shard has voted yes, the vot
 decision (`decision_of`), so every node that sees them decides alike. A single no aborts the transaction.
 
 A no must be final. A shard refuses a prepare after its `not_after`, a deadline in the shard clock, and stores
-the no until then (pitfall 33). So a transaction id must never be used with two values of `not_after`. A
+the no until then (pitfall 33 in docs/pitfalls.md). So a transaction id must never be used with two values of
+`not_after`. A
 retried request is a new transaction, and learns the outcome of earlier tries from its session.
 
 Apply never waits. A prepare that meets a lock votes no, or returns LOCKED if it has `waits` set.
@@ -124,7 +125,8 @@ def _failure_of(batch: WriteBatch, ops: Iterable[Packed]) -> list[Any] | None:
 
 
 def _is_late(failure: list[Any] | None) -> bool:
-    """Whether a put's lease options are out of date, so that the coordinator must rebuild the transaction."""
+    """Whether a put was refused because its lease information is out of date. The coordinator must then build
+    the transaction again."""
     return failure is not None and BranchFailure(*failure).result[0] == REFUSED
 
 
@@ -233,7 +235,8 @@ def _unreserve_leases(batch: WriteBatch, record: Prepared) -> None:
 
 
 def _refuse(batch: WriteBatch, txid: bytes, not_after_ms: int) -> None:
-    """Makes a no final. After `not_after` no record is needed, because every prepare is refused."""
+    """Stores a no vote, so that a late prepare cannot vote yes. After `not_after` no record is needed,
+    because every prepare is refused anyway."""
     if batch.clock_ms > not_after_ms:
         batch.intents.write(batch, txid, None)
         return

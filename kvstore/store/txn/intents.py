@@ -1,5 +1,8 @@
 """The transaction records of a tablet, and the key locks that follow from them.
 
+A tablet is the database of one replica. The shard clock is the replicated time that log entries carry.
+`not_after` is the deadline in that clock for preparing a transaction.
+
 | record | content |
 |---|---|
 | `p` txid | the transaction's state in this shard: `Prepared`, `Committed` or `Refused` |
@@ -47,7 +50,7 @@ class Prepared(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Committed(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The shard has applied the transaction. The record stays at least until all participants have."""
+    """The shard has applied the transaction. The record stays until all participants have applied it too."""
 
     not_after_ms: int
     since_ms: int
@@ -242,8 +245,8 @@ class Intents:
         return any(op[1] in self.locks if op[0] in KEY_CODES else unpack(op).is_blocked(self) for op in ops)
 
     def holds_up(self, ops: Sequence[Packed]) -> bool:
-        """Whether the leader must keep holding the command back. Unlike `meets`, this also covers
-        prepares."""
+        """Whether the leader must delay proposing the command, because a key that it needs is locked. Unlike
+        `meets`, this also considers the keys of `Prepare` ops."""
         return self.meets(ops) or self.is_blocked(*keys_of(ops))
 
     def locked(self, ops: Sized) -> CommandResult:

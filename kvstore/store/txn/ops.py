@@ -1,5 +1,8 @@
 """Ops of transactions.
 
+The shard clock is the replicated time that log entries carry. `not_after` is the deadline in that clock for
+preparing a transaction. "A no" is a shard's vote to abort.
+
 A branch holds gets, and puts, deletes and incrs without conditions of their own. It writes no key twice.
 """
 
@@ -145,7 +148,7 @@ class Prepare(BaseOp, frozen=True, tag=PREPARE):
         return _lock_sets(self)
 
     def is_blocked(self, intents: Intents) -> bool:
-        """A prepare handles a locked key itself, depending on `waits`."""
+        """Never blocked here: applying a prepare deals with locked keys itself, as `waits` specifies."""
         return False
 
     def problem(self) -> str | None:
@@ -213,7 +216,8 @@ def transaction_of(op: Packed) -> Txn | Prepare | None:
 
 
 def _lock_sets(transaction: Txn | Prepare) -> tuple[list[bytes], list[bytes]]:
-    """Both lists are sorted, because a prepare stores them."""
+    """The keys that are only read, and the keys that are written. Both lists are sorted, because a prepare
+    stores them and all replicas must store the same bytes."""
     read = {key for key, *_ in transaction.compares}
     written: set[bytes] = set()
     for code, key, *_ in (*transaction.then, *transaction.otherwise):
