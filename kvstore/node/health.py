@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from kvstore.node.node import Node
 
 JOIN_S = 10.0
-"""For this long after a start, the node is ready only if all its replicas know a leader. That paces a rolling
-restart. A shard that is leaderless for longer is not this node's problem."""
+"""For this long after a start, the node is ready only if all its replicas know a leader, so that a rolling
+restart waits for it. A shard that is leaderless for longer no longer makes this node unready."""
 OLD_INTENT_S = 3.0
 """Warn of transactions undecided for this long. Resolving one whose coordinator died takes just over 2 s."""
 DETAIL_CHARS_MAX = 500
@@ -100,8 +100,9 @@ class Health:
         return Check("leaders_known", is_ok, f"no leader known for shards {leaderless}", is_warning=is_ok)
 
     def _isolation(self) -> str:
-        """Explain how this node is cut off, or return "". Only voters notice that their leader is gone, so
-        this check uses the replies to heartbeats, which also works with learners or without replicas."""
+        """Explain how this node is cut off from its peers, or return "". The check uses replies to heartbeats
+        instead of Raft's state, because only voters notice that their leader is gone, and this node may have
+        only learners or no replicas."""
         replicas, reached = self._host.replicas, set(self._node.status.reached())
         if replicas:
             led = [each for each in replicas.values() if each.core.leader is not None]
@@ -133,7 +134,7 @@ class Health:
         return "any other machine can impersonate a node here: set `tls: peer` without allow_plain"
 
     def _damage(self) -> str:
-        """Only a warning, because this node forwards requests for these shards to other replicas."""
+        """Describe damaged replicas. Only a warning: requests for their shards go to other replicas."""
         return "; ".join(f"shard {shard}: {why}" for shard, why in self._host.damaged.items())
 
     def _disk_space(self) -> str:
@@ -144,8 +145,9 @@ class Health:
         return f"nearly full: only deletes are accepted ({free >> 20} MiB free, expected {wanted >> 20})"
 
     def _log_disk(self) -> Check:
-        """Fails while the log hangs, because reads at this node would wait for it. A full disk is only a
-        warning as long as no replica is behind, which suggests that all nodes' disks are full."""
+        """Fails while a log write hangs, because reads at this node would wait for it. Exception: if the disk
+        is full and every replica has applied all committed entries, the other nodes' disks are probably full
+        too, so the check only warns."""
         log, config = self._host.log, self._node.config
         busy_s = log.busy_s(self._host.runtime.now())
         detail = f"oldest unsynced write is {busy_s:.1f} s old" if busy_s else ""

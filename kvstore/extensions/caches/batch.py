@@ -23,14 +23,16 @@ class BatchOutcomes(msgspec.Struct):
     held: AnswerBytes
     outcomes: list[Outcome] = []
     epoch: int | None = None
-    """The epoch of the leader that answered last. None if no leader answered."""
+    """The epoch (`kvstore.cache.dedup`) of the last shard leader that answered; None if none answered."""
     replayed: bool | None = None
     """Every shard had applied its part in an earlier attempt. None if no shard was asked."""
 
 
 class BatchRun:
-    """`request` has the accepted ops, and `shards` the shard of each. `refused` has the errors of the other
-    ops, by their position in the whole batch."""
+    """One batch in progress: sends each shard its ops, and collects the outcomes in the batch's order.
+
+    `request` has the accepted ops, and `shards` the shard of each. `refused` has the errors of the other ops,
+    by their position in the whole batch."""
 
     def __init__(
         self,

@@ -40,12 +40,13 @@ log = logging.getLogger(__name__)
 ENTRY_BYTES: Final = 900
 """An upper bound of the memory that an entry needs besides its key and value. A test measures it."""
 REMEMBERED_PUTS: Final = 65_536
-"""The number of puts per epoch that a node remembers to detect duplicates, for all shards together."""
+"""How many recent puts a node remembers in order to detect duplicates. The shards share this number equally,
+and it applies per epoch (`kvstore.cache.dedup`)."""
 SWEEP_S: Final = 1.0
 SWEPT_AT_ONCE: Final = 1000
 """The sweep pauses after visiting this many entries, so that it does not block the event loop."""
 CATCH_UP_S: Final = 1.0
-"""How long a forwarded request waits for this node to receive the definition that its sender already has."""
+"""How long a forwarded request waits if this node has not yet received the cache's latest definition."""
 POLL_S: Final = 0.01
 TERM_PREFIX_BYTES: Final = 12
 
@@ -109,7 +110,7 @@ class Pools:
         self._bytes_max = bytes_max
         self._puts_max = REMEMBERED_PUTS // len(router.shards()) + 1
         self._recent_puts: dict[ShardId, RecentPuts] = {}
-        """For each shard that this node has served as leader, until the sweep finds that the term is over."""
+        """The recent puts of each shard that this node leads or led. The sweep drops those of ended terms."""
         self._ended_terms: set[bytes] = set()
         """The key prefixes of the entries that the next sweep removes."""
         self._is_sweeping = False
@@ -122,7 +123,7 @@ class Pools:
         return self._bytes_max - taken
 
     def _on_change(self, name: str) -> None:
-        """Every write of a cache's document empties the cache."""
+        """Called when a cache's definition is written or deleted. Drops all entries of that cache."""
         self.by_name.pop(name, None)
         if name not in self.copy.active:
             return
@@ -249,7 +250,7 @@ def outcome_of(result: Result | None) -> Outcome:
 
 
 def term_prefix(shard: ShardId, term: int) -> bytes:
-    """Put before the key of each entry, so that a later term cannot find the entry."""
+    """The prefix of every entry's key. It contains the term, so entries of earlier terms are never found."""
     return shard.to_bytes(4, "big") + term.to_bytes(8, "big")
 
 

@@ -1,4 +1,4 @@
-"""The operations on caches. Those on entries are a hot path, so they use callbacks instead of coroutines."""
+"""The operations on caches. Operations on entries are a hot path, so they use callbacks, not coroutines."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ from kvstore.wire.cache_messages import CacheCounts, CachedPut, CacheIdentity, C
 class EntryOutcome(msgspec.Struct, frozen=True):
     outcome: Outcome
     epoch: int
-    """The leader's epoch, which the caller sends along with later puts (`kvstore.cache.dedup`)."""
+    """The leader's current period of duplicate detection (`kvstore.cache.dedup`). The client sends it back
+    with later puts."""
     replayed: bool
 
 
@@ -64,7 +65,7 @@ class Caches:
     def run_batch_then(
         self, context: Context, name: str, ops: Sequence[EntryOp], done: Done[BatchOutcomes]
     ) -> None:
-        """Ops on the same key run in order. An op that is too large fails alone."""
+        """Run a batch of ops. Ops on the same key run in order. An oversized op fails, but the rest run."""
         self.check_count(len(ops))
         byte_count, refused = 0, {}
         for position, op in enumerate(ops):
@@ -82,7 +83,7 @@ class Caches:
             self._with_pool(context, name, start, done)
 
     def check_count(self, count: int) -> None:
-        """A port may call this before it converts the ops of a batch, so that a refusal is quick."""
+        """Refuse a batch with too many ops. A port may call this early, before it converts the ops."""
         self._guard.check_count("the batch", "batch_ops_max", count, "operations")
 
     def _run(self, context: Context, name: str, op: EntryOp, done: Done[EntryOutcome], pool: Pool) -> None:
@@ -132,7 +133,8 @@ class Caches:
     # ---- definitions -----------------------------------------------------------------------------
 
     def _known_pool(self, context: Context, name: str) -> Pool | None:
-        """Authorize the use of a cache. Returns None if the caller has to wait for `_find_pool`."""
+        """Authorize the caller and return the cache's pool. Returns None if this node does not know the cache
+        yet; use `_find_pool` then."""
         context.caller.cache(name)
         pool = self.pools.by_name.get(name)
         return pool if pool is not None and self.pools.copy.is_complete else None
@@ -168,7 +170,8 @@ class Caches:
 
 
 def _identity_of(context: Context) -> CacheIdentity | None:
-    """Only puts need an identity. A repeated delete can only cause a miss."""
+    """The request's session and sequence number, by which the leader detects duplicates. Only puts need them:
+    a repeated delete can at worst cause a miss."""
     found = context.identity
     return None if found is None else CacheIdentity(found.session, found.sequence, found.since_ms)
 

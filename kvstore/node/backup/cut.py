@@ -22,11 +22,11 @@ from kvstore.store.txn.ops import Pause, PauseResult
 from kvstore.types import ShardId
 
 OPEN_S_MAX: Final = 1.0
-"""How long a pause waits for prepared transactions. If some remain, as after a coordinator's crash, the cut
-is tried again later."""
+"""How long to wait for a paused shard's prepared transactions to finish. If some remain, as after a
+coordinator's crash, the cut is tried again later."""
 PAUSE_MS: Final = 3000
-"""Long enough to take all revisions and confirm the pauses. If this node dies, transactions resume after
-it."""
+"""The length of a pause: enough to take all revisions and confirm the pauses. If this node dies, transactions
+resume when the pause expires."""
 LOOK_S: Final = 0.01
 AGAIN_S: Final = 2.0
 
@@ -37,8 +37,9 @@ class CutPoint(NamedTuple):
 
 
 async def cut(router: Router, runtime: Runtime, deadline: float) -> dict[ShardId, CutPoint]:
-    """Raises: Unavailable if transactions were open at every attempt; the router's errors if a shard is
-    down."""
+    """Return the revision and clock at which to back up each shard.
+
+    Raises: Unavailable if transactions were open at every attempt; the router's errors if a shard is down."""
     while True:
         found = await _attempt(router, runtime, deadline)
         if found is not None:

@@ -1,1 +1,1 @@
-"""The identity of a node's data directory, and the founding of a cluster."""
+"""Founds a cluster, and records in each data directory which node and cluster it belongs to."""

@@ -62,8 +62,8 @@ class NodeIdTaken(Fatal):
 
 
 class BootReady(msgspec.Struct, frozen=True):
-    """Work for the caller of `Boot`. `messages` contain only durable state and may be sent at once. Make
-    `persist` durable and then call `Boot.persisted`; until then no further identity is handed out."""
+    """Work for the caller of `Boot`. `messages` contain only durable state and may be sent at once. Write
+    `persist` to disk and then call `Boot.persisted`. Until then, `persist` is None in further results."""
 
     persist: DirectoryIdentity | None
     messages: tuple[tuple[NodeId, BootState], ...]
@@ -92,7 +92,7 @@ class Boot:
     ) -> None:
         assert identity.node in seeds or identity.is_member, "only seeds take part in the first boot"
         self.identity = identity
-        """The identity as it is on disk. A change that is not durable yet is in `_wanted`."""
+        """This seed's Paxos state as it is on disk. A change that is not durable yet is in `_wanted`."""
         self.refusal: NodeIdTaken | None = None
         """Set when this node must not start. The caller then stops the node with this error."""
         self._me = identity.node
@@ -212,9 +212,9 @@ class Boot:
         self._heard[theirs.node] = theirs
         self._heard_at[theirs.node] = self._ticks
         if agreed is not None and agreed.directory_of(self._me) == mine.directory:
-            # All seeds accepted the member's proposal, so it replaces any later one that needs this member
-            # and thus cannot win. But a later proposal that lists a different directory for the sender may
-            # have won.
+            # All seeds accepted the member's proposal. Adopt it even if we have accepted a later one: that
+            # one cannot win, because it needs this member, and members accept nothing. The exception is a
+            # later proposal that lists another directory for the sender, which may have won.
             later = mine.accepted
             if later is not None and (
                 later.cluster_id == agreed.cluster_id or later.directory_of(theirs.node) == theirs.directory
@@ -316,8 +316,9 @@ class Boot:
         self._want(self._accept(replace(self.identity, stage=PROPOSED), proposal))
 
     def _accept(self, mine: DirectoryIdentity, proposal: Proposal) -> DirectoryIdentity:
-        """Return `mine` with the proposal accepted and the minimum feature level raised to match. The level
-        is capped at what this release supports; the lowest seed notices that and proposes a lower level."""
+        """Return `mine` with the proposal accepted and the minimum feature level raised to the proposal's. If
+        this release does not support that level, we accept the highest level it does support. The lowest seed
+        sees the difference and proposes again with a lower level."""
         level = min(proposal.level, self._supported)
         version = max(mine.version, VERSION + level)
         return replace(mine, version=version, accepted=replace(proposal, level=level))

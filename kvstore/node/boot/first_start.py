@@ -1,8 +1,8 @@
 """Saves the state that the next start depends on, before any replica sends a message.
 
-The identity file receives the members' addresses, the founding settings and `timeouts.election_ms_min`. For
-that long after hearing a leader, this node promises not to vote for another. The promise outlasts a restart:
-if the setting was lowered, the node first waits for the old duration.
+The file `identity` receives the members' addresses, the founding settings and `timeouts.election_ms_min`. For
+that long after hearing a leader, this node promises not to vote for another node. The promise must survive a
+restart, so if the setting was lowered, the node waits for the old duration before it starts.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ log = logging.getLogger(__name__)
 
 
 class StartupState:
-    """Saves that state. `written` is the configuration in the file, and `effective` is the one in use."""
+    """Keeps the file `identity` up to date. `written` is the configuration as in cluster.yaml; `effective` is
+    the same with the values that were fixed when the cluster was founded."""
 
     def __init__(
         self,

@@ -58,10 +58,11 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, array_like=True):
     """The founding proposal, with the cluster id and the shards' first voters. Set from stage PROPOSED on."""
     addresses: tuple[NodeAddress, ...] = ()
     founded: dict[str, str] = {}
-    """The settings at the founding (`agreed_facts`), as text. Empty if an older release founded the cluster
-    and the node has not started with the founding settings since."""
+    """The settings with which the cluster was founded (`agreed_facts`), as text. Older releases did not
+    record them; the field then stays empty until the node starts with exactly those settings."""
     election_ms: Annotated[int, Meta(ge=0)] = 0
-    """The `timeouts.election_ms_min` for which this node may have promised not to vote. 0 if unknown."""
+    """The `timeouts.election_ms_min` of the last run. After hearing a leader, the node promised not to vote
+    for that long, and a restart must keep the promise. 0 if unknown."""
 
     @property
     def is_member(self) -> bool:
@@ -160,11 +161,13 @@ class DataDirectory:
         supported: int = SUPPORTED,
         config_file: str = "cluster.yaml",
     ) -> DataDirectory:
-        """Lock the directory and check that it belongs to this node and cluster. An empty directory gets an
-        identity, and an unused one is taken over. `config_file` appears only in error messages.
+        """Lock the directory and check that it belongs to this node and cluster. An empty directory gets a
+        new `identity` file, and one that never took part in a cluster is reassigned to this node.
+        `config_file` appears only in error messages.
 
         Raises:
-            DirectoryRefused: in use, another cluster's or node's, removed, or not empty without identity.
+            DirectoryRefused: the directory is locked, belongs to another cluster or node or to a removed
+            node, or has files but no `identity`.
             Corrupt: the identity file is damaged."""
         files.mkdirs(path)
         try:

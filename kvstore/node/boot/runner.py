@@ -23,9 +23,12 @@ TICK_S: Final = 0.2
 
 
 class BootRunner:
-    """Calls `on_member` once membership is durable, directly from `start` if the node was a member already.
+    """Does the I/O for a `Boot`.
+
+    Calls `on_member` once membership is durable, directly from `start` if the node was a member already.
     Calls `on_fatal` instead if the cluster refuses the node or the disk fails. `prepare(identity, go_on)`
-    must persist anything that has to be on disk before `identity`, and then call `go_on`."""
+    runs before each write of the file `identity`: it must persist whatever has to be on disk first, and then
+    call `go_on`."""
 
     def __init__(
         self,

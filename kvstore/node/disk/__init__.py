@@ -1,1 +1,1 @@
-"""Manages a node's disk: opens and flushes tablets, reclaims log segments and monitors free space."""
+"""Manages a node's disk: the replicas' databases (tablets), the log segments and the free space."""

@@ -1,13 +1,14 @@
-"""Maps replicas to their tablet directories, and opens or creates the tablets.
+"""Opens and creates tablets. A tablet is the database of one replica, in a directory of its own.
 
-    DIR/identity     the node's identity (`boot/identity.py`)
+    DIR/identity     which node and cluster the directory belongs to (`boot/identity.py`)
     DIR/wal/         the log (`kvstore.wal`)
     DIR/tablets/     one directory per replica
     DIR/snapshots/   checkpoints being sent; emptied at each start
 
 The log decides which directory is a replica's tablet: the one in its newest `snapshot-installed` record, or
 else in its `shard-created` record. A crash between creating a directory and writing its record leaves debris,
-which this module removes (pitfall 36).
+which this module removes (pitfall 36). A replica's *incarnation* is a number that distinguishes it from
+earlier replicas of the same shard.
 """
 
 from __future__ import annotations
@@ -91,7 +92,8 @@ class Tablets:
             self._check_kind(path)
 
     def _check_kind(self, path: str) -> None:
-        """Refuse a tablet or fetched snapshot from a different storage engine, where it would look empty."""
+        """Refuse a tablet or snapshot that another storage engine wrote. To our engine it would look
+        empty."""
         kinds, mine = kinds_of(self._files, path), self._engines.kind
         if kinds and mine not in kinds:
             raise DirectoryRefused(

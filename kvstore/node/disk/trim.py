@@ -21,7 +21,8 @@ from kvstore.wal import Wal
 class TrimSettings(msgspec.Struct, frozen=True):
     interval_s: float = 10.0
     burst_records_min: int = 30_000
-    """Records per interval that make a burst. Log bytes would mislead: a small entry can expire many keys."""
+    """Writing this many records in one interval counts as a burst. Records are counted instead of log bytes,
+    because one small log entry can expire many keys."""
     quiet_records_max: int = 1_500
     memory_log_bytes_max: int = MIB
     """Bytes of log that stay in memory after a trim, summed over all shards."""
@@ -71,8 +72,9 @@ class Trim:
         self.start()
 
     def _is_quiet(self, written: int) -> bool:
-        """Whether few records were written and all peers are reachable: after a trim, an absent peer would
-        need snapshots. `written` can be negative if a replica was removed or replaced."""
+        """Whether few records were written and all peers are reachable. A trim drops log entries, so an
+        unreachable peer would need snapshots to catch up. `written` can be negative if a replica was removed
+        or replaced."""
         return 0 <= written <= self.settings.quiet_records_max and {*self._host.peers} <= {*self._reached()}
 
     def _flush(self) -> None:

@@ -1,7 +1,8 @@
-"""Terminates the process if a log write hangs. It uses a thread, because small syncs run on the event loop.
+"""Terminates the process if a log write hangs.
 
-While the loop hangs, the node acknowledges nothing and its peers elect other leaders. Exiting lets a
-supervisor restart the node (pitfall 22).
+Small syncs run on the event loop, so a hanging disk can block the loop, and the check needs its own thread.
+Meanwhile the node acknowledges nothing and its peers elect other leaders. Exiting lets a supervisor restart
+the node (pitfall 22).
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ def watch_log(busy_s: Callable[[], float], limit_s: float, period_s: float = 1.0
     stall = StallDetector(limit_s, period_s)
 
     def watch() -> None:
-        # `time.sleep` fails under libfaketime, which tests use to shift the wall clock.
+        # Wait on an event, because `time.sleep` fails under libfaketime, which tests use to shift the clock.
         while not never.wait(period_s):
             seconds = busy_s()
             if stall.is_over(seconds):

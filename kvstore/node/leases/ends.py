@@ -1,7 +1,9 @@
-"""Deletes the keys of ended leases in the background. The leader of each home shard drives this.
+"""Deletes the keys of expired and revoked leases in the background.
 
-The home's tablet lists the ended generations and their remaining shards, so a new leader continues the work.
-The ops are idempotent. Keys are deleted in slices, and an unreachable shard delays only its own keys.
+A lease is stored in one shard, its *home*, but its keys may be in any shard. A *generation* is one life of a
+lease id, from grant to end. The home shard stores the ended generations and the shards that may still have
+their keys. Its leader sends the deletions, so a new leader continues the work. The ops are idempotent. Keys
+are deleted a few at a time, and an unreachable shard delays only its own keys.
 """
 
 from __future__ import annotations
@@ -28,11 +30,11 @@ NODE_KEYS: Final = 100
 """The number of keys whose deletion this node requests per tick, over all shards."""
 SLICE_MIN: Final = 20
 GENERATIONS_MAX: Final = 100
-"""The number of ended generations that one round handles."""
+"""The maximum number of ended generations that one call of `_delete_slice` handles."""
 DEADLINE_S: Final = 2.0
 SKIP_S: Final = 2.0
 REVOKER_S: Final = 1.0
-"""For this long after a revoke, deleting the keys is left to the revoke request."""
+"""For this long after a revoke, this module leaves the keys alone: the revoke request deletes them itself."""
 BACK_OFF_S: Final = 0.1
 BACK_OFF_MAX_S: Final = 1.6
 
@@ -41,7 +43,7 @@ class _Home(msgspec.Struct):
     """Progress on one home shard, while its replica here is the leader."""
 
     after: int = 0
-    """The current pass has covered the generations up to this one."""
+    """Paging cursor: the next query lists the generations after this one. 0 starts from the beginning."""
     is_busy: bool = False
     until: float = 0.0
     back_off_s: float = 0.0
@@ -58,7 +60,7 @@ class LeaseEnds:
         """For each shard that did not answer, the time until which it is skipped."""
 
     def sweep(self) -> None:
-        """Called on each tick. Starts a round for every home shard led here that has ended leases."""
+        """Called on each tick. Starts deleting for every home shard that is led here and has ended leases."""
         now = self._host.runtime.now()
         open_homes = []
         for shard, replica in self._host.replicas.items():
@@ -84,7 +86,7 @@ class LeaseEnds:
         home.until = self._host.runtime.now() + home.back_off_s
 
     async def _delete_slice(self, replica: Replica, home: _Home, room: int, now: float) -> int:
-        """Runs one round. Returns the number of deleted keys plus finished generations."""
+        """Deletes about `room` keys. Returns the number of deleted keys plus finished generations."""
         rows = [EndedRow(*row) for row in replica.machine.query(["lease_ends", home.after, GENERATIONS_MAX])]
         home.after = rows[-1].generation if len(rows) == GENERATIONS_MAX else 0
         by_shard: dict[ShardId, list[EndedGeneration]] = {}

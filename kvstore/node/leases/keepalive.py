@@ -1,12 +1,16 @@
 """The node's side of leases: attaching keys, renewing in batches, and deleting the keys after a revoke.
 
-A lease's home is the shard of the key `_leases/ID`. To attach a key of another shard, that shard is first
-registered at the home shard. The put then carries the generation and a `not_after`. The `not_after` counts
-from a clock of the key's shard that was read BEFORE the home shard confirmed the lease. So it is at most
-`HORIZON_MS` after the lease's end, however long this node is suspended in between.
+A lease is stored in its *home* shard, the shard of the key `_leases/ID`. A lease id can be granted again
+after it has ended; each such life is a *generation*.
 
-Renewals from one pass of the event loop are batched into one query and at most one command per shard. A
-renewal that would barely move the deadline is answered from the query.
+Before a key of another shard is attached, that shard is registered at the home shard, so that the key is
+deleted when the lease ends. The put then carries the generation and a deadline, `lease_until_ms`, after which
+the key's shard refuses it. The deadline is `HORIZON_MS` after a reading of that shard's clock, taken BEFORE
+the home shard confirmed the lease. So however long this node is suspended, the put cannot apply more than
+`HORIZON_MS` after the lease has ended.
+
+Renewals that arrive in the same iteration of the event loop are batched into one query and at most one
+command per shard. A renewal that would barely extend the lease is answered from the query, without a write.
 """
 
 from __future__ import annotations
@@ -45,8 +49,8 @@ HOME_PREFIX: Final = b"_leases/"
 """Prefixed to a lease id to find its home shard. No key with this prefix is stored."""
 HORIZON_MS: Final = 10_000
 ATTACHMENTS_MAX: Final = 20
-"""The maximum tries of a put with a lease. Each refusal brings a newer clock or generation, so more than two
-are rare."""
+"""How often a put with a lease is tried. A put that is refused for an outdated deadline or generation is
+tried again with fresh values, so more than two tries are rare."""
 RENEWALS_PER_COMMAND: Final = 2_000
 SLICE: Final = 100
 """Keys per shard that the revoke request deletes. The rest are deleted in the background."""
@@ -201,7 +205,7 @@ class Leases:
     async def _delete_slice(
         self, home: ShardId, shard: ShardId, generations: list[EndedGeneration], deadline: float
     ) -> None:
-        """Deletes one slice of keys. The background task in `ends.py` handles the rest, and any failure."""
+        """Deletes up to `SLICE` keys. The background task in `ends.py` handles the rest, and any failure."""
         try:
             await delete_keys(self._router, home, shard, generations, SLICE, deadline)
         except KvError:

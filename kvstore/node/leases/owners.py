@@ -1,4 +1,8 @@
-"""With authentication on, a lease belongs to its creator. One created earlier belongs to its first user."""
+"""Looks up and assigns the owners of leases.
+
+With authentication on, a lease belongs to the user that created it. A lease created while authentication was
+off belongs to the first user that uses it.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""Reports, promotes and sets aside this node's copies of shards that have lost their majority.
+"""Reports, promotes and sets aside this node's *copies*: its surviving replicas of shards without a majority.
 
-The *heir* of a shard is a new incarnation that is the only member of its group. Its tablet is built beside
-the old one from a checkpoint, the rest of the log, and two new entries that close the shard and make the heir
-its only voter. One batch in the node's log then replaces the old replica by the heir, so a crash leaves
-exactly one of the two.
+One copy becomes the shard's *heir*, a replica with a new id that is the only member of its Raft group. The
+heir's database (tablet) is built beside the old one from a checkpoint, the rest of the log, and two new
+entries that close the shard to clients and make the heir its only voter. One batch in the node's log then
+replaces the old replica by the heir, so a crash leaves exactly one of the two.
 
 The other nodes write their copies, with the rest of the log applied, to `DIR/aside` for the operator. Their
 replicas are then removed like any replica that has left its group (`moves/orphans.py`).
@@ -106,8 +106,8 @@ class Copies:
     def take(
         self, nodes: Sequence[NodeId], shard: ShardId, heir: ReplicaId, revision: int, deadline: float
     ) -> Promise[list[None]]:
-        """Sends `TakeCopy` to the nodes. Fails with Unavailable or OutcomeUnknown; repeating the call is
-        safe."""
+        """Orders the node of `heir` to promote its copy, and any other of `nodes` to set its copy aside.
+        Fails with Unavailable or OutcomeUnknown; repeating the call is safe."""
         return gather([self._take(node, shard, heir, revision, deadline) for node in nodes])
 
     def _take(

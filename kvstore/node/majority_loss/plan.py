@@ -1,7 +1,8 @@
-"""Pure functions that find the shards without a majority, and choose the copy that each continues from.
+"""Pure functions that find the shards without a majority, and choose the replica that each continues from.
 
-The copy with the most up-to-date log wins, by Raft's rule for votes, so it has every entry that another copy
-knows to be committed. Entries that only the lost replicas had are gone, and their number is unknown.
+A surviving replica is called a *copy*. The copy with the most up-to-date log wins, by Raft's rule for votes,
+so it has every entry that another copy knows to be committed. Entries that only the lost replicas had are
+gone, and their number is unknown.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ from kvstore.types import Incarnation, NodeId, ReplicaId, ShardId, incarnation_o
 from kvstore.wire.peer import ReplicaCopy
 
 UNKNOWN_MAX: Final = 1000
-"""The heir's incarnation skips this many numbers, which the lost replicas may have issued unseen."""
+"""Replica ids contain a counter, the incarnation. The recovered replica skips this many values, because a
+lost leader may have used some that no survivor has seen."""
 
 
 class Loss(NamedTuple):
@@ -35,7 +37,8 @@ class Loss(NamedTuple):
 
 
 def losses(shards: Iterable[ShardId], copies: Mapping[NodeId, Sequence[ReplicaCopy]]) -> list[Loss]:
-    """`copies` must cover every node that will ever run again."""
+    """Returns the shards that have lost their majority. `copies` must cover every node that will run
+    again."""
     held: dict[ShardId, list[ReplicaCopy]] = {}
     for each in (copy for node in sorted(copies) for copy in copies[node]):
         held.setdefault(each.shard, []).append(each)
@@ -63,7 +66,8 @@ def _has_majority(voters: Sequence[ReplicaId], living: Collection[ReplicaId]) ->
 def desired_nodes_without(
     homes: Sequence[NodeId], dead: Collection[NodeId], loss: Loss | None
 ) -> tuple[NodeId, ...]:
-    """The shard's desired nodes without the dead ones, and with the heir's node."""
+    """The shard's desired nodes without the dead ones, and with the node whose copy the shard continues
+    from."""
     left = tuple(node for node in homes if node not in dead)
     if loss is None or loss.copy is None:
         return left

@@ -1,8 +1,9 @@
 """Recovers all shards that have lost their majority, in three steps after `plan`:
 
 1. `take` recovers the meta shard and removes the dead nodes for good. Then every other lost shard continues
-from one copy, closed to clients.
-2. `settle` decides the transactions across shards, and reports the torn ones.
+from one surviving replica (a *copy*), but stays closed to clients.
+2. `settle` decides the transactions across shards, and reports the *torn* ones: committed in some shards and
+lost in others.
 3. `open` lets the shards serve again.
 
 Progress is stored only in the shards, so after any crash the steps can be repeated from any node.
@@ -72,7 +73,7 @@ class TornKeys(NamedTuple):
 
 
 class Recovery:
-    """`shards` excludes the meta shard."""
+    """Runs the steps of a recovery. `shards` lists all shards except the meta shard."""
 
     def __init__(
         self,
@@ -178,8 +179,8 @@ class Recovery:
         await self._router.read(shard, ("restore",), "linearizable", deadline)
 
     async def _remove(self, node: NodeId, deadline: float) -> None:
-        """Marks the node as removed, which locks it out: old replicas could otherwise form a second
-        majority."""
+        """Marks the node as removed, which locks it out. If it came back, its old replicas could otherwise
+        form a second majority."""
 
         def wanted(held: bytes | None) -> bytes | None:
             record = self._map.nodes[node] if held is None else decode_node(held)

@@ -3,10 +3,11 @@
 If any shard has committed a transaction, all shards that have it prepared commit too. If all have it
 prepared, the votes decide. Otherwise it is aborted.
 
-A shard that does not know a transaction which another shard has committed has either lost it, or finished and
-deleted it. The clock of the surviving copy shows which, because a shard prepares only until `not_after`. A
-copy whose clock is past `not_after` had the prepare, so it must have finished the transaction. A copy with an
-earlier clock has lost its part for good, and the transaction is *torn*.
+Suppose one shard has committed a transaction and another has no record of it. The second shard either lost
+the record, or finished the transaction and deleted the record. The clock of its surviving replica shows
+which, because each shard must prepare before a deadline in its own clock, `not_after`. If the clock is past
+`not_after`, the replica had the prepare, so it must have finished the transaction. If the clock is earlier,
+the shard has lost its part for good, and the transaction is *torn*.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ class Ledger(NamedTuple):
     """The transactions that one shard knows."""
 
     clock_ms: int
-    """The shard's clock or, if the shard was recovered, the clock that the surviving copy had reached."""
+    """The shard's clock or, if the shard was recovered, the clock that its surviving replica had reached."""
     is_recovered: bool
     known: dict[bytes, Known]
 
@@ -49,7 +50,8 @@ class Torn(NamedTuple):
 
 class Settlement(NamedTuple):
     ops: dict[ShardId, list[Decide | Ask]]
-    """Ops for the recovered shards. In the other shards the resolver does the work."""
+    """Ops for the recovered shards. The other shards finish their transactions as usual
+    (`txn/resolver.py`)."""
     torn: list[Torn]
 
 
@@ -66,7 +68,8 @@ class _Transaction:
         return [shard for shard, each in self.known.items() if each is not None and each.state == state]
 
     def absent(self, *, is_past: bool) -> list[ShardId]:
-        """The shards without a record of the transaction whose clock is, or is not, past its `not_after`."""
+        """The shards that have no record of the transaction. `is_past` selects those whose clock has passed
+        their `not_after`, or else those that could still prepare."""
         return [
             shard
             for shard, each in self.known.items()
@@ -78,8 +81,9 @@ class _Transaction:
 
 
 def questions(ledgers: Ledgers) -> Iterator[tuple[ShardId, Ask]]:
-    """Yields forced asks for healthy shards that could still prepare a transaction which a recovered shard is
-    about to abort. The caller must send them and enter the answers in the ledgers before `settle`."""
+    """Yields ops that make a healthy shard vote no unless it has voted already. They are needed where a
+    recovered shard is about to abort a transaction that the healthy shard could still prepare. The caller
+    must send them and enter the answers in the ledgers before `settle`."""
     for each in _reaching_into_recovered(ledgers):
         if each.in_state(YES) and not each.in_state(COMMITTED):
             for shard in each.absent(is_past=False):
@@ -88,7 +92,8 @@ def questions(ledgers: Ledgers) -> Iterator[tuple[ShardId, Ask]]:
 
 
 def settle(ledgers: Ledgers) -> Settlement:
-    """`ledgers` must cover all shards, and the recovered shards must not change meanwhile."""
+    """Decides every transaction that involves a recovered shard. `ledgers` must cover all shards, and the
+    recovered shards must not change meanwhile."""
     found = Settlement({}, [])
     for each in _reaching_into_recovered(ledgers):
         prepared = [shard for shard in each.in_state(YES) if ledgers[shard].is_recovered]
@@ -117,7 +122,7 @@ def _reaching_into_recovered(ledgers: Ledgers) -> Iterator[_Transaction]:
 def _decide(each: _Transaction, torn: list[Torn]) -> Decide:
     done = {shard: each.ledgers[shard].known[each.txid].detail for shard in each.in_state(COMMITTED)}
     if done:
-        # If another shard has committed, a no can only date from after the loss.
+        # Another shard has committed, so all voted yes. A shard that now says no has lost its yes vote.
         lost = sorted((*each.absent(is_past=False), *each.in_state(NO)))
         if lost:
             torn.append(Torn(each.txid, {shard: revision for shard, (_, revision) in done.items()}, lost))

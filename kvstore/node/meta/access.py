@@ -106,8 +106,8 @@ class Access:
     # ---- authentication --------------------------------------------------------------------------
 
     def caller(self, credentials: Credentials, *, is_final: bool = False) -> Caller | None:
-        """The caller with these credentials, or None if the copy must be refreshed first. With `is_final`,
-        credentials that the copy lacks give an anonymous caller."""
+        """The caller with these credentials, or None if this node's copy of the users must be refreshed
+        first. With `is_final`, unknown credentials give an anonymous caller instead of None."""
         if self.is_open:
             return UNRESTRICTED
         known = self.callers.get(credentials)
@@ -237,7 +237,8 @@ class Access:
     # ---- changes ---------------------------------------------------------------------------------
 
     async def change(self, update: Callable[[Directory], Directory], deadline: float) -> Directory:
-        """Replace the cluster's directory by `update(directory)`. After a conflict `update` is called again.
+        """Replace the cluster's users and roles by `update(current)`. If another writer came in between,
+        `update` is called again.
 
         Raises: the errors of `update`; Unsupported, at too low a feature level; KvError, if the meta shard
         does not answer."""
@@ -260,7 +261,8 @@ class Access:
         await sleep(self._runtime, IN_FORCE_S)
 
     def check_peers(self) -> None:
-        """Requests between nodes bypass authorization, so turning it on requires authenticated peers.
+        """Check that authentication may be turned on. Requests between nodes bypass authorization, so all
+        nodes must authenticate their peers.
 
         Raises: AccessRefused, if some node accepts unauthenticated peers."""
         cluster_map = self._map

@@ -45,7 +45,7 @@ class RefusalGroup(msgspec.Struct):
 
 
 class RefusalRow(msgspec.Struct, frozen=True):
-    """`missing` is the grant that the latest of these requests lacked."""
+    """One group as `GET /v1/auth` shows it. `missing` is the grant that its latest request lacked."""
 
     user: str | None
     address: str = msgspec.field(name="from")

@@ -47,7 +47,8 @@ CHECK_S: Final = 1.0
 IDLE_CHECK_S: Final = 5.0
 """Interval between checks while there is nothing to do."""
 GAP_S: Final = 10.0
-"""Most silence counted per check. A longer gap means that this node was suspended, not that others failed."""
+"""At most this much time between two checks is added to a node's silence. A longer gap means that this node
+was suspended, not that the other node failed."""
 WRITE_S: Final = 5.0
 WAITING_SHOWN: Final = 3
 

@@ -126,7 +126,7 @@ def founders(config: Config, identity: DirectoryIdentity) -> dict[NodeId, NodeRe
 
 
 class ClusterMap:
-    """The records in memory. They change between turns of the loop; `on_change` callbacks run afterwards."""
+    """The records in memory. `take` updates them all at once, and then runs the `on_change` callbacks."""
 
     def __init__(self, founders: Mapping[NodeId, NodeRecord], settings: ClusterSettings) -> None:
         self.nodes: dict[NodeId, NodeRecord] = dict(founders)

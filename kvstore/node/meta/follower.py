@@ -30,7 +30,8 @@ log = logging.getLogger(__name__)
 FILE: Final = "members"
 MAGIC: Final = b"KVMB"
 POLL_S: Final = 5.0
-"""Polling interval. It is needed because the local replica can be added or removed without any apply."""
+"""Polling interval. Waiting for the next apply is not enough, because this node can gain or lose its replica
+of the meta shard without one."""
 RETRY_S: Final = 0.5
 ANSWER_S: Final = 5.0
 

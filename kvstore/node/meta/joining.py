@@ -144,7 +144,8 @@ def enter(
     config = parse_config(text, file=path)
     files.write_atomic(path, text.encode())
     files.write_atomic(join(directory.path, follower.FILE), known.members)
-    # Create the log before the identity records membership: a member without a log counts as having lost it.
+    # Create the log before the file `identity` says "member". After a crash in between, a member without a
+    # log would refuse to start, assuming that its log was lost.
     wal, _ = Wal.open(files, join(directory.path, "wal"), wal_settings(config), directory.identity.directory)
     wal.close()
     directory.save_with(

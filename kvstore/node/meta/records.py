@@ -23,7 +23,8 @@ from kvstore.types import META_SHARD, NodeId
 log = logging.getLogger(__name__)
 
 WRITE_S = 2.0
-"""Timeout of one announcement. It is short: replies to a starting node are lost until its peers connect."""
+"""Timeout of one attempt of `announce`. It is short so that the retry comes soon: replies to a starting node
+are lost until its peers have connected."""
 RETRY_S = 0.5
 
 

@@ -120,8 +120,9 @@ class Upgrade:
             )
 
     def raise_min_level(self, level: int, go_on: Callable[[], None]) -> None:
-        """Lock out releases below `level`, then call `go_on`. Skipped before the node is a member, when the
-        first boot sets the minimum level (`boot/agreement.py`)."""
+        """Record on disk that releases below `level` must not use this data directory, then call `go_on`.
+        Records nothing if this release does not support `level`, or if the node is not a member yet: the
+        first boot sets the minimum itself (`boot/agreement.py`)."""
         if not self._is_started or level > self._features.supported:
             go_on()
             return

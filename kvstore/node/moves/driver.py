@@ -29,7 +29,7 @@ CHECK_S: Final = 0.5
 HEARD_S: Final = 0.5
 """A learner silent for longer is not keeping pace. A healthy learner answers several times in this period."""
 NOTICED_S: Final = 5.0
-"""How long a replica counts as damaged after a quarantine notice. Notices are repeated every second."""
+"""How long a replica counts as damaged after its node has reported it so. The report repeats every second."""
 LEARNER_TIMEOUT_S: Final = 60.0
 """A learner that is silent for this long, although its node is connected, is replaced."""
 HAND_OVER_S: Final = 5.0
@@ -79,7 +79,7 @@ class Moves:
         self._host.runtime.call_later(CHECK_S, self._check)
 
     def _is_adding(self, replica: Replica) -> bool:
-        """Whether the shard counts against ADDING_MAX, which requires a learner on a connected node."""
+        """Whether the shard has a learner on a connected node, and so counts against ADDING_MAX."""
         return any(self.is_connected(node_of(each)) for each in replica.core.configuration.learners)
 
     def _forget_old(self, led: list[Replica]) -> None:
@@ -198,7 +198,8 @@ class Moves:
         core, learner = replica.core, message.replica
         is_coming = learner in core.configuration.learners and core.progress[learner].match == 0
         older = [each for each in incarnations(core.configuration, node) if each != learner]
-        # If the older replica is no longer a voter, wait: it will be destroyed and the learner created.
+        # Cancel only while the older replica is a voter. Otherwise it is about to be destroyed, and the node
+        # will then accept the learner.
         if is_coming and any(each in core.configuration.voters for each in older):
             log.warning("shard=%d replica=%s is not needed: its node is healthy", replica.shard, learner)
             try:

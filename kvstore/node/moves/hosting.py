@@ -1,10 +1,12 @@
 """Creates and destroys replicas on this node when a shard's leader orders it.
 
+Each new replica of a shard has a higher *incarnation* number, and its own database (*tablet*).
+
 1. `CreateReplica`: the leader has committed a learner on this node. The creation is logged before the replica
-   is hosted. The replica starts without a configuration, so it cannot campaign.
+is hosted. The replica starts without a configuration, so it cannot campaign.
 2. `DestroyReplica`: this incarnation is no longer a member (`orphans.py`). A tombstone is logged, and then
-   the tablet is removed. The tombstone outlives all other records of the replica, so neither a late message
-   nor the founding plan can recreate the replica.
+the tablet is removed. The tombstone outlives all other records of the replica, so neither a late message nor
+the founding plan can recreate the replica.
 
 After a crash, both continue from the log records, because the messages are repeated.
 """
@@ -72,7 +74,7 @@ class Hosting:
             log.info("shard=%d replica=%s exists here: %s is refused", shard, hosted.me, message.replica)
             self._host.send_control(node, peer.CreateRefused(shard, message.replica))
             if self._host.features.may_move:
-                # The existing replica may be an orphan. The leader that sent this order can decide that.
+                # The existing replica may have been removed from the shard without noticing. Ask the leader.
                 self._host.send_control(node, peer.MembershipQuestion(shard, hosted.me))
         elif incarnation > self._quarantine.newest(shard) and shard not in self._creating:
             self._create(shard, incarnation)
@@ -129,8 +131,8 @@ class Hosting:
             return
         hosted = self._host.replicas.get(message.shard)
         if not self._host.features.may_move and (hosted is None or hosted.incarnation <= key[1]):
-            # At this feature level the leader may have skipped the proof in `orphans.py`, so obey it only if
-            # a newer incarnation is hosted here.
+            # At this feature level the leader may run an old release, which does not confirm the removal
+            # first (`orphans.py`). So obey only if a newer incarnation is hosted here.
             return
         if hosted is not None and hosted.incarnation == key[1]:
             self._end_copies(message.shard)
@@ -157,5 +159,6 @@ class Hosting:
             if error is not None:
                 log.warning("tablet of shard=%d %s could not be removed: %s", shard, incarnation, error)
 
-        # Flushes and checkpoints run in the same thread lane, so none of them can still be using the machine.
+        # Flushes and checkpoints run one at a time in the same thread ("store"), so all of them have finished
+        # before this closes the state machine.
         self._host.runtime.in_thread(work, done, lane="store")

@@ -1,8 +1,8 @@
 """Finds orphans, replicas that are no longer members of their shard, and has them destroyed.
 
-A replica that hears from no leader asks the shard's nodes whether it is still a member. A quarantine notice
-counts as the same question. Silence or an outdated cluster map never destroys a replica. Only the shard's
-leader orders that, for a specific incarnation, and only if
+A replica that hears from no leader asks the shard's nodes whether it is still a member. A node's report that
+its replica is damaged counts as the same question. Silence or an outdated cluster map never destroys a
+replica. Only the shard's leader orders that, for a specific replica id, and only if
 
 1. the leader's configuration is not joint and does not include the replica, and
 2. an entry that the leader proposed after the question, under that configuration, has been committed.
@@ -42,7 +42,8 @@ class Orphans:
         self._desired_nodes_of = desired_nodes_of
         self._asked = 0
         self._proving: set[ShardId] = set()
-        """Shards whose proving entry is uncommitted. Further questions are dropped; senders repeat them."""
+        """Shards that are waiting for the entry of step 2 above to commit. Further questions about them are
+        dropped; the senders repeat them."""
         host.register({peer.MembershipQuestion: self._on_question})
 
     def start(self) -> None:

@@ -1,7 +1,8 @@
-"""Handles rebuild requests: a lost replica is replaced by a new incarnation on the same node.
+"""Handles rebuild requests: a lost replica is replaced by a new, empty one on the same node.
 
 The request only adds the learner; `driver.py` continues as for any move. This module also receives quarantine
-notices, after which the leader no longer counts the damaged replica's acknowledgements.
+notices, by which a node reports a damaged replica. The leader then stops counting that replica's
+acknowledgements.
 """
 
 from __future__ import annotations

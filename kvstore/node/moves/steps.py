@@ -45,7 +45,8 @@ class PeerView(Protocol):
 
 
 def incarnations(configuration: Configuration, node: NodeId) -> list[ReplicaId]:
-    """Return the shard's members on `node`, the oldest incarnation first."""
+    """Return the shard's members on `node`, oldest first. A replica id consists of the node and an
+    *incarnation*, a number that grows with each new replica of the shard."""
     mine = [member for member in configuration.members() if node_of(member) == node]
     return sorted(mine, key=incarnation_of)
 
