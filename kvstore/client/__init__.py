@@ -1,5 +1,7 @@
 """Python clients of a cluster: `AsyncClient` on asyncio, and `Client`, which blocks.
 
+Internally a call is a *plan*: a generator that yields I/O requests, which the client's *driver* performs.
+
     from kvstore.client import AsyncClient
 
     async with AsyncClient("127.0.0.1:7401", "127.0.0.1:7402", timeout=2.0) as kv:
@@ -134,7 +136,8 @@ _LAZY = {
     "results": ("DeleteResult", "IncrResult", "Leader", "LeaseInfo", "PutResult"),
     "transactions": ("Committed", "Compare", "when"),
 }
-"""The names that are imported on first use, by module. There, `AsyncHeld` is called `Held`, and so on."""
+"""The names that are imported on first use, by module. Inside the `aio` modules the classes have no `Async`
+prefix (`AsyncHeld` is `Held`), except for `AsyncClient`."""
 
 if not TYPE_CHECKING:  # otherwise a type checker would accept any name, even a misspelt one
 

@@ -1,4 +1,7 @@
-"""Builds the `ApiCall` of reads, range operations and raw requests. Operations on one key are in `op`."""
+"""Builds the HTTP request and response decoder (`ApiCall`) for reads, range operations and raw requests.
+
+Writes of a single key are in `op.py`.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,8 @@ class Page(NamedTuple):
     next: str | None
     """The cursor of the next page; None on the last page."""
     pos: str | None = None
-    """The position from which a watch sees every change that is newer than the scan."""
+    """An opaque position in the store's history. A watch that starts there sees every change after the
+    scan."""
 
 
 class Range(NamedTuple):
@@ -76,7 +80,7 @@ def key_range(
 
 
 def _bound(bound: str | bytes | None, name: str) -> bytes | None:
-    """An empty bound means no bound."""
+    """Encode one bound of a key range. An empty bound means no bound, and gives None."""
     return None if bound is None else arguments.octets(bound, name) or None
 
 
@@ -108,7 +112,8 @@ def get(
     consistency: str = "linearizable",
     max_staleness: Duration | None = None,
 ) -> Operation[Item | None] | ApiCall[Item | None]:
-    """Return an operation for a linearizable read. Other reads cannot be part of a batch."""
+    """Build the read of one key. A linearizable read is an `Operation`, which may be batched with others. Any
+    other read is an `ApiCall`, because a batch supports only linearizable reads."""
     operation: Operation[Item | None]
     operation = Operation("get", key, {}) if revision is None else op.get(key, revision=revision)
     if consistency == "linearizable" and max_staleness is None:
@@ -126,7 +131,8 @@ def get(
 
 
 def wait_for(key: str | bytes, revision: int, wait_s: float) -> ApiCall[Item | None]:
-    """Read the key once its revision differs from `revision`. Raises ReadTimeout if it does not change."""
+    """Build a long poll that reads the key once its revision differs from `revision`. The call raises
+    ReadTimeout if the key does not change within `wait_s`."""
     encoded = codec.key_bytes(key)
     known = arguments.integer(revision, "revision")
 
@@ -134,7 +140,7 @@ def wait_for(key: str | bytes, revision: int, wait_s: float) -> ApiCall[Item | N
         return codec.query(codec.key_path(encoded), wait=codec.milliseconds(left_s)), b""
 
     def decode(reply: Reply) -> Item | None:
-        # A key that stays absent is answered with 404, not 304.
+        # The server reports "unchanged" as 304, but as 404 if the key was absent (revision 0) and still is.
         if reply.status == 304 or (reply.status == 404 and known == 0):
             raise ReadTimeout(f"the key has not changed within {wait_s:g} s")
         return None if reply.status == 404 else codec.item_from_headers(encoded, reply)
@@ -191,7 +197,7 @@ def _page(reply: Reply) -> Page:
 
 
 class Pages:
-    """The progress of a scan."""
+    """The state of a paged scan: the items that are fetched but not yet yielded, and the next cursor."""
 
     def __init__(self, limit: int | None) -> None:
         self._left = None if limit is None else arguments.integer(limit, "limit")
@@ -218,12 +224,13 @@ class Pages:
 
 
 def count(keys: Range) -> ApiCall[int]:
-    """Count the entire range in one request, which may time out if the range is large."""
+    """Build a request that counts all keys of the range at once. It may time out if the range is large."""
     return _count(keys, None, lambda fields: codec.integer(fields, "count"))
 
 
 def count_slice(keys: Range, cursor: str) -> ApiCall[tuple[int, str | None]]:
-    """Count for up to a second from `cursor` ("" at first). The result includes the cursor of the rest."""
+    """Build a request that counts keys for up to a second, starting at `cursor` ("" for the range's start).
+    Its result is the count and the cursor to continue from, or None at the end of the range."""
 
     def decode(fields: dict[str, Any]) -> tuple[int, str | None]:
         following = fields.get("next")
@@ -265,8 +272,10 @@ def delete_range(prefix: str | bytes) -> ApiCall[int]:
 
 
 def fetch(method: str, target: str, body: Any = None, *, once: bool = False) -> ApiCall[Any]:
-    """Any request with a JSON or MessagePack response. It must be safe to repeat, unless `once` is set and
-    its route accepts a session and sequence number."""
+    """Build a request to any route with a JSON or MessagePack response. `target` is the path and query.
+
+    Failed attempts are retried, so the request must be safe to repeat. With `once` it carries a session and
+    sequence number instead, by which routes that support them apply it only once."""
     return ApiCall(
         Kind.WRITE if once else Kind.READ if method == "GET" else Kind.REPEATABLE,
         arguments.text(method, "a method"),

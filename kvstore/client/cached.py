@@ -21,8 +21,8 @@ T = TypeVar("T")
 
 
 class CachedOperation(Operation[T]):
-    """An operation on a cache entry. It is routed by the key that the entry would have in a replicated
-    cache."""
+    """An operation on a cache entry. It is routed to the shard that would hold the entry if the cache were
+    stored as ordinary keys."""
 
     __slots__ = ("path",)
 
@@ -68,8 +68,8 @@ def get(cache: str, key: str | bytes) -> Operation[bytes | None]:
 def put(
     cache: str, key: str | bytes, value: str | bytes, ttl: Duration | None = None, *, if_absent: bool = False
 ) -> Operation[bool]:
-    """The result is False if the value was too large to keep. `if_absent` raises Conflict if the entry
-    exists."""
+    """Build a put, whose result is False if the value was too large to keep. With `if_absent`, the put raises
+    Conflict if the entry exists."""
     fields: dict[str, Any] = {"value": codec.value_bytes(value)}
     if ttl is not None:
         fields["ttl"] = codec.milliseconds(arguments.seconds(ttl, "ttl"))

@@ -1,7 +1,7 @@
-"""Converts between Python values and the HTTP API: keys in paths, bodies, items and problem documents.
+"""Converts between Python values and the HTTP API: keys in paths, bodies, items and error responses.
 
-Responses are validated here. One that violates the API raises `Garbled`, which plans treat as a lost
-response.
+Responses are validated here. A response that violates the API raises `Garbled`, which the retry logic treats
+like a lost response.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
 """The requests and plans of leases, locks and elections. Pure: times and clocks are arguments.
 
+A plan is a generator that yields I/O requests (effects) for a driver to perform; see `client/plan.py`. A
+fence is a number that increases with each new holder of a lock.
+
 All three are claims that expire unless they are renewed. The store decides by its own clock, so the client is
 conservative: it counts the TTL from the moment at which it *sent* the claim or its last successful renewal. A
 process that was suspended therefore knows on resuming that its claim may have expired. Work that is already
@@ -153,7 +156,7 @@ class ClaimQueue(NamedTuple):
     value: bytes | None
     """The value that the leader of an election publishes; None for a lock."""
     what: str
-    """Precedes the name in the message of LockLost."""
+    """"lock" or "leadership of": the words before the name in the message of LockLost."""
 
     @classmethod
     def lock(cls, name: str | bytes) -> ClaimQueue:
@@ -275,7 +278,7 @@ class Acquisition:
         self._options = options
         self._clock = clock
         self._ticket: Ticket | None = None
-        """The identity of a claim that was sent and whose outcome is unknown."""
+        """The session and sequence number of a claim request whose outcome is still unknown."""
         self._token: str | None = None
         """The token of a claim that was granted but not yet handed to the caller."""
 
@@ -354,7 +357,8 @@ class Claim:
         self._sent_at = sent_at
         self._until = sent_at + ttl_s
         self._has_token = has_token
-        """True for a lock, whose release identifies the holder. A lease is revoked by its id alone."""
+        """True for a lock, whose release carries the holder's token and so is safe even after expiry. False
+        for a lease, which is revoked by its id alone."""
         self._is_over = False
         self.ttl_s = ttl_s
         self.why_lost: KvError | None = None
@@ -422,7 +426,8 @@ class Claim:
                     self.end(LockLost("it could not be renewed in time"))
                     return
                 try:
-                    # Less than the remaining time, because the new TTL counts from the first attempt.
+                    # Use a short timeout rather than all the remaining time. The new TTL counts from when
+                    # this call began, so a long call would gain little.
                     limit_s = min(left_s, max(RENEWAL_S_MIN, self.ttl_s / RENEWALS_PER_TTL))
                     yield from self.renew(core, limit_s, event)
                     break

@@ -17,7 +17,8 @@ def count(core: ClientCore, keys: Range, slice_s: float, limit_s: float | None, 
         try:
             found, following = yield from execute(core, api_calls.count_slice(keys, cursor), left_s, event)
         except InvalidArgument:
-            # Nodes of release 0.1 reject the cursor. Any other invalid argument fails again here.
+            # Nodes of release 0.1 reject the cursor, so count in one request. If another argument was the
+            # invalid one, this request raises the error again.
             return (yield from execute(core, api_calls.count(keys), left_s, event))
         total += found
         if following is None:

@@ -1,5 +1,8 @@
-"""The interface between plans and drivers: the effects that a plan yields, and the events that answer
-them."""
+"""The interface between the client's logic and its I/O.
+
+The logic is written as *plans*: generators that yield *effects*, such as `Send`. A *driver* performs each
+effect and answers it with an `Event`.
+"""
 
 from __future__ import annotations
 
@@ -90,7 +93,8 @@ class Event(NamedTuple):
 
     @classmethod
     def of(cls, now: float, rng: float, outcome: Reply | Failure | bytes | None) -> Event:
-        """`outcome` is None for an effect like Sleep."""
+        """Build the event for an effect's outcome. `outcome` is None for effects without a result, like
+        Sleep."""
         if isinstance(outcome, Reply):
             return cls(now, rng, outcome)
         if isinstance(outcome, Failure):

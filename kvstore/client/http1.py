@@ -1,4 +1,4 @@
-"""HTTP/1.1 for both clients: encodes requests, and parses responses incrementally.
+"""HTTP/1.1 for `Client` and `AsyncClient`: encodes requests, and parses responses incrementally.
 
 A general HTTP library would cost several times as much CPU as the rest of a call.
 """
@@ -33,14 +33,14 @@ class Response:
 
     def __init__(self) -> None:
         self.status = 0
-        """0 until the head is complete."""
+        """0 until the status line and all headers have arrived."""
         self.headers: dict[str, str] = {}
         """Names in lower case."""
         self.is_complete = False
         self.is_last = False
         """True if the connection cannot be reused after this response."""
         self._rest = b""
-        """The part of the head that has arrived."""
+        """The part of the status line and headers that has arrived so far."""
         self._left: int | None = None
         """The bytes of the body that are still to come. None if the body is chunked or ends with the
         connection."""

@@ -1,6 +1,8 @@
-"""Operations on one key, for batches and transactions. They take the arguments of the client's methods.
+"""Builds put, get, delete and incr operations on one key, for use in batches and transactions.
 
-kv.commit([when("stock").value.ne("0")], then=[op.incr("stock", -1), op.put("order/7", "ann")])
+Each function takes the arguments of the client's method of the same name, but sends nothing:
+
+    kv.commit([when("stock").value.ne("0")], then=[op.incr("stock", -1), op.put("order/7", "ann")])
 """
 
 from __future__ import annotations
@@ -70,7 +72,8 @@ class Operation(Generic[T]):
     path = "/v1/batch"
     """The route that accepts a batch of such operations."""
     uses_leader_epoch = False
-    """See `ApiCall.uses_leader_epoch`."""
+    """True for operations on in-memory caches, whose retries are valid only while the shard's leader stays
+    the same. See `ApiCall.uses_leader_epoch`."""
 
     def __init__(self, name: str, key: str | bytes, fields: dict[str, Any]) -> None:
         self.name = name
@@ -81,8 +84,8 @@ class Operation(Generic[T]):
         self.pending: Pending[Any] = Pending()
 
     def as_call(self) -> ApiCall[T]:
-        """Return the request for this operation alone. It is built on demand, because a busy client
-        batches."""
+        """Return the HTTP request that sends this operation on its own. It is not built in advance, because a
+        busy client sends most operations in batches and never needs it."""
         fields, path = self.fields, codec.key_path(self.key)
         if not self.is_write:
             target = codec.query(path, revision=fields["revision"]) if "revision" in fields else path
@@ -110,7 +113,7 @@ class Operation(Generic[T]):
         return tuple(headers)
 
     def decode(self, reply: Reply) -> Any:
-        """Decode the response to `as_call`."""
+        """Decode the response to the request that `as_call` built."""
         if not self.is_write:
             return None if reply.status == 404 else codec.item_from_headers(self.key, reply)
         replayed = reply.headers.get("idempotency-replayed") == "true"
@@ -213,8 +216,8 @@ def check(operation: Any) -> None:
 
 @cache
 def _results() -> Any:
-    """Import `results` on first use, so that programs that only read start faster. An import statement in
-    each call would cost as much as building the result."""
+    """Return the module `results`, imported on first use so that programs that only read start faster.
+    Cached, because running an import statement for each write would cost as much as building its result."""
     from kvstore.client import results
 
     return results

@@ -1,5 +1,7 @@
 """Executes one call: picks a node, retries, and decides what a failure means.
 
+A write's *identity* is its session and sequence number. The *shard clock* is a shard's replicated time.
+
 A plan is a generator that yields effects (`Send`, `Sleep`) and ends with the call's result or error. It does
 no I/O, reads no clock and draws no random number: these arrive in the `Event` that answers each effect. Both
 clients drive the same plans, and tests drive them by hand.
@@ -57,9 +59,8 @@ node's worst latency, because an attempt that is abandoned too early doubles the
 LAST_ATTEMPT_S_MIN = 0.01
 """No attempt is made with less time than this."""
 FAIR_ATTEMPT_S = 0.1
-"""A write that has certainly not happened is not retried with less time than this, or than a quarter of the
-call's timeout if that is less. An attempt that times out would turn a certain failure into an unknown
-outcome."""
+"""A write that has certainly not been applied is retried only if this much time is left (at most a quarter of
+the call's timeout). A hurried attempt could time out, turning a certain failure into an unknown outcome."""
 SERVED_S_MAX = 600.0
 """The longest that a node works on a request (`KV-Timeout`)."""
 ANSWER_SHARE = 0.9
@@ -67,11 +68,11 @@ ANSWER_SHARE = 0.9
 WAIT_ANSWER_S = 5.0
 """How far the `KV-Timeout` of a long poll must exceed its wait for the server to wait in full."""
 CONTACT_S_MIN = 0.9
-"""A long poll that fails later than this did reach a live node."""
+"""If an attempt lasts longer than this before it fails, assume that a live node was serving the long poll."""
 REFRESH_S_MAX = 1.0
 WRONG_ROUTES_MAX = 3
-"""After this many 421 responses in one call, `KV-Epoch` is left out, so that any node forwards the
-request."""
+"""After this many 421 (wrong node) responses in one call, the `KV-Epoch` header is left out. Without that
+header, a node forwards the request to the leader instead of rejecting it."""
 RESTARTS_MAX = 2
 
 _IS_RESULT = (Conflict, NotANumber, OutOfRange, Locked, LockLost)
@@ -137,7 +138,8 @@ class ApiCall(NamedTuple, Generic[T]):
     wait_s: float = 0.0
     """For a long poll: how long the server may delay its response, over all attempts."""
     waiting: Callable[[float], tuple[str, bytes]] | None = None
-    """For a long poll: builds the target and body for the remaining seconds of the wait."""
+    """For a long poll: builds the URL path with query, and the body, for the remaining seconds of the
+    wait."""
     on_identity: Callable[[Ticket], None] | None = None
     """Is called with each identity under which the write is sent."""
     uses_leader_epoch: bool = False
@@ -172,7 +174,8 @@ class ClientCore:
         """For each node that does not support `/v1/requests` (`sharing`): the time at which to try that route
         again."""
         self.slow: set[int] = set()
-        """Slow shards: a later request to the same node was answered first. Their calls are batched apart."""
+        """Shards that answered later than a newer request to the same node. Their calls are batched
+        separately, so that they do not delay other shards."""
 
 
 def time_limit_s(timeout: Duration) -> float:
@@ -430,7 +433,8 @@ class _Execution(Generic[T]):
             self.avoid.add(address)
             self.routes.note_failure(address, self.now)
             raise _Again(None)
-        # A leader that is cut off from its group cannot name a successor; its reads just time out.
+        # Forget the leader even after a read timeout: a leader that is cut off from its followers cannot
+        # redirect us to its successor, and its reads just time out.
         if isinstance(error, Unavailable | ReadTimeout) and self.shard is not None:
             self.routes.forget_leader(self.shard)
         raise _Again(self.pause_s(error))

@@ -23,7 +23,8 @@ FETCH_GAP_S_MIN = 0.2
 SUSPECT_S_MIN = 0.5
 SUSPECT_S_MAX = 30.0
 CLOCK_AGE_S_MAX = 60.0
-"""An older shard clock is not sent as `KV-Since`, because the store might reject it as too old."""
+"""A reading of a shard's clock that is older than this is not sent with writes (`KV-Since`), because the
+store might reject the write as a retry that comes too late."""
 
 
 _HOST = re.compile(
@@ -85,7 +86,7 @@ def addresses_of(endpoints: Sequence[str]) -> tuple[tuple[str, ...], bool]:
 class Routes:
     def __init__(self, endpoints: Sequence[str]) -> None:
         self._seeds, self.is_tls = addresses_of(endpoints)
-        """With TLS, the client uses only those discovered nodes that advertise TLS."""
+        """`is_tls`: if True, the client uses only those discovered nodes that advertise TLS."""
         if not self._seeds:
             raise InvalidArgument("at least one endpoint is needed")
         self._addresses = self._seeds
@@ -143,7 +144,8 @@ class Routes:
         return None if known is None or now - known[1] > CLOCK_AGE_S_MAX else known[0]
 
     def leader_epoch_of(self, shard: int) -> int:
-        """Return the last known epoch of the shard's leader, or 0."""
+        """Return the last known epoch of the shard's leader, a number that changes with each term; 0 if
+        unknown."""
         return self._leader_epochs.get(shard, 0)
 
     def order(self, shard: int | None, now: float) -> list[str]:

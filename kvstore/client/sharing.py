@@ -1,5 +1,7 @@
 """Sends the requests of several plans to one node in one HTTP request (`POST /v1/requests`).
 
+A plan is the generator that executes one call and yields its requests; see `plan.py`.
+
 Only the first attempt is shared, and each inner request keeps its own identity, timeout and epoch. A plan
 gets its response as soon as that arrives, and continues on its own if it has to retry.
 
@@ -25,7 +27,7 @@ BUFFER_BYTES = 16_384
 """The initial buffer size. By default, msgpack allocates 1 MiB for each request."""
 
 TARGETS = ("/v1/kv/", "/v1/batch", "/v1/txn", "/v1/caches/")
-"""The prefixes of the targets that `/v1/requests` accepts."""
+"""The URL prefixes of the requests that may be sent inside `/v1/requests`."""
 
 SharedPlan = Generator[Send | Sleep | Open | Receive | Spawn, Event, None]
 
@@ -41,8 +43,8 @@ def share(
     core: ClientCore, address: str | None, plans: list[tuple[Plan[None], Callable[[], None]]], start: Event
 ) -> SharedPlan:
     """Start all plans, and combine their first requests to the node at `address` (None: the first plan's
-    node). Each plan comes with a callback, called when it has been answered or will not be by the shared
-    request."""
+    node). Each plan comes with a callback. It is called when the plan gets its response, or leaves the shared
+    request to continue on its own."""
     waiting: dict[int, _Waiting] = {}
     try:
         for number, (plan, on_answer) in enumerate(plans):

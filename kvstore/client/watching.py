@@ -1,4 +1,4 @@
-"""The plan of a watch (`plan.py` explains plans).
+"""The logic of a watch, as a *plan*: a generator that yields I/O requests (effects), see `plan.py`.
 
 It opens a stream at some node, from the last position that it has emitted. Whenever the stream ends or
 breaks, it opens another. The consumer sees no gap or duplicate, because a position records the progress in
@@ -161,7 +161,7 @@ class _Follower:
                 if not self.options.may_resync:
                     raise
                 self.must_list = True
-                # Compaction may overtake the listing too, so avoid a tight loop.
+                # The new listing's position may be compacted too, so pause to avoid a tight loop.
                 yield from self.pause()
 
     def step(self, event: Event) -> Event:

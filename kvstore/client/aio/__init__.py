@@ -1,1 +1,1 @@
-"""`AsyncClient`: the plans of `kvstore.client` on an event loop."""
+"""`AsyncClient`, and the code that performs its I/O on an asyncio event loop."""

@@ -1,4 +1,4 @@
-"""Makes coroutine functions of the methods that both clients share (see `base/__init__.py`)."""
+"""Wraps the methods that `AsyncClient` shares with `Client` as `async def` (see `base/__init__.py`)."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 P = ParamSpec("P")
 T = TypeVar("T")
 
-# mypy gives the call of an `async def` the type Coroutine, pyright CoroutineType. With the other's type, each
-# would reject a user's subclass or Protocol. Only mypy takes `MYPY` for true.
+# mypy types the result of an `async def` as Coroutine, and pyright as CoroutineType. Each checker needs its
+# own type here, or it would reject a user's subclass or Protocol. Only mypy treats `MYPY` as true.
 MYPY = False
 if MYPY:
 

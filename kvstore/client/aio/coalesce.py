@@ -1,4 +1,8 @@
-"""The asyncio side of `coalesce`: calls wait on futures, and a task sends each group."""
+"""The asyncio side of `coalesce`: calls wait on futures, and a task sends each group.
+
+A *lane* tracks the requests in flight to one node. A *group* holds the calls that wait behind those requests,
+to be sent together.
+"""
 
 from __future__ import annotations
 
@@ -37,8 +41,8 @@ class Coalescer(forks.PerProcess):
         self._lanes = Lanes(self._driver.core)
 
     def call(self, call: Operation[T] | ApiCall[T], within: Duration | None) -> Awaitable[T]:
-        """The result must be awaited at once. This is not a coroutine, so that most calls cost only one
-        future."""
+        """Send a call, sharing a request with concurrent calls if possible. The result must be awaited at
+        once. This is a plain function, so that most calls cost only a future and no coroutine."""
         limit_s = self._driver.limit(within)
         loop = self._driver.check_loop()
         self._notice_fork()
@@ -86,7 +90,8 @@ class Coalescer(forks.PerProcess):
     ) -> T:
         """Send a call that has no request ahead of it."""
         try:
-            # Let the calls of this loop iteration join, like those of all callers woken by one response.
+            # Yield once, so that other calls made in this loop iteration can join the group. This is common
+            # when one response has woken many callers.
             await asyncio.sleep(0)
         except BaseException:
             self._leave(lane.key, group)

@@ -1,4 +1,7 @@
-"""Runs plans on asyncio: performs each effect and passes its outcome back to the plan."""
+"""Runs plans on asyncio: performs each effect and passes its outcome back to the plan.
+
+A plan is a generator that yields I/O requests, called effects; see `client/plan.py`.
+"""
 
 # mypy: disable-error-code="override"
 
@@ -36,7 +39,7 @@ def event(outcome: Reply | Failure | bytes | None = None) -> Event:
 
 
 class Driver(BaseDriver):
-    """The driver of an `AsyncClient`. Its calls return awaitables of what `BaseDriver` declares."""
+    """Performs the I/O of an `AsyncClient`. Where `BaseDriver` declares a result, it returns an awaitable."""
 
     event = staticmethod(event)
     _inherited: tuple[object, ...] = ()
@@ -45,7 +48,7 @@ class Driver(BaseDriver):
         super()._reset()
         self.connections = Connections(self._tls, self._token)
         self.open_claims: WeakSet[OpenClaim] = WeakSet()
-        """The claims to release when the client is closed."""
+        """The leases, locks and leaderships to release when the client is closed."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._background = set[asyncio.Task[None]]()
         self._closing: asyncio.Task[None] | None = None
@@ -72,7 +75,7 @@ class Driver(BaseDriver):
         return loop
 
     async def close(self) -> None:
-        """Closing continues even if the caller is cancelled."""
+        """Close the client. Closing continues even if the caller is cancelled."""
         if self.connections.is_closed:
             return
         self.check_loop()
@@ -116,8 +119,8 @@ class Driver(BaseDriver):
             await self.drive(plan)
 
     async def share(self, plan: SharedPlan) -> list[asyncio.Task[None]]:
-        """Run a plan of shared requests. Returns the tasks of the plans that it spawned, for example to
-        retry."""
+        """Run a plan that sends several calls in one request. Returns the tasks of the plans that it spawned,
+        for example to retry one of the calls."""
         if self.connections.is_closed:
             plan.close()
             raise Unavailable("the client is closed")

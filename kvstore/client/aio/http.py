@@ -53,7 +53,7 @@ class Connections:
         return Reply(begun.answer.status, begun.answer.headers, begun.take())
 
     async def open(self, opening: Open) -> tuple[Reply | Failure, Stream | None]:
-        """Return the response's head and, if its status is 200, the stream of its body."""
+        """Send a request. Return the status and headers and, if the status is 200, the stream of the body."""
         until = asyncio.get_running_loop().time() + opening.timeout_s
         begun = await self._ask(opening, until, _Until.HEAD)
         if isinstance(begun, Failure):
@@ -195,8 +195,8 @@ class _Connection(asyncio.Protocol):
         self._open_ones.add(self)
 
     async def start_tls(self, plain: asyncio.Transport, tls: ClientTls, host: str) -> None:
-        """Perform the TLS handshake. With `create_connection(ssl=…)`, an abandoned handshake would stay
-        registered in the loop, under a file descriptor that is soon reused."""
+        """Perform the TLS handshake. `create_connection(ssl=…)` is avoided, because it leaves an abandoned
+        handshake registered in the loop, under a file descriptor that is soon reused."""
         try:
             secure = await self._loop.start_tls(plain, self, tls.context, server_hostname=host)
         except BaseException:
@@ -286,7 +286,8 @@ class _Connection(asyncio.Protocol):
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
     def close(self) -> None:
-        # In a forked child, this would remove the socket from the selector that it shares with its parent.
+        # Do not abort in a forked child: that would remove the socket from the selector shared with the
+        # parent.
         if self._transport is not None and not self.is_inherited:
             self._transport.abort()
 

@@ -87,7 +87,8 @@ class Watch(BaseWatch[Stream], AsyncIterator[Change]):
         return self._pop_change()
 
     async def _advance(self) -> None:
-        """Perform the plan's pending effect. If this is cancelled, the next call repeats the effect."""
+        """Perform the I/O that the watch's state machine (`watching.py`) has asked for, and pass it the
+        outcome. If this is cancelled, the next call repeats the I/O."""
         self._driver.check_loop()
         if self._driver.connections.is_closed:
             self.close()

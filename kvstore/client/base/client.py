@@ -83,7 +83,7 @@ class BaseClient(Generic[Scan, Watch, HoldingBlock]):
         self._set_up_coalescing(direct)
 
     def _set_up_coalescing(self, is_direct: bool) -> None:
-        """Replace `_call` by a coalescer's, which lets concurrent calls share requests."""
+        """Replace `_call` with a version that combines concurrent calls into shared requests."""
         raise NotImplementedError
 
     def _call(self, call: Operation[T] | ApiCall[T], timeout: Duration | None, /) -> T:
@@ -215,7 +215,8 @@ class BaseClient(Generic[Scan, Watch, HoldingBlock]):
 
 
 class Commands(BaseClient[Scan, Watch, HoldingBlock]):
-    """The methods that wait for one result. `__init__.py` has the rule that they follow."""
+    """The methods that wait for one result. Each must end by returning the result of a single driver call,
+    which `AsyncClient` then awaits (see `base/__init__.py`)."""
 
     def put(
         self,

@@ -1,4 +1,7 @@
-"""Leases, locks and elections as both clients hand them out. Only the background renewal differs."""
+"""Base classes of the objects that represent a lease (`Lease`) or a held lock or leadership (`Held`).
+
+`Client` and `AsyncClient` each subclass them, to renew in a thread or in a task. %K
+"""
 
 from __future__ import annotations
 
@@ -52,8 +55,8 @@ class BaseRenewer(forks.PerProcess, Generic[Flag]):
         return not is_lost
 
     def _on_fork(self) -> None:
-        """The claim stays with the parent, which releases it. The child gets a new event, because the
-        waiters of the old event do not run in this process."""
+        """In a forked child, mark the claim as lost: the parent keeps it and releases it. The child gets a
+        new `lost` event, because the threads or tasks that wait on the old event do not run here."""
         self._is_inherited = True
         self._claim.inherit()
         self._lost = self._flag_type()

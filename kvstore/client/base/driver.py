@@ -1,4 +1,7 @@
-"""The settings and state that both drivers have."""
+"""The base class of the drivers, which perform the I/O of `Client` and of `AsyncClient`.
+
+%P
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ U = TypeVar("U")
 
 
 class BaseDriver(forks.PerProcess):
-    """Runs plans for a client and for its watches, claims and transactions.
+    """Runs plans for a client and for its watches, leases, locks and transactions.
 
     The return types here are those of the blocking driver. The asyncio driver returns awaitables of them."""
 
@@ -88,7 +91,8 @@ class BaseDriver(forks.PerProcess):
         return self.drive(plan())
 
     def ready(self, result: T) -> T:
-        """Return a result that needed no I/O, in the form in which `drive` returns results."""
+        """Return a result that needed no I/O. The asyncio driver overrides this to make the result
+        awaitable."""
         return result
 
     def drive(self, plan: Plan[T]) -> T:

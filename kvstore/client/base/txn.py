@@ -1,4 +1,4 @@
-"""The reads and the commit of an optimistic transaction, for both clients."""
+"""The reads and the commit of an optimistic transaction, shared by `Client` and `AsyncClient`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The state of a watch, for both clients. The subclasses perform the effects of its plan (`watching.py`)."""
+"""The state of a watch, shared by `Client` and `AsyncClient`.
+
+The watch's logic is a *plan* (`watching.py`): a generator that yields I/O requests, called effects. The
+subclasses perform those effects.
+"""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""`Client`: the plans of `kvstore.client` in threads."""
+"""The blocking `Client`, and the code that performs its I/O with sockets and threads."""

@@ -1,4 +1,7 @@
-"""Leases, locks and elections of the blocking client, which a thread renews while their block runs."""
+"""Leases, locks and elections of the blocking client, which a thread renews while their block runs.
+
+A claim is a lease, lock or leadership that the client holds, and that expires unless it is renewed.
+"""
 
 from __future__ import annotations
 

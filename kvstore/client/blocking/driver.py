@@ -1,4 +1,7 @@
-"""Runs plans with blocking I/O: performs each effect and passes its outcome back to the plan."""
+"""Runs plans with blocking I/O: performs each effect and passes its outcome back to the plan.
+
+A plan is a generator that yields I/O requests, called effects; see `client/plan.py`.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +26,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 GRACE_S = 0.002
-"""How long a thread that has its own result waits for the others' responses before a new thread takes
-over."""
+"""A thread that reads a response shared by several calls may get its own result first. It then waits this
+long for the remaining results, before it leaves the reading to a background thread."""
 
 
 class Latch:
@@ -96,7 +99,7 @@ class Driver(BaseDriver):
             self.pool.close()
 
     def in_thread(self, work: Callable[[], None], bell: Latch) -> threading.Thread:
-        """Run `work` in a background thread. Closing the client releases `latch` and waits briefly for the
+        """Run `work` in a background thread. Closing the client releases `bell` and waits briefly for the
         thread."""
         thread = threading.Thread(target=work, name="kvstore-background", daemon=True)
         thread.start()
@@ -115,8 +118,8 @@ class Driver(BaseDriver):
         return self.in_thread(run, Latch())
 
     def share(self, plan: SharedPlan, is_served: Callable[[], bool]) -> list[threading.Thread]:
-        """Run a plan of shared requests. It moves to a background thread once `is_served()` is true, or if
-        this thread is interrupted. Returns the threads that were started, also those of spawned plans."""
+        """Run a plan that sends several calls in one request. The plan moves to a background thread once this
+        thread has its own result (`is_served()`) or is interrupted. Returns all threads that were started."""
         if self.pool.is_closed:
             plan.close()
             raise Unavailable("the client is closed")
@@ -129,7 +132,7 @@ class Driver(BaseDriver):
         stream: Stream | None,
         happened: Event | None,
     ) -> list[threading.Thread]:
-        """`is_served` is None when this runs in a background thread."""
+        """The loop of `share`. `is_served` is None when this runs in a background thread."""
         begun: list[threading.Thread] = []
         began_in = forks.process()
 

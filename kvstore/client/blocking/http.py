@@ -75,7 +75,7 @@ class Pool:
         return connection if isinstance(connection, Failure) else self._read(send, connection, deadline)
 
     def open(self, opening: Open) -> tuple[Reply | Failure, Stream | None]:
-        """Return the response's head and, if its status is 200, the stream of its body."""
+        """Send a request. Return the status and headers and, if the status is 200, the stream of the body."""
         deadline = time.monotonic() + opening.timeout_s
         connection = self._ask(opening, deadline)
         if isinstance(connection, Failure):
@@ -193,8 +193,8 @@ _pools: WeakSet[Pool] = WeakSet()
 
 
 def _abandon_pools() -> None:
-    """Without this, a child that makes no call would keep its parent's connections open after the parent
-    exits."""
+    """Close all inherited sockets right after a fork. Otherwise a child that makes no call would keep its
+    parent's connections open after the parent exits."""
     for pool in list(_pools):
         pool.abandon()
 
@@ -250,7 +250,7 @@ class _Connection:
         self._socket.settimeout(max(MOMENT_S, deadline - time.monotonic()))
 
     def close(self) -> None:
-        """Also wakes up a thread that is reading."""
+        """Close the socket, and wake up any thread that is reading from it."""
         if self._process != forks.process():  # a shutdown would also end the parent's connection
             return
         with suppress(OSError):

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class _OutOfTime(Exception):
-    """The caller's timeout has passed. The next call continues the pending effect."""
+    """The caller's timeout has passed. The next call resumes the unfinished wait."""
 
 
 class Watch(BaseWatch[Stream], Iterator[Change]):
@@ -100,7 +100,8 @@ class Watch(BaseWatch[Stream], Iterator[Change]):
         return self._pop_change()
 
     def _advance(self, deadline: float) -> None:
-        """Perform the plan's pending effect. Raises _OutOfTime if the caller's deadline comes first."""
+        """Perform the I/O that the watch's state machine (`watching.py`) has asked for, and pass it the
+        outcome. Raises _OutOfTime if the caller's deadline comes first."""
         if self._driver.pool.is_closed:
             self.close()
             raise Unavailable("the client is closed")
