@@ -212,7 +212,7 @@ class DiskFull(NotApplied):
 
 
 class OutcomeUnknown(KvError):
-    """The write may have happened: retry only with the same identity, or read back."""
+    """The write may have happened. Read the key back, or retry with the same session and sequence number."""
 
     code, http_status, title = "outcome-unknown", 504, "Outcome unknown"
 

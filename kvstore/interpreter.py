@@ -26,5 +26,6 @@ def is_optimised() -> bool | None:
     words = f"{arguments} {setting('PY_CORE_CFLAGS')}".replace("--enable-optimizations=no", "")
     if any(option in words for option in _PGO_OPTIONS):
         return True
-    # Debian and Ubuntu optimise /usr/bin/python3, but ship the settings of another build, the shared library.
+    # Debian and Ubuntu build /usr/bin/python3 with PGO, but `sysconfig` reports the settings of their shared
+    # library, which is built without it. So the answer is unknown for a system Python.
     return None if setting("prefix") == "/usr" else False

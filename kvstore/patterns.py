@@ -42,8 +42,8 @@ class Pattern:
     __slots__ = ("_covers", "_segments", "is_open_ended", "method", "path", "prefix", "text")
 
     def __init__(self, text: Any, where: str = "a pattern") -> None:
-        """`where` names the pattern in errors. A pattern with a `problem` is accepted, because it may already
-        be stored."""
+        """Parses a pattern; `where` names it in errors. A pattern that is well-formed but can never match
+        (see `problem`) is accepted, because it may already be stored."""
         match = _PATTERN.fullmatch(text.strip()) if isinstance(text, str) else None
         if match is None or len(text) > PATTERN_CHARS_MAX or "//" in text:
             raise InvalidArgument(f'{where} must be like "POST /api/*" or "/api/*", got {text!r:.80}')

@@ -6,7 +6,8 @@ from typing import NewType
 NodeId = NewType("NodeId", str)
 ShardId = NewType("ShardId", int)
 Token = NewType("Token", int)
-"""64-bit unsigned hash of a key's hash tag."""
+"""The position of a key on the hash ring: a 64-bit unsigned hash of the key, or of its `{tag}` if it has
+one."""
 
 Incarnation = NewType("Incarnation", int)
 """Numbers the replicas of one shard. Founding replicas have 1; each later one gets a higher number."""

@@ -1,4 +1,4 @@
-"""A single grant, and the combined effect of several.
+"""A single grant (a permission, like `read PREFIX`), and the combined effect of several.
 
 Reserved keys (`kvstore.reserved`) are covered only by the grant of their feature, never by a `read` or
 `write` grant.
@@ -16,7 +16,7 @@ ADMIN: Final = "admin"
 SCOPED: Final = ("read", "write", "lock", "cache")
 """Kinds of grant that take a scope: a prefix of keys or of lock names, or the name of a cache."""
 _READABLE_WITH: Final = {prefix: each.grant for prefix, each in RESERVED.items() if each.grant not in SCOPED}
-"""The reserved prefixes that a grant without a scope allows to read."""
+"""Maps reserved key prefixes to the unscoped grant, like `limit`, that allows reading them."""
 PLAIN: Final = (*dict.fromkeys(_READABLE_WITH.values()), "metrics", ADMIN)
 
 RESERVED_PREFIXES: Final = tuple(RESERVED)

@@ -30,7 +30,7 @@ class BackupFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class ShardFile(BackupFile, frozen=True, forbid_unknown_fields=True, kw_only=True):
     shard: int
     revision: int
-    """The revision at which the shard was read. `clock_ms` is the shard clock at that moment."""
+    """The revision at which the shard was read. `clock_ms` is the shard's replicated clock at that moment."""
     clock_ms: int
 
 
@@ -70,7 +70,7 @@ def encode(manifest: Manifest) -> bytes:
 
 
 def decode(content: bytes, name: str) -> Manifest:
-    """Raises: Corrupt; Unsupported, if the manifest has another release's format."""
+    """Verify and parse a manifest. Raises: Corrupt; Unsupported, if it has another release's format."""
     text, _, checksum = content.removesuffix(b"\n").rpartition(b"\n")
     if not content.endswith(b"\n") or hashlib.sha256(text).hexdigest().encode() != checksum:
         raise Corrupt(f"{name}: damaged: its last line is not the SHA-256 of the others")

@@ -25,7 +25,7 @@ class CacheDefinition(msgspec.Struct, frozen=True):
 
 
 def parse_definition(document: Any, at: str = "") -> CacheDefinition:
-    """`at` is put before field names in errors. Raises: InvalidArgument."""
+    """Validates a cache's document. `at` is put before field names in errors. Raises: InvalidArgument."""
     if not isinstance(document, Mapping):
         refuse(at.rstrip(".") or "the cache", "fields like capacity", document)
     for name in document:

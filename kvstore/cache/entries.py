@@ -27,8 +27,10 @@ class Lock(Protocol):
 
 
 class Entries:
-    """Expired entries are never returned. Puts remove them, from at most a second after their expiry, before
-    evicting live entries. `clock_s` must be monotonic.
+    """A cache that evicts entries by `policy` when their total weight would exceed the capacity.
+
+    Expired entries are never returned. Each put removes a few of them before it evicts live entries, but may
+    overlook those that expired within the last second. `clock_s` must be monotonic.
 
     If `lock` is given, any thread may call `get`, and all other methods need the lock. `get` never blocks: a
     hit while another thread holds the lock does not update the eviction order."""
@@ -87,7 +89,7 @@ class Entries:
         return entry.value if entry is not None and is_there else default
 
     def put(self, key: Hashable, value: Any, weight: int = 1, ttl_s: float | None = None) -> None:
-        """An entry heavier than the capacity only removes the key's old entry, and is not stored."""
+        """Store an entry. If it is heavier than the capacity, only remove the key's old entry."""
         now_s = self._clock_s()
         for expired in self._expiry.expired(now_s, EXPIRED_PER_PUT):
             self._remove(expired)

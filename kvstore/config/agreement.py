@@ -1,4 +1,4 @@
-"""The settings that must be equal on all seed nodes before they found a cluster."""
+"""The settings that must be equal on all seeds (the nodes in cluster.yaml) before they found a cluster."""
 
 import hashlib
 from collections.abc import Mapping

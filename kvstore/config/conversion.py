@@ -42,7 +42,8 @@ def convert(value: Any, wanted: Any, file: str, path: str = "") -> Any:
 
 
 def convert_scalar(value: Any, wanted: Any, file: str, path: str, *, is_text: bool = False) -> Any:
-    """With `is_text`, numbers are parsed from strings. A type unknown to msgspec needs a `parse` method."""
+    """Convert one value to the type `wanted`. With `is_text`, numbers are parsed from strings. A type that
+    msgspec does not know must have a `parse` method."""
     try:
         return msgspec.convert(value, wanted, strict=not is_text, dec_hook=lambda kind, raw: kind.parse(raw))
     except UnicodeEncodeError:

@@ -38,8 +38,9 @@ def parse_config(
     environment: Mapping[str, str] | None = None,
     is_founded: bool = False,
 ) -> Config:
-    """`file` is only used in messages. Pass `is_founded` if the node is already a member of a cluster.
-    Raises `ConfigError`."""
+    """Parse and validate a configuration. Raises `ConfigError`.
+
+    `file` is only used in messages. Pass `is_founded` if the node is already a member of a cluster."""
     tree = read_yaml(content, file, schema_of(Config))
     if not isinstance(tree, dict):
         raise ConfigError(file, "", f"expected a mapping with cluster and nodes, found {shown(tree)}")

@@ -24,7 +24,8 @@ Address = Annotated[str, Meta(max_length=300)]
 
 
 class NodeConfig(SettingsGroup, frozen=True):
-    """One seed node. `client` and `peer` are the addresses at which clients and other nodes reach it."""
+    """One seed, a node that is listed in cluster.yaml. Clients reach it at `client`, other nodes at
+    `peer`."""
 
     id: Name
     client: Address

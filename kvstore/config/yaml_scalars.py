@@ -34,7 +34,8 @@ Schema = Expected | Mapping[str, "Schema"]
 _LEADING_ZERO: Final = re.compile(r"[-+]?0[0-9_]+")
 _THOUSANDS: Final = re.compile(r"-?[1-9][0-9]{0,2}(_[0-9]{3})+")
 _CODES: Final = {"NO": "YES", "ON": "OFF"}
-"""`NO` and `ON` are read as the codes of Norway and Ontario, unless the file also has `YES` or `OFF`."""
+"""Words that YAML 1.1 reads as booleans but that are also region codes (Norway, Ontario), each with its
+boolean opposite. Such a word is taken for a code, unless the file also uses the opposite."""
 
 
 def schema_of(struct: type) -> Schema:
@@ -80,7 +81,8 @@ def intended_value(
         return text if is_code or has_zero else value, True
     if expected is Expected.ORDERED:
         return text if is_code or is_boolean else value, has_zero
-    # 01067 is surely a code and not octal for 567, but 07 may mean the number 7, as for a month.
+    # Keep `01067` as text: it is surely a postal code or the like, not octal for 567. `07` is the same in
+    # octal and decimal and may well mean 7, as for a month, so it stays a number and is ambiguous.
     if is_code or is_among_text or (has_zero and int(text.replace("_", "")) != value):
         return text, False
     return value, True

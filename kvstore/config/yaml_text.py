@@ -129,7 +129,8 @@ class _Built(NamedTuple):
 
 
 class _Builder:
-    """Builds each YAML node once per schema, so that an alias bomb is rejected without being expanded."""
+    """Converts parsed YAML nodes to plain values. Each node is converted only once per schema, so that a file
+    whose aliases expand enormously is rejected without being expanded."""
 
     def __init__(self, text: str, file: str, warn: Callable[[str], None]) -> None:
         self._file = file

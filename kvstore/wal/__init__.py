@@ -1,5 +1,8 @@
 """The write-ahead log, shared by all replicas of a node.
 
+A record is *live* while a replica still needs it. *Relocation* copies live records to the end of the log, so
+that an old segment can be dropped.
+
     wal.py            the log: open, append, reclaim
     record.py         the record types and their encoding
     batch.py          the unit of atomicity: one write, one sync

@@ -1,5 +1,7 @@
 """The unit of atomicity: one batch is one write and one sync, and counts completely or not at all.
 
+A batch's *sequence* is its serial number in the log. The *nonce* is a random number of its segment file.
+
     head:    magic, nonce of the segment, checksum, checksum of the previous batch, counts, sequence
     table:   one row per record, see `record.ROW`
     payload: the records' payloads, in the order of their rows, each with its checksum in its row
@@ -9,7 +11,7 @@ The head's checksum covers head and table, and the table holds the checksums of 
 to a payload, the table still shows which replica is affected. The checksum of the previous batch chains the
 batches together. Because a batch is written only after the previous batch was synced, any batch found later
 in the log proves that this one was once intact on disk. That distinguishes bit rot from a torn write (pitfall
-12).
+12 in docs/pitfalls.md).
 """
 
 import struct

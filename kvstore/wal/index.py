@@ -1,5 +1,8 @@
 """Tracks which records of the log are live, and in which segments they are.
 
+A record is *live* while a replica still needs it. *Relocating* copies live records to the end of the log. A
+batch's *sequence* is its serial number, and an *incarnation* numbers the successive replicas of a shard.
+
 One `ReplicaIndex` per replica has the number of its last record, the range of its entries, their locations in
 pieces of at most `PIECE_BYTES`, and its newest record of each `Lasting` type. `Index.note` is called for each
 record once it is synced, and by recovery for each record it reads, so that both reach the same state.

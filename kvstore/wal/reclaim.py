@@ -1,9 +1,12 @@
 """Decides which segments can be dropped, and which records must be copied first.
 
+A record is *live* while a replica still needs it. An *inventory* is a record that lists what the log must
+contain. A tablet is the database of one replica.
+
 The oldest segment is dropped when little in it is live. The live records (a straggler's last entries, the
 newest hard state of a quiet replica) are first copied to the end of the log and synced. The inventory in the
-same batch declares which segments are garbage (pitfall 14). A segment with much live data stays, and
-`Wal.holders` lists the replicas that should flush their tablets.
+same batch declares which segments are garbage (pitfall 14 in docs/pitfalls.md). A segment with much live data
+stays, and `Wal.holders` lists the replicas that should flush their tablets.
 """
 
 from collections.abc import Collection, Sequence
@@ -49,8 +52,9 @@ def is_worth_copying(index: Index, segment: int, capacity: int, idle: Collection
 
 
 def lasting_records(index: Index, segment: int) -> list[Record]:
-    """Return copies of all clocks and of the live `Lasting` records in this segment. Also drops destroyed
-    replicas from the index once a later incarnation makes their tombstone unnecessary."""
+    """Return the records other than entries that must outlive this segment: all shard clocks, and each
+    replica's newest `Lasting` records (such as its hard state) that are in the segment. Also drops a
+    destroyed replica from the index if a newer replica of its shard already proves the destruction."""
     records: list[Record] = []
     if index.clocks:
         records.append(ClockRecord(tuple(sorted(index.clocks.items()))))

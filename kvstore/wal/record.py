@@ -1,5 +1,8 @@
 """The record types of the log, and their encoding.
 
+A replica is identified by its shard and its *incarnation*, which numbers the shard's successive replicas. Its
+*tablet* is its database. A batch's *sequence* is its serial number in the log.
+
 A record belongs to one replica, except for `ClockRecord` and `Inventory`, which belong to the node. Its
 fixed-width row in the batch's table has type, replica, number, term, index and the payload's length and
 checksum; the payload is msgpack. `number` counts the records ever written for the replica, so a gap shows
@@ -82,7 +85,8 @@ class SnapshotInstalled(msgspec.Struct, frozen=True):
     directory: str
     meta: SnapshotMeta
     origin: int = 0
-    """0 in the original. In a relocated copy, which does not reset the log, the source batch's sequence."""
+    """0 in the original record. When the record is copied out of an old segment: the sequence of the batch
+    that it came from. Such a copy does not reset the log."""
 
 
 class ShardCreated(msgspec.Struct, frozen=True):
@@ -119,7 +123,8 @@ class Relocated(msgspec.Struct, frozen=True):
 
 
 class ClockRecord(msgspec.Struct, frozen=True):
-    """Shard clocks in ms, saved so that a restart of all nodes extends TTLs only slightly."""
+    """The replicated clock of each shard, in ms. Saved so that the clocks lose little time, and TTLs are
+    extended only slightly, when all nodes restart."""
 
     clocks: tuple[tuple[ShardId, int], ...]
 

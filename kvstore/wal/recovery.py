@@ -1,6 +1,10 @@
 """Reads the log at start, to find each replica's state and any damage.
 
-Records are replayed in the order they were written. There are three kinds of bad bytes (pitfall 12):
+A batch's *sequence* is its serial number. An *inventory* is a record that lists every replica with the number
+of its last record. The log's *identity* names its owner.
+
+Records are replayed in the order they were written. There are three kinds of bad bytes (pitfall 12 in
+docs/pitfalls.md):
 
 - At the end of the last segment, with no later batch: a write torn by a crash. It was never acknowledged, so
   it is discarded. Bit rot in exactly the last batch looks the same; no log can distinguish the two.

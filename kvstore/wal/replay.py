@@ -1,5 +1,8 @@
 """Rebuilds each replica's state from the log's records, in the order they were written.
 
+An *inventory* is a record that lists every replica with the number of its last record. A batch's *sequence*
+is its serial number.
+
 Also determines which replicas lost records to damage. A replica is cleared if its record numbers have no gap
 across the damage, or if a later inventory agrees with them. The others are quarantined (see `recovery.py`).
 """
@@ -44,9 +47,10 @@ class RecoveredReplica:
     """Why the replica must neither vote nor acknowledge. The marker is on disk when `Wal.open` returns."""
     destroyed: bool = False
     first: LogIndex = LogIndex(1)
-    """The log has no entries below this index; the tablet must have applied them."""
+    """The log has no entries below this index; the replica's database must have applied them."""
     damage: str | None = None
-    """The replica's loss that is still visible in the log, if any. `quarantined` may give another reason."""
+    """Describes the damage to this replica that the log still shows, if any. `quarantined` may give another
+    reason, recorded at an earlier start."""
 
 
 @dataclass(slots=True)
@@ -168,8 +172,10 @@ class ReplayedReplica:
 
 
 class Replay:
-    """`floors` has the first index that each replica needs, read ahead from a later inventory. Entries below
-    it are checked but not kept, which saves most of the time and memory for a long log."""
+    """Rebuilds all replicas from the batches that `recovery.py` reads, and tracks which are damaged.
+
+    `floors` has the first index that each replica needs, read ahead from a later inventory. Entries below
+    that index are checked but not kept, which saves most of the time and memory for a long log."""
 
     def __init__(self, floors: Mapping[Key, LogIndex] | None = None) -> None:
         self.index = Index()
@@ -179,7 +185,7 @@ class Replay:
         self._replayed: dict[Key, ReplayedReplica] = {}
         self._is_first_batch = True
         self._may_miss_replicas = False
-        """No inventory has listed the replicas since the last damage."""
+        """True if no inventory has been read since the last damage, which may have erased entire replicas."""
         self._oldest_segment = 0
 
     def damaged(self, what: str) -> None:

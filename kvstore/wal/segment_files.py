@@ -1,5 +1,8 @@
 """Manages the files in the log's directory: creates segments, retires old ones, and reserves space.
 
+The *spare* is an old segment file that is kept for reuse. The *reserve* is a file whose space the log uses
+for its own cleanup when the disk is full.
+
 A crash may interrupt any step: a new segment gets its name last, and one segment's removal is durable before
 the next begins. Files other than named segments never affect correctness.
 """
@@ -29,7 +32,8 @@ class WalSettings(msgspec.Struct, frozen=True):
     """Space reserved so that recovery and reclaiming can write on a full disk."""
     zero_ahead_bytes: int = 1 << 20
     inventory_every_bytes: int = 1 << 20
-    """Log bytes between two inventories. An inventory clears idle replicas of damage that precedes it."""
+    """Log bytes between two inventory records. An inventory lists each replica's last record, and so proves
+    that earlier damage did not hit a replica that has written nothing since."""
 
 
 class SegmentFiles:

@@ -1,10 +1,13 @@
 """The log of a node: one sequence of batches for all its replicas, one write and one sync per batch.
 
+A record is *live* while a replica still needs it. An *inventory* is a record that lists what the log must
+contain. The *reserve* is disk space that the log keeps for its own cleanup.
+
 Not thread-safe: only one thread at a time may call `append` or `reclaim`. A batch is acknowledged when
 `append` returns. The first failed write or sync poisons the log permanently: what the kernel kept is unknown,
-and a second sync proves nothing (pitfall 11). Only a restart, which reads the disk again, recovers from that.
-A full disk does not poison the log, because it is noticed before any write, when a new segment's space cannot
-be reserved (pitfall 13).
+and a second sync proves nothing (pitfall 11 in docs/pitfalls.md). Only a restart, which reads the disk again,
+recovers from that. A full disk does not poison the log, because it is noticed before any write, when a new
+segment's space cannot be reserved (pitfall 13).
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -29,7 +32,7 @@ from kvstore.wal.segment_files import SegmentFiles, WalSettings
 
 
 class Wal:
-    """Create with `open`. The public attributes may be read from any thread."""
+    """A node's write-ahead log. Create it with `open`. The public attributes may be read from any thread."""
 
     def __init__(self, files: Files, segments: SegmentFiles, settings: WalSettings, index: Index, tail: Tail):
         self._files = files
@@ -46,7 +49,8 @@ class Wal:
         """The number of batches written and synced."""
         self.bytes_written = 0
         self.holders: tuple[Key, ...] = ()
-        """Replicas whose entries kept `reclaim` from dropping the oldest segment, and that should flush."""
+        """Replicas whose entries kept `reclaim` from dropping the oldest segment. They should flush their
+        databases, so that those entries are no longer needed."""
 
     @classmethod
     def open(

@@ -1,4 +1,4 @@
-"""Requests of administrators that a port passes to the service as they are."""
+"""The bodies of administrative requests. The HTTP layer passes these structs to the service unchanged."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from kvstore.wire.api import INT64_MAX
 
 
 class NewNode(msgspec.Struct, forbid_unknown_fields=True):
-    """An administrator announces a node by its id. The node sends the other fields itself when it joins."""
+    """A request to add a node. An administrator announces the node with its id; the node sends the other
+    fields itself when it joins."""
 
     id: Name
     directory: Annotated[str, Meta(pattern=r"^([0-9a-f]{32})?\Z")] = ""
@@ -29,7 +30,8 @@ class NewNode(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Recover(msgspec.Struct, forbid_unknown_fields=True):
-    """One step of recovering shards that have lost their majority."""
+    """One step of recovering shards that have lost their majority: `plan` picks a surviving replica of each
+    shard, `take` continues from it, `settle` decides open transactions, and `open` serves clients again."""
 
     step: Literal["plan", "take", "settle", "open"] = "plan"
     dead: list[str] = []
@@ -47,7 +49,7 @@ class Restore(msgspec.Struct, forbid_unknown_fields=True):
     revision: Annotated[int, Meta(ge=0, le=INT64_MAX)] = 0
     """For `begin`: all revisions of the restored store will be above this one."""
     clock_ms: Annotated[int, Meta(ge=0, le=1 << 48)] = 0
-    """For `begin`: the highest shard clock of the store that was backed up."""
+    """For `begin`: the highest value of any shard's replicated clock in the store that was backed up."""
     rows: list[list[Any]] = []
     """Leases, keys, or for `end` the records of the meta shard. `service/restore.py` defines the rows."""
 

@@ -1,5 +1,8 @@
 """Parsing and encoding for the HTTP API: targets, queries, conditions, write identities, cursors, problems.
 
+A *target* is the path and query of a request. A write's *identity* is its session and sequence number. A
+*problem* is the body of an error response (RFC 9457).
+
 All input is untrusted. Each function either returns a valid value, or raises a `KvError` that names the bad
 part and what was expected; it raises nothing else. The functions are pure, so that the handlers, the
 simulator and the fuzz tests can share them.
@@ -332,7 +335,7 @@ def _prefers(accept: str, offered: Collection[str], usual: str) -> bool:
 
 
 class WriteIdentity(msgspec.Struct, frozen=True):
-    """Identifies a write, so that its retries are applied exactly once (architecture, Exactly once).
+    """Identifies a write, so that its retries are applied exactly once (docs/architecture.md, Exactly once).
 
     `session` is the client's KV-Session or, for an Idempotency-Key, a hash of the key, method and target. Its
     first byte distinguishes the two kinds, so that a client cannot make them collide."""
@@ -473,7 +476,8 @@ def plain(value: Any) -> Any:
 
 
 def _well_formed(text: str) -> str:
-    """Replace lone surrogates, which come from a target's non-UTF-8 bytes, with question marks."""
+    """Make `text` encodable as UTF-8, by replacing lone surrogates with question marks. Error messages can
+    contain them when they quote a URL with bytes that are not UTF-8."""
     return text.encode("utf-8", "replace").decode()
 
 

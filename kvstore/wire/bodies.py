@@ -21,10 +21,11 @@ from kvstore.wire.api import MSGPACK_TYPES, HeaderLookup, text_or_base64
 T = TypeVar("T")
 
 _JSON_TYPES = frozenset({"application/json", "application/x-www-form-urlencoded", "text/plain"})
-"""curl -d sends its bodies as a form; refusing that would only teach people to add a header."""
+"""Content types that are parsed as JSON. The form type is included because `curl -d` sends it by default."""
 
 _MARKS = b"\xef\xfe\xff\0"
-"""First bytes of text with a byte-order mark, or in UTF-16 or UTF-32: some systems save and send it so."""
+"""A body that starts with one of these bytes has a byte-order mark, or is UTF-16 or UTF-32. Some systems send
+JSON that way, so its encoding must be detected."""
 
 
 _PLACE = re.compile(r" - at `\$\.?(.+)`$")
@@ -189,8 +190,10 @@ def _named_in(error: msgspec.ValidationError) -> dict[str, str]:
 
 
 def plain_puts(headers: HeaderLookup, body: bytes) -> list[PlainPut]:
-    """Return the operations of a batch that has only puts without options, and else an empty list. If the
-    first put has text, all text is encoded. The service checks that keys and values are bytes."""
+    """Fast path: return the operations of a batch that has only puts without options, else an empty list.
+
+    Text keys and values are encoded to bytes, but only if the first put uses text. So the service must still
+    check that all keys and values are bytes."""
     decoder = _decoder(_PlainBatch, is_msgpack(headers))
     try:
         puts: list[PlainPut] = decoder.decode(body).ops

@@ -27,7 +27,8 @@ Id16 = Annotated[bytes, Meta(min_length=16, max_length=16)]
 
 
 class Ballot(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """Orders the attempts to agree. The nonce separates those before and after a coordinator's restart."""
+    """Orders the attempts to agree, like a Paxos ballot. The random nonce tells apart attempts that have the
+    same round number because the coordinator restarted."""
 
     round: Annotated[int, Meta(ge=0)] = 0
     nonce: Annotated[bytes, Meta(max_length=16)] = b""
@@ -41,7 +42,8 @@ class ShardPlan(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Directory(msgspec.Struct, frozen=True, array_like=True):
-    """The data directory that a seed had when it promised a ballot. A wiped disk gets a new id."""
+    """Identifies the data directory that a founding node had when it promised a ballot. A wiped disk gets a
+    new id."""
 
     node: NodeId
     id: Id16
@@ -56,7 +58,8 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True):
     plan: tuple[ShardPlan, ...]
     directories: tuple[Directory, ...]
     level: Annotated[int, Meta(ge=0)] = 0
-    """The feature level that the cluster is founded at. In a member's copy, the current feature level."""
+    """The feature level that the cluster is founded at. A node that is already a member keeps this field up
+    to date with the cluster's current level."""
 
     def directory_of(self, node: NodeId) -> bytes | None:
         return next((each.id for each in self.directories if each.node == node), None)

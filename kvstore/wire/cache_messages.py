@@ -39,7 +39,8 @@ class CacheIdentity(msgspec.Struct, frozen=True, array_like=True):
     session: bytes
     sequence: Count
     since: Count | None
-    """The epoch in which the put was first sent. If None, nodes never resend the put; the client may."""
+    """The leader's epoch (`kvstore.cache.dedup`) when the put was first sent, which shows whether the leader
+    can still detect a duplicate. If None, nodes never resend the put; the client may."""
 
 
 class CacheRequest(msgspec.Struct, frozen=True, array_like=True):
