@@ -335,7 +335,7 @@ def _prefers(accept: str, offered: Collection[str], usual: str) -> bool:
 
 
 class WriteIdentity(msgspec.Struct, frozen=True):
-    """Identifies a write, so that its retries are applied exactly once (docs/architecture.md, Exactly once).
+    """Identifies a write, so that its retries are applied exactly once (see `store/sessions.py`).
 
     `session` is the client's KV-Session or, for an Idempotency-Key, a hash of the key, method and target. Its
     first byte distinguishes the two kinds, so that a client cannot make them collide."""
