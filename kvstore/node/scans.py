@@ -10,7 +10,8 @@ from kvstore.store.kv.queries import ScanPage
 from kvstore.types import ShardId
 
 PAGE_BYTES: Final = 256 << 10
-"""A page is read without yielding, and must fit into a frame between nodes even with a large last value."""
+"""Pages are small because reading one blocks the event loop, and because a page must fit into one frame
+between nodes even if its last value is large."""
 PAGE_KEYS: Final = 1000
 
 

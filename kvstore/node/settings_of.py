@@ -14,7 +14,7 @@ from kvstore.types import NodeId
 from kvstore.wal import WalSettings
 
 COMMAND_OVERHEAD_BYTES = 4096
-"""Room in a log entry beside the batch itself: for the clock, the identity and the encoding."""
+"""Room in a log entry beside the batch itself: for the timestamp, the request's session and the encoding."""
 
 
 def guards_peers(config: Config, me: NodeId) -> bool:
@@ -35,12 +35,14 @@ def wal_settings(config: Config) -> WalSettings:
 
 
 QUIET_HEARTBEATS = 5
-"""Node heartbeats are sent at half the configured rate, but at least this often per election timeout."""
+"""The per-node heartbeats for idle shards are sent at half the rate of `timeouts.heartbeat_ms`, but at least
+this many times per election timeout."""
 
 
 def host_settings(config: Config) -> HostSettings:
     timeouts = config.timeouts
-    # A voter counts its election timeout in whole ticks, and the first of them may be nearly over.
+    # The lease must end before any voter's election timeout. A voter counts whole ticks, and its first may be
+    # nearly over, so subtract two ticks, and then 10 % for clock drift.
     surely_ms = (timeouts.election_ms_min - 2 * timeouts.tick_ms) * 9 // 10
     rare_ms = min(2 * timeouts.heartbeat_ms, timeouts.election_ms_min // QUIET_HEARTBEATS)
     return HostSettings(
@@ -59,7 +61,8 @@ def maintenance_settings(config: Config) -> MaintenanceSettings:
 
 def raft_settings(config: Config) -> RaftSettings:
     timeouts, limits = config.timeouts, config.limits
-    # Another leader's lease may last 9/10 of the election timeout, and two of our ticks may be short.
+    # Our election timeout must outlast another leader's lease, which is up to 9/10 of the configured timeout.
+    # Add two ticks, because ticks can come early.
     surely = -(-timeouts.election_ms_min * 9 // (10 * timeouts.tick_ms)) + 2
     election_ticks_min = max(timeouts.election_ms_min // timeouts.tick_ms, surely)
     return RaftSettings(

@@ -112,14 +112,16 @@ def next_transfer(
     observed: Observation, plan: Placement, pinned: Collection[ShardId]
 ) -> tuple[ShardId, NodeId] | None:
     """Return a shard whose leader leads too many shards, with the preferred leader to transfer it to. Each
-    transfer gives one more shard its preferred leader, so transfers end. `pinned` shards are skipped."""
+    transfer gives one more shard its preferred leader, so leadership never moves in circles. `pinned` shards
+    are skipped."""
     if len(plan.keys() - {META_SHARD}) == 1:
         # With one data shard, balancing gains nothing, and clients may have been placed near its leader.
         return None
     led = Counter(group.leader for group in observed.groups.values())
     share = Counter(nodes[0] for nodes in plan.values())
     if any(shard in pinned and group.leader != plan[shard][0] for shard, group in observed.groups.items()):
-        # Pin the meta shard too: its next leader would not know the pins and would undo those transfers.
+        # Do not transfer the meta shard either. The balancer runs on its leader, and a new leader would not
+        # know which shards are pinned and would transfer them.
         pinned = {*pinned, META_SHARD}
     for shard, group in sorted(observed.groups.items()):
         preferred = plan[shard][0]

@@ -34,8 +34,9 @@ class Addresses:
     def merge(self, heard: Iterable[NodeAddress], *, me: NodeId) -> bool:
         """Adopt newer addresses. True if the book has changed, and so must be saved and passed to the links.
 
-        An address for `me` is never adopted once we have announced our own. It only raises our version, so
-        that our address wins even if the data directory has lost the last version number."""
+        Once we have announced our own address, an address that others report for `me` is never adopted.
+        Instead ours gets a version above the reported one, so that it wins even if our disk has lost the last
+        version number."""
         changed = False
         for address in heard:
             held = self._newest.get(address.node)
@@ -50,7 +51,8 @@ class Addresses:
         return changed
 
     def reconciled(self, announced: NodeAddress) -> NodeAddress:
-        """The address from a node's own Hello, with a version high enough to replace a different one."""
+        """Return the address from a node's own Hello. A node knows its address best, so if the book has a
+        different one, the returned version is raised above the book's."""
         held = self._newest.get(announced.node)
         if (
             held is None
@@ -119,11 +121,13 @@ class Handshake:
         )
 
     def is_own(self, hello: Hello) -> bool:
-        """Whether this process has dialled itself, because it has the former address of another node."""
+        """Whether this process has dialled itself. That happens if it now uses another node's former
+        address."""
         return (hello.node, hello.epoch) == (self.node, self._epoch)
 
     def refusal_of_caller(self, theirs: Hello) -> str | None:
-        """Like `refusal`, but also refuses removed nodes. We still dial those, to report their removal."""
+        """Like `refusal`, for incoming links: also refuses removed nodes. Outgoing links to removed nodes
+        stay allowed, so that those nodes learn of their removal."""
         if self.cluster_id and self.is_removed(theirs.node):
             return f"node {theirs.node} was removed from cluster {self._cluster!r}: its id never comes back"
         return self.refusal(theirs)

@@ -1,10 +1,11 @@
 """Tracks the sockets accepted from each peer: which one is its current link, and which process it is from.
 
-A Hello does not name its intended receiver. A peer that dials an old address of another node may reach this
-node, and hangs up when it sees our Hello. So a new socket replaces older ones only with its first frame.
+A peer has one link per *lane* (class of traffic), opened by a Hello message. A Hello does not name its
+intended receiver. A peer that dials an old address of another node may reach this node, and hangs up when it
+sees our Hello. So a new socket replaces older ones only with its first frame after the Hello.
 
-Each process has a random epoch. A new epoch means a restart if the earlier process has gone silent, and a
-second copy of the node if it has not.
+Each process picks a random number, its *epoch*. A new epoch means a restart if the earlier process has gone
+silent. If it has not, two processes are running as the same node.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ from kvstore.types import NodeId
 from kvstore.wire.peer import Hello
 
 SOCKETS_PER_LANE_MAX: Final = 4
-"""The bound for one peer. Beside its link it may have sockets that were meant for other nodes."""
+"""The most sockets kept per peer and lane. Besides its link, a peer may have sockets here that it meant for
+other nodes."""
 
 
 @dataclass(slots=True, eq=False)
@@ -33,7 +35,8 @@ class InLink:
 
 
 class InLinks:
-    """A peer's process counts as running if it was heard on an open socket within `silence_s`."""
+    """The accepted sockets of all peers. A peer's process counts as running if it was heard on an open socket
+    within `silence_s`."""
 
     def __init__(self, silence_s: float) -> None:
         self._silence_s = silence_s

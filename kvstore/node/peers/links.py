@@ -1,4 +1,7 @@
-"""Links between nodes: WebSockets on the peer address, one per peer, lane and direction.
+"""Links between nodes: WebSockets on the peer address, one per peer, direction and lane.
+
+A *lane* is a class of traffic (control, appends, snapshots). Each has its own socket, so that bulk data does
+not delay control messages.
 
 Every node dials every other. A dialled socket only sends and an accepted one only receives, so the two sides
 need not agree on which of them dials. The first message in both directions is a Hello (`handshake.py`).
@@ -50,7 +53,7 @@ http_log.addFilter(
 
 PATH = "/peer"
 STRANGERS_MAX = 16
-"""How many accepted connections may be without a Hello, in addition to one per peer and lane."""
+"""How many accepted connections may be waiting for their Hello, on top of one per peer and lane."""
 
 
 class LinkSettings(msgspec.Struct, frozen=True):
@@ -171,12 +174,13 @@ class PeerLinks:
     """Implements `Transport` with aiohttp. Call `listen`, then `run` until it is cancelled, then `close`.
 
     `on_frame` gets every frame. If it raises `PeerProtocolError` the link is closed; other errors go to the
-    loop's exception handler. `on_hello` gets the Hello of every accepted peer. `on_link(node, is_up)` follows
-    the control link to a peer. `on_fatal` is called if another process is running as this node.
+    loop's exception handler. `on_hello` gets the Hello of every accepted peer. `on_link(node, is_up)` is
+    called when the control link to a peer goes up or down. `on_fatal` is called if another process is running
+    as this node.
 
-    The addresses in `seeds` are tried alternately with those from `set_addresses`, in case all nodes have
-    moved at once. Removed seeds are dialled at the normal rate: emptied, they could found a second cluster.
-    """
+    `seeds` are the addresses in cluster.yaml. They are tried alternately with those from `set_addresses`, in
+    case all nodes have moved at once. Removed nodes are dialled rarely, except seeds: restarted with empty
+    disks, they would found a second cluster unless a member reaches them in time."""
 
     def __init__(
         self,
@@ -204,7 +208,7 @@ class PeerLinks:
         self._out: dict[NodeId, dict[Lane, OutLink]] = {}
         self._in_links = InLinks(self._settings.silence_s)
         self._second_since: dict[NodeId, float] = {}
-        """Since when each peer has been refusing this process as a second copy of its node."""
+        """For each peer, the time since which it has refused us because another process runs as this node."""
         self._tasks: dict[OutLink, asyncio.Task[None]] = {}
         self._group: asyncio.TaskGroup | None = None
         self._runner: web.AppRunner | None = None
@@ -375,9 +379,10 @@ class PeerLinks:
             self._warn(link.node, reason)
 
     def _stop_if_second(self, node: NodeId, answer: peer.PeerMessage) -> None:
-        """Stop if another process keeps running as this node. After a restart, peers refuse us until the old
-        process has been silent for `silence_s`; a much longer refusal means that it still runs. We must not
-        wait to take its place, because we lack the votes and entries that it has acknowledged meanwhile."""
+        """Stop this process if another one keeps running as the same node. After a restart, peers refuse us
+        until the old process has been silent for `silence_s`; a much longer refusal means that it still runs.
+        Waiting for it to exit is unsafe, because we lack the votes and entries that it has acknowledged
+        meanwhile."""
         if not (isinstance(answer, Refusal) and answer.reason.startswith(runs_twice(self._handshake.node))):
             return
         now = boottime()
@@ -456,7 +461,7 @@ class PeerLinks:
         if in_link is not None:
             await self._receive(ws, in_link)
         _abort(request)
-        # aiohttp cannot finish a WebSocket that never began.
+        # aiohttp fails on a WebSocketResponse that was never prepared, so return a plain response then.
         return ws if ws.prepared else web.Response(status=400)
 
     async def _greet(self, request: web.Request, ws: web.WebSocketResponse) -> InLink | None:

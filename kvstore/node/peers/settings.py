@@ -21,7 +21,8 @@ SECTIONS = ("timeouts.", "history.", "sessions.")
 
 
 class PeerSettings:
-    """`vouched` holds the nodes that count towards a leader lease: at first only this node."""
+    """What this node knows about its peers' settings. `vouched` holds the nodes whose election timeout is
+    known to outlast our leader lease. At first that is only this node."""
 
     def __init__(self, config: Config, me: NodeId) -> None:
         self.vouched = {me}

@@ -1,12 +1,13 @@
 """Repairs that an operator makes on the data directory of a stopped node, without any leader.
 
-`lift` ends a mistaken quarantine. That is safe only if the replica has lost nothing that it acknowledged and
-has not been replaced, as if the node had merely been switched off
+A replica that seems damaged is *quarantined*: kept on disk but out of service. `lift` ends a mistaken
+quarantine. That is safe only if the replica has lost nothing that it acknowledged and has not been replaced,
+as if the node had merely been switched off
 (`docs/decisions/0010-a-mistaken-quarantine-is-lifted-offline.md`).
 
-`give_up` declares a missing log or missing tablets permanently lost. A node refuses to start without them,
-because their disk may just be unmounted. Once the replicas are quarantined, it starts and they can be
-rebuilt.
+`give_up` declares a missing log or missing tablets (the replicas' databases) permanently lost. A node refuses
+to start without them, because their disk may just be unmounted. Once the replicas are quarantined, the node
+starts and they can be rebuilt.
 """
 
 from __future__ import annotations
@@ -133,7 +134,8 @@ def _may_be_mistaken(reason: str) -> bool:
 
 
 def lift(files: Files, directory: DataDirectory, examinations: Collection[Examination]) -> None:
-    """Lift the quarantine of replicas that `examine` found intact. Keep the directory locked in between."""
+    """Lift the quarantine of replicas that `examine` found intact. The directory must have stayed locked
+    since `examine`."""
     assert all(result.objection is None for result in examinations), "only intact replicas are lifted"
     keys = [result.key for result in examinations]
     wal, _ = _open_log(files, directory)

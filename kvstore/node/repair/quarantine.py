@@ -1,8 +1,11 @@
 """Tracks this node's quarantined replicas, which are damaged, halted or lost.
 
 A quarantined replica never votes, acknowledges or supports a leader (pitfall 29). The quarantine is recorded
-in the log and announced to the peers repeatedly. The damaged tablet may be the shard's last copy, so it is
-kept until the shard's leader confirms that the replica is no longer a member (`moves/orphans.py`).
+in the log and announced to the peers repeatedly. The damaged data may be the shard's last copy, so it is kept
+until the shard's leader confirms that the replica is no longer a member (`moves/orphans.py`).
+
+A replica is identified by its shard and its *incarnation*, a number that grows with each new replica of the
+shard.
 """
 
 from __future__ import annotations
@@ -65,7 +68,8 @@ class Quarantine:
         self._keep((shard, incarnation), QuarantinedReplica(reason, is_marked=True, halted=None))
 
     def on_halt(self, replica: Replica, reason: str, is_lost: bool) -> None:
-        """Register a halted replica. Persist that only if it is lost: otherwise a restart may revive it."""
+        """Register a replica that was stopped while running. The quarantine is written to the log only if the
+        replica has lost data; otherwise a restart may bring it back into service."""
         key = (replica.shard, replica.incarnation)
         if is_lost:
             self._host.write_down([Quarantined(*key, reason)])

@@ -1,7 +1,8 @@
 """Carries calls to another node and their answers back: `Forwarder` sends, `ForwardReceiver` receives.
 
-A write is sent again only if it was certainly not proposed, or if it has an identity. The other node may run
-another release, so everything that it sends is validated.
+A write is sent again only if it was certainly not proposed, or if it is `identified`: it carries a session
+and sequence number or an idempotency key, so it cannot be applied twice. The other node may run another
+release, so everything that it sends is validated.
 """
 
 from __future__ import annotations
@@ -27,12 +28,12 @@ from kvstore.wire import peer
 REMEMBERED_FORWARDS = 8192
 """How many ids of forwarded writes the receiver keeps, to recognise duplicate frames."""
 WAIT_SLICE_S = 5.0
-"""A waiting read waits at another node in slices of this length, so that a lost message is noticed."""
+"""A forwarded long poll waits at most this long and is then sent again, so that a lost message is noticed."""
 WAIT_SLACK_S = 1.0
 DOUBT_S = 1.0
-"""If a node does not answer for this long, the hint that it leads the shard is dropped."""
+"""If a node does not answer for this long, we stop assuming that it leads the shard."""
 LARGE_REPLY_BYTES = 64 << 10
-"""A reply of this size gains nothing by sharing a frame. It goes straight to the link's bounded queue."""
+"""A reply of this size is sent at once, because batching it with other messages would gain nothing."""
 
 
 class WriteReply(msgspec.Struct, array_like=True):
@@ -62,7 +63,9 @@ class Forward(msgspec.Struct):
 
 
 class Forwarder:
-    """`dispatch` routes a call again at once. `park` keeps it until the next tick or change of leader."""
+    """Sends calls to other nodes and waits for the replies. A call that must be retried is passed to
+    `dispatch`, which routes it again at once, or to `park`, which keeps it until the next tick or change of
+    leader."""
 
     def __init__(
         self,
@@ -161,7 +164,7 @@ class Forwarder:
                 call.is_doubtful = call.is_doubtful or call.is_write
                 self._dispatch(call)
             elif not self._transport.is_connected(node) and self._leaders.leader_node(call.shard) != node:
-                # A write without an identity cannot be resent. Fail it now rather than at its deadline.
+                # This write cannot be resent, because it could apply twice. Fail it now, not at its deadline.
                 del self._forwards[number]
                 call.fail(OutcomeUnknown(f"{node} led shard {call.shard} and was lost before it answered"))
 
@@ -180,12 +183,13 @@ class ForwardReceiver:
         self._accept = accept
         self._now = host.runtime.now
         self._seen: OrderedDict[tuple[NodeId, int], None] = OrderedDict()
-        """Senders and ids of recent writes. A plain dict finds its first key slowly after many deletions."""
+        """Senders and ids of recent writes. Ordered, because evicting a plain dict's oldest key gets slow."""
         host.register({peer.ForwardWrite: self._on_write, peer.ForwardRead: self._on_read})
         host.register({peer.ForwardWait: self._on_wait})
 
     def on_unlogged(self, kind: type, handler: Callable[[Any, float, Done], None]) -> None:
-        """Pass each forwarded unlogged call (`Shortcut.message`) to `handler(message, deadline, done)`."""
+        """Register the handler for a message that forwards a call which bypasses the log
+        (`Shortcut.message`). It is called as `handler(message, deadline, done)`."""
 
         def on_message(node: NodeId, message: Any) -> None:
             if self._is_first(node, message.id):
@@ -195,7 +199,8 @@ class ForwardReceiver:
         self._host.register({kind: on_message})
 
     def _on_write(self, node: NodeId, write: peer.ForwardWrite) -> None:
-        # Drop duplicates even of idempotent writes: after the answer "not applied", no copy may be applied.
+        # Drop duplicate frames even of idempotent writes: we may have answered "not applied" to the first
+        # frame, and the duplicate must not apply the write after all.
         if not self._is_first(node, write.id):
             return
         deadline = self._now() + write.timeout_ms / 1000

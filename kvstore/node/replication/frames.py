@@ -45,7 +45,7 @@ class Frames:
         return True
 
     def flush(self) -> None:
-        """Send the queued messages, in one frame for each peer and lane."""
+        """Send the queued messages, in one frame for each peer and lane (class of traffic)."""
         outbox, self.outbox = self.outbox, {}
         for (node, lane), messages in outbox.items():
             self.send(node, lane, messages)

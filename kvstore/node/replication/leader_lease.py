@@ -1,7 +1,8 @@
 """The leader lease: the time in which no other leader can be elected (Raft thesis 6.4.1).
 
-A voter that answers a confirmation round votes for no other leader for a while. So the lease counts from the
-time at which a round was sent that a quorum has answered, not from the arrival of the answers.
+The leader confirms its leadership in numbered *rounds* of messages. A voter that answers a round votes for no
+other leader for a while. So once a quorum has answered a round, the lease counts from the time at which that
+round was sent, not from the arrival of the answers.
 """
 
 from __future__ import annotations
@@ -36,8 +37,9 @@ class LeaderLease:
         self.unanswered[number] = now
 
     def extend(self, core: Core, lease_s: float, vouched: Container[NodeId] | None) -> float | None:
-        """Extend the lease by the newly confirmed rounds, and return when the latest of them was sent. Only
-        the answers of `vouched` nodes count towards the lease. None means all nodes."""
+        """Extend the lease by the rounds that a quorum has newly answered, and return when the latest of them
+        was sent. `vouched` are the nodes whose election timeout is known to outlast the lease. Only their
+        answers count towards it; None means all nodes."""
         newest_at = None
         for number in [number for number in self.unanswered if number <= core.confirmed_round]:
             left_at = newest_at = self.unanswered.pop(number)
@@ -47,7 +49,8 @@ class LeaderLease:
 
 
 def _is_vouched_for(core: Core, number: int, vouched: Container[NodeId]) -> bool:
-    """Whether a quorum of `vouched` nodes has answered round `number`."""
+    """Whether a quorum has answered round `number`, counting only the nodes in `vouched`: those whose
+    election timeout is known to outlast the lease."""
     return all(
         quorum.agreed([each.round if node_of(each.replica) in vouched else 0 for each in voters]) >= number
         for voters in (core.voter_progress, core.outgoing_progress)

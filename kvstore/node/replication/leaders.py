@@ -15,7 +15,8 @@ class KnownLeaders:
         self._host = host
         self._hints: dict[ShardId, NodeId] = {}
         self._deposed: dict[ShardId, tuple[NodeId, Term]] = {}
-        """The node and term that the local replica followed when that node answered "not the leader"."""
+        """For each shard, the leader that the local replica followed, with its term, when that leader replied
+        "not the leader" to a request."""
 
     def leader_node(self, shard: ShardId) -> NodeId | None:
         replica = self._host.replicas.get(shard)
@@ -28,8 +29,8 @@ class KnownLeaders:
         return node_of(replica.core.leader)
 
     def has_stale_leader(self, replica: Replica) -> bool:
-        """Whether the replica still follows a node that has answered "not the leader". If the group has
-        removed the replica meanwhile, no new leader will contact it."""
+        """Whether the replica still follows a node that has answered "not the leader". Waiting for the new
+        leader may then be futile: if the group has removed this replica, no leader will contact it."""
         deposed, core = self._deposed.get(replica.shard), replica.core
         return (
             deposed is not None and core.leader is not None and deposed == (node_of(core.leader), core.term)

@@ -6,9 +6,9 @@ group of three, the leader and any one follower are a quorum, so one exchange be
 - a follower sends its term in the request, and the leader answers at once with its commit index;
 - a leader asks its followers for their terms, and the first answer confirms its own commit index.
 
-The requests of all shards share one frame per peer. They need no Raft round, so a quiet shard stays quiet. A
-Raft round is the fallback: in larger groups, before the leader has committed in its term, with a node of an
-older release, and when no answer arrives.
+The requests of all shards share one frame per peer, and do not wake an idle Raft group. The fallback is
+Raft's usual round of heartbeats to all followers. It is used in larger groups, before the leader has
+committed in its term, with a node of an older release, and when no answer arrives.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from kvstore.types import LogIndex, NodeId, node_of
 from kvstore.wire.peer import IndexReply, IndexRequest
 
 RETRY_S = 0.25
-"""A follower repeats an unanswered request after this time, with the same id. Every copy is sent after the
-reads arrived, so the answer to any copy is valid. If only the latest counted, slow links would starve reads.
-"""
+"""A follower repeats an unanswered request after this time, with the same id, and accepts the answer to any
+attempt. That is safe, because every attempt is sent after the reads arrived. Accepting only the latest would
+starve reads on a link slower than this."""
 
 NO_INDEX = LogIndex(0)
 

@@ -20,7 +20,7 @@ Barrier = Callable[[LogIndex | None], None]
 
 
 class ReadRounds:
-    """The router appends to `new`. Each round is identified by a unique number, its context."""
+    """A replica's waiting reads. The router appends to `new`. A round's unique number is its *context*."""
 
     __slots__ = ("_barriers", "_contexts", "confirming", "indexed", "new", "wants_lease")
 

@@ -1,8 +1,8 @@
 """The waiting reads (long polls) of one replica.
 
-Such a read has been confirmed like any other, but its result is not yet the awaited one. Its topics are the
-record keys that the result depends on. The replica runs the query again when one of them is written, and
-answers with the current result when the wait ends.
+Such a read has been run once, as a linearizable read, but did not return the result that the caller is
+waiting for. Its *topics* are the record keys that the result depends on. The replica runs the query again
+when one of them is written, and answers with the current result when the wait times out.
 """
 
 from __future__ import annotations

@@ -62,7 +62,7 @@ class Router:
         self._receiver = ForwardReceiver(host, self._accept_forwarded)
         self.on_unlogged = self._receiver.on_unlogged
         self._waits: dict[Call, None] = {}
-        """The waiting reads of clients and of other nodes, as an ordered set."""
+        """The long polls in progress on this node, from clients and from other nodes, as an ordered set."""
         self.waits_max = waits_max
         self.is_read_only = False
         """The disk is nearly full, so writes that add data are refused."""
@@ -121,13 +121,15 @@ class Router:
     def wait_then(
         self, shard: ShardId, query: Sequence[object], wait_until: float, deadline: float, done: Done
     ) -> Call | None:
-        """Start a waiting read: a linearizable read that is answered once its result is the awaited one, or
-        else at `wait_until`. Returns the call, for `cancel`, or None if it was refused as overload."""
+        """Start a waiting read (long poll): a linearizable read that is answered once its result meets the
+        condition in the query, or else at `wait_until`. Returns the call, for `cancel`, or None if too many
+        reads are waiting."""
         call = Call(shard, query, deadline, done, consistency="linearizable", wait_until=wait_until)
         return call if self._admit_wait(call) else None
 
     def _admit_wait(self, call: Call) -> bool:
-        # The feeds of watches are exempt: there is at most one per shard and node, and many depend on each.
+        # The reads that serve watches are exempt from the limit: each node has at most one per shard, and
+        # many watches depend on it.
         if len(self._waits) >= self.waits_max and call.payload[0] != "changes":
             detail = f"{len(self._waits)} reads wait on this node already"
             call.fail(Overloaded(detail, limit="waiting_reads_max", retry_after=1))
@@ -188,7 +190,8 @@ class Router:
         )
 
     def clock_of(self, shard: ShardId) -> int | None:
-        """An estimate of the shard clock in ms, for computing deadlines. None if it is unknown."""
+        """An estimate of the shard's clock (`shard_clocks.py`) in ms, for deadlines. None if it is
+        unknown."""
         return self._clocks.of(shard)
 
     def set_read_only(self, is_read_only: bool) -> None:
@@ -257,12 +260,13 @@ class Router:
             call.fail(error)
             return None
         except Fatal:
-            # The tablet is damaged. Applying the command hits the same damage and halts the replica.
+            # The database is damaged. Go on: applying the command hits the same damage and halts the replica.
             pass
         return ops
 
     def _serve_lease(self, replica: Replica, call: Call) -> bool:
-        """Try to read under the leader lease. Check it again afterwards: the process may have paused."""
+        """Try to serve a read under the leader lease; False if that is not possible. The lease is checked
+        again after the read, because the process may have been paused meanwhile."""
         if not replica.has_applied_all or not replica.holds_lease(self._now()):
             return False
         if replica.machine.intents.writers_met(call.payload):

@@ -1,8 +1,9 @@
 """Spreads the shard clocks between nodes, saves them over a restart, and estimates them for deadlines.
 
-A leader sends its clock to its followers. They advance it by CLOCK_BOOTTIME, so that a new leader continues
-from nearly the right time and a failover barely moves deadlines. A follower must never be ahead of its
-leader, so it runs its clock slightly slow (`FOLLOWED_PACE`).
+Each shard has its own clock, by which its keys and leases expire. The leader sends it to its followers. They
+advance it by CLOCK_BOOTTIME, so that a new leader continues from nearly the right time and a failover barely
+moves deadlines. A follower must never be ahead of its leader, so it runs its clock slightly slow
+(`FOLLOWED_PACE`).
 
 The clock of a newer leader is adopted even if it is lower. That leader may have started slightly behind and
 set deadlines by its own clock. A replica that kept the higher clock would later expire them early.
@@ -23,7 +24,7 @@ from kvstore.wal import ClockRecord
 
 LOG_EVERY_S: Final = 10.0
 SEND_ALL_EVERY: Final = 10
-"""One in this many heartbeats also carries the clocks of shards without deadlines."""
+"""Every n-th heartbeat also carries the clocks of shards that have nothing to expire."""
 HEARD_FOR_S: Final = 60.0
 """How long a received clock value is extrapolated. A shard's clock stands still while the shard has no
 leader, so an older estimate could be ahead of it."""
@@ -32,7 +33,7 @@ Clocks = tuple[tuple[ShardId, int, Term], ...]
 
 
 class ShardClocks:
-    """`write_down` appends records to the node's log."""
+    """This node's knowledge of all shards' clocks. `write_down` appends records to the node's log."""
 
     def __init__(
         self,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 
 class StallDetector:
-    """A log write counts as stuck once it has taken longer than `limit_s` and enough checks, about `period_s`
-    apart, have seen it running. After a pause of the process or the machine the time has passed, but the
-    checks are missing: the write had no chance to finish."""
+    """Decides whether a log write is stuck: it has taken longer than `limit_s`, and enough checks, about
+    `period_s` apart, have seen it running. Time alone would mislead: if the process or the machine was
+    paused, the write had no chance to finish. No checks run during such a pause."""
 
     def __init__(self, limit_s: float, period_s: float) -> None:
         self._limit_s = limit_s

@@ -33,8 +33,9 @@ class Ticks:
         return self._due_at - now
 
     def received_at(self, now: float) -> float:
-        """The time at which a frame that is read `now` counts as received. Frames that may have waited in
-        their sockets during a stall are dated to its start, so that they make no replica look fresh."""
+        """The time at which a frame that is read `now` counts as received. After a stall of this process,
+        frames may have waited in their sockets. They are dated to the start of the stall, so that a replica
+        does not overestimate how up to date it is."""
         if now - self._due_at > BACKLOG_S:
             self._note_stall(now)
         return self._stalled_at if now < self._backlog_until else now

@@ -67,7 +67,8 @@ class TxnWaiters:
         self.met_seen = 0
         """The last value seen of `Intents.met`, which counts the commands whose result was LOCKED."""
         self.has_freed = False
-        """Writes have moved back to the replica's queue, so the replica host must schedule a pass."""
+        """Writes have moved back to the replica's queue, so the replica host must process the replica
+        again."""
 
     def __len__(self) -> int:
         return len(self._writes) + len(self._reads)

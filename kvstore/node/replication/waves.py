@@ -1,8 +1,9 @@
 """Under load, holds back this node's incoming writes and releases them together, in waves.
 
 A log entry, with its frames and syncs, costs several times as much as one write in it. Clients that are
-answered at different times would keep causing many small entries. So while many writes are unanswered, new
-writes wait until they are twice as many. A few clients never wait, and no write waits longer than `HOLD_S`.
+answered at different times would keep causing many small entries. So while many writes of a wave are
+unanswered, new writes are held until they outnumber the unanswered ones two to one. With few clients nothing
+is held, and no write is held longer than `HOLD_S`.
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ class _Wave:
     def __init__(self, ends_at: float, pass_count: int) -> None:
         self.ends_at = ends_at
         self.pass_count = pass_count
-        """More writes may join the wave as long as the replica host's pass count has this value."""
+        """`Host.pass_count` when the wave began. New writes join the wave until the host next runs its
+        loop."""
         self.open_count = 0
 
 
@@ -53,7 +55,7 @@ class Waves:
         return wave.open_count >= WRITES_MIN and 2 * wave.open_count > len(self._waiting)
 
     def _release(self, wave: _Wave) -> None:
-        """Start the next wave with the waiting writes, unless `wave` has already been succeeded."""
+        """Start the next wave with the waiting writes, unless a newer wave has already replaced `wave`."""
         if wave is self._wave:
             self._wave = _Wave(self._host.runtime.now() + HOLD_S, self._host.pass_count)
             waiting, self._waiting = self._waiting, []

@@ -1,8 +1,8 @@
 """Receives snapshots: fetches a checkpoint, chunk by chunk, into a new directory.
 
-The directory becomes a replica's tablet only when `SnapshotHost` records it in the log (pitfall 36). So this
-code never touches a live tablet, and a crash leaves only debris. Each chunk is verified against the manifest
-before it is written, and all files and directories are synced before `on_complete`.
+The directory becomes a replica's database only when `SnapshotHost` records it in the log (pitfall 36). So
+this code never touches live data, and a crash leaves only an unused directory. Each chunk is verified against
+the manifest before it is written, and all files and directories are synced before `on_complete`.
 
 A fetch tolerates reconnects and lost, duplicated or reordered frames. A newer offer supersedes an older
 fetch. If the sender drops the snapshot, the fetched chunks are kept until the next offer, and files that are
@@ -62,7 +62,8 @@ class FetchProgress(NamedTuple):
 
 
 class Fetch:
-    """The state of one shard's transfer. Incrementing `round` invalidates pending disk work."""
+    """The state of one shard's transfer. `round` counts the manifests received, so that disk work begun for
+    an earlier manifest can be ignored when it finishes."""
 
     def __init__(
         self, shard: ShardId, source: NodeId, meta: SnapshotMeta, directory: str, now: float
@@ -82,7 +83,8 @@ class Fetch:
         self.is_gone = False
         """The sender has dropped the snapshot, so the fetch waits for the next offer."""
         self.is_urgent = False
-        """An earlier fetch was too slow for the shard's write rate, so this one does not yield to clients."""
+        """An earlier fetch was too slow for the shard's write rate, so this one does not slow down for
+        clients."""
         self.is_finishing = False
         self.is_over = False
         self.round = 0
@@ -431,8 +433,8 @@ class SnapshotReceiver:
                 self._ask_manifest(fetch)
             return
         if fetch.waits_for_pace:
-            # We are throttling ourselves, which is no stall. Ask now and then, so the sender keeps the
-            # snapshot.
+            # The fetch is waiting for our own rate limit, so this time does not count as a stall. Request the
+            # manifest now and then, or the sender would drop the snapshot as unused.
             fetch.progress_at = min(now, fetch.progress_at + self._sweep_s)
             if now - fetch.manifest_asked_at >= self._settings.keep_s / 4:
                 self._ask_manifest(fetch)

@@ -2,8 +2,8 @@
 
 After `offer`, the sender owns the checkpoint's directory. It removes the directory when a newer checkpoint
 arrives, after `keep_s` without requests, or when the node stops. Requests address files by their index in the
-manifest, so they cannot reach other paths. All disk work runs serially in the "files" thread lane, so a
-removal never overtakes a read.
+manifest, so they cannot reach other paths. All disk work runs in order in one thread ("files"), so a removal
+never overtakes a read.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class Checkpoint:
         self.used_at = now
         self.is_dropped = False
         self.is_urgent = False
-        """The previous checkpoint was fetched too slowly, so this transfer does not yield to clients."""
+        """The previous checkpoint was fetched too slowly, so this transfer does not slow down for clients."""
 
 
 class SnapshotSender:
@@ -173,7 +173,8 @@ class SnapshotSender:
         return (offer, offer.manifest, file) if request.chunk < len(file.chunk_crcs) else None
 
     def _read_next(self) -> None:
-        """Read one chunk at a time: the rate limit is per node, and the receiver shares the thread lane."""
+        """Read the next requested chunk. Only one read runs at a time, because the rate limit covers the
+        whole node, and more reads would delay the receiver's writes in the same thread."""
         if self._is_reading or not self._waiting or self._is_closed:
             return
         now = self._runtime.now()
@@ -236,7 +237,7 @@ class SnapshotSender:
             self._checksum(offer, deque(sorted(names)), [])
 
     def _checksum(self, offer: Checkpoint, names: deque[str], done: list[SnapshotFile]) -> None:
-        """Checksum the files one per job, so that other work in the thread lane can run in between."""
+        """Checksum one file per job, so that other work for the same thread can run in between."""
         if offer.is_dropped:
             return
         if not names:

@@ -1,8 +1,9 @@
 """Settings, pacing and manifest validation shared by `sender.py` and `receiver.py`.
 
-A snapshot is a checkpoint directory of a tablet. The follower pulls it: first the manifest (names, sizes and
-a CRC32C per chunk), then the chunks, a few at a time. The sender keeps no state per receiver, so a lost
-frame, a reconnect or a repeated request only costs time. The messages are in `wire/snapshot_messages.py`.
+A snapshot is a checkpoint directory of a replica's database. The follower pulls it: first the manifest
+(names, sizes and a CRC32C per chunk), then the chunks, a few at a time. The sender keeps no state per
+receiver, so a lost frame, a reconnect or a repeated request only costs time. The messages are in
+`wire/snapshot_messages.py`.
 """
 
 from __future__ import annotations
@@ -15,9 +16,9 @@ import msgspec
 from kvstore.wire.snapshot_messages import SnapshotFile, SnapshotManifest
 
 REST_FACTOR: Final = 5.0
-"""A transfer that yields to clients allots this multiple of a disk operation's duration to the operation."""
+"""While the node serves clients, a transfer spaces its disk operations by this multiple of their duration."""
 REST_S_MAX: Final = 0.06
-"""Maximum time allotted per operation. With the default chunk size a busy node still moves about 4 MiB/s."""
+"""Upper limit of that spacing. With the default chunk size, a busy node still transfers about 4 MiB/s."""
 CALLS_PER_S_MIN: Final = 20.0
 """Above this rate of calls a node counts as serving clients. Its own housekeeping stays below it."""
 SAMPLE_S: Final = 0.5

@@ -10,7 +10,8 @@ Invariants, whichever messages are lost:
 - A shard eventually forgets a finished transaction and refuses its prepare. So the refusal of a resent
   prepare does not prove an abort: the resolver may have committed the transaction long ago.
 - Each try has a new transaction id, and begins only when the previous try can no longer change anything.
-- A shard that has committed a request with an identity answers later prepares with its result (pitfall 32).
+- A request may have an *identity*: a session and sequence number, or an idempotency key. A shard that has
+  committed such a request answers later prepares of it with the stored result (pitfall 32).
 - There are no deadlocks. The first tries prepare all shards at once and never wait. Later tries prepare the
   shards in ascending order and may wait, so a waiting transaction holds keys of lower shards only.
 """
@@ -49,14 +50,15 @@ from kvstore.store.txn.ops import (
 from kvstore.types import ShardId
 
 NOT_AFTER_MS: Final = 10_000
-"""A prepare is refused if it is applied later than this, by the shard's clock."""
+"""A shard refuses a prepare that it applies more than this long, by its own clock, after the try began."""
 IN_ORDER_FROM: Final = 3
 """From this try on, shards are prepared one after another."""
 BACK_OFF_S: Final = 0.004
 BACK_OFF_MAX_S: Final = 0.15
 PAUSED_POLL_S: Final = 0.03
 FINISH_EVERY_S: Final = 1.0
-"""Shorter than the resolver's `REMIND_S`, but long enough that one entry finishes many transactions."""
+"""How often shards are sent the ids of finished transactions, to delete their records. Shorter than the
+resolver's `REMIND_S`, so that it need not step in, but long enough to batch many ids."""
 FINISH_DEADLINE_S: Final = 2.0
 FINISH_MAX: Final = 1000
 """The maximum number of transactions in one `Finish` op."""
@@ -73,7 +75,8 @@ class TxnPart:
     def __init__(self) -> None:
         self.compares: list[Compare] = []
         self.branches: tuple[list[commands.Op], list[commands.Op]] = ([], [])
-        """The else-ops and the then-ops, so that `succeeded` is the index."""
+        """The else-ops and the then-ops, in this order so that `branches[succeeded]` is the branch that
+        runs."""
         self.positions: tuple[list[int], list[int]] = ([], [])
         self.leases: list[bytes] = []
         """The ids of the leases that this shard's puts use."""
@@ -123,7 +126,8 @@ class CommittedTxn(NamedTuple):
     results: list[Any]
     revisions: dict[ShardId, int]
     clock_ms: int
-    """The lowest clock among the shards. A client that retries counts the age of the request from it."""
+    """The lowest of the shards' clocks. It is returned to the client, which sends it with later requests so
+    that a shard can tell whether a retry is too old for duplicate detection."""
     replayed: bool
 
 
@@ -131,8 +135,8 @@ class FailedTry(NamedTuple):
     """A try that ended without a result and can no longer change anything."""
 
     is_doubtful: bool
-    """The request may have been committed, or may still be: by an earlier try that this one ran into, or by
-    this try if the shards have forgotten it."""
+    """The client's request may have been committed, or may still be. Either a shard reported an earlier try
+    of the request, or this try may have been committed and already forgotten by the shards."""
     error: KvError | None = None
     """Set if another try would be pointless."""
 
@@ -209,8 +213,9 @@ class Transactions:
                 raise TxnConflict(f"other transactions held its keys until the deadline, {attempt} tries")
 
     async def _back_off(self, attempt: int, deadline: float) -> bool:
-        """Sleeps until the next try, or returns False if the deadline is too near. Also waits out a backup's
-        pause, because tries would only fill the logs with refusals and prolong the pause."""
+        """Sleeps until the next try, or returns False if the deadline is too near. While a backup has paused
+        transactions it keeps sleeping, because tries would only fill the logs with refusals and prolong the
+        pause."""
         wait_s = self._rng.uniform(0.0, min(BACK_OFF_S * 2**attempt, BACK_OFF_MAX_S))
         while self._now() + wait_s < deadline:
             await sleep(self._runtime, wait_s)
@@ -236,7 +241,7 @@ class Transactions:
         return self._done(plan, {shard: TxnResult(*result)}, [answer], replayed=answer.result.replayed)
 
     async def _attach(self, plan: TxnPlan, deadline: float) -> None:
-        """Adds the generation and `not_after` of its lease to each put that has one."""
+        """Adds to each put with a lease the options that attach its key to that lease (`Leases.attach`)."""
         wanted = [(shard, lease_id) for shard, part in plan.parts.items() for lease_id in part.leases]
         attachments = [spawn(self._leases.attach(lease_id, shard, deadline)) for shard, lease_id in wanted]
         for (shard, lease_id), options in zip(wanted, await gather(attachments), strict=True):
@@ -306,7 +311,7 @@ class Transactions:
         votes: dict[ShardId, ShardReply] = {}
         for number, shard in enumerate(shards):
             vote = votes[shard] = await ask(number, waits=True)
-            # Continue after EARLIER, to collect the earlier try's result from the other shards too.
+            # EARLIER: the shard has committed an earlier try. Go on, to get its result from all shards.
             if not vote.has_state(YES) and not vote.has_state(EARLIER):
                 break
         return votes

@@ -7,8 +7,9 @@ abandoned one holds its keys for a little over two seconds. A participant withou
 decision.
 
 Asking costs a log entry on each participant. On overloaded nodes every transaction is slow, and asking about
-all of them could sustain the overload. So the first participants ask before the others, older transactions
-are asked about less often, and the initial wait grows with the measured time of a round of asking.
+all of them could sustain the overload. So a transaction's first shard asks before its other shards do, older
+transactions are asked about less often, and the initial wait grows with the measured duration of a *round*:
+one op to all participants and their answers.
 
 A committed record stays until every participant has committed. After `REMIND_S` the leader resends the
 commit.
@@ -36,10 +37,10 @@ FORCE_S: Final = 2.0
 ROUNDS: Final = 6
 """A live coordinator gets this many times the duration of a round of asking before the resolver steps in."""
 ROUND_DECAY: Final = 0.9
-"""The measured duration of a round is multiplied by this at each look."""
+"""Every `LOOK_EVERY_S`, the measured duration of a round shrinks by this factor, so that old peaks fade."""
 AGAIN_S_MAX: Final = 3.0
 LATER: Final = 2
-"""The second participant waits twice as long as the first, and all others three times as long."""
+"""A transaction's second shard waits twice as long as its first before asking, all others three times."""
 REMIND_S: Final = 3.0
 """A committed transaction that is still pending after this time has probably lost its coordinator."""
 DEADLINE_S: Final = 2.0
@@ -102,7 +103,7 @@ class TxnResolver:
             else:
                 await self._decide(shard, txid, pending, force=age_s >= FORCE_S)
         except KvError:
-            # A participant was unreachable. A later look tries again.
+            # A participant was unreachable. A later `_look` tries again.
             return
         finally:
             self._busy.discard((shard, txid))

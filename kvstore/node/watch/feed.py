@@ -1,9 +1,10 @@
-"""Reads one shard's change log on behalf of all watches on this node.
+"""A *feed* reads one shard's change log on behalf of all watches on this node.
 
-Two cursors move through the log. The live cursor is at the end and delivers new changes to the subscriptions
-that are up to date. The replay cursor starts at the subscription furthest behind, serves the others on its
-way, and hands them all over when it reaches the live cursor. So many subscriptions share each read of the
-log. Each subscription tracks its own position, so it never receives a change twice.
+A *subscription* is one watch's position in that log. Two cursors move through the log. The live cursor is at
+the end and delivers new changes to the subscriptions that are up to date. The replay cursor starts at the
+subscription furthest behind, serves the others on its way, and hands them all over when it reaches the live
+cursor. So many subscriptions share each read of the log. Each subscription tracks its own position, so it
+never receives a change twice.
 
 A node with a replica of the shard reads it after each apply. Other nodes long-poll a node that has one.
 """
@@ -58,7 +59,8 @@ class Feed:
         self._source = source
         self._watches = watches
         self._ahead: dict[Subscription, None] = {}
-        """Subscriptions that follow the live cursor but are ahead of it, having begun on another node."""
+        """Subscriptions that are ahead of the live cursor, because their position came from a node that had
+        applied more. They receive nothing until the cursor reaches them."""
         self._behind: dict[Subscription, None] = {}
         """Subscriptions that wait for the next replay."""
         self._is_waking = False

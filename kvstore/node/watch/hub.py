@@ -1,4 +1,7 @@
-"""Manages all watches of a node: opens and limits them, owns their feeds and sends progress notices."""
+"""Manages all watches of a node: opens and limits them, and sends their progress notices.
+
+All watches of a shard share one *feed*, which reads that shard's change log (`feed.py`).
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,10 @@ REPLAY_STEPS: Final = 4
 
 
 class Watches:
-    """`on_applied` is the replica host's table of callbacks, by shard, that run after each local apply."""
+    """The open watches of this node, and the feeds that serve them.
+
+    `on_applied` is the replica host's table of callbacks, by shard, that run after each local apply. A feed
+    is entered there to be woken by new changes."""
 
     def __init__(
         self,
@@ -151,8 +157,9 @@ class Watches:
         self.flush()
 
     def shared_line(self, encoding: Encoding, event: Event, is_single: bool) -> bytes:
-        """Encode an event once for all watches that have the same position after it: once for single-shard
-        watches, and once for all-shard watches that are up to date in every shard."""
+        """Return the encoded event, cached so that many watches share it. The line includes the position to
+        resume at, so there are two versions: one for single-shard watches, and one for all-shard watches that
+        are up to date in every shard."""
         line = event.encoded.get((encoding, is_single))
         if line is None:
             if is_single:

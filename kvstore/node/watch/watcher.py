@@ -1,7 +1,8 @@
 """One watch: the stream to its client, and its position in the change log of each watched shard.
 
-When the stream's buffer is full, the watch leaves its feeds and later resumes from the change log. So a slow
-client costs only extra reads, and misses nothing unless the log is compacted in the meantime.
+Changes come from *feeds*, the per-shard readers that all watches share (`feed.py`). When the stream's buffer
+is full, the watch leaves its feeds and later resumes from the change log. So a slow client costs only extra
+reads, and misses nothing unless the log is compacted in the meantime.
 """
 
 from __future__ import annotations
