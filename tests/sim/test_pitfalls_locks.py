@@ -350,7 +350,7 @@ def test_pitfall_40_a_lock_is_held_until_an_entry_ends_it() -> None:
 @pytest.mark.slow
 def test_pitfall_40_shows_when_a_clock_hides_the_holder(monkeypatch: pytest.MonkeyPatch) -> None:
     _hide_overdue_holders(monkeypatch)
-    with pytest.raises(AssertionError, match="for who looks"):
+    with pytest.raises(AssertionError, match="a read must show the lock as held"):
         an_overdue_lock_is_held_until_an_entry_ends_it()
 
 

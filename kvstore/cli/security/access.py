@@ -77,14 +77,13 @@ def print_secret(settings: Settings, secret: str) -> None:
 @click.option("--observe", "is_observed", is_flag=True, help="Only record what would be refused.")
 @pass_settings
 def enable(settings: Settings, is_observed: bool) -> None:
-    """Turn authentication on. If no user has the grant `admin`, the user `admin` is created and its token is
-    printed alone on stdout. The token is not shown again.
+    """Turn authentication on. Without --observe, if no user has the grant `admin`, the user `admin` is
+    created and its token is printed alone on stdout. The token is not shown again.
 
     \b
     Examples:
       kvctl auth enable --observe
-      export KVCTL_TOKEN=$(kvctl auth enable)
-    """
+      export KVCTL_TOKEN=$(kvctl auth enable)"""
     body: dict[str, Any] = {"mode": "observe" if is_observed else "on"}
     with settings.client() as client:
         token = None

@@ -44,8 +44,8 @@ routes = Routes()
     body_limit="batch_bytes_max",
     answers={
         200: (
-            "A stream of answers as they become known: number of the request, status, header lines, body.",
-            {"application/msgpack": tuple[int, int, bytes, bytes]},
+            "A stream of answers as they become known. Each has: request number, status, header lines, body.",
+            {"application/msgpack": list[int | bytes]},
         )
     },
     errors=(413, 415),
