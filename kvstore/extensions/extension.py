@@ -30,21 +30,25 @@ class Metric(NamedTuple):
 
 class Extension(NamedTuple, Generic[S]):
     documents: DocumentKind[Any]
-    """The routes that list, get, put and delete these documents are added automatically."""
+    """The kind of JSON documents that configure the extension. The routes that list, get, put and delete them
+    are added automatically."""
     schema: Any
     """The type that describes one document in OpenAPI."""
     service: Callable[[Backend, Documents[Any]], S]
     """Builds the extension's operations. Like those in `kvstore.service`, they know no protocol, take a
     `Context`, and check grants and sizes."""
     routes: Sequence[Route] = ()
-    """Handlers take the service before the exchange. A route replaces an automatic one of the same name."""
+    """Further routes. Their handlers get the extension's service as the first argument. A route replaces an
+    automatic one of the same name."""
     route_name_prefix: str = ""
     """The start of the automatic routes' names."""
     metrics: Sequence[Metric] = ()
     shortcuts: Mapping[int, Shortcut] = {}
-    """By op code: how a leader may answer a forwarded command without the log (`Router.add_shortcut`)."""
+    """Lets a leader answer some forwarded commands without writing to the log. Keyed by the code of the
+    command's first op (`Router.add_shortcut`)."""
     messages: Mapping[type, Callable[[S], Callable[..., None]]] = {}
-    """By type of peer message: returns the service's handler for such messages (`Router.on_unlogged`)."""
+    """For each type of peer message, a function that takes the extension's service and returns the handler
+    for such messages (`Router.on_unlogged`)."""
 
     def install(self, core: Service, metrics: Metrics) -> list[Route]:
         """Build the extension on one node, before the node starts. Returns its routes."""

@@ -105,7 +105,8 @@ class _Draft:
         self.fresh: dict[NodeId, set[ShardId]] = {node: set() for node in self.sites}
         """The shards newly assigned to each node in this plan. Reassigning them costs no additional move."""
         self.crowds: dict[NodeId, set[tuple[str, str]]] = {}
-        """Cache, by node: the (host, zone) targets that would worsen the spread of each of its shards."""
+        """For each node, caches the (host, zone) pairs to which none of its shards can move without becoming
+        less evenly spread."""
         self.givers: SortedList[tuple[float, NodeId]] = SortedList()
         """The nodes that hold more than their minimum, the fullest first."""
         self.vacancies = Vacancies()
@@ -118,8 +119,8 @@ class _Draft:
                 self._add(shard, node)
 
     def fill(self) -> None:
-        """Assign the missing replicas of every shard. When changing a placement, reserve enough of them for
-        the nodes below their minimum, which would otherwise need additional moves."""
+        """Assign the missing replicas of every shard. When changing a placement, save enough of these
+        replicas for the nodes below their minimum; otherwise existing replicas would have to move there."""
         lacking = sum(self.count - len(nodes) for nodes in self.holders.values())
         below = sum(max(0, self.fewest[node] - len(held)) for node, held in self.held.items())
         spare = lacking - below if self.is_change else lacking
@@ -212,7 +213,8 @@ class _Draft:
         return not self._is_short(target)
 
     def _best_offer(self, giver: NodeId, target: NodeId, *, may_crowd: bool) -> ShardId | None:
-        """Choose the shard to move from `giver` to `target`: by least crowding, then by ring order."""
+        """Choose the shard to move from `giver` to `target`: the one with the fewest other replicas on the
+        target's machine and in its zone. Ring order breaks ties."""
         shards: Collection[ShardId] = self.held[giver]
         if not may_crowd:
             site, crowds = self.sites[target], self.crowds.setdefault(giver, set())
@@ -235,7 +237,7 @@ class _Draft:
     def _shift(
         self, source: NodeId, goals: set[NodeId], movable: Mapping[NodeId, Collection[ShardId]] | None = None
     ) -> bool:
-        """Move one replica's load from `source` to any node in `goals`, by a chain of moves if necessary.
+        """Give `source` one replica less and some node in `goals` one more, by a chain of moves if necessary.
         `movable` restricts which shards may leave each node."""
         for may_crowd in (False, True):
             steps = partial(self._steps_from, movable=movable or self.held, may_crowd=may_crowd)

@@ -76,4 +76,4 @@ class Ring:
 
 
 _WALK_WORTH = 8
-"""`sort` walks the ring if more than one node in this many is wanted, which is then faster than sorting."""
+"""If more than 1/8 of the nodes are wanted, `sort` walks the ring, which is then faster than sorting."""

@@ -1,5 +1,8 @@
-"""Counts nodes by fill level and zone, to give a lower bound for the cost of one more replica. The planner
-stops searching the ring at the first node that reaches this bound."""
+"""Lets the planner stop early when it searches the ring for the cheapest node to hold one more replica.
+
+Counts of the nodes by fill level and zone give a lower bound for that cost. The search ends at the first node
+that reaches the bound.
+"""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -9,8 +12,13 @@ Crowding = tuple[int, int]
 """How many other replicas of a shard are on a node's machine, and how many are in its zone."""
 
 FULL = 3
-"""The fill level of a node at its maximum. Lower levels: 2 at its share rounded up, 1 rounded down, 0
-below."""
+"""The highest fill level. A node's fill level compares its number of replicas with its fair share:
+
+- 0: fewer than the share rounded down
+- 1: at least the share rounded down
+- 2: at least the share rounded up
+- 3: the most that the node may hold
+"""
 
 
 class Cost(NamedTuple):
@@ -25,9 +33,9 @@ class Site(NamedTuple):
     """The failure domains of a node."""
 
     apart: str
-    """What may hold only one replica of a shard: the machine, or the node if there are too few machines."""
+    """The unit that may hold only one replica of a shard: the machine or, with too few machines, the node."""
     host: str
-    """The machine, if two replicas of a shard may share one. Otherwise empty."""
+    """The machine, if there are so few that replicas of a shard may have to share one. Otherwise empty."""
     zone: str
 
 
@@ -49,7 +57,8 @@ class Vacancies:
             self.add(site, after)
 
     def lowest_cost(self, taken: Sequence[Site]) -> Cost:
-        """Return a lower bound, usually exact, for the cost of a further replica beside those at `taken`."""
+        """Return a lower bound, usually exact, for the cost of adding a replica to a shard that already has
+        replicas at the sites in `taken`."""
         zones = Counter(site.zone for site in taken)
         hosts = Counter(site.host for site in taken)
         on_host = min(hosts.values()) if len(hosts) == len(self._hosts) else 0

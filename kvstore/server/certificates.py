@@ -36,7 +36,7 @@ class NodeCertificates:
     def warning(self) -> str:
         """A warning about the validity periods of the certificates. Empty if there is no problem."""
         now = self._wall_clock()
-        # Both ports often have the same files.
+        # Both ports often use the same certificate, so drop duplicate warnings.
         return "; ".join(dict.fromkeys(filter(None, (each.warning(now) for each in self._by_port.values()))))
 
     def seconds_left(self) -> dict[str, float]:

@@ -42,7 +42,7 @@ PORTS_TRIED: Final = 1000
 
 
 class Contact(NamedTuple):
-    """The client address of a member of the cluster, and the credentials for requests to it."""
+    """The member named by `--join`: its client address, and the credentials for requests to it."""
 
     address: str
     tls: ssl.SSLContext | None = None
@@ -106,7 +106,7 @@ def _tls_with(certificates: str, config: Config) -> Tls:
     """The `tls` section with the files of `--tls`. Paths that an operator wrote by hand are kept."""
     own, tls = certificate_files(certificates), config.tls
     if tls.client is None and tls.peer is None:
-        # Other nodes and clients may not speak TLS yet.
+        # Allow plain connections, because other nodes and clients may not use TLS yet.
         log.warning(
             "--tls: both ports speak TLS, and accept plain connections too. To refuse those, write the "
             "section `tls` into %s",
@@ -176,10 +176,11 @@ def saved_configuration(
 def _enter(
     files: OsFiles, contact: Contact, me: NodeId, data: str, given: dict[str, Any], certificates: str | None
 ) -> None:
-    # A join token permits only the routes that are open to every user.
+    # Use only routes that every user may call (/v1/info, /v1/routes): a join token permits no other reads.
     cluster_info, reached_from = _wait_for(contact, "GET", "/v1/info")
     if reached_from in LOOPBACK:
-        # The contact runs on this machine, so use the host under which the cluster knows the contact.
+        # The member that we are asking runs on this machine. Other nodes cannot reach us at a loopback
+        # address, so advertise the same host as that member does.
         reached_from = _host_of(cluster_info["node"], _wait_for(contact, "GET", "/v1/routes")[0])
     directory = DataDirectory.open(files, data, cluster_info["cluster"], me, config_file=str(contact))
     try:

@@ -45,7 +45,8 @@ from kvstore.types import NodeId
 log = logging.getLogger(__name__)
 
 SWITCH_INTERVAL_S = 0.0005
-"""The log thread must get the GIL soon after its sync. The default of 5 ms is as long as many syncs."""
+"""The GIL switch interval. The log's thread needs the GIL back soon after each sync, and Python's default of
+5 ms can be longer than the sync itself."""
 GC_THRESHOLDS = (50_000, 20, 50)
 PLAIN_PATHS = frozenset({"/livez", "/readyz"})
 """These paths are served without TLS too, for the probes of supervisors and load balancers."""
@@ -54,7 +55,7 @@ HAND_OVER_S = 0.5
 
 
 class Server:
-    """Create this on the running event loop."""
+    """One node with its sockets. It must be created on the running event loop."""
 
     def __init__(self, config: Config, me: NodeId, data: str) -> None:
         self._config = config
@@ -131,8 +132,8 @@ class Server:
         return engines
 
     def _share_files(self) -> Shares | None:
-        """Divide the limit on open files between tablets and connections. Returns None if there is no limit,
-        and raises `Fatal` if the limit is too low for this node's tablets."""
+        """Divide the limit on open files between the replicas' databases (tablets) and connections. Returns
+        None if there is no limit, and raises `Fatal` if the limit is too low for this node's tablets."""
         tablets = self._node.tablets_max() if isinstance(self._engines, RocksEngines) else 0
         peers, connections = len(self._node.cluster_map.nodes) - 1, self._config.limits.connections_max
         advised = files_advised(tablets, peers, connections)
@@ -264,7 +265,8 @@ class Server:
             os._exit(1)
 
     async def _drain(self) -> None:
-        """Keep serving while load balancers notice that we are not ready. A failure or signal ends this."""
+        """Keep serving for `drain_s`, so that load balancers notice that this node is not ready. A failure or
+        a second signal ends the wait."""
         self._stopping.clear()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._config.timeouts.drain_s):
@@ -278,7 +280,8 @@ class Server:
         self._stopping.set()
 
     def _on_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
-        """Stop on any uncaught exception but an I/O error, because the node's state may be inconsistent."""
+        """Stop the node on an uncaught exception, because its state may be inconsistent. An `OSError` is only
+        logged."""
         error = context.get("exception")
         if is_broken_connection(context):
             log.debug("a TLS link to another node broke: %r", error)

@@ -1,8 +1,9 @@
 """What a caller can do, independent of any protocol.
 
-`service.Service` lists the subjects, and each has a file. Every operation takes a `context.Context` and typed
-arguments, and returns a typed result. It checks grants, sizes and reserved keys itself, with `guard.Guard`,
-so a port cannot forget a check.
+`service.Service` groups the operations by subject (keys, leases, locks, ...), and each subject has a file.
+Every operation takes a `context.Context` and typed arguments, and returns a typed result. It checks grants,
+sizes and reserved keys itself, with `guard.Guard`, so a port (a protocol front end, like HTTP) cannot forget
+a check.
 
 Most operations are coroutines. Those on the paths of get, put and batch end in `_then` and take a callback,
 which is cheaper. They raise at once if the request is refused; otherwise they call back exactly once.

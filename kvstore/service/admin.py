@@ -59,7 +59,8 @@ class Admin:
         return await self._view.nodes()
 
     async def add_node(self, context: Context, node: NewNode) -> AddedNodeRow:
-        """A node that joins needs only its own join token. Announcing a node needs `admin`."""
+        """Reserve an id for a new node, which needs `admin`, or admit that node when it calls with the id of
+        its data directory, for which its join token is enough."""
         if not (node.directory and context.caller.name == joiner_name(node.id)):
             context.caller.use(ADMIN)
         check_fields(node)
@@ -121,6 +122,6 @@ def check_shard(backend: Backend, shard: ShardId) -> None:
 
 
 def audit_change(context: Context, event: str, **facts: Any) -> None:
-    # With authentication off, all requests share one `Caller`, which has no address.
+    # Take the address from the credentials: with authentication off, the shared `Caller` has none.
     _, _, address = context.credentials
     audit(event, context.caller.name, address, **facts)

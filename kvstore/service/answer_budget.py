@@ -33,7 +33,7 @@ class AnswerBytes:
         self._budget.held_bytes += byte_count
 
     def hold(self, byte_count: int) -> None:
-        """Replace the count, as an answer does that is sent page by page."""
+        """Set the number of bytes held. An answer that is sent page by page calls this for each page."""
         self.add(byte_count - self.count)
 
     def refusal(self, coming_bytes: int = 0) -> KvError | None:

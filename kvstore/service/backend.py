@@ -1,4 +1,4 @@
-"""The parts of the node that all subjects of the service share, and the steps that several of them take."""
+"""The parts of the node that all operations of the service share, and helpers that several of them use."""
 
 from __future__ import annotations
 
@@ -29,11 +29,13 @@ from kvstore.store.results import REFUSED, CommandResult, require_ok
 from kvstore.types import ShardId
 
 _BODY_HASH_INDEX: Final = 1 << 40
-"""The index under which a session stores the hash of a request's body. It is above the index of any op."""
+"""A session stores each op's result under the op's index. The hash of the request's body is stored under this
+index, which no real op reaches."""
 
 
 class Redirect(WrongRoute):
-    """The answer to `Context.wants_redirect`. The field `address` is the client address of the leader."""
+    """Raised if the caller wants a redirect instead of forwarding. `address` is the leader's client
+    address."""
 
 
 class Backend:
@@ -122,8 +124,9 @@ class Backend:
         identity: commands.RequestIdentity | None,
         deadline: float,
     ) -> Answer:
-        """A put carries the generation of its lease and a deadline. If the shard refuses them as out of date,
-        the put is built and sent again.
+        """Write ops of which some are puts with a lease. Such a put carries the lease's current generation
+        and a deadline (`Leases.attach`). If the shard refuses those as outdated, the put is built and sent
+        again.
 
         Raises: KvError, if no op is known to be written."""
         results: list[Any] = [None] * len(ops)
@@ -135,7 +138,7 @@ class Backend:
                 built = await self.leases.attach_all([ops[index] for index in todo], shard, deadline)
                 for index, op in zip(todo, built, strict=True):
                     ops[index] = op
-                # With an identity all ops are sent again, because the session knows them by their index.
+                # With a session, resend all ops, not only the refused ones: it deduplicates them by index.
                 sent = todo if identity is None else list(range(len(ops)))
                 command = commands.encode(identity, [ops[index] for index in sent])
                 answer = await self.router.write(shard, command, identity is not None, deadline)

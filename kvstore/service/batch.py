@@ -1,11 +1,11 @@
 """Independent operations in one request, each with its own result.
 
-Operations on the same key run in order; those on different keys do not. So a batch is cut into levels, and no
-level both reads and writes a key. A level runs as one command and one query per shard, all at the same time.
-A batch of only writes, or of only gets, has a single level.
+Operations on the same key run in order; those on different keys do not. So a batch is cut into levels, which
+run one after another, and no level both reads and writes a key. A level runs as one command and one query per
+shard, all at the same time. A batch of only writes, or of only gets, has a single level.
 
-With an identity, a session knows each write by its index among the batch's writes to that shard. So a retried
-batch continues where the earlier attempt stopped.
+If the request has a session or an idempotency key (its *identity*), each shard remembers the writes by their
+index among the batch's writes to that shard. So a retried batch continues where the earlier attempt stopped.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class BatchResult:
         self.clock_ms = 0
         """The clock of the shard that answered last."""
         self.clocks: dict[ShardId, int] = {}
-        """The clock of each shard that answered, from which the remaining TTL of its items follows."""
+        """The clock of each shard that answered, needed to compute the remaining TTL of its items."""
         self.replayed: bool | None = None
         """All writes had been applied by an earlier attempt. None if the batch sent no write."""
 
@@ -54,8 +54,8 @@ class Batches:
         self._backend = backend
 
     def run_then(self, context: Context, ops: Sequence[Operation], done: Done[BatchResult]) -> None:
-        """An op that is too large or lacks a grant fails alone. One that is malformed fails the whole
-        batch."""
+        """Run a batch. An op that is too large or lacks a grant fails while the others run. A malformed op
+        fails the whole batch."""
         backend = self._backend
         if context.caller is not UNRESTRICTED:
             backend.guard.require_user(context)
@@ -78,7 +78,7 @@ class Batches:
         return BulkPuts().start(self._backend, context, puts, done)
 
     def check_count(self, count: int) -> None:
-        """A port may call this before it converts the operations, so that a refusal is quick."""
+        """Refuse a batch with too many operations. A port may call this early, before it converts them."""
         self._backend.guard.check_count("the batch", "batch_ops_max", count, "operations")
 
     def acknowledge(self, context: Context, shards: Sequence[int]) -> None:
@@ -271,8 +271,8 @@ class _Run:
             self.fail(part, error)
 
     def go_on(self, send: Callable[[_Part, int], None], rest: _Part, count: int) -> None:
-        """Send the next `count` ops. A part takes several steps if its values overflow one answer of its
-        shard."""
+        """Send the next `count` ops of `rest`, or finish if none are left. A shard's ops take several
+        requests if the values that they return do not fit into one answer."""
         if not rest.positions:
             self.on_part_done()
         elif (refusal := self.result.held.refusal()) is not None:

@@ -1,4 +1,4 @@
-"""A batch of only puts without options. It gives the same results as `batch`, with half the work per put.
+"""A fast path for batches of only puts without options: the results of `batch.py` for half the work per put.
 
 Bulk loads and the clients' coalesced calls send such batches. At 80,000 puts a second, each microsecond per
 put takes 8 % of a core.
@@ -48,7 +48,7 @@ class BulkPuts:
     def start(
         self, backend: Backend, context: Context, puts: Sequence[KeyValue], done: Callable[[BulkPuts], None]
     ) -> bool:
-        """Returns False, and does nothing, if any put might be refused."""
+        """Start the puts and return True. Returns False, and does nothing, if any put might be refused."""
         limits, router = backend.limits, backend.router
         key_bytes_max, value_bytes_max = limits.key_bytes_max, limits.value_bytes_max
         may_write = None if context.caller is UNRESTRICTED else context.caller.rights.may_write
@@ -83,7 +83,9 @@ class BulkPuts:
         return True
 
     def _write(self, shard: ShardId, first: int, count: int) -> None:
-        """Send some of a shard's puts: all of them, unless the values that they replace are too large."""
+        """Send `count` of a shard's puts, from index `first`. Normally that is all of them. They are split
+        only if the shard refuses the command because the values that it would replace are too large in total.
+        """
         identity = self._identity
         if identity is not None and first:
             identity = msgspec.structs.replace(identity, first_index=first)

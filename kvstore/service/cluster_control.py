@@ -46,7 +46,7 @@ REBUILD_POLL_S: Final = 0.1
 
 
 class ClusterControl:
-    """These methods trust their arguments: `admin.py` has checked the grants and the shard ids."""
+    """Changes the cluster. The methods trust their arguments: `admin.py` has checked grants and shard ids."""
 
     def __init__(self, node: Node, view: NodeView) -> None:
         self._node = node
@@ -60,7 +60,8 @@ class ClusterControl:
     # ---- nodes -----------------------------------------------------------------------------------
 
     async def add_node(self, body: NewNode, deadline: float) -> AddedNodeRow:
-        """Reserve the id of an announced node, or admit a node that has sent the id of its data directory."""
+        """Without `body.directory`, reserve the id for a node that will start later. With it, the request
+        comes from that node itself: admit it."""
         if not self._node.is_ready:
             raise NotReady("this node is not a member of the cluster yet", retry_after=1)
         node, membership = NodeId(body.id), self._node.membership
@@ -133,7 +134,7 @@ class ClusterControl:
         led = newest_leaders(await self._node.status.ask_all()).get(shard)
         if led is None:
             raise NoLeader(f"shard {shard} has no leader that could move it", retry_after=1)
-        # The first desired node is the preferred leader.
+        # Put the current leader first, because the first desired node is the preferred leader.
         actual = tuple(map(node_of, sorted(led.voters, key=lambda voter: voter != led.leader)))
         desired = actual
 

@@ -160,12 +160,13 @@ class LostShardRow(msgspec.Struct, frozen=True):
 
     shard: ShardId
     node: NodeId | None
-    """The node from whose copy the shard continues; None if no copy is left."""
+    """The node from whose surviving replica the shard continues; None if no replica is left."""
     keys: int
     silent_s: float | None
-    """The copy may lack the writes of this many seconds; None: all writes since its node last started."""
+    """The surviving replica may lack the writes of the last this many seconds. None if it has heard no leader
+    since its node started."""
     aside: list[NodeId]
-    """The nodes whose copies of the shard are set aside."""
+    """The nodes whose surviving replicas are not used, but saved on their disks for the operator."""
 
 
 class TornRow(msgspec.Struct, frozen=True):
@@ -177,7 +178,7 @@ class TornRow(msgspec.Struct, frozen=True):
     keys: list[str]
     """The keys that the transaction wrote in the `done` shards, as far as they are known."""
     is_certain: bool = msgspec.field(name="certain")
-    """False if the transaction may also never have been applied in the `done` shards."""
+    """False if it is only likely that the `done` shards applied the transaction."""
 
 
 class RecoveryRow(msgspec.Struct, frozen=True):

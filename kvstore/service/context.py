@@ -17,7 +17,8 @@ Done = Callable[[T | None, BaseException | None], None]
 
 
 class Context(Protocol):
-    """A port may parse the properties lazily, so reading one may raise InvalidArgument."""
+    """One request, independent of its protocol. Reading a property may raise InvalidArgument, because a port
+    may parse it only then."""
 
     caller: Caller
     shard: ShardId | None
@@ -42,7 +43,7 @@ class Context(Protocol):
 
     @property
     def epoch(self) -> int | None:
-        """The version of the routing table, if the caller picks the leader itself."""
+        """The version of the caller's routing table, if the caller sends its requests straight to leaders."""
 
     @property
     def wants_redirect(self) -> bool:

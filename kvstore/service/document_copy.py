@@ -1,11 +1,12 @@
-"""This node's copy of all documents of one kind.
+"""This node's in-memory copy of all documents of one kind: the JSON values that configure an extension.
 
-The node lists the documents of each shard once, and then follows their changes through the feeds of
-`node/watch`. Following every shard is costly, so the copy is started only by the first request that needs it.
-The copy never goes back to an older revision of a document.
+The node lists the documents of each shard once, and then follows the shard's stream of changes, its *feed*
+(`node/watch`). Following every shard is costly, so the copy is started only by the first request that needs
+it. The copy never goes back to an older revision of a document.
 
-Loading a document can be slow, so documents are loaded one at a time, and large ones in a thread. The
-previous version stays active until the new one is loaded.
+*Loading* parses a stored document into the form that the extension uses. That can be slow, so documents are
+loaded one at a time, and large ones in a thread. The previous version stays active until the new one is
+loaded.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ class DocumentCopy(Generic[T]):
         self.on_change: list[Callable[[str], None]] = []
         """Called with the name of a document after its entry in `active` was set or removed."""
         self.turns = Turns(runtime)
-        """Shared by all long work with these documents."""
+        """Makes long-running work on these documents take turns, so that it does not block the event loop."""
         self.interest = Interest(None, kind.prefix)
         self.not_live_count = 0
         self._router = router
@@ -79,7 +80,8 @@ class DocumentCopy(Generic[T]):
         """The shards whose documents are not all listed and loaded yet."""
         self._unlisted = set(router.shards())
         self._deleted: dict[bytes, int] = {}
-        """The revisions of this node's own deletes, until the feed reports them."""
+        """The revision of each delete made through this node, kept until the feed reports that delete. It
+        stops an older put, arriving late, from bringing the document back."""
         self._fresh_until = 0.0
         self._sleepers: dict[Promise[None], None] = {}
 
@@ -105,7 +107,7 @@ class DocumentCopy(Generic[T]):
         await self._start_and_wait(lambda: self._was_listed or or_has in self.stored, deadline)
 
     async def until_loaded(self, name: bytes, deadline: float) -> None:
-        """Returns at the deadline without an error."""
+        """Wait until the document `name` is loaded. At the deadline this returns without an error."""
         await self._wait(lambda: name not in self._unloaded, deadline)
 
     async def _start_and_wait(self, is_done: Callable[[], bool], deadline: float) -> None:
@@ -165,7 +167,7 @@ class DocumentCopy(Generic[T]):
         async def on_page(rows: list[Any]) -> None:
             for row in (Row(*each) for each in rows):
                 name = row.key.removeprefix(prefix)
-                # Share the memory of the copy, so that many listings at a time need no more than one does.
+                # Reuse the object in `stored`, so that concurrent listings do not each hold the values.
                 known = self.stored.get(name)
                 is_known = known is not None and known.revision == row.revision
                 found[name] = self.stored[name] if is_known else Document(row.value or b"", row.revision)

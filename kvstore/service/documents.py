@@ -1,4 +1,7 @@
-"""Reads, lists, writes and deletes the documents of one kind. A document is validated before it is stored."""
+"""Reads, lists, writes and deletes documents: the named JSON values that configure an extension.
+
+A document is validated before it is stored. Each node also keeps all documents in memory (`self.copy`).
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ class Changed(NamedTuple):
     deleted: int
     clock_ms: int
     replayed: bool
-    """An earlier attempt with the same identity was applied, and this is its result."""
+    """The request is a retry of one that was already applied, and this is the original result."""
 
 
 class Documents(Generic[T]):
@@ -46,7 +49,7 @@ class Documents(Generic[T]):
         self._guard = backend.guard
         self._router = backend.router
         self._writing: list[tuple[bytes, int]] = []
-        """The name and size of each put in progress. They count against the bounds like stored ones."""
+        """The name and size of each put in progress. They count towards the limits like stored documents."""
 
     def check_level(self) -> None:
         self._guard.check_reserved(self.kind.prefix, self.kind.plural)
@@ -56,7 +59,7 @@ class Documents(Generic[T]):
         self.check_level()
         if not self.copy.is_complete:
             await self.copy.until_complete(deadline)
-            # Many requests may have waited. Let one continue in each pass of the event loop.
+            # Many requests may have been waiting. Resume them one at a time, so they do not block the loop.
             await self.copy.turns.next()
 
     async def get(self, context: Context, name: bytes) -> Document:
@@ -68,7 +71,7 @@ class Documents(Generic[T]):
         return document
 
     async def read(self, key: bytes, deadline: float) -> Document | None:
-        """Read a document from its shard, not from the copy."""
+        """Read a document from its shard, bypassing this node's in-memory copy."""
         answer = await self._router.read(self._router.shard_of(key), ("get", key), "linearizable", deadline)
         item = None if answer.value is None else Item(*answer.value)
         return None if item is None else Document(item.value or b"", item.revision)
@@ -78,7 +81,8 @@ class Documents(Generic[T]):
         context.caller.use(self.kind.grant)
         self.check_level()
         deadline = context.deadline
-        # `read_shard` saves memory only if the copy has the documents.
+        # Fill the in-memory copy first. `read_shard` then reuses its values instead of holding a second set
+        # for each listing.
         await self.copy.until_listed(deadline)
         reads = [spawn(self.copy.read_shard(shard, lambda: deadline)) for shard in self._router.shards()]
         return dict(sorted(each for found, _ in await gather(reads) for each in found.items()))
@@ -140,7 +144,8 @@ class Documents(Generic[T]):
         return content, value
 
     def _check_room(self, name: bytes, size: int) -> None:
-        """If the documents already exceed a bound, each can still be replaced by one that is no larger."""
+        """Refuse a put that would exceed the limit on the number or total size of the documents. Replacing a
+        document by one that is no larger is always allowed, even above the limits."""
         sizes = {each: len(found.value) for each, found in self.copy.stored.items()} | dict(self._writing)
         plural, count_max = self.kind.plural, self.kind.count_max(self._backend.limits)
         if name not in sizes and len(sizes) >= count_max:

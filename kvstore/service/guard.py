@@ -23,7 +23,8 @@ UNDERSCORE: Final = ord("_")
 
 
 class Guard:
-    """Every check raises a `NotApplied` error. `where` names the offending part of the request in it."""
+    """Checks requests. A failed check raises a `NotApplied` error, whose message uses the argument `where` to
+    name the offending part of the request."""
 
     def __init__(self, limits: Limits, access: Access, feature_level: Callable[[], int]) -> None:
         self._limits = limits
@@ -33,16 +34,18 @@ class Guard:
     # ---- callers ---------------------------------------------------------------------------------
 
     def admit(self, caller: Caller, grant: str = "") -> None:
-        """Ports call this before they parse a request, so that a refusal costs little.
+        """Refuse a caller without credentials, or without `grant` if that needs no key or name to check.
 
-        The operation checks `grant` again. In observe mode only that second check is recorded."""
+        Ports call this before they parse a request, so that a refusal costs little. The operation checks
+        `grant` again. In the mode `observe`, where refusals are only logged, a missing grant is left to that
+        second check."""
         if not caller.name:
             caller.refuse(caller, NO_CREDENTIALS)
         elif grant in PLAIN and not caller.is_observed:
             caller.use(grant)
 
     def require_user(self, context: Context) -> None:
-        """Check an operation that every authenticated user may call."""
+        """Require an authenticated caller, for operations that need no particular grant."""
         if not context.caller.is_observed:
             self.admit(context.caller)
 
@@ -55,7 +58,7 @@ class Guard:
     # ---- sizes -----------------------------------------------------------------------------------
 
     def check_bytes(self, where: str, limit: str, size: int) -> None:
-        """`limit` is the name of a setting in `config.Limits`."""
+        """Raise TooLarge if `size` exceeds the setting in `config.Limits` that is named `limit`."""
         if size > (allowed := getattr(self._limits, limit)):
             raise too_large(where, limit, allowed, size)
 
@@ -99,8 +102,8 @@ class Guard:
     def writable_ranges(
         self, caller: Caller, start: bytes, end: bytes | None
     ) -> list[tuple[bytes, bytes | None]]:
-        """Authorize a write to [start, end), and cut out the keys that are reserved or hidden from the
-        caller."""
+        """Authorize a write to [start, end), and return the parts of that range that remain without the keys
+        that are reserved or hidden from the caller."""
         ranges: list[tuple[bytes, bytes | None]] = []
         at = start
         for prefix in sorted({*caller.write_range(start, end), *self._protected()}):

@@ -1,5 +1,4 @@
-"""Operations on one key, as single requests, batches and transactions share them: their checks and
-results."""
+"""Checks and results of operations on one key, shared by single requests, batches and transactions."""
 
 from __future__ import annotations
 
@@ -32,7 +31,7 @@ _REVEALING: Final = ("prev", "if_absent", "if_present")
 
 
 def check_get(guard: Guard, caller: Caller, op: Get, where: str) -> None:
-    """`where` starts the names of the op's fields in errors, like `$.ops[3].` or `the `."""
+    """Validate and authorize a get. Errors prefix field names with `where`, like `$.ops[3].` or `the `."""
     guard.check_key(op.key, f"{where}key")
     caller.read(op.key)
     if op.revision is not None:
@@ -76,7 +75,8 @@ def outcome_of(kind: type[KeyOp], result: Result) -> RevisionResult | KvError:
     try:
         named = kind.SPEC.result(*result)
     except TypeError:
-        # A session replays what it stored, even if the sequence number is reused for another kind of write.
+        # The result has the wrong shape: the client reused a sequence number for another kind of write, and
+        # the session returned the stored result of the first one.
         return IdempotencyMismatch("this identity was used with another request")
     assert isinstance(named, RevisionResult), "the result of a write to a key has a revision"
     return named

@@ -30,7 +30,7 @@ class Read(msgspec.Struct, frozen=True, gc=False):
     item: Item | None
     """None if the key is absent."""
     clock_ms: int
-    """The shard clock at the time of the read."""
+    """The shard's own clock, by which its keys expire, at the time of the read."""
     staleness_s: float | None
     """For a stale read, the upper bound of its age."""
 
@@ -40,7 +40,7 @@ class Written(msgspec.Struct, frozen=True):
     """An error if the shard refused the write, for example because a condition failed."""
     clock_ms: int
     replayed: bool
-    """An earlier attempt with the same identity was applied, and this is its result."""
+    """The request is a retry of one that was already applied, and this is the original result."""
 
 
 class Keys:
@@ -78,8 +78,8 @@ class Keys:
     ) -> Callable[[], None] | None:
         """Read a key once its revision is no longer `known`, or after `wait_ms`.
 
-        Revision 0 stands for an absent key, and None for any revision of an existing key. Returns a function
-        that cancels the wait, or None if there is nothing to cancel."""
+        `known` 0 waits until the key exists, and None waits until it is absent. Returns a function that
+        cancels the wait, or None if there is nothing to cancel."""
         self._guard.check_key(key)
         shard = context.shard = self._router.shard_of(key)
         context.caller.read(key)
@@ -109,7 +109,7 @@ class Keys:
             self._guard.check_key(key)
         shard = context.shard = self._router.shard_of(key)
         plain = None
-        # `checked_write` does the same for a plain put, but takes four times as long.
+        # A fast path for a put without options. `checked_write` does the same but takes four times as long.
         if (
             type(op) is Put
             and not op.options

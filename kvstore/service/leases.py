@@ -73,7 +73,7 @@ class Leasing:
         self._leases = backend.leases
 
     async def grant(self, context: Context, ttl_ms: int, lease_id: bytes | None = None) -> Granted:
-        """Raises: Conflict, if a lease with the given id exists."""
+        """Create a lease, with a generated id if none is given. Raises: Conflict, if the id is in use."""
         self._guard.require_user(context)
         self._guard.check_ttl(ttl_ms, "$.ttl")
         identity = context.identity
@@ -82,7 +82,8 @@ class Leasing:
             if lease_id == b"keepalive":
                 raise InvalidArgument("$.id must not be 'keepalive', which is a route")
         elif identity is not None:
-            # Derived from the identity, so that a retry reaches the same home shard with the same id.
+            # Derive the id from the session and sequence number, so that a retry gets the same id and so
+            # reaches the shard that can recognise it.
             parts = (b"lease", identity.session, b"%d" % identity.sequence)
             lease_id = api.digest(_ID_BYTES, *parts).hex().encode()
         else:
@@ -181,8 +182,9 @@ class Leasing:
     async def revoke(self, context: Context, lease_id: bytes) -> Revocation:
         """End a lease, and wait until its keys are deleted or the deadline is near.
 
-        The op names the generation that was read here. So even if the op is delayed, it cannot end a later
-        lease with the same id (pitfall 43)."""
+        An id can be granted again, and each grant has its own generation number. The op names the generation
+        that was read here, so even if it is delayed, it cannot end a later lease with the same id (pitfall
+        43)."""
         home = self._locate(context, lease_id)
         identity, deadline = context.identity, context.deadline
         await self._require_owner(context, lease_id)
@@ -201,7 +203,7 @@ class Leasing:
         return Revocation(sorted(pending), answer.clock_ms, answer.result.replayed)
 
     def _locate(self, context: Context, lease_id: bytes) -> ShardId:
-        """Require an authenticated user and a well-formed id, and return the lease's home shard."""
+        """Require an authenticated user and a well-formed id, and return the shard that stores the lease."""
         self._guard.require_user(context)
         if not LEASE_ID.fullmatch(lease_id):
             raise LeaseNotFound("no lease has such an id")

@@ -1,5 +1,8 @@
 """Locks and elections. A request enters a queue (`store/locks/queue.py`) and waits here for its turn.
 
+A queue entry is identified by its *claim*, an unguessable token. The *fence* is a fencing token: a number
+that grows with each holder.
+
 A caller must never hold a lock without knowing it (pitfall 44). So a request that ends without the lock also
 withdraws its queue entry: when the wait is over, when the caller has disconnected, and when the outcome of
 entering is unknown. If the withdrawal fails because this node or the shard is down, the entry expires.
@@ -29,7 +32,8 @@ ANSWER_S: Final = 5.0
 WITHDRAWAL_S: Final = 10.0
 """How long this node keeps trying to withdraw a queue entry after its request has ended."""
 ENTER_DELAY_MS: Final = 10_000
-"""How long after the end of its wait an `Enter` may still be applied, which allows for a slow cluster."""
+"""The op that enters the queue stays valid for this long after the request's wait, in case the cluster is
+slow to apply it."""
 _ENTER_TRIES_MAX: Final = 5
 _ENTRY_EXPIRED: Final = "the request's entry in the queue has expired"
 
@@ -95,7 +99,7 @@ class Queue:
         if (identity := self.context.identity) is None:
             claim = self.backend.fresh_bytes(ops.CLAIM_BYTES_MIN)
         else:
-            # Derived from the identity, so that a retry finds the queue entry of its earlier attempts.
+            # Derive the claim from the session and sequence number, so that a retry finds its queue entry.
             parts = (b"claim", identity.session, b"%d" % identity.sequence, self.key)
             claim = api.digest(ops.CLAIM_BYTES_MIN, *parts)
         self.backend.route(self.context, self.shard)
@@ -108,7 +112,7 @@ class Queue:
         return Holding(result.fence, result.left_ms, answer.clock_ms)
 
     async def release(self, claim: bytes) -> int:
-        """Return the shard clock at the release. Raises: LockLost."""
+        """Release the lock, and return the shard's clock at that moment. Raises: LockLost."""
         answer = await self._write_as_holder(ops.release(self.key, claim))
         if not LeaveResult(*require_ok(answer.result.results[0])).ended:
             raise LockLost("this token neither holds the lock nor waits for it: its time ran out")
@@ -117,7 +121,7 @@ class Queue:
     async def holder(
         self, consistency: str = "linearizable", max_staleness_s: float | None = None
     ) -> CurrentHolder:
-        """Raises: KeyNotFound, if the lock is free."""
+        """Return the current holder. Raises: KeyNotFound, if the lock is free."""
         self.backend.route(self.context, self.shard)
         answer = await self.backend.router.read(
             self.shard, ("holder", self.key), consistency, self.context.deadline, max_staleness_s
@@ -137,7 +141,7 @@ class Queue:
         return self.write(op, self.context.deadline)
 
     def write(self, op: commands.Op, deadline: float) -> Promise[Answer]:
-        """Ops on a queue are idempotent by their claim, so they need no session."""
+        """Write an op to the queue. It needs no session: the claim in the op makes it idempotent."""
         return self.backend.router.write(self.shard, commands.encode(None, (op,)), True, deadline)
 
 
@@ -152,7 +156,7 @@ class Taking:
         self._terms = terms
         self._attempt = int.from_bytes(backend.fresh_bytes(6), "big")
         self._not_after_ms = 0
-        """The shard clock after which the shard refuses this attempt's `Enter`."""
+        """A deadline in the shard's clock. After it, the shard refuses this attempt's `Enter` op."""
         started_s, timeout_s = queue.context.started_s, queue.context.timeout_s
         longest_ms = _longest_wait_ms(timeout_s or backend.config.timeouts.request_s)
         self._wait_ms = longest_ms if terms.wait_ms is None else terms.wait_ms

@@ -75,7 +75,8 @@ class Monitoring:
         return self._health(context, self._view.readiness(), is_verbose)
 
     def _health(self, context: Context, checks: list[Check], is_verbose: bool) -> Health:
-        """The verdict needs no credentials, but the reasons need `admin`. Raises: NotReady."""
+        """Summarize the checks. Any caller may see whether they pass, but only `admin` may see the reasons.
+        Raises: NotReady, if a check fails."""
         caller, can_authenticate = context.caller, self._backend.access.is_known
         details: dict[str, Any] = {}
         # A node that has not read the users yet shows no details. It does not demand a token either, because

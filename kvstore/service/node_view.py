@@ -59,10 +59,11 @@ class NodeView:
         return self._node.client_address(node)
 
     def nodes_of(self, shard: ShardId) -> list[NodeId]:
-        """The nodes with a replica of the shard, or its desired nodes if no local replica knows better."""
+        """The nodes with a replica of the shard, according to the local replica. Without a usable local
+        replica, the nodes that the shard should be on."""
         replica = self._host.replicas.get(shard)
         if replica is not None and not replica.is_left_out:
-            # A node has two replicas during a rebuild. A new replica has an empty configuration.
+            # Drop duplicates: a node has two replicas during a rebuild. A new replica lists no members.
             nodes = {node_of(member): None for member in replica.core.configuration.members()}
             if nodes:
                 return list(nodes)
@@ -88,7 +89,7 @@ class NodeView:
     # ---- nodes and shards ------------------------------------------------------------------------
 
     def is_up(self, node: NodeId) -> bool:
-        """A frozen node keeps its connections open, so a recent heartbeat is required as well."""
+        """Whether `node` is connected and has sent a heartbeat recently. A frozen node stays connected."""
         if node == self.me:
             return True
         heard_at = self._node.heartbeats.heard_at.get(node)

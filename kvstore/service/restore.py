@@ -1,7 +1,8 @@
 """Fills an empty store from a backup, in idempotent steps: begin, leases, keys, leases again, end.
 
-`store/restore/apply.py` describes what the steps do to a shard. This module keeps no state: `kvctl backup
-restore` may send each step to any node, and repeats all of them after a crash on either side.
+From `begin` to `end` the shards are *closed*: they refuse clients' requests. `store/restore/apply.py`
+describes what the steps do to a shard. This module keeps no state: `kvctl backup restore` may send each step
+to any node, and repeats all of them after a crash on either side.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ class RestoreProgress(msgspec.Struct, frozen=True, omit_defaults=True):
     state: str = ""
     """`filling`: send all steps. `filled`: only `end` is left. `open`: the restore is complete."""
     merges_users: bool = False
-    """This release restores the backup's users and roles in the step `end`."""
+    """Informs the client that the step `end` restores the backup's users and roles; older releases do not."""
 
 
 class Restores:
@@ -100,8 +101,8 @@ class _AllShards:
         self._deadline = deadline
 
     async def begin(self, step: Restore) -> RestoreProgress:
-        """Close all shards, or resume an earlier restore of this backup. A store with other keys is left
-        unchanged."""
+        """Close all shards, or resume an earlier restore of this backup. Raises InvalidArgument, and changes
+        nothing, if the store holds other keys."""
         if not step.id:
             raise InvalidArgument("$.id must be the id of the backup")
         before = await self._states()
@@ -155,8 +156,8 @@ class _AllShards:
         await gather(spawn(self._put(restore_id, shard, each)) for shard, each in puts.items())
 
     async def _put(self, restore_id: bytes, shard: ShardId, puts: list[Any]) -> None:
-        """A key whose lease is not in the backup is skipped: the lease had ended before the key was
-        deleted."""
+        """Write keys to one shard. A key whose lease is not in the backup is skipped: its lease had already
+        ended, and the key was only waiting to be deleted."""
         for _ in range(ATTACHMENTS_MAX):
             puts = await self._backend.leases.attach_all(puts, shard, self._deadline)
             results = ops.RestoreResult(*await self._write(shard, ops.Restore(restore_id, puts))).results
@@ -178,7 +179,8 @@ class _AllShards:
             raise NotFound("this backup is not being restored: begin first")
 
     async def _merge_users(self, restore_id: bytes, backup: Directory) -> None:
-        """Merge only while all shards are closed, so that a delayed `end` cannot bring back a removed user.
+        """Add the backup's users and roles to the cluster's. This happens only while all shards are closed,
+        so that a delayed `end` cannot bring back a user that was removed later.
 
         Raises: AccessRefused, and the store then stays closed."""
         states = await self._states()
@@ -200,7 +202,7 @@ class _AllShards:
         await gather(spawn(self._empty(shard, restore_id)) for shard, restore_id in closed.items())
 
     async def _empty(self, shard: ShardId, restore_id: bytes) -> None:
-        """Each op deletes a bounded number of keys."""
+        """Delete the restored keys and reopen the shard. This repeats an op that deletes a limited number."""
         state = EMPTYING
         while state == EMPTYING:
             state = ops.StateResult(*await self._write(shard, ops.EndRestore(restore_id, False))).state

@@ -265,8 +265,8 @@ class Count(_RangeReader):
         unfinished = [part.after for part in self._parts if part.has_more]
         if not unfinished:
             return None
-        # A cursor has one key for all shards, so shards that got further subtract what they counted beyond
-        # it.
+        # A cursor has one key for all shards: the point that the slowest shard has reached. The other shards
+        # subtract what they counted beyond that key.
         cut = min(after for after in unfinished if after is not None)
         ahead = [part for part in self._parts if not part.has_more or part.after != cut]
         await gather([spawn(self._subtract_beyond(part, cut)) for part in ahead])

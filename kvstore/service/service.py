@@ -1,4 +1,4 @@
-"""The subjects of the service."""
+"""Groups the service's operations by subject: keys, leases, locks and so on."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from kvstore.service.watch import Watching
 
 
 class Service:
-    """One per node. Ports and extensions are built on it."""
+    """All operations of one node. The protocol front ends (ports) and the extensions call them."""
 
     def __init__(self, backend: Backend, control: ClusterControl) -> None:
         self.backend = backend

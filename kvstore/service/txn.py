@@ -60,15 +60,15 @@ class Txns:
         outcomes = [_outcome_of(op, result) for op, result in zip(ops, done.results, strict=True)]
         held, byte_count = AnswerBytes(self._backend.answers), sum(map(value_bytes, outcomes))
         refusal = held.refusal(byte_count)
-        # Only a transaction that left no trace can still be refused. A session does not store large values,
-        # so a retry with an identity would not get them.
+        # Refuse an answer that exceeds the memory budget only if the client can simply retry: the transaction
+        # only read, and has no session. A session would replay it without its large values.
         if refusal is not None and plan.is_pure and identity is None:
             raise refusal
         held.add(byte_count)
         return TxnOutcome(done.succeeded, outcomes, done.revisions, done.clock_ms, done.replayed, held)
 
     def check_count(self, count: int) -> None:
-        """A port may call this before it converts the operations, so that a refusal is quick."""
+        """Refuse a transaction with too many parts. A port may call this early, before it converts them."""
         self._guard.check_count("the transaction", "txn_ops_max", count, "compares and operations")
 
     def _plan(

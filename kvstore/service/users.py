@@ -41,7 +41,7 @@ class Auth(msgspec.Struct, frozen=True):
 
 
 class Accounts:
-    """Where an operation takes `tokens`, they are SHA-256 hashes by token id."""
+    """Manages users and roles. Arguments named `tokens` map each token's id to its SHA-256 hash."""
 
     def __init__(self, backend: Backend) -> None:
         self._access = backend.access
@@ -108,8 +108,8 @@ class Accounts:
     async def set_mode(
         self, context: Context, mode: str, first_admin: tuple[str, Mapping[str, str]] | None = None
     ) -> Auth:
-        """`first_admin` is the name and the tokens of a user to create if the cluster has no
-        administrator."""
+        """Set the authentication mode. `first_admin` is the name and the tokens of a user to create if the
+        cluster has no administrator."""
         context.caller.use(ADMIN)
         if mode == ON:
             self._access.check_level()

@@ -49,7 +49,8 @@ class Watching:
         try:
             starts = None if position is None else positions.unseal(position, self._router.shards(), shards)
         except positions.OtherShard as error:
-            # A restore can move a key to another shard. Then the caller must list again, as after compaction.
+            # The position is for another shard, possibly because a restore has moved the key. If it is older
+            # than this shard's history, report compaction, so that the caller lists the keys again.
             [revisions] = await self._revisions(context, shards[:1])
             if positions.revision_of(error.at) < revisions.compacted:
                 raise Compacted("the position is for another shard; it may predate a restore") from None
@@ -89,7 +90,8 @@ class Watching:
         return Interest(keys[0]) if len(keys) == 1 else Interest(None, keys=by_shard)
 
     def _shards_of(self, interest: Interest) -> list[ShardId]:
-        """Return the only shard that can hold the keys, or else all shards: a position covers one or all."""
+        """Return the shards to watch: one if it holds all the keys, and otherwise all shards, because a
+        watch's position cannot describe any other subset."""
         if interest.keys is not None and len(interest.keys) == 1:
             return list(interest.keys)
         if interest.key is not None:

@@ -25,8 +25,8 @@ from kvstore.wire.cache_messages import CacheCounts, CachedPut, CacheIdentity, C
 class EntryOutcome(msgspec.Struct, frozen=True):
     outcome: Outcome
     epoch: int
-    """The leader's current period of duplicate detection (`kvstore.cache.dedup`). The client sends it back
-    with later puts."""
+    """A number for the leader's term and its window of remembered puts (`kvstore.cache.dedup`). The client
+    sends it with later puts, so that a retry which is too old to be recognised is refused."""
     replayed: bool
 
 

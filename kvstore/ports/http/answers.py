@@ -30,7 +30,8 @@ def send_results(
     head: bytes,
     clock_ms: int | None,
 ) -> None:
-    """Answer 200, and release `held` when the answer is sent. `content["results"]` yields `count` entries."""
+    """Answer 200 with `content`, in pieces if it is large. `content["results"]` is an iterable of `count`
+    entries. `held`, the answer's share of the memory budget, is released once the answer is sent."""
     if (held.count > answer_budget.SMALL_BYTES or count > RESULTS_AT_ONCE) and exchange.request.may_stream:
         exchange.answer_by(_send_in_pieces(exchange, content, count, held, head + exchange.head(clock_ms)))
     else:

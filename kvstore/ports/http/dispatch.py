@@ -65,7 +65,8 @@ class _Path(NamedTuple):
 
 
 class Api:
-    """`id_prefix` is unique to this process, and starts the ids of requests that bring none."""
+    """The HTTP API of one node. For a request without KV-Request-Id it generates an id that begins with
+    `id_prefix`, which must be unique to this process."""
 
     def __init__(
         self, service: Service, metrics: NodeMetrics, id_prefix: str, more_routes: Iterable[Route] = ()
@@ -153,7 +154,8 @@ class Api:
         return b"%b-%x" % (self._id_prefix, self._id_count)
 
     async def _authenticate(self, exchange: Exchange) -> None:
-        """Unknown credentials need a read of the meta shard. Health checks never wait for that."""
+        """Authenticate credentials that are not cached, then dispatch. That may need a read of the meta
+        shard; public routes such as health checks skip the read, so that they never wait."""
         if exchange.request.target.partition("?")[0] in self._public:
             exchange.caller = self._access.authenticate_locally(exchange.credentials)
         else:
@@ -223,7 +225,8 @@ class Api:
 
 
 def _subject_of(path: str) -> str:
-    """Return the path up to its second segment, like `/v1/locks/`. No route has an argument that early."""
+    """Return the first two segments of the path, like `/v1/locks/`. They contain no arguments, so they can be
+    used to look up the candidate routes."""
     return path[: path.find("/", path.find("/", 1) + 1) + 1]
 
 
@@ -239,8 +242,9 @@ def _answer_options(exchange: Exchange, allow: str) -> None:
 
 
 def _refuse_cross_origin(headers: Headers) -> None:
-    """A browser lets any page send a POST with a plain body, but names the page's origin. PUT and DELETE need
-    a CORS preflight, which this server never approves."""
+    """Refuse a POST from a web page of another origin (CSRF). Browsers let any page send a simple POST, but
+    they report its origin. PUT and DELETE need no such check: they require a CORS preflight, which this
+    server never approves."""
     site, origin = headers.get("Sec-Fetch-Site"), headers.get("Origin")
     is_other_origin = origin is not None and origin.partition("://")[2] != headers.get("Host")
     if is_other_origin or site not in (None, "same-origin", "none"):

@@ -1,4 +1,4 @@
-"""The routes that list, get, put and delete the documents of one kind."""
+"""The routes that list, get, put and delete documents: the named JSON values that configure an extension."""
 
 from __future__ import annotations
 
@@ -21,14 +21,16 @@ from kvstore.service.documents import Documents
 from kvstore.wire.api import percent_decoded
 
 SHOWN_DEPTH_MAX: Final = 256
-"""Parsers fail on much deeper JSON, which an earlier release may have stored."""
+"""Documents nested deeper than this are not shown, because clients' parsers may fail on them. Only an earlier
+release can have stored such documents."""
 
 _READ_ERRORS: Final = (501, 503, 504)
 _WRITE_ERRORS: Final = (415, 422, 429, *_READ_ERRORS)
 
 
 def document_routes(kind: DocumentKind[Any], schema: Any, name_prefix: str) -> list[Route]:
-    """The handlers take a `Documents` as their first argument. `schema` describes a document in OpenAPI."""
+    """Return the four routes for one kind of document. Their handlers take a `Documents` as the first
+    argument. `schema` describes a document in OpenAPI."""
     path, one, many = RESERVED[kind.prefix].routes, kind.singular, kind.plural
     listing = TypedDict(many.title(), {many: dict[str, schema]})  # type: ignore[misc]
     routes, item, name = Routes(), path + "/{name}", name_prefix + one

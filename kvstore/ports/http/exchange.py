@@ -162,7 +162,8 @@ class Exchange:
         )
 
     def answer_by(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run `work`, which answers the request. If it raises before it has, the error is the answer."""
+        """Run the coroutine `work`, which answers the request. If it raises before answering, the request is
+        answered with that error."""
 
         def on_done(_: None, error: BaseException | None) -> None:
             if error is not None and self.request.is_answered:

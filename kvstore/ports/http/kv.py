@@ -174,7 +174,8 @@ def consistency_of(query: api.Query) -> tuple[str, float | None]:
 
 
 def ttl_ms_of(exchange: Exchange, text: str, where: str) -> int:
-    """Parse a TTL. The service checks its bounds too, but this error can quote the caller's own text."""
+    """Parse a TTL and check its bounds. The service checks them too, but only here can the error message
+    quote the TTL as the caller wrote it."""
     limits = exchange.service.backend.limits
     return units.duration_ms(text, where, limits.ttl_ms_min, limits.ttl_ms_max)
 

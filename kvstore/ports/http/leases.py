@@ -179,7 +179,7 @@ async def lease_get(exchange: Exchange, encoded_id: str) -> None:
     errors=(404, 422, 429, 503, 504),
 )
 async def lease_revoke(exchange: Exchange, encoded_id: str) -> None:
-    """Revoke a lease, and wait until its keys are deleted."""
+    """Revoke a lease and delete its keys. Answers 202 if some keys are not deleted before the timeout."""
     lease_id = _id_in_path(encoded_id)
     pending_shards, clock_ms, replayed = await exchange.service.leases.revoke(exchange, lease_id)
     revoked = Revoked(lease=lease_id.decode(), revoked=True)

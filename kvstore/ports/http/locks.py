@@ -1,4 +1,5 @@
-"""The routes of locks and elections. A holder's token is its claim in hexadecimal."""
+"""The routes of locks and elections. The `token` in paths and answers is a *claim* in hexadecimal: the
+unguessable id of one request's entry in the lock's queue."""
 
 from __future__ import annotations
 
@@ -63,7 +64,8 @@ routes = Routes()
 
 @routes.add("POST", "/v1/locks/{name}", body=Claim, answers={200: ("Acquired.", Claimed)}, **_TAKE)
 async def lock(exchange: Exchange, name: str) -> None:
-    """Acquire a fair lock, or wait for it. Each holder gets a higher fence than the one before."""
+    """Acquire a fair lock, or wait for it. Each holder gets a higher fencing token (`fence`) than the
+    last."""
     queue, body = _lock(exchange, name), exchange.body(Claim, _EXPECTED)
     body.wait = 0 if body.wait is None else body.wait
     if body.value is None and body.value_b64 is None:
@@ -162,7 +164,7 @@ async def _release(exchange: Exchange, queue: Queue, token: str) -> None:
 
 
 def _claim_of(token: str) -> bytes:
-    """A malformed token becomes the empty claim, which the service refuses as lost."""
+    """Decode a token. A malformed one becomes empty bytes, which the service refuses with `LockLost`."""
     try:
         return bytes.fromhex(token)
     except ValueError:

@@ -1,9 +1,9 @@
 """`POST /v1/requests`: several requests in one, each answered as soon as its answer is known.
 
 A client with many calls for one node spends more time on HTTP than on the operations. These requests share
-one HTTP exchange and nothing else. Each has its own headers, and so its own identity, deadline and epoch, and
-goes through the same handler as if it had come alone. A request that waits does not delay the others, unless
-hundreds are running: the answers of all started requests must fit into memory.
+one HTTP exchange and nothing else. Each has its own headers, and so its own session, deadline and routing
+epoch, and goes through the same handler as if it had come alone. A request that waits does not delay the
+others, unless hundreds are running: the answers of all started requests must fit into memory.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ RUNNING_MAX: Final = 256
 TXN_WEIGHT: Final = 4
 """A transaction counts as this many of the running requests, because it may read several values."""
 START_S: Final = 0.02
-"""Starting requests pauses after this time, to give the loop a turn."""
+"""After starting requests for this long, yield to the event loop before starting more."""
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -60,7 +60,7 @@ def requests(exchange: Exchange) -> None:
     for number, each in enumerate(asked):
         if not each.target.startswith(targets):
             raise InvalidArgument(f"$.requests[{number}].target must begin with {' or '.join(targets)}")
-        # The HTTP server refuses these in a request of its own.
+        # The HTTP server refuses control characters in ordinary requests, but never parses these inner ones.
         if not (each.method + each.target + "".join(each.headers.values())).isprintable():
             raise InvalidArgument(
                 f"$.requests[{number}] has control characters in its method, target or headers"
@@ -117,7 +117,8 @@ class _Answers:
                 return
 
     def _dispatch(self, inner: _Inner) -> None:
-        """A bug in the handler of one request must not keep the others from being answered."""
+        """Handle one inner request. Exceptions are caught, so that a bug cannot leave the others
+        unanswered."""
         try:
             self._exchange.port.handle(inner)
         except Exception as error:
@@ -137,7 +138,7 @@ class _Answers:
         if not self._running and not self._unstarted:
             self._send()
         elif not self._is_send_due:
-            # One pass of the loop usually answers several requests. Send them with one system call.
+            # Wait for the next iteration of the event loop, so that several answers share one system call.
             self._is_send_due = True
             self._runtime.call_soon(self._send_due)
 

@@ -16,7 +16,7 @@ It answers through the exchange, or raises a `KvError`."""
 
 _Handler = TypeVar("_Handler", bound=Handler)
 
-# Values of `Route.grant` beside the kinds of grants.
+# `Route.grant` is either a kind of grant, like "read" or "admin", or one of these special values.
 PUBLIC: Final = "public"
 """The route needs no credentials."""
 ANY_USER: Final = "any user"
@@ -43,8 +43,10 @@ class Parameter(NamedTuple):
 
 
 class Route(NamedTuple):
-    """A body, of a request or an answer, is described by its type if it is JSON or MessagePack, and otherwise
-    by a dict from media types to types."""
+    """One method and path of the API, with its handler and its description for OpenAPI.
+
+    A request or response body is given as its type if it is JSON or MessagePack, and otherwise as a dict from
+    media types to types."""
 
     method: str
     path: str
@@ -66,8 +68,8 @@ class Route(NamedTuple):
     errors: tuple[int, ...] = (503, 504)
     """The statuses of errors, beside 400, 401 and 403."""
     is_nestable: bool = False
-    """Paths that begin like this one may be requested inside `/v1/requests`. None of them may need to
-    stream."""
+    """Whether the route may be called inside `/v1/requests`. This admits every path with the same prefix up
+    to the first argument, so none of those routes may stream its answer."""
 
 
 class Routes(list[Route]):

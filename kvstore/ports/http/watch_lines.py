@@ -37,7 +37,7 @@ class Style:
         self.wants_prev = wants_prev
 
     def change(self, event: events.Event, position: str) -> bytes:
-        # Watches at different positions still share the JSON without the position.
+        # Cache the JSON without the position, so that watches at different positions can share it.
         body = event.encoded.get(self.wants_prev)
         if body is None:
             body = event.encoded[self.wants_prev] = _encode(self._fields(event))[:-1]
