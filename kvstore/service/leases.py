@@ -184,7 +184,7 @@ class Leasing:
 
         An id can be granted again, and each grant has its own generation number. The op names the generation
         that was read here, so even if it is delayed, it cannot end a later lease with the same id (pitfall
-        43)."""
+        43 in docs/pitfalls.md)."""
         home = self._locate(context, lease_id)
         identity, deadline = context.identity, context.deadline
         await self._require_owner(context, lease_id)

@@ -3,9 +3,10 @@
 A queue entry is identified by its *claim*, an unguessable token. The *fence* is a fencing token: a number
 that grows with each holder.
 
-A caller must never hold a lock without knowing it (pitfall 44). So a request that ends without the lock also
-withdraws its queue entry: when the wait is over, when the caller has disconnected, and when the outcome of
-entering is unknown. If the withdrawal fails because this node or the shard is down, the entry expires.
+A caller must never hold a lock without knowing it (pitfall 44 in docs/pitfalls.md). So a request that ends
+without the lock also withdraws its queue entry: when the wait is over, when the caller has disconnected, and
+when the outcome of entering is unknown. If the withdrawal fails because this node or the shard is down, the
+entry expires.
 """
 
 from __future__ import annotations

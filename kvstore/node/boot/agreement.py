@@ -1,9 +1,9 @@
 """The first boot: either all seeds agree on one cluster, or none of them starts serving.
 
 A cluster must be founded exactly once. A seed whose disk was wiped must neither found a second cluster nor
-vote again in the first (pitfalls 20, 26), and a late seed must not need an operator. So the seeds run
-single-decree Paxos (Lamport, "Paxos Made Simple"), where the quorum is ALL seeds and the acceptors are data
-directories rather than nodes:
+vote again in the first (pitfalls 20, 26 in docs/pitfalls.md), and a late seed must not need an operator. So
+the seeds run single-decree Paxos (Lamport, "Paxos Made Simple"), where the quorum is ALL seeds and the
+acceptors are data directories rather than nodes:
 
 1. The seed with the lowest id opens a ballot once all seeds answer, none is a member, and their
    configurations match. Each seed that learns of the ballot promises it.

@@ -7,8 +7,8 @@
 
 The log decides which directory is a replica's tablet: the one in its newest `snapshot-installed` record, or
 else in its `shard-created` record. A crash between creating a directory and writing its record leaves debris,
-which this module removes (pitfall 36). A replica's *incarnation* is a number that distinguishes it from
-earlier replicas of the same shard.
+which this module removes (pitfall 36 in docs/pitfalls.md). A replica's *incarnation* is a number that
+distinguishes it from earlier replicas of the same shard.
 """
 
 from __future__ import annotations

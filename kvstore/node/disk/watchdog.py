@@ -2,7 +2,7 @@
 
 Small syncs run on the event loop, so a hanging disk can block the loop, and the check needs its own thread.
 Meanwhile the node acknowledges nothing and its peers elect other leaders. Exiting lets a supervisor restart
-the node (pitfall 22).
+the node (pitfall 22 in docs/pitfalls.md).
 """
 
 from __future__ import annotations

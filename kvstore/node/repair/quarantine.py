@@ -1,8 +1,9 @@
 """Tracks this node's quarantined replicas, which are damaged, halted or lost.
 
-A quarantined replica never votes, acknowledges or supports a leader (pitfall 29). The quarantine is recorded
-in the log and announced to the peers repeatedly. The damaged data may be the shard's last copy, so it is kept
-until the shard's leader confirms that the replica is no longer a member (`moves/orphans.py`).
+A quarantined replica never votes, acknowledges or supports a leader (pitfall 29 in docs/pitfalls.md). The
+quarantine is recorded in the log and announced to the peers repeatedly. The damaged data may be the shard's
+last copy, so it is kept until the shard's leader confirms that the replica is no longer a member
+(`moves/orphans.py`).
 
 A replica is identified by its shard and its *incarnation*, a number that grows with each new replica of the
 shard.

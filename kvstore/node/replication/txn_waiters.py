@@ -6,7 +6,7 @@ or fail. Otherwise a steady stream of transactions could starve the write.
 
 A read waits only for the transactions that had locked its keys when it arrived. Later transactions were
 undecided at that time, so the read may be ordered before them. At the deadline, reads and writes fail with
-`conflict`, which is always safe to retry (pitfall 35).
+`conflict`, which is always safe to retry (pitfall 35 in docs/pitfalls.md).
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Receives snapshots: fetches a checkpoint, chunk by chunk, into a new directory.
 
-The directory becomes a replica's database only when `SnapshotHost` records it in the log (pitfall 36). So
-this code never touches live data, and a crash leaves only an unused directory. Each chunk is verified against
-the manifest before it is written, and all files and directories are synced before `on_complete`.
+The directory becomes a replica's database only when `SnapshotHost` records it in the log (pitfall 36 in
+docs/pitfalls.md). So this code never touches live data, and a crash leaves only an unused directory. Each
+chunk is verified against the manifest before it is written, and all files and directories are synced before
+`on_complete`.
 
 A fetch tolerates reconnects and lost, duplicated or reordered frames. A newer offer supersedes an older
 fetch. If the sender drops the snapshot, the fetched chunks are kept until the next offer, and files that are

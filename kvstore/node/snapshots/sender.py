@@ -124,7 +124,7 @@ class SnapshotSender:
 
     def pins(self) -> dict[ShardId, LogIndex]:
         """Return the log index of each shard's checkpoint. A receiver needs the entries after that index, so
-        they should not be compacted while the checkpoint is kept (pitfall 18)."""
+        they should not be compacted while the checkpoint is kept (pitfall 18 in docs/pitfalls.md)."""
         return {shard: offer.meta.index for shard, offer in self._checkpoints.items()}
 
     def drop(self, shard: ShardId) -> None:

@@ -11,7 +11,8 @@ Invariants, whichever messages are lost:
   prepare does not prove an abort: the resolver may have committed the transaction long ago.
 - Each try has a new transaction id, and begins only when the previous try can no longer change anything.
 - A request may have an *identity*: a session and sequence number, or an idempotency key. A shard that has
-  committed such a request answers later prepares of it with the stored result (pitfall 32).
+  committed such a request answers later prepares of it with the stored result (pitfall 32 in
+  docs/pitfalls.md).
 - There are no deadlocks. The first tries prepare all shards at once and never wait. Later tries prepare the
   shards in ascending order and may wait, so a waiting transaction holds keys of lower shards only.
 """

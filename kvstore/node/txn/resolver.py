@@ -2,9 +2,9 @@
 
 Once a prepare is older than `ASK_S`, the leader asks the other participants for their votes, and carries out
 the decision if all have voted. Only after `FORCE_S` does it force a participant that has not seen the prepare
-to vote no. So readers and writers wait for a slow transaction and never abort it (pitfall 45), and an
-abandoned one holds its keys for a little over two seconds. A participant without a quorum blocks the
-decision.
+to vote no. So readers and writers wait for a slow transaction and never abort it (pitfall 45 in
+docs/pitfalls.md), and an abandoned one holds its keys for a little over two seconds. A participant without a
+quorum blocks the decision.
 
 Asking costs a log entry on each participant. On overloaded nodes every transaction is slow, and asking about
 all of them could sustain the overload. So a transaction's first shard asks before its other shards do, older
