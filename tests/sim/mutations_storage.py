@@ -303,8 +303,8 @@ def promises_at_submit() -> Iterator[None]:
     submit = LogWriter._submit
 
     def early(self: LogWriter, records: Any, promises: Any, callbacks: Any, **more: Any) -> None:
-        for replica, _number, messages in promises:
-            self._on_synced.__self__._post_raft(replica, messages)  # type: ignore[attr-defined]
+        for waiter in promises:
+            self._on_synced.__self__._post_raft(waiter.replica, waiter.messages)  # type: ignore[attr-defined]
         submit(self, records, promises, callbacks, **more)
 
     with patch.object(LogWriter, "_submit", early):
