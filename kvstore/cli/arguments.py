@@ -35,7 +35,8 @@ def options_first(arguments: Sequence[str], parameters: Iterable[click.Parameter
 
 
 def repeated(arguments: Sequence[str], parameters: Iterable[click.Parameter]) -> list[click.Option]:
-    """Returns the single-valued options that were given different values; click would keep only the last.
+    """Returns the options that take a single value but were given several different values. click would
+    silently keep only the last value.
 
     The search stops at the first word that is not an option."""
     options = _by_name(parameters)
@@ -57,7 +58,8 @@ def repeated(arguments: Sequence[str], parameters: Iterable[click.Parameter]) ->
 
 
 def misplaced_command_warning(arguments: Sequence[str], parameters: Sequence[click.Parameter]) -> str | None:
-    """For a command like `lock NAME -- CMD...`: returns a warning if the words of CMD look misplaced."""
+    """For a command like `lock NAME -- CMD...`: returns a warning if kvctl would take a word for itself that
+    was probably meant for CMD, because "--" is missing or comes too early."""
     leading = [each for each in parameters if isinstance(each, click.Argument)]
     if not leading or leading.pop().type is not click.UNPROCESSED:
         return None
@@ -83,7 +85,7 @@ def _by_name(parameters: Iterable[click.Parameter]) -> dict[str, click.Option]:
 
 
 def _is_option(word: str, options: dict[str, click.Option]) -> bool:
-    """An option with an attached value, like `-n5`, counts too."""
+    """Whether the word is an option. A short option with an attached value, like `-n5`, counts too."""
     has_value = _takes_value(options.get(word[:2])) and len(word.split()) == 1
     return has_value or _OPTION.fullmatch(word) is not None
 

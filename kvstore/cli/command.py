@@ -28,7 +28,10 @@ _TLS_FILES = (
 
 
 def global_options(*, is_hidden: bool = False) -> list[click.Parameter]:
-    """Returns the options that every command accepts. Hidden ones do not read the environment again."""
+    """Returns the options that every command accepts.
+
+    Subcommands get them with `is_hidden`: left out of --help, and not read from the environment, which would
+    override an option given before the subcommand's name."""
 
     def option(*names: str, variable: str, **more: Any) -> click.Option:
         return _GlobalOption(names, envvar=None if is_hidden else variable, hidden=is_hidden, **more)
@@ -106,7 +109,8 @@ def _source_of(context: click.Context, parameter: str) -> str:
 
 
 def _check_repeats(context: click.Context, arguments: list[str]) -> None:
-    """Rejects repeated options. A repeated global option is only a warning: it may override a shell alias."""
+    """Rejects a single-valued option that was given different values. For a global option this only warns,
+    because the user may be overriding a value from a shell alias."""
     for option in () if context.resilient_parsing else repeated(arguments, context.command.params):
         name = max(option.opts, key=len)
         if not isinstance(option, _GlobalOption):
@@ -115,7 +119,8 @@ def _check_repeats(context: click.Context, arguments: list[str]) -> None:
 
 
 def warn_unused(where: str, *parameters: str) -> None:
-    """Warns that these options have no effect, if they were given on the command line."""
+    """Warns about each of the options `parameters` that was given on the command line: it has no effect
+    `where`, for example "with --abort"."""
     context = click.get_current_context()
     typed = {
         max(each.opts, key=len): None
@@ -148,7 +153,7 @@ class Command(click.Command):
 
     def parse_args(self, context: click.Context, args: list[str]) -> list[str]:
         """Parses the arguments without ever quoting a value in an error: values may be secrets."""
-        # Otherwise click would print the surplus arguments.
+        # Surplus arguments are reported below, by count only. click's own error would print them.
         context.allow_extra_args = True
         parameters = self.get_params(context)
         ordered = options_first(args, parameters)

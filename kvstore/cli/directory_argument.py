@@ -13,7 +13,8 @@ _NOT_LOCAL = re.compile(r"[A-Za-z][\w+.-]+:/|[\w.-]+@[\w.-]+:|~|-?\Z")
 
 
 class LocalDirectory(click.Path):
-    """Rejects names like `s3://bucket`, which would otherwise silently become a local directory.
+    """A path to a local directory. Rejects names like `s3://bucket`, for which a local directory of that name
+    would otherwise be created silently.
 
     If the directory is only read (`is_written` is false), such a name is accepted when the directory exists.
     """

@@ -21,7 +21,7 @@ _NEXT_STEPS: dict[type[errors.KvError], str] = {
     errors.Conflict: "read the key again and retry with its current revision",
     errors.Unsupported: "see what this version supports: kvctl --help",
 }
-"""The first class that matches an error gives the advice."""
+"""The advice to print for each class of error. The first class that matches is used."""
 
 
 class Failure(click.ClickException):
@@ -59,8 +59,8 @@ class Quiet(click.ClickException):
 def of_error(error: errors.KvError, *, is_write: bool = False) -> Failure:
     """Converts an error of the client into a `Failure`.
 
-    A write that failed and a write with an unknown outcome share exit code 6, so scripts may search the
-    message for `_CERTAIN` and `_UNKNOWN`. Do not reword those two."""
+    A write that failed and a write with an unknown outcome share exit code 6. Scripts tell them apart by
+    searching the message for the texts of `_CERTAIN` and `_UNKNOWN`, so do not reword those texts."""
     tried = error.fields.get("tried")
     message = error.detail
     if tried:

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 DEFAULT_ENDPOINTS = "127.0.0.1:7401"
 DEFAULT_TIMEOUT_S = 5.0
 DURATION_S_MAX = 1e9
-"""About 30 years; the system's timers still accept this."""
+"""About 30 years. Much longer durations would overflow the system's timers."""
 
 _Value = TypeVar("_Value")
 
@@ -121,11 +121,13 @@ class Settings:
         return self._given("timeout", self.timeout_s) or self._from_context().get("timeout") or default_s
 
     def timeout_if_given(self) -> float | None:
-        """For work without a default deadline. Ignores the context's timeout, which is per request."""
+        """Returns the timeout of --timeout or KVCTL_TIMEOUT, for work that otherwise has no deadline. A
+        timeout in contexts.toml is ignored, because it is meant for single requests."""
         return self._given("timeout", self.timeout_s)
 
     def client(self, *, is_long: bool = False) -> Client:
-        """Returns a client. By default it is for a few calls: it uses any endpoint and fetches no routes.
+        """Returns a client. By default the client suits a few calls: it sends them to any endpoint, without
+        first fetching the routing table.
 
         `is_long` is for long-running commands: the client discovers all nodes and keeps retrying while they
         fail."""
@@ -166,7 +168,8 @@ class Settings:
         """Returns the authentication token. There is no option for it, because `ps` shows command lines."""
         exported = self._given("token", os.environ.get("KVCTL_TOKEN"))
         if self.endpoints is not None and self._given("endpoints", self.endpoints) is None:
-            # The token was exported for the cluster of KVCTL_ENDPOINTS, which the context replaces.
+            # --context overrides KVCTL_ENDPOINTS. KVCTL_TOKEN belongs to the cluster of that variable, so it
+            # must not be sent to the context's cluster.
             exported = None
         found = exported or self._from_context().get("token")
         return None if found is None else found.strip()

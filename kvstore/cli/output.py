@@ -1,7 +1,7 @@
 """Output formats: `table` for people, `json` and `jsonl` for programs, `raw` for unchanged bytes.
 
 Stored text must not be able to control a terminal, so tables and messages escape control characters. A value
-printed on its own is exact in a pipe; on a terminal it is exact only with `-o raw`.
+printed on its own, as by `get`, is unchanged in a pipe; on a terminal it is escaped unless `-o raw` is given.
 """
 
 from __future__ import annotations
@@ -32,8 +32,9 @@ _UNSAFE_IN_JSON = re.compile(f"[{_BEYOND_ASCII}]")
 def prepare() -> None:
     """Makes the standard streams safe to use.
 
-    A closed stream is reopened on /dev/null, so that no socket gets its descriptor; using stdin or stdout
-    then still fails. Characters that stdout's encoding lacks are escaped."""
+    A closed stream is reopened on /dev/null, so that no socket gets its descriptor. stdin and stdout are
+    reopened in the wrong direction, so that using them still fails. Characters that stdout's encoding lacks
+    are escaped."""
     for name, other_way in (("stdin", os.O_WRONLY), ("stdout", os.O_RDONLY), ("stderr", os.O_WRONLY)):
         if getattr(sys, name) is None:
             setattr(sys, name, os.fdopen(os.open(os.devnull, other_way), "r" if name == "stdin" else "w"))
@@ -56,7 +57,7 @@ def is_interactive(*, is_quiet: bool) -> bool:
 
 
 def hint(text: str, *, is_quiet: bool) -> None:
-    """Writes a message on stderr if stderr is a terminal."""
+    """Writes a message on stderr, unless stderr is not a terminal or --quiet was given."""
     if is_interactive(is_quiet=is_quiet):
         say(text)
 

@@ -18,10 +18,9 @@ if TYPE_CHECKING:
 
 @contextmanager
 def open_data_directory(directory: str) -> Iterator[tuple[OsFiles, DataDirectory]]:
-    """Locks the directory for the block. Errors of the disk or the data are raised as Failure.
+    """Locks a node's data directory during the `with` block. Disk errors and damage are raised as Failure.
 
-    If kvctl runs as root, new files are given to the directory's owner, so that the node can read them.
-    """
+    If kvctl runs as root, new files are given to the directory's owner, so that the node can read them."""
     from kvstore.node.repair.offline import stopped_node
 
     files = OsFiles()

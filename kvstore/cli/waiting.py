@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from kvstore.cli import output
 
 INTERVAL_S = 1.0
-"""Interval between status checks. A shorter wait prints nothing."""
+"""Interval between status checks. A command that waits for less than this prints no status."""
 
 
 @contextmanager

@@ -46,7 +46,8 @@ REQUEST_S = 30.0
 """Default of --timeout: long enough that a node restart or a change of leader does not abort the run."""
 ABORT_S = 600.0
 KEEPALIVE_S = 30.0
-"""Interval between keepalives: a quarter of the time for which a shard retains a backup's revision."""
+"""Interval between the requests that keep the backup's revisions from being compacted. A shard retains such a
+revision for four times as long."""
 RATE_MIN = 1e-6
 
 _Part = TypeVar("_Part", bound=BackupFile)
@@ -161,7 +162,8 @@ class _Copier:
         return unfinished
 
     def copy(self, unfinished: Manifest) -> Manifest:
-        """Copies all parts and returns the final manifest. Raises Compacted if a shard's revision is gone."""
+        """Copies the leases, the cluster's own records (such as users) and all shards, and returns the final
+        manifest. Raises Compacted if a shard no longer has the revision that is being backed up."""
         self._unread = deque(unfinished.shards)
         self._sleep(0.0)
         leases = self._copy_current(unfinished.leases, self._leases())
@@ -188,7 +190,8 @@ class _Copier:
 
         def renew(part: ShardFile) -> None:
             target = codec.query(f"/v1/backup/{part.shard}/keepalive", revision=part.revision)
-            # An earlier run may have finished this shard. Otherwise copying it raises Compacted later.
+            # Compacted is harmless if an earlier run has already copied this shard. If not, the error is
+            # raised again when the shard is copied.
             with suppress(Compacted):
                 self._driver.call(ApiCall(Kind.REPEATABLE, "PUT", target, codec.content), None)
 
@@ -197,7 +200,8 @@ class _Copier:
             list(threads.map(renew, self._unread))
 
     def _copy_current(self, part: BackupFile, pages: Iterator[list[Any]]) -> BackupFile:
-        """Copies data that cannot be read at a revision. An unfinished file is therefore started over."""
+        """Copies data of which only the current state can be read. Such a copy cannot be resumed at the same
+        revision, so an unfinished file is started over."""
         with closing(PartFile(self._directory / part.file)) as file:
             if not file.is_finished:
                 file.restart()

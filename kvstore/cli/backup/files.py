@@ -57,12 +57,14 @@ class PartFile:
 
 
 def is_vacant(directory: Path) -> bool:
-    """Whether the directory is empty, apart from the temporary file of a run that crashed at its start."""
+    """Whether the directory is empty. Ignores the temporary file that a backup leaves if it crashes while
+    writing its first manifest."""
     return all(each.name == UNFINISHED + TEMPORARY for each in directory.iterdir())
 
 
 def read_manifest(directory: Path) -> Manifest:
-    """Raises Corrupt, or FileNotFoundError if there is no finished backup."""
+    """Returns the manifest of a finished backup. Raises FileNotFoundError if there is none, and Corrupt if it
+    is damaged."""
     return _read(directory / MANIFEST)
 
 

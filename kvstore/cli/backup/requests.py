@@ -14,7 +14,8 @@ IN_FLIGHT_MAX = 8
 
 
 def records(driver: Driver) -> Iterator[list[Any]]:
-    """Yields the meta shard's records that belong in a backup, as pages of `[key, value]`."""
+    """Yields the cluster's own records that belong in a backup, such as its users, as pages of `[key,
+    value]`. They are stored in the meta shard, which has no user keys."""
     after: bytes | None = None
     while True:
         rows, after = driver.call(page("meta", after), None)

@@ -28,10 +28,11 @@ from kvstore.client.item import Item
 from kvstore.reserved import ELECTIONS, LOCKS
 
 CLOCK_RATE_MAX = 1.1
-"""Upper bound on how fast a shard clock runs, relative to this machine's wall clock."""
+"""Upper bound on the speed of a shard's replicated clock, relative to this machine's wall clock. Used to
+start the restored shards' clocks beyond any value that the old cluster can have reached."""
 LARGE_BYTES = 1 << 20
 USERS_KEY = b"access"
-"""Key of the meta shard's record that holds the users and roles."""
+"""Key of the record that holds the users and roles, among the cluster's own records."""
 
 
 class Restorer:
@@ -42,9 +43,10 @@ class Restorer:
         self._progress = progress
 
     def run(self, stored: Iterable[Item], rate: float | None) -> None:
-        """`stored` yields the cluster's keys, and is read only if this backup was restored there before.
+        """Restores the backup, at no more than `rate` MB/s. If this backup was restored here before, only
+        checks that `stored`, the cluster's current keys, still match it.
 
-        Raises AccessRefused, before any change, if the users of backup and cluster cannot be merged."""
+        Raises AccessRefused, before any change, if the backup's users cannot be merged with the cluster's."""
         backup_records = list(self._rows(self._manifest.records))
         own, in_backup = _users(chain.from_iterable(records(self._driver))), _users(backup_records)
         merged = own.merged(in_backup)
@@ -81,8 +83,8 @@ class Restorer:
         manifest, now = self._manifest, datetime.now(UTC)
         backup_id = sha256(encode(manifest)).digest()[:16]
         highest = max(part.revision for part in manifest.shards)
-        # 2**20 revisions per second since 1970 exceeds any revision of the old cluster, even after the
-        # backup.
+        # Revisions must not go back, although the old cluster may have run on after the backup. No cluster
+        # reaches 2**20 revisions for every second since 1970, so start there.
         revision = max(highest + 1, int(now.timestamp()) << 20)
         age_s = max(1.0, (now - datetime.fromisoformat(manifest.created)).total_seconds())
         clock_ms = max(part.clock_ms for part in manifest.shards) + int(age_s * 1000 * CLOCK_RATE_MAX)
@@ -166,6 +168,7 @@ def _slices(rows: list[Any]) -> Iterator[list[Any]]:
 
 
 def _with_ttl(row: list[Any], clock_ms: int) -> list[Any]:
-    """Replaces the row's expiry time, a value of the shard clock, with its remaining time to live."""
+    """Replaces the row's expiry time with its remaining time to live. The expiry time and `clock_ms`, the
+    time of the backup, are both readings of the shard's own clock."""
     *rest, due_ms = row
     return [*rest, None if due_ms is None else max(TTL_MS_MIN, due_ms - clock_ms)]

@@ -21,7 +21,7 @@ _CHECK = re.compile(r"\s*([a-z][a-z0-9_]*)\s*(<=|>=|<|>)\s*([0-9.]+)\s*(us|µs|m
 _PERCENTILES = {"p50": 50.0, "p90": 90.0, "p95": 95.0, "p99": 99.0, "p999": 99.9}
 _LATENCIES = (*_PERCENTILES, "mean", "max")
 _RATES = {"throughput": "throughput_per_s", "errors": "errors"}
-"""The other metrics of --check, with their fields in the report."""
+"""The metrics of --check that are not latencies, each with the name of its field in the report."""
 _RELATIONS = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
 _UNIT_MS = {"us": 0.001, "µs": 0.001, "ms": 1.0, "s": 1000.0}
 _BAR_WIDTH = 50

@@ -1,8 +1,8 @@
 """The load generator of `bench`. Each connection is an asyncio protocol with one request in flight.
 
-It bypasses `Client`, because a generator that is slower than the server measures only itself. Requests have
-no session and are never retried. Times come from `time.monotonic`, since uvloop's clock has a resolution of
-only one millisecond.
+The generator bypasses `Client`, because a generator that is slower than the server measures only itself.
+Requests are never retried, and so carry no session id for deduplication. Times come from `time.monotonic`,
+since uvloop's clock has a resolution of only one millisecond.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from kvstore.client.routes import Routes, address_of
 
 KEY_FORMAT = "bench/%09d"
 TIMER_STEP_S = 0.002
-"""uvloop's timers may fire this much too early."""
+"""Added to the run's duration, because uvloop's timers may fire this much too early."""
 PRELOAD_COUNT = 500
 RECONNECT_S = 0.1
 STRAGGLER_S = 1.0
@@ -57,7 +57,7 @@ class Load(NamedTuple):
 
 class Measured(NamedTuple):
     latencies: Histogram
-    """In microseconds, of the successful requests."""
+    """The latencies of the successful requests, in microseconds."""
     seconds: float
     operations: int
     errors: dict[str, int]
@@ -90,12 +90,13 @@ def _preload(load: Load) -> None:
 
 
 def prefix_of_keys(key_count: int) -> str:
-    """Returns the longest prefix shared by all keys of a load. It covers up to ten times as many keys."""
+    """Returns the longest prefix shared by all keys of a run. The prefix can also match keys of a larger run:
+    for 200 keys, it matches the numbers 0 to 999."""
     return (KEY_FORMAT % 0)[: -len(str(key_count - 1))]
 
 
 def remove_keys(load: Load) -> None:
-    """Raises KvError."""
+    """Deletes all keys with the run's prefix. Raises KvError."""
     with load.client(REMOVAL_S, patient=False) as client:
         client.delete_range(prefix_of_keys(load.key_count))
 
@@ -282,7 +283,7 @@ class _Connection(asyncio.Protocol):
         task.add_done_callback(self._openings.discard)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports are not subclasses of asyncio's.
+        # A cast instead of `isinstance`, because uvloop's transports are not subclasses of asyncio's.
         self._transport = cast("asyncio.Transport", transport)
         self._response = Response()
 

@@ -1,4 +1,8 @@
-"""`kvctl quarantine lift` and `lost`: offline repair of a stopped node's data directory."""
+"""`kvctl quarantine lift` and `lost`: offline repair of a stopped node's data directory.
+
+A node quarantines a replica whose data on disk it cannot trust: the replica then neither votes nor
+acknowledges writes. A tablet is the database that holds one replica's keys.
+"""
 
 from __future__ import annotations
 
@@ -112,7 +116,7 @@ def _row(finding: Examination, *, is_lifted: bool) -> dict[str, Any]:
 
 
 def _engines(files: Any, directory: str) -> Engines:
-    """Returns the storage engine of the node, detected from its tablets' files."""
+    """Returns the storage engine (memory or RocksDB) that the node uses, detected from its data files."""
     from kvstore.store import MemoryEngines, RocksEngines
     from kvstore.store.engine.interface import kinds_of
 

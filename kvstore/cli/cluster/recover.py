@@ -19,7 +19,7 @@ from kvstore.errors import OutcomeUnknown
 
 PATH = "/v1/cluster/recover"
 TAKE_S = 300.0
-"""Default of --timeout. Copying a replica is fast (hard links), but applying the rest of its log is not."""
+"""Default of --timeout. It is long because recovery applies the remaining log of each surviving replica."""
 _RESTORE = "bring one of the dead nodes back, or restore into a new cluster: kvctl backup restore DIR"
 _SHARD_COLUMNS = ("shard", "goes_on_from", "keys", "complete_until", "put_aside")
 _TORN_COLUMNS = ("transaction", "done_in", "lost_in", "keys", "certain")
@@ -79,7 +79,8 @@ def recover(settings: Settings, dead: tuple[str, ...], is_sure: bool) -> None:
 
 
 def _step(driver: Driver, step: str, **fields: Any) -> dict[str, Any]:
-    # Recovered shards jump to this revision. At 2**20 per second since 1970, it exceeds any lost revision.
+    # Recovered shards jump to this revision, so that they never reuse the revision of a lost write. No shard
+    # reaches 2**20 revisions for every second since 1970.
     body = {"step": step, "revision": int(datetime.now(UTC).timestamp()) << 20, **fields}
     try:
         return as_object(driver.call(api_calls.fetch("POST", PATH, body), None), PATH)
@@ -110,7 +111,8 @@ def _torn_row(torn: dict[str, Any]) -> dict[str, Any]:
 
 
 def _time_before(seconds: float | None) -> str:
-    """Formats the local time `seconds` ago. `seconds` is None if the replica's node has restarted since."""
+    """Formats the local time `seconds` ago, when a replica last heard from its leader. `seconds` is None if
+    that time is unknown, because the replica's node has restarted since."""
     if seconds is None:
         return "unknown"
     return (datetime.now(UTC) - timedelta(seconds=seconds)).astimezone().strftime("%H:%M:%S")

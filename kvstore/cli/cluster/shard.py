@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 TRANSFER_POLL_S = 0.05
 POLL_S = 0.25
 POLL_TIMEOUT_S_MIN = 1.0
-"""Even the last poll gets this long, so that the error reports the shard's state and not a failed request."""
+"""Minimum timeout of one poll. Without it the last poll before the deadline would time out, and the error
+would report that request instead of the shard's state."""
 
 _SHARD_COLUMNS = ("id", "start", "end", "leader", "term", "replicas", "applied", "keys", "moves")
 
@@ -160,7 +161,8 @@ def rebuild(settings: Settings, shard_id: str, node_id: str, no_wait: bool) -> N
 
 
 def _rebuilt_role(fields: Mapping[str, Any], node_id: str) -> str:
-    """Returns the role of the node's replica, "follower" once rebuilt. The old replica may be listed too."""
+    """Returns the role of the node's replica during a rebuild. The result is "follower" only once the new
+    replica votes and the damaged replica is no longer listed."""
     rows = [each for each in fields.get("replicas") or [] if each.get("node") == node_id]
     roles = [str(each.get("role")) for each in rows]
     if roles in (["follower"], ["leader"]):

@@ -30,10 +30,11 @@ REQUEST_S = 30.0
 """Default of --timeout: long enough that a node restart or a change of leader does not abort the run."""
 LINES_AT_ONCE = 500
 LINE_BYTES_MAX = 100 << 20
-"""Fits the largest configurable value with every byte escaped."""
+"""Maximum length of an input line: enough for the largest configurable value with every byte escaped."""
 LEASES_KNOWN_MAX = 10_000
 DOCUMENT_ROUTES = {prefix: RESERVED[prefix].routes + "/" for prefix in (CACHES, EXPERIMENTS, LIMITS)}
-"""Keys with these reserved prefixes can be written only through their own routes."""
+"""The API route for each reserved key prefix. The keys below these prefixes hold "documents" (caches,
+experiments, rate limit policies), which cannot be written with an ordinary put."""
 
 
 @click.command(cls=Command)
@@ -146,7 +147,8 @@ def import_(settings: Settings, file: IO[bytes], from_line: int) -> None:
 
 
 class _Writer:
-    """Writes lines in batches, one batch at a time. Every line before `next_line` is stored or rejected."""
+    """Stores the input lines in batches, one batch at a time. Every line before `next_line` has been stored
+    or rejected, so an interrupted import can resume there."""
 
     def __init__(self, client: Client, timeout_s: float, progress: Progress) -> None:
         self._client = client
@@ -202,7 +204,8 @@ class _Writer:
 
     @cached_property
     def _has_documents(self) -> bool:
-        """Whether the prefixes of documents are reserved. Below feature level 1 they hold ordinary keys."""
+        """Whether the cluster reserves the prefixes of `DOCUMENT_ROUTES`. A cluster that was never upgraded
+        to feature level 1 stores ordinary keys there."""
         return bool(self._client.fetch("GET", "/v1/cluster", timeout=self._timeout_s).get("feature_level"))
 
     def _grant_once(self, lease: str, ttl_ms: int) -> None:
@@ -231,7 +234,8 @@ class _Writer:
         self._batch, self._batch_bytes = {}, 0
 
     def _put_alone(self, line: Line) -> KvError | None:
-        """Retries one put of a rejected batch: a single malformed put makes the node reject them all."""
+        """Retries one put of a rejected batch on its own, because a single malformed put makes the node
+        reject the whole batch. Returns the put's own error, if any."""
         fields: dict[str, Any] = {name: value for name, value in line.put.fields.items() if name != "op"}
         try:
             self._client.put(**fields, timeout=self._timeout_s)

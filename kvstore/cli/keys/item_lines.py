@@ -17,7 +17,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.wire.bodies import json_number
 
 TTL_MS_MIN = 1000
-"""Shorter times to live are raised to this, because the store rejects a TTL of a few milliseconds."""
+"""Shorter times to live are raised to this minimum, because the store rejects a TTL of a few milliseconds."""
 _TEXTS = ("key", "key_b64", "value", "value_b64", "content_type", "lease")
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
 _NUMBERS = ("ttl_ms", "lease_ttl_ms")
@@ -46,7 +46,7 @@ def fields_of(item: Item, lease_ttl_ms: int | None) -> dict[str, Any]:
 
 
 def parse(text: bytes) -> Line:
-    """Raises InvalidArgument. The message never quotes a value, which may be a secret."""
+    """Parses one line. Raises InvalidArgument, whose message never quotes a value: it may be a secret."""
     fields = object_of(text, 'an object like {"key": "a", "value": "1"}')
     unknown = sorted(set(fields).difference(_TEXTS, _NUMBERS, _IGNORED))
     if unknown:

@@ -183,8 +183,8 @@ def _hold(
 def _wait(lost: threading.Event, announce: Callable[[], None]) -> None:
     """Blocks until the lock is lost or a signal asks kvctl to exit.
 
-    `announce` is called after the signal handlers are installed, so a script may send a signal as soon as it
-    has read the fence."""
+    `announce` prints the lock's fencing number. It is called only after the signal handlers are installed, so
+    a script may send a signal as soon as it has read that number."""
     lost_or_ended = threading.Event()
 
     def end(number: int, frame: object) -> None:

@@ -33,7 +33,8 @@ _COMPARE = re.compile(
     r"(?P<relation>==|!=|<=|>=|=|<|>)\s?(?P<operand>.*)",
     re.DOTALL,
 )
-"""The key ends at the first `.subject` that is followed by a relation. The rest is the operand."""
+"""Matches a compare like `a.version >= 2`. The key ends at the first `.value`, `.version` etc. that is
+followed by a relation. Everything after the relation is the operand."""
 _PRESENCE = re.compile(r"(?P<key>.*\S)\s+(?P<what>absent|exists)", re.DOTALL)
 _RELATIONS = {"==": "eq", "=": "eq", "!=": "ne", "<": "lt", "<=": "le", ">": "gt", ">=": "ge"}
 _NUMBERS = ("revision", "create_revision", "version")
@@ -136,7 +137,7 @@ def _op(text: str, where: str, value: Callable[[str], bytes]) -> Operation[Any]:
 
 
 def _op_of_words(words: list[str], value_of: Callable[[str], bytes]) -> Operation[Any]:
-    """Raises ValueError or IndexError if the words are not a valid operation."""
+    """Parses the words of one --then or --else. Raises ValueError or IndexError if they are invalid."""
     match words:
         case ["put", key, value, *options]:
             given = dict(zip(options[::2], options[1::2], strict=True))
@@ -159,7 +160,7 @@ def _op_of_words(words: list[str], value_of: Callable[[str], bytes]) -> Operatio
 
 
 def _of_document(content: bytes) -> _Parts:
-    """Uses the node's own parser, so that kvctl accepts exactly the documents that a node does."""
+    """Parses a JSON transaction with the node's own parser, so that kvctl accepts what a node accepts."""
     from kvstore.wire.bodies import decode
     from kvstore.wire.txn_bodies import EXPECTED, Txn, tests_of
 

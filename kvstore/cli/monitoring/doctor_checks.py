@@ -19,7 +19,7 @@ OK, WARNING, FAILED = "ok", "warning", "FAILED"
 CLOCK_S_MAX = 5.0
 FREE_BYTES_MIN = 1 << 30
 SYNC_S_MAX = 0.1
-"""A slower p99 of log syncs is a warning, because every write waits for a sync."""
+"""A p99 of log syncs above this gives a warning, because every write waits for a sync."""
 SYNC_S_STALLED = 1.0
 LAG_ENTRIES_MAX = 1000
 LOOP_LAG_S_MAX = 0.1
@@ -40,7 +40,8 @@ def examine(before: ClusterSample, now: ClusterSample) -> list[Finding]:
     """Runs all checks. A check that finds no problem but lacks data from a node gives a warning."""
     started = [str(each["id"]) for each in now.nodes if not _is_reserved(each)]
     measured = dict(before.metrics()).keys() & dict(now.metrics()).keys()
-    # A node whose feature level is unknown has not reported its troubles either.
+    # A node reports its feature level and its troubles together. So if the level is unknown, a lack of
+    # troubles does not mean that the node is healthy.
     silent = [node for node, level in (now.cluster.get("feature_levels") or {}).items() if level is None]
     findings = []
     for check in _CHECKS:
@@ -404,7 +405,7 @@ def _leaderless(now: ClusterSample) -> list[int | str]:
 
 
 def _all_troubles(now: ClusterSample) -> list[Mapping[str, Any]]:
-    """Returns the troubles of all nodes. Older releases do not send the field."""
+    """Returns the failing health checks of all nodes. Older releases do not send the field."""
     return list(now.cluster.get("troubles") or [])
 
 

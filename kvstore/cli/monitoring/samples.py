@@ -40,7 +40,8 @@ class Metrics:
 
 
 def quantile(share: float, name: str, before: Metrics, now: Metrics) -> float | None:
-    """Returns the bucket bound of a quantile of the histogram `name`, over the time between two scrapes.
+    """Estimates a quantile of the histogram `name` over the time between two scrapes: returns the upper bound
+    of the bucket that contains the quantile.
 
     Returns None if the histogram counted nothing in that time."""
     counts: dict[float, float] = {}
@@ -72,9 +73,9 @@ class ClusterSample(NamedTuple):
     nodes: list[Mapping[str, Any]]
     shards: list[Mapping[str, Any]]
     scrapes: Mapping[str, NodeScrape]
-    """By node id."""
+    """The result of scraping each node, by node id."""
     meta: Mapping[str, Any] | None = None
-    """The row of the meta shard, which is not among `shards`."""
+    """The status of the meta shard, which stores the cluster's own state and is not among `shards`."""
 
     def metrics(self) -> Iterable[tuple[str, Metrics]]:
         """Returns (node id, metrics) of the nodes that could be scraped."""
@@ -82,7 +83,7 @@ class ClusterSample(NamedTuple):
 
 
 def take(client: Client, settings: Settings) -> ClusterSample:
-    """Raises KvError if no node answers."""
+    """Fetches the cluster's status and scrapes every node. Raises KvError if no node answers."""
     timeout_s = settings.timeout()
     tls, token = settings.tls(settings.endpoint_list()), settings.token()
     cluster = client.fetch("GET", "/v1/cluster")
@@ -99,7 +100,7 @@ def take(client: Client, settings: Settings) -> ClusterSample:
 def scrape(
     address: str, timeout_s: float, tls: ssl.SSLContext | None = None, token: str | None = None
 ) -> NodeScrape:
-    """Fetches `/metrics` from exactly this node; `Client` could fail over to another one."""
+    """Fetches `/metrics` from exactly this node. Avoids `Client`, which could fail over to another node."""
     try:
         response = request_once(split_address(address), "/metrics", timeout_s, tls=tls, token=token)
         if response.status != 200:

@@ -24,7 +24,8 @@ NAMED_MAX: Final = 20
 
 
 def check(client: Client) -> Finding:
-    """Reports patterns that cannot match, and those with `{name}`, which older releases took literally."""
+    """Reports the stored patterns that can match no path. Also lists the patterns with a `{name}`
+    placeholder, which matches any path segment but was literal text in older releases."""
     problems: dict[str, str] = {}
     """Maps each problem to its remedy."""
 

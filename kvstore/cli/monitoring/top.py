@@ -87,7 +87,7 @@ def _node_metrics(before: Metrics, now: Metrics, passed_s: float) -> Row:
 
 
 def _milliseconds(seconds: float | None) -> float | None:
-    """Returns None if nothing was measured, or if the quantile is above the highest bucket."""
+    """Converts a quantile to milliseconds. None if nothing was measured or it exceeds the highest bucket."""
     return None if seconds is None or seconds == float("inf") else round(seconds * 1000, 3)
 
 
@@ -137,7 +137,7 @@ def _show(settings: Settings, now: ClusterSample, nodes: list[Row], shards: list
 
 
 def _table(rows: list[Row]) -> None:
-    """Takes the columns from all rows, because the first may be a node without metrics."""
+    """Prints the rows. The columns are collected from all rows, because a node's row may lack metrics."""
     columns = list(dict.fromkeys(name for row in rows for name in row))
     output.table(
         [_heading(name) for name in columns], [[_cell(name, row) for name in columns] for row in rows]

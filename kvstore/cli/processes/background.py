@@ -26,7 +26,7 @@ def start(
             stdout=sink,
             stderr=subprocess.STDOUT,
             env={**importable(), **(environment or {})},
-            # Keep the terminal's Ctrl-C from reaching the process: kvctl stops it in order.
+            # Keep the terminal's Ctrl-C from reaching the process: kvctl itself decides when to stop it.
             start_new_session=True,
             preexec_fn=_die_with_parent if sys.platform == "linux" else None,
         )
@@ -47,7 +47,8 @@ def end(processes: Sequence[subprocess.Popen[bytes]], limit_s: float) -> None:
 
 
 def free_ports(count: int) -> list[int]:
-    """Returns ports that were free a moment ago. All stay bound until the end, so that none repeats."""
+    """Returns ports that were free a moment ago. The sockets stay bound until all ports are chosen, so that
+    no port is chosen twice."""
     with ExitStack() as stack:
         sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
         for each in sockets:

@@ -67,7 +67,8 @@ def run(
 def run_while_held(
     command: Sequence[str], variables: Mapping[str, str], lost: threading.Event, grace_s: float, what: str
 ) -> int:
-    """Runs the command and returns its exit code. Raises Failure if the lock, named `what`, was lost."""
+    """Runs the command while a lock is held, and returns its exit code. If `lost` is set, stops the command
+    and raises Failure; `what` names the lock in that message."""
     code = run(command, variables, grace_s=grace_s, lost=lost).code
     if lost.is_set():
         raise Failure(f"{what} was lost: the command was stopped", exit_codes.FAILURE)
@@ -138,7 +139,8 @@ def graceful_termination() -> Iterator[None]:
         interrupt = signal.getsignal(signal.SIGINT)
         if not callable(interrupt):
             raise KeyboardInterrupt
-        # An asyncio runner installs its own SIGINT handler, which cancels its main task.
+        # Call the SIGINT handler instead of raising KeyboardInterrupt: under asyncio that handler cancels the
+        # main task, which lets the task clean up.
         interrupt(signal.SIGINT, frame)
 
     with _handled(end, (signal.SIGTERM, signal.SIGHUP)):

@@ -1,7 +1,8 @@
 """A command and its descendants as one process group, with the job control of a shell.
 
-The group starts in the background, so that kvctl's own group (`kvctl lock … | less`, or a script) keeps the
-terminal and its Ctrl-C. The group is brought to the foreground when it tries to use the terminal.
+The command's group starts in the background, so that kvctl's own group (`kvctl lock … | less`, or a script)
+keeps the terminal and its Ctrl-C. The command's group is brought to the foreground when it tries to use the
+terminal.
 """
 
 from __future__ import annotations
@@ -52,8 +53,8 @@ class ProcessGroup:
             sink.write(content)
 
     def signal(self, number: int) -> None:
-        """Sends a signal to the group. If that is not permitted (`sudo`), gives the group the terminal
-        instead, so that Ctrl-C reaches it."""
+        """Sends a signal to the group. If that is not permitted, as for a command under `sudo`, brings the
+        group to the foreground instead, so that the user's Ctrl-C reaches it."""
         try:
             os.killpg(self.id, number)
         except ProcessLookupError:
@@ -82,7 +83,8 @@ class ProcessGroup:
         if number in _WANTS_TERMINAL and self._terminal.lend(self.id):
             self.signal(signal.SIGCONT)
         elif number in (*_WANTS_TERMINAL, signal.SIGTSTP):
-            # Ctrl-Z, or kvctl is itself in the background: stop kvctl too, so that the shell takes over.
+            # The user pressed Ctrl-Z, or the command needs the terminal while kvctl is in the background.
+            # Stop kvctl too, so that the shell sees the whole job as stopped.
             was_lent = self._terminal.take_back()
             before = signal.signal(signal.SIGTSTP, signal.SIG_DFL)
             os.killpg(os.getpgrp(), number)
@@ -172,7 +174,7 @@ class _Terminal:
         return self._is_lent
 
     def take_back(self) -> bool:
-        """Returns the terminal to kvctl's own group. The result is True if it had been lent."""
+        """Brings kvctl's own group back to the foreground. Returns whether the terminal had been lent."""
         was_lent, self._is_lent = self._is_lent, False
         if was_lent:
             with _sigttou_blocked():

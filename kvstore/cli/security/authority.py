@@ -1,4 +1,4 @@
-"""A small certificate authority (CA) that creates keys and certificates as PEM. Needs the extra `tls`."""
+"""A small certificate authority (CA) that creates PEM keys and certificates. Needs `kvstore[tls]`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ from kvstore.tls.dates import Period
 CLOCK_SKEW: Final = timedelta(minutes=5)
 """New certificates are backdated by this much, because other machines' clocks may be behind."""
 COMMON_NAME_CHARS_MAX: Final = 64
-"""RFC 5280, appendix A. Checked here because older versions of cryptography do not check it."""
+"""The limit of RFC 5280, appendix A. Checked here because older versions of `cryptography` do not check
+it."""
 _HOST_NAME: Final = re.compile(r"(\*\.)?[\w.-]+", re.ASCII)
 _SERVER, _CLIENT = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
 
@@ -34,7 +35,7 @@ class KeyPair(NamedTuple):
 
 
 def make_ca(cluster: str, days: int) -> KeyPair:
-    """Creates a CA. The cluster's name is stored as its organization, where `issue` reads it."""
+    """Creates a CA. The cluster's name goes into the subject's organization field, where `issue` reads it."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = _name(f"{cluster} CA", cluster)
     usage = _key_usage(is_authority=True)
@@ -109,11 +110,11 @@ def describe(pem: bytes) -> dict[str, Any]:
 
 
 def warnings(file: str, pem: bytes, ca_file: str, ca_pem: bytes) -> list[str]:
-    """Warns about the first certificate in `pem` if it expires soon, and about each of its CAs that expires
-    soon or before it.
+    """Returns expiry warnings for the first certificate in `pem` and for its CAs. Any of them gets a warning
+    if it expires soon; a CA also gets one if it expires before that first certificate.
 
-    The CAs are the rest of `pem`, and the certificates in `ca_pem` (may be empty) that signed one in `pem`.
-    Raises ValueError if `pem` has no certificate."""
+    The CAs are the other certificates in `pem`, and those in `ca_pem` (may be empty) that signed a
+    certificate in `pem`. Raises ValueError if `pem` has no certificate."""
     own, *chain = _certificates(pem)
     above = [(file, each) for each in chain]
     with suppress(ValueError):
