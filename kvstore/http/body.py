@@ -1,7 +1,8 @@
-"""Incremental readers of message bodies (RFC 9112 6 and 7).
+"""Incremental readers of message bodies (RFC 9112 sections 6 and 7).
 
-A body is fed the bytes that the connection reads, and consumes exactly its own; the rest is the next request.
-`size` is the length announced so far, so that a limit can be enforced before the bytes arrive.
+A reader is fed the bytes that the connection receives, and consumes only those of its body; the rest belongs
+to the next request. A reader's `size` is the length that the sender has announced so far, so that a limit can
+be enforced before the bytes arrive.
 """
 
 from __future__ import annotations
@@ -67,8 +68,8 @@ class SizedBody:
 class ChunkedBody:
     """A body in the chunked transfer coding.
 
-    Chunk extensions and trailer fields are dropped: a field after the body must not affect how this request
-    (RFC 9110 6.5.1) or the next is handled."""
+    Chunk extensions and trailer fields are dropped, because a field that follows the body must not affect the
+    handling of this request (RFC 9110 6.5.1) or of the next one."""
 
     __slots__ = ("_awaited", "_line", "_missing", "_taken", "_wire_bytes", "is_complete", "size")
 
@@ -104,7 +105,7 @@ class ChunkedBody:
                 self._read(line)
         self._wire_bytes += at - began_at
         if self._wire_bytes > _SLACK_BYTES + 9 * self.size:
-            # Even one-byte chunks need only six bytes on the wire per byte of content.
+            # No honest sender gets here: even one-byte chunks take only six bytes per byte of content.
             raise _malformed("its chunks have far more framing than content")
         return at
 

@@ -1,8 +1,9 @@
 """One client connection: parses requests, and writes the responses in the order of their requests.
 
-Each request is an `Exchange`, which waits in up to two queues: `_held` while an earlier unsafe request is
-unanswered (RFC 9112 9.3.2), then `_open` until its response and all earlier responses are written. Reading
-stops when too many requests wait or the peer does not read.
+A "head" is a request line with its header fields. Each parsed request is an `Exchange`, which passes through
+up to two queues. It waits in `_held` until it may run: only safe requests (GET, HEAD, OPTIONS) run
+concurrently (RFC 9112 9.3.2). It is then in `_open` until its response and all earlier responses are written.
+Reading stops when too many requests wait, or when the peer does not read the responses.
 
 A connection that waits for its peer registers in `HttpServer.slow`. The server enforces the deadlines and
 chooses which connection to drop when there are too many.
@@ -57,7 +58,7 @@ class Exchange(Request):
     def __init__(
         self, head: Head, body: bytes, connection: Connection, is_last: bool, closing: bytes
     ) -> None:
-        # The base constructor is inlined, because this runs once per request.
+        # Sets the fields of `Request` without calling its constructor, to save a call per request.
         self.method = head.method
         self.target = head.path
         self.headers = head.headers
@@ -101,7 +102,8 @@ class UploadExchange(Exchange):
         return super().respond_stream(response)
 
     def _close_if_unread(self) -> None:
-        """Close after this response if the body is incomplete, because its rest precedes any next request."""
+        """Close the connection after this response if the body has not fully arrived: a next request could be
+        read only after the rest of that body."""
         if not self._upload.is_complete:
             self.is_last, self.closing = True, b"Connection: close\r\n"
 
@@ -116,7 +118,10 @@ _UNREAD: Any = _Unread()
 
 
 class Connection(asyncio.Protocol):
-    """States: waiting for a head (fresh or partial), for a body, for answers, idle, lingering."""
+    """The asyncio protocol of one client connection.
+
+    A connection is waiting for a head, for a body or for its handlers' responses, or it is idle or lingering.
+    A lingering connection has sent its last response, and discards input for a while before it closes."""
 
     __slots__ = (
         "_body",
@@ -160,7 +165,8 @@ class Connection(asyncio.Protocol):
         self._open: deque[Exchange] = deque()
         self._held: deque[Exchange] = deque()
         self._head_bytes = 0
-        """Bytes received of an incomplete head. Its first and last few bytes are kept below."""
+        """How many bytes of an incomplete head have arrived. `_first_bytes` keeps their start, to recognize a
+        HEAD request, and `_last_bytes` their end, to find a head's end that is split across two reads."""
         self._first_bytes = self._last_bytes = b""
         self._head: Head | None = None
         """The head of the request whose body is being received."""
@@ -188,7 +194,8 @@ class Connection(asyncio.Protocol):
         self.since_s = 0.0
         """When the current wait for the peer, or the idle time, began."""
         self.unread_bytes = 0
-        """While writing is paused: the size of the write buffer at `since_s`."""
+        """While writing is paused: the size of the write buffer at time `since_s`, to measure the peer's
+        reading."""
         self.address = ""
         self.client_name = ""
         """The common name of the peer's certificate, or empty."""
@@ -218,7 +225,7 @@ class Connection(asyncio.Protocol):
         self._held.clear()
 
     def eof_received(self) -> bool:
-        """A peer that half-closes still gets the responses to its complete requests."""
+        """Return True, which keeps the socket open, if the half-closed peer is still owed responses."""
         self._is_refusing = True
         if not (self._open or self._held) or self._upload is not None:
             return False
@@ -253,7 +260,8 @@ class Connection(asyncio.Protocol):
         if self._is_refusing:
             return
         if self._is_stopping and not self._is_pumping:
-            # Parse all requests before answering any, so that only the last response announces the close.
+            # The server is stopping. Hold back all requests in `data` until they are parsed, so that only the
+            # response to the last of them has `Connection: close`.
             self._is_pumping = True
             self.data_received(data)
             self._is_pumping = False
@@ -306,7 +314,7 @@ class Connection(asyncio.Protocol):
             if head.method == "CONNECT":
                 self._refuse(MethodNotAllowed("CONNECT is for proxies, and this is none"), head)
                 return end
-            # We ignore the upgrade (RFC 9110 7.8), but the old parser now expects another protocol.
+            # We ignore the upgrade (RFC 9110 7.8). The parser now expects another protocol, so replace it.
             self._parser = self._new_parser()
         headers = head.headers
         length = headers.get(_CONTENT_LENGTH)
@@ -424,8 +432,8 @@ class Connection(asyncio.Protocol):
         self.transport.resume_reading()
 
     def _meet_expectation(self, head: Head, is_body_coming: bool) -> None:
-        # Omit `100 Continue` while earlier requests are unanswered; the peer eventually sends the body
-        # anyway.
+        # Omit `100 Continue` while earlier requests are unanswered, because it must not overtake their
+        # responses. The peer eventually sends the body anyway.
         if self._expects(head, is_body_coming) and not self._open and self.transport is not None:
             self.transport.write(_CONTINUE)
 
@@ -507,8 +515,9 @@ class Connection(asyncio.Protocol):
 
     def _pump(self) -> None:
         """Dispatch the held requests that may run now: one unsafe request, or any number of safe ones.
-        Nothing runs beside an HTTP/1.0 request, whose response may be a stream that ends by closing the
-        connection."""
+
+        No request starts while an HTTP/1.0 request is open, because a streamed HTTP/1.0 response ends by
+        closing the connection."""
         if self._is_pumping:
             return
         self._is_pumping = True
@@ -542,7 +551,7 @@ class Connection(asyncio.Protocol):
         self.finish(request)
 
     def _announce_close(self, exchange: Exchange) -> None:
-        """While the server stops, announce the close in this response unless more requests are pending."""
+        """While the server stops: add `Connection: close` to this response, unless more requests follow."""
         is_more_asked = self._body is not None or self.is_in_head or self._kept_back
         if (self._held or self._open)[-1] is exchange and not is_more_asked:
             exchange.is_last, exchange.closing = True, b"Connection: close\r\n"
@@ -561,7 +570,7 @@ class Connection(asyncio.Protocol):
         return b"".join((first, response.head, closing, length, body))
 
     def finish(self, exchange: StreamedExchange) -> None:
-        """Move on after the response of the first open exchange has been written completely."""
+        """Remove the first exchange from `_open`, now that its response is written, and go on to the next."""
         self._open.popleft()
         if exchange.is_last or (self._is_stopping and self.is_idle):
             self._close_after_answer()
@@ -602,7 +611,8 @@ class Connection(asyncio.Protocol):
         return stream
 
     def inform(self, request: Request, interim: bytes) -> None:
-        """Send an interim (1xx) response, except behind unanswered requests or to an HTTP/1.0 peer."""
+        """Send an interim (1xx) response. It is dropped if earlier responses are due or the peer is
+        HTTP/1.0."""
         assert isinstance(request, Exchange)
         if self.transport is not None and self._open[0] is request and request.takes_chunks:
             self.transport.write(interim)
@@ -611,7 +621,7 @@ class Connection(asyncio.Protocol):
 
     def _refuse(self, error: KvError, head: Head | None = None, begun: bytes = b"") -> None:
         """Answer an unreadable request with `error`, after the earlier requests, and then close. If its head
-        could not be parsed, `begun` has the bytes in which parsing failed."""
+        could not be parsed, `begun` has the offending bytes, which show whether the method was HEAD."""
         self._is_refusing = True
         self._head = self._body = None
         self._account_body(0)
@@ -667,13 +677,13 @@ class Connection(asyncio.Protocol):
             self._account_body(0)
             self.is_lingering = True
             transport.resume_reading()
-        # The peer of a stopping server may still be sending, which must not reset the connection.
+        # When the server stops, the peer may still be sending requests, so linger in that case too.
         self.is_lingering = self.is_lingering or self._is_stopping
         if not self.is_lingering:
             transport.close()
             return
         # Closing with unread input would reset the connection and destroy the response in transit (RFC 9112
-        # 9.6). So half-close, and discard input for a while after the response is sent.
+        # 9.6). So linger: half-close, and discard input for a while after the response is sent.
         if transport.can_write_eof():
             transport.write_eof()
         transport.set_write_buffer_limits(0)
@@ -686,8 +696,8 @@ class Connection(asyncio.Protocol):
         self._server.linger(self)
 
     def stop(self) -> None:
-        """Close after the last response. An idle peer may still send a request until `end_idle`, because
-        closing at once would lose a request in transit."""
+        """Close the connection after its last response. An idle connection stays open until `end_idle` is
+        called, because closing it at once would lose a request that is in transit."""
         self._is_stopping = True
 
     def end_idle(self) -> None:
@@ -721,7 +731,7 @@ class Connection(asyncio.Protocol):
             self._server.slow.pop(self, None)
 
     def _keep_back(self, data: bytes) -> None:
-        """Stop reading until half of the pipelined requests are answered."""
+        """Save `data` unparsed, and stop reading until half of the pipelined requests are answered."""
         if self.transport is None:
             return
         self._kept_back = data

@@ -1,7 +1,8 @@
-"""A cache that skips the parser for heads that differ from an earlier head only in method and target.
+"""A cache of parsed header fields. A request head (request line and header fields) that differs from an
+earlier head only in method and target skips the parser.
 
-Most programs send the same header fields with every request, and parsing them is a sixth of a get's cost. The
-cache handles only simple request lines, and only fields that the parser has accepted byte for byte.
+Most programs send the same header fields with every request, and parsing them is a sixth of the cost of a
+GET. The cache handles only simple request lines, and only fields that the parser has accepted byte for byte.
 """
 
 from __future__ import annotations
@@ -32,7 +33,8 @@ class _PlainHead(msgspec.Struct, gc=False):
 
 
 class KnownHeads:
-    """Shared by all connections of a server. `line_bytes_max` is the parser's limit for a target."""
+    """The cache, shared by all connections of a server. Heads longer than `line_bytes_max`, the parser's
+    limit for a target, bypass the cache so that the parser enforces that limit."""
 
     def __init__(self, line_bytes_max: int) -> None:
         self._bytes_max = min(HEAD_BYTES_MAX, line_bytes_max)

@@ -27,8 +27,10 @@ _encode_json = msgspec.json.Encoder().encode
 
 
 class Response:
-    """Status, header lines and body. `head` is complete lines, each ending in CRLF, so that hot handlers can
-    format it in one step. It must not contain Content-Length, Date or Connection, which the server adds."""
+    """A response: status, header lines and body.
+
+    `head` holds the encoded header lines, each ending in CRLF, so that a handler can format them in one step.
+    It must not contain Content-Length, Date or Connection, which the server adds."""
 
     __slots__ = ("body", "head", "status")
 
@@ -106,7 +108,7 @@ class Sink(Protocol):
 
 
 class Request:
-    """One request, complete with its body unless it has an `upload`.
+    """One request. `body` is complete, unless the body is still arriving through `upload`.
 
     `target` is the raw request target, with surrogate escapes for bytes that are not UTF-8. `address` is the
     caller's address without the port. `client_name` is the common name of the caller's certificate, or empty.
@@ -130,7 +132,7 @@ class Request:
 
     @property
     def upload(self) -> Upload | None:
-        """The body that is still arriving. Only a server with `takes_uploads` has such requests."""
+        """The body that is still arriving, or None. Always None unless the server has `takes_uploads` set."""
         return None
 
     def __init__(

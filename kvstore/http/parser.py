@@ -1,8 +1,9 @@
 """Wraps aiohttp's request parsers, which are not documented API.
 
-The server uses the parser for heads only, and `body.py` for bodies. When aiohttp (3.14.5) parses bodies too,
-it does not report where they end, and turns the last trailer field into a header of the next request. `check`
-tests the parser before a node listens, so that an incompatible version fails at start, not on a request.
+The server uses the parser only for heads (request line and header fields), and `body.py` for bodies. When
+aiohttp (3.14.5) parses bodies too, it does not report where they end, and turns the last trailer field into a
+header of the next request. `check` tests the parser before a node listens, so that an incompatible version
+fails at start, not on a request.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ VERSIONS: Final = "3.14"
 """The aiohttp versions that the tests have passed with."""
 
 _BODY_BYTES_MAX = 2**30
-"""Never reached, because the server does its own flow control."""
+"""The parser requires a buffer limit. This limit is never reached, because the parser gets no bodies."""
 _TOKEN = frozenset(b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789!#$%&'*+-.^_`|~")
 
 
@@ -85,11 +86,11 @@ class _PythonParser(HttpRequestParserPy):
         head = super().parse_message(lines)
         if lines[0].partition(b" ")[0] not in self._METHODS:
             raise BadHttpMethod(head.method)
-        if re.search(rb"[\x00-\x1f\x7f]", lines[0]):  # aiohttp 3.14.0 lets them through
+        if re.search(rb"[\x00-\x1f\x7f]", lines[0]):  # aiohttp 3.14.0 accepts control characters
             raise BadHttpMessage("Invalid character in the request line")
         if len(head.headers.get("Content-Length", "").lstrip("0")) > 19:
             raise BadHttpMessage("Content-Length overflow")
-        # Connections compare versions by identity, which is faster.
+        # `Connection` compares HTTP versions with `is`, for speed, so use the shared version objects.
         version = self._VERSIONS.get(head.version, head.version)
         return head._replace(version=version, upgrade=head.upgrade or head.method == "CONNECT")
 

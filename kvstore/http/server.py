@@ -4,9 +4,9 @@ Only the parser is aiohttp's, because aiohttp's own server spends 40 to 75 µs p
 request object (docs/decisions). This server has no task, future or timer per request. One periodic sweep
 enforces all deadlines, so they are only as exact as its period.
 
-`HttpLimits` bounds the memory and the time that a peer can take up. At a connection cap, the server drops a
-connection that has had its last response; failing that, the one that has waited longest for its peer; failing
-that, the one idle longest. Only then does it refuse the new connection.
+`HttpLimits` bounds the memory and the time that a peer can take up. When a new connection exceeds a cap, the
+server drops another: preferably one that has already sent its last response, else the one that has waited
+longest for its peer, else the one idle longest. If there is none, it refuses the new connection.
 
 Compression and protocol upgrades are deliberately absent. TLS is in `kvstore/tls/transport.py`.
 """
@@ -38,26 +38,27 @@ log = logging.getLogger(__name__)
 
 
 class HttpLimits(msgspec.Struct, frozen=True):
-    """Sizes in bytes, times in seconds."""
+    """The server's size limits (in bytes), timeouts (in seconds) and caps on connections."""
 
     target_bytes_max: int = 65_536
-    """Far above the 12 KiB of a percent-encoded 4 KiB key, so that a long key gets the error about keys."""
+    """Far above the 12 KiB that the longest key takes when percent-encoded, so that a key that is too long
+    usually reaches the handler and gets the more specific error there."""
     field_bytes_max: int = 16_384
     header_bytes_max: int = 98_304
-    """The target and all header fields together. Also caps the two limits above."""
+    """Limit for the target and all header fields together. It also caps the two limits above."""
     headers_max: int = 100
     body_bytes_max: int = 8_388_608
     """The body limit, unless the server is given a `body_limit` function."""
     body_bytes_unasked: int = 16_384
     """A body up to this size that arrives together with its head is accepted without calling `body_limit`."""
     buffered_bytes_max: int = 268_435_456
-    """The partial bodies of all connections together. Above this, the slowest sender is dropped."""
+    """Limit for the partial bodies of all connections together. Above it, the slowest sender is dropped."""
     pipeline_max: int = 32
     """How many requests of one connection may wait for their responses."""
     connections_max: int = 4096
     connections_per_address_max: int = 2048
     header_s: float = 10.0
-    """Time allowed for a head, from the connect or from the first byte of a later request."""
+    """Time allowed for the request line and headers, from the connect or a later request's first byte."""
     body_s: float = 30.0
     """Time allowed for a body. A streamed upload need only deliver `body_bytes_min` in each such period."""
     body_bytes_min: int = 65_536
@@ -65,7 +66,7 @@ class HttpLimits(msgspec.Struct, frozen=True):
     """A peer with a full write buffer must read at least `write_bytes_min` in this time."""
     write_bytes_min: int = 65_536
     unread_bytes_max: int = 268_435_456
-    """The unread responses of all connections together. Above this, the slowest reader is dropped."""
+    """Limit for the unread responses of all connections together. Above it, the slowest reader is dropped."""
     idle_s: float = 75.0
     linger_s: float = 2.0
     """How long input is discarded after a refusal, so that the peer can read the error before the close."""
@@ -88,8 +89,10 @@ class TlsPort(msgspec.Struct, frozen=True):
 
 
 def _consistent(limits: HttpLimits) -> HttpLimits:
-    """Make field limit < target limit <= header limit. Then an oversized target is reported as such, and the
-    limit named in a parser error shows whether a target or a field exceeded it."""
+    """Lower the limits so that field limit < target limit <= header limit.
+
+    An oversized target then hits its own limit first. And because the first two limits differ, the number in
+    the parser's "line too long" error shows whether the target or a field was too long."""
     target = min(limits.target_bytes_max, limits.header_bytes_max)
     field = min(limits.field_bytes_max, target - 1)
     return msgspec.structs.replace(limits, target_bytes_max=target, field_bytes_max=field)
@@ -236,7 +239,8 @@ class HttpServer:
         self._drop(victim)
 
     def _oldest_lingering(self, address: str | None) -> Connection | None:
-        """Find a connection that has had its last response, so that refused peers cannot use up the cap."""
+        """Find a connection that has sent its last response and only waits to close. These are dropped first,
+        so that refused peers cannot use up the cap."""
         return next((each for each in self._lingering if address is None or each.address == address), None)
 
     def _slowest(self, address: str | None) -> Connection | None:
@@ -336,7 +340,7 @@ class HttpServer:
                 connection.expire()
 
     def _check_read_rate(self, connection: Connection, now_s: float) -> None:
-        """Keep a slow reader only if it has read `write_bytes_min` in the last period."""
+        """Abort the connection unless its peer has read `write_bytes_min` in the last `write_s` seconds."""
         unread = connection.unread_now()
         if connection.unread_bytes - unread < self.limits.write_bytes_min:
             self.dropped += 1

@@ -16,7 +16,7 @@ class NodeResponse(NamedTuple):
     headers: http.client.HTTPMessage
     body: bytes
     local_host: str
-    """The IP address of this machine from which the node was reached."""
+    """This machine's own IP address on the connection to the node."""
 
 
 def request_once(
@@ -34,7 +34,7 @@ def request_once(
     if token is not None:
         headers["Authorization"] = f"Bearer {token}"
     try:
-        # Not urllib, which would use the proxy that the environment names.
+        # Use http.client, not urllib: urllib would go through a proxy set in the environment.
         with closing(
             http.client.HTTPConnection(*address, timeout=timeout_s)
             if tls is None

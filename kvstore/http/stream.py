@@ -30,7 +30,8 @@ class StreamedConnection(Protocol):
 
 
 class Stream:
-    """A streamed body: chunked, unframed if its length is known, or ended by a close for HTTP/1.0."""
+    """A response body that is sent in pieces. It uses chunked encoding, except if its length is known (the
+    pieces are sent as they are) or the peer is HTTP/1.0 (closing the connection ends the body)."""
 
     __slots__ = (
         "_callback",

@@ -11,7 +11,7 @@ from typing import Protocol
 from kvstore.errors import KvError
 
 WAITING_BYTES_MAX = 65_536
-"""Reading from the peer pauses when more than this waits for the handler. One read may overshoot it."""
+"""Reading from the peer pauses when more bytes than this wait for the handler. One read may overshoot."""
 
 
 class UploadConnection(Protocol):
@@ -21,7 +21,7 @@ class UploadConnection(Protocol):
 
 
 class Upload:
-    """`size` is the body's Content-Length, or None for a chunked body."""
+    """A request body that is still arriving. `size` is its Content-Length, or None if it is chunked."""
 
     __slots__ = (
         "_connection",
