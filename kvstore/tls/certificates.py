@@ -39,7 +39,7 @@ class LoadedCertificate(NamedTuple):
 
     accepting: ssl.SSLContext
     dialling: ssl.SSLContext
-    """For outgoing connections. Verifies the CA and dates of the server's certificate, but not its name."""
+    """For outgoing connections. Verifies the server certificate's CA and dates, but not its host name."""
     begins_at: float
     ends_at: float
     """The Unix times between which the certificate and all its intermediate CAs are valid."""
@@ -51,8 +51,8 @@ class Certificate:
     """The certificate in use. `refresh` switches to changed files if they are usable."""
 
     def __init__(self, files: PemFiles, *, is_mutual: bool = False, uri: str | None = None) -> None:
-        """`is_mutual` requires clients to present a certificate. `uri` is a name that the certificate must
-        carry.
+        """Load the certificate. With `is_mutual`, clients must present a certificate too. If `uri` is given,
+        this certificate must have it as a subject alternative name.
 
         Raises:
             CertificateError: the files are unusable."""
@@ -67,8 +67,8 @@ class Certificate:
     def refresh(self, now: float, *, is_asked: bool = False) -> None:
         """Reload the files if they changed, or if an operator asked for it (`is_asked`). `now` is Unix time.
 
-        Unusable files are logged once per reload. A certificate that is not valid yet is used as soon as it
-        is."""
+        If the files are unusable, the error is logged and the old certificate stays in use. A new certificate
+        that is not valid yet is put to use by a later call, once it is valid or the old one has expired."""
         seen = _contents(self._files)
         is_new = is_asked or seen != self._seen
         if is_new:
@@ -158,10 +158,10 @@ def client_context(
 
 
 def client_dates(ca: str | None = None, certificate: str | None = None, key: str | None = None) -> Dates:
-    """Return the validity periods of the files of a `client_context`. Raises: CertificateError."""
+    """Return the validity periods of the certificates in these files. Raises: CertificateError."""
     chain, periods = list[Described](), []
     if certificate is not None:
-        # Verifying a client's certificate is the server's job. If we cannot parse it, it just has no dates.
+        # If our own certificate is unusable, just report no dates for it: rejecting it is the server's job.
         with suppress(CertificateError):
             chain = _chain(_described(certificate, key or certificate, is_server=False), certificate)
         periods = chain_periods(certificate, chain)
@@ -171,7 +171,7 @@ def client_dates(ca: str | None = None, certificate: str | None = None, key: str
 
 
 def load_chain(context: ssl.SSLContext, certificate: str, key: str) -> None:
-    """Raises: CertificateError."""
+    """Load a certificate chain and its private key into `context`. Raises: CertificateError."""
     for path in (certificate, key):
         _read(path)
     try:
@@ -224,8 +224,10 @@ def _authorities(file: str) -> list[Described]:
 
 
 def _described(certificate: str, key: str, *, is_server: bool) -> dict[str, Any]:
-    """Return the file's first certificate in the form of `getpeercert`. Python parses only CA certificates
-    and those of peers, so this runs a handshake with itself in memory."""
+    """Return the file's first certificate in the form of `getpeercert`.
+
+    Python's `ssl` exposes the fields only of CA certificates and of a peer's certificate. So this function
+    runs a handshake in memory, in which the certificate is the peer's."""
     server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
     for context in (server, client):

@@ -19,7 +19,8 @@ class ClientTls:
             ssl.SSLSocket.__module__.startswith("gevent")
             and self.context.sslsocket_class is not ssl.SSLSocket
         ):
-            # The context was created before gevent's patch, so its own sockets would block all greenlets.
+            # The context was created before gevent patched `ssl`, so `wrap_socket` would return a socket that
+            # blocks all greenlets. Create gevent's socket directly.
             patched: Any = ssl.SSLSocket
             made: ssl.SSLSocket = patched(connected, server_hostname=host, _context=self.context)
             return made
@@ -34,7 +35,7 @@ class ClientTls:
 
     @staticmethod
     def is_refusal(error: Exception | None) -> bool:
-        """Whether the server rejected our certificate. In TLS 1.3 this error arrives after a request was
-        sent, but the server has not read that request."""
+        """Whether the server rejected our certificate. In TLS 1.3 this error arrives only after a request was
+        sent. The server has not read that request, so the request had no effect."""
         reason = error.reason or "" if isinstance(error, ssl.SSLError) else ""
         return "_ALERT_" in reason and ("CERTIFICATE" in reason or "UNKNOWN_CA" in reason)

@@ -22,7 +22,8 @@ class Period(NamedTuple):
     begins_at: float
     ends_at: float
     is_needed: bool = True
-    """False for a CA that may just be left over in its file. Such a CA is ignored once it has expired."""
+    """False for a CA that seems unused, such as an old one left in the CA file after a rotation. Such a CA
+    gets a warning shortly before it expires, but none afterwards."""
 
     def warning(self, now: float) -> str:
         if self.is_needed and now < self.begins_at:
@@ -43,7 +44,8 @@ class Dates(NamedTuple):
         return "; ".join(filter(None, (each.warning(now) for each in self._in_force(now))))
 
     def seconds_left(self, now: float) -> float:
-        """Return the time until the first certificate expires; negative if it has expired."""
+        """Return the seconds until the earliest expiry among the certificates; negative if that has
+        passed."""
         return min((each.ends_at - now for each in self._in_force(now)), default=float("inf"))
 
     def _in_force(self, now: float) -> list[Period]:
@@ -58,8 +60,8 @@ def chain_periods(file: str, chain: Sequence[Described]) -> list[Period]:
 def authority_periods(
     file: str, authorities: Sequence[Described], chain: Sequence[Described]
 ) -> list[Period]:
-    """Return the periods of the CAs in `file`. The direct and indirect issuers of `chain` count as needed; if
-    the file has none of them, the CA that expires last does."""
+    """Return the periods of the CAs in `file`. The direct and indirect issuers of `chain` are marked
+    `is_needed`. If the file has none of those issuers, the CA that expires last is marked instead."""
     issuers = {each["issuer"] for each in chain}
     while above := {each["issuer"] for each in authorities if each["subject"] in issuers} - issuers:
         issuers |= above

@@ -28,10 +28,11 @@ class _PendingClose(Enum):
 
 
 class ServerTransport(asyncio.Transport, asyncio.Protocol):
-    """The protocol gets `connection_made` at once, so that its limits and deadlines cover the handshake too.
+    """Wraps an accepted socket: decrypts and encrypts if the peer uses TLS, and passes plaintext through.
 
-    `on_plain` is called before the first plaintext is delivered, `on_failure` when the handshake fails, and
-    `on_certificate` with the peer's certificate once that is verified."""
+    `protocol` gets `connection_made` before the handshake, so that its limits and deadlines cover the
+    handshake too. `on_plain` is called before the first data of a peer without TLS is delivered, `on_failure`
+    when the handshake fails, and `on_certificate` with the peer's certificate once that is verified."""
 
     def __init__(
         self,
@@ -61,7 +62,7 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
     # --- from the socket --------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports are no subclass of asyncio's.
+        # A cast instead of `isinstance`, because uvloop's transports are not subclasses of asyncio's.
         self._socket = cast("asyncio.Transport", transport)
         self._protocol.connection_made(self)
 
@@ -153,12 +154,14 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
         if not self._is_established:
             peer = self._socket.get_extra_info("peername")
             self._on_failure(peer[0] if isinstance(peer, tuple) else "", error)
-            # Closing with unread input would reset the connection before the peer has read the alert.
+            # Only half-close: a full close with unread input would reset the connection before the peer has
+            # read the alert.
             self._close_half()
             return
         self._socket.close()
 
-    # uvloop raises on a write to a closed socket, but reports the close only in its next iteration.
+    # The next two methods check `is_closing`, because uvloop raises on a write to a closed socket but calls
+    # `connection_lost` only in its next iteration.
 
     def _flush(self) -> None:
         if self._outgoing.pending and not self._socket.is_closing():
@@ -242,5 +245,5 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
         self._protocol = cast("asyncio.Protocol", protocol)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """`ssl_object` is None on a plaintext connection."""
+        """Return the socket's information, or for "ssl_object" the TLS object (None without TLS)."""
         return self._tls if name == "ssl_object" else self._socket.get_extra_info(name, default)
