@@ -2,10 +2,10 @@
 
 A replica first holds a pre-vote: it asks whether it would win in the next term, without entering that term.
 
-Voters refuse both votes and pre-votes for `election_ticks_min` after they heard a leader, because that leader
-may be serving reads on a lease that they support. They refuse for as long after a start, because they no
-longer know which leader they supported. This promise outlasts a change of term: otherwise one stray message
-of a higher term would release the voters while the leader still relies on its lease.
+A voter refuses both votes and pre-votes for `election_ticks_min` after it has heard from a leader, because
+that leader's read lease relies on no other leader being elected in that time. A voter refuses for as long
+after its own start, because it may have heard from a leader just before. The refusal outlasts a change of
+term: otherwise one stray message of a higher term would free the voters while the lease still runs.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def may_campaign(core: Core) -> bool:
     changes = core.log.unapplied_configurations
     if changes and (changes[0] <= core.commit or len(changes) > 1):
         return False  # a committed change is not applied yet, so the election would use the wrong quorum
-    # If a write hangs, the writes of the election would only queue behind it.
+    # Do not campaign while a disk write hangs: the write of the new term and vote would queue behind it.
     flights = core.log.flights
     return not flights or core.ticks - flights[0].tick <= core.settings.election_ticks_max
 
@@ -48,7 +48,8 @@ def campaign(core: Core, *, is_transfer: bool) -> None:
 
 
 def campaign_as_asked(core: Core) -> None:
-    """Campaign for a pending TimeoutNow if possible. Drop it once the leader's transfer has timed out."""
+    """Campaign if the leader has asked for it with a TimeoutNow and this replica is able to by now. The
+    request is dropped after `election_ticks_min`, when the leader has given up the transfer."""
     asked_tick = core.asked_to_lead_tick
     if asked_tick is None or core.ticks - asked_tick >= core.settings.election_ticks_min:
         core.asked_to_lead_tick = None
@@ -78,14 +79,15 @@ def _ask(core: Core, term: Term, *, is_pre_vote: bool, is_transfer: bool) -> Non
 
 
 def own_vote_synced(core: Core) -> None:
-    """Count the candidate's vote for itself, which is valid only once it is on disk (pitfall 9)."""
+    """Count the candidate's own vote, which is valid only once on disk (pitfall 9 in docs/pitfalls.md)."""
     if core.role is Role.CANDIDATE:
         core.votes[core.me] = True
         _tally_votes(core)
 
 
 def learn(core: Core, message: VoteRequest | VoteReply) -> None:
-    """Adopt the shard clock and the commit index of a vote message, however the vote turns out.
+    """Adopt the sender's commit index and shard clock (the group's replicated time) from a vote message, if
+    they are newer, however the vote turns out.
 
     Without the commit index, a restarted voter might not know that a membership change is committed. It would
     campaign in the old configuration and be rejected forever by replicas that know of the change but cannot

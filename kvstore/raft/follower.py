@@ -41,7 +41,7 @@ def note_leader(core: Core, source: ReplicaId) -> None:
 
 
 def hear_leader(core: Core, source: ReplicaId, term: Term) -> bool:
-    """Handle a node-level heartbeat; see `Core.hear_leader`."""
+    """Handle a heartbeat between nodes, which replaces an idle shard's own; see `Core.hear_leader`."""
     if term != core.term or source != core.leader or core.role is not Role.FOLLOWER:
         return False
     core.elapsed = 0
@@ -150,7 +150,7 @@ def on_heartbeat(core: Core, message: Heartbeat) -> None:
 
 
 def on_snapshot_offer(core: Core, message: SnapshotOffer) -> None:
-    """Ask the host to fetch the snapshot (`Core.offered`), unless this log already covers it."""
+    """Set `Core.offered`, so that the node fetches the snapshot, unless this log already covers it."""
     note_leader(core, message.source)
     meta = message.snapshot
     if meta.index > core.commit and core.log.matches(meta.index, meta.term):
@@ -163,12 +163,13 @@ def on_snapshot_offer(core: Core, message: SnapshotOffer) -> None:
 
 
 def install(core: Core, meta: SnapshotMeta) -> bool:
-    """Restart the log after a snapshot, in one step; see `Core.install`."""
+    """Replace the log with a received snapshot, unless it is no longer needed; see `Core.install`."""
     if core.is_leader or meta.index <= core.commit:
         return False
     core.offered = None
     if core.log.matches(meta.index, meta.term):
-        # The log has all entries of the snapshot; only the commit index was behind (pitfall 15).
+        # The log has all entries of the snapshot, so keep it and only advance the commit index (pitfall 15 in
+        # docs/pitfalls.md).
         core.commit_to(meta.index)
         acknowledge_to_leader(core, meta.index)
         return False
@@ -196,8 +197,8 @@ def on_timeout_now(core: Core, message: TimeoutNow) -> None:
     if message.commit > core.commit and core.log.matches(message.commit, message.commit_term):
         core.commit_to(message.commit)
     if not core.is_fresh and not core.is_leader:
-        # Remember the request: often the campaign only has to wait until a committed change is applied, such
-        # as the leader's removal.
+        # Remember the request in case this replica cannot campaign yet. Often it only has to apply a
+        # committed membership change first, such as the leader's removal.
         core.asked_to_lead_tick = core.ticks
         candidate.campaign_as_asked(core)
 

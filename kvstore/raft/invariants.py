@@ -21,11 +21,11 @@ from kvstore.types import LogIndex, ReplicaId, Term
 
 
 class InvariantViolated(AssertionError):
-    """The message names the invariant, the replica and its state."""
+    """An invariant does not hold. The message names the invariant, the replica and its state."""
 
 
 class View(NamedTuple):
-    """The state of a core that the next check compares with."""
+    """A record of one core's state, with which the next `check` compares that core."""
 
     term: Term
     vote: ReplicaId | None
@@ -249,8 +249,8 @@ class ClusterHistory:
         self.leaders[core.term] = core.me
         log = core.log
         for index, (commit_term, known) in self.committed.items():
-            # A candidate may win after a later term has committed more. It needs only the earlier terms'
-            # commits.
+            # A candidate can win its term late, after a higher term has already committed entries. So a
+            # leader need only have the entries that were committed in terms below its own.
             if commit_term < core.term and index > log.base_index:
                 holds = index <= log.last_index and log.entry(index) == known
                 _claim(holds, core, f"Leader Completeness at {index}, committed in term {commit_term}")

@@ -2,8 +2,9 @@
 
     base < ... applied ... <= synced <= taken <= last
 
-`base` is the last compacted entry; only its index and term are kept. Entries up to `taken` were handed to the
-host in a Ready. Entries up to `synced` are known to be on disk *in the log as it is now*.
+`base` is the last compacted entry; only its index and term are kept. Entries up to `taken` were handed out
+for writing, in a `Ready`. Entries up to `synced` are known to be on disk; a truncation lowers `synced`,
+because the disk then holds entries that are no longer in this log.
 
 This module never touches a disk: recovery supplies the whole live log once, and a `Flight` records what each
 Ready makes durable. The binary searches rely on terms never decreasing along a log.
@@ -152,7 +153,7 @@ class RaftLog:
         return tuple(self._entries[after - base : upto - base])
 
     def read(self, after: int, upto: int, bytes_max: int) -> tuple[tuple[Entry, ...], int]:
-        """Return entries of (after, upto] up to `bytes_max`, but at least one, and their bytes."""
+        """Return the first entries of (after, upto] that fit in `bytes_max`, at least one, and their size."""
         low = after - self.base_index
         high = upto - self.base_index
         assert low >= 0, f"entries from {after + 1} are cut off"
@@ -169,7 +170,7 @@ class RaftLog:
         return tuple(entries[low:high]), bytes_sum
 
     def last_at_or_below_term(self, index: int, term: Term) -> tuple[LogIndex, Term]:
-        """Return the highest position at or below `index` whose term is at most `term`.
+        """Return (index, term) of the last entry at or below `index` whose term is at most `term`.
 
         After a rejected append, both leader and follower use this to skip whole terms (thesis 3.5). The
         result is never below the base, because compacted entries are committed and so match."""
@@ -215,8 +216,9 @@ class RaftLog:
     def truncate(self, index: LogIndex) -> None:
         """Discard all entries above `index`.
 
-        Writes in flight must not count for the entries that replace them, even if a later leader brings back
-        an equal entry: the truncation removes it from the disk in between."""
+        Writes in flight are cut back to `index` too, so that their sync does not mark the replacing entries
+        as synced. That holds even if a later leader sends the same entry again, because the truncation
+        removes it from the disk in between."""
         assert self.base_index <= index < self.last_index, f"cannot cut {self.last_index} back to {index}"
         term = self.term_at(index)
         assert term is not None
@@ -282,7 +284,7 @@ class RaftLog:
         return entries
 
     def landed(self, number: int) -> list[Flight]:
-        """Advance `synced` now that the Readys up to `number` are synced, and return their flights."""
+        """Advance `synced` now that the Readys up to `number` are on disk, and return their `Flight`s."""
         flights = self.flights
         landed = []
         while flights and flights[0].number <= number:

@@ -27,7 +27,9 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
     """Replicas to add as learners, or to demote."""
     removed: tuple[ReplicaId, ...] = ()
     newest: Incarnation = Incarnation(0)
-    """The highest incarnation among the new members, or 0. Raises `Configuration.newest` permanently."""
+    """The highest incarnation among the new members, or 0. An incarnation is the number that distinguishes a
+    replica from earlier ones on the same node. `Configuration.newest` keeps the maximum, so none is reused.
+    """
 
 
 def encode(configuration: Configuration) -> bytes:

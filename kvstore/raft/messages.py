@@ -16,7 +16,8 @@ CONFIGURATION = 2
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A log entry. `gc=False` because a node keeps a million entries, and they hold no containers."""
+    """A log entry. `gc=False` hides it from the garbage collector, which would otherwise scan a million
+    entries per node. That is safe because an entry cannot be part of a reference cycle."""
 
     index: LogIndex
     term: Term
@@ -43,7 +44,8 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
     learners_next: tuple[ReplicaId, ...] = ()
     """Voters of `outgoing` that become learners when the joint configuration is left."""
     newest: Incarnation = Incarnation(0)
-    """The highest incarnation ever assigned in this group. The next new member gets a higher one."""
+    """The highest incarnation ever assigned in this group. An incarnation is the part of a replica's id that
+    distinguishes it from earlier replicas on the same node; each new member gets a higher one."""
 
     @property
     def is_joint(self) -> bool:
@@ -75,9 +77,9 @@ class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=1):
     last_term: Term
     is_pre_vote: bool
     is_transfer: bool
-    """The leader asked for this election (TimeoutNow), so voters need not wait out its lease."""
+    """The leader asked for this election (TimeoutNow), so voters need not wait for its read lease to end."""
     clock_ms: int = 0
-    """The shard clock as the sender knows it."""
+    """The shard clock (the group's replicated time) as the sender knows it, for a new leader to continue."""
     commit: LogIndex = LogIndex(0)
     commit_term: Term = Term(0)
     """The sender's last committed entry. A receiver that has this entry learns that it is committed, which
@@ -107,7 +109,7 @@ class AppendRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):
     prev_term: Term
     commit: LogIndex
     round: int
-    """Confirmation round, see `Heartbeat.round`."""
+    """The leader's newest confirmation round, which the reply echoes; see `Heartbeat.round`."""
     entries: tuple[Entry, ...]
 
 
@@ -130,9 +132,9 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=5):
     term: Term
     commit: LogIndex
     round: int
-    """The leader's newest confirmation round. A reply with round r proves that the follower still followed
-    this term after r was opened (thesis 6.4). Rounds start at 1 in each term. A heartbeat with round 0 only
-    delivers the commit index and gets no reply."""
+    """A counter that the leader raises whenever it wants its leadership confirmed. A reply that echoes round
+    r proves that the follower still followed this term after r was opened (thesis 6.4). Rounds start at 1 in
+    each term. A heartbeat with round 0 only delivers the commit index and gets no reply."""
     is_behind: bool = False
     """The leader has committed more than the target has acknowledged, and `commit` is capped at the
     acknowledged index. So the target is not up to date even after it has applied `commit`."""
@@ -146,7 +148,7 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
 
 class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """Sent when the target needs entries that the leader has compacted. The target's host fetches the
+    """Sent when the target needs entries that the leader has compacted. The target's node fetches the
     snapshot and calls `Core.install`. The leader repeats the offer until it is acknowledged."""
 
     source: ReplicaId
@@ -163,8 +165,8 @@ class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=8):
     target: ReplicaId
     term: Term
     commit: LogIndex = LogIndex(0)
-    """The leader's commit index, and below it the term of that entry. A target that learned of a committed
-    membership change only during its election would have to abandon the election."""
+    """The leader's commit index; `commit_term` is the term of that entry. They let the target apply a
+    committed membership change before it campaigns. Learning of the change later would abort its election."""
     commit_term: Term = Term(0)
 
 
@@ -181,18 +183,17 @@ Message = (
 
 
 class Ready(msgspec.Struct, frozen=True):
-    """Everything the host must now do for one replica. The fields give the durability order:
+    """Everything that the host (the code that drives a `Core`) must now do for one replica, in this order:
 
     1. send `messages_now`, without waiting for the disk;
-    2. write, as one atomic batch: `installed`, `truncate_after`, `entries`, `hard_state`; sync it;
-       then call `Core.persisted(number)` and send `messages_after_sync`. Without anything to write
-       (`has_writes`), the messages wait for the writes of all earlier Readys of this replica only;
+    2. write `installed`, `truncate_after`, `entries` and `hard_state` as one atomic batch, and sync it; then
+       call `Core.persisted(number)` and send `messages_after_sync`. If there is nothing to write
+       (`has_writes` is false), send those messages once this replica's earlier Readys are synced;
     3. apply `committed` in order, then call `Core.applied(index)`;
-    4. answer `reads` once the given index is applied, fail `reads_lost`.
+    4. answer each of `reads` once its index is applied, and fail `reads_lost`.
 
-    Steps 2 of successive Readys must complete in order. Step 3 never waits for step 2 of the same
-    Ready: `committed` is already limited to what this replica has synced.
-    """
+    Step 2 of successive Readys must complete in order. Step 3 need not wait for step 2 of the same Ready,
+    because `committed` has only entries that this replica has already synced."""
 
     number: int
     hard_state: HardState | None
@@ -200,8 +201,8 @@ class Ready(msgspec.Struct, frozen=True):
     """A snapshot that `Core.install` accepted. The log now starts after the snapshot."""
     truncate_after: LogIndex | None
     """Stored entries above this index conflict with the leader's and are discarded before `entries` is
-    written. Another replica may still commit them, so a proposal's outcome is known only when its index is
-    applied."""
+    written. Do not fail their proposals yet: another replica may have the same entries and still commit them.
+    A proposal's outcome is known only when its index is applied."""
     entries: tuple[Entry, ...]
     messages_now: tuple[Message, ...]
     """Messages that vouch for nothing on disk: AppendRequest, Heartbeat, SnapshotOffer, TimeoutNow."""
@@ -209,9 +210,9 @@ class Ready(msgspec.Struct, frozen=True):
     """Messages that vouch for state on disk: VoteRequest, VoteReply, AppendReply, HeartbeatReply."""
     committed: tuple[Entry, ...]
     reads: tuple[tuple[int, LogIndex], ...]
-    """(context, index) of each confirmed read. Serve the read once `index` is applied."""
+    """(id given to `Core.read`, read index) of each confirmed read. Serve it once that index is applied."""
     reads_lost: tuple[int, ...]
-    """Contexts of reads that will never be confirmed, because this replica no longer leads that term."""
+    """The ids of reads that will never be confirmed, because this replica has lost its leadership."""
     snapshots_wanted: tuple[ReplicaId, ...]
     """Peers that need a snapshot: make one and call `Core.offer_snapshot(target, meta)`."""
 

@@ -53,18 +53,21 @@ class Progress:
         self.is_active = True
         """The member replied since the last quorum check. A new member gets one period of grace."""
         self.round = 0
-        """The highest confirmation round that the member has answered in this term."""
+        """The highest confirmation round (see `rounds.py`) that the member has echoed in a reply in this
+        term."""
         self.round_floor = 0
-        """Replies to rounds below this are ignored, because they predate the member's quarantine."""
+        """Replies to rounds below this are ignored: they were sent before the member's disk was found
+        damaged, so what they acknowledge may be lost."""
         self.commit_sent = 0
         """The commit index that the member will know if no message is lost."""
         self.inflight: deque[tuple[int, int]] = deque()
         """(last index, bytes) of each unanswered AppendRequest with entries."""
         self.inflight_bytes = 0
         self.snapshot: SnapshotMeta | None = None
-        """The snapshot on offer; None in SNAPSHOT state until the host has made one."""
+        """The snapshot offered to the member. In the SNAPSHOT state it is None until the node has made
+        one."""
         self.offer_ticks = 0
-        """Ticks since the snapshot was last requested from the host or offered to the member."""
+        """Ticks since this node was last asked to make the snapshot, or since it was last offered."""
         self.silent_ticks = 0
 
     def _leave_state(self) -> None:

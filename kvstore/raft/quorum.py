@@ -1,10 +1,10 @@
 """Majority arithmetic, in single and joint configurations (thesis 4.3).
 
-A joint configuration decides by a majority of each half. In a configuration that is not joint the outgoing
-half is empty, and an empty half agrees to everything.
+A joint configuration has two halves, the new `voters` and the `outgoing` ones, and needs a majority of each.
+In a configuration that is not joint the outgoing half is empty, and an empty half agrees to everything.
 
-The general functions take mappings and are the reference for tests. The leader's hot path uses `agreed`,
-which avoids sorting for the usual group sizes.
+`joint_agreed` is the simple reference for tests. The leader's hot path calls `agreed` directly, which avoids
+sorting for the usual group sizes.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -45,7 +45,8 @@ def agreed(values: Sequence[int]) -> int:
 
 
 def joint_agreed(configuration: Configuration, reached: Mapping[ReplicaId, int]) -> int:
-    """Return the highest number that both halves have reached. A voter that is not in `reached` is at 0."""
+    """Return the highest number that a majority of each half has reached. Voters not in `reached` are at
+    0."""
     return min(
         agreed([reached.get(voter, 0) for voter in configuration.voters]),
         agreed([reached.get(voter, 0) for voter in configuration.outgoing]),

@@ -1,11 +1,12 @@
 """Reads that wait until a quorum has confirmed that this leader still leads (thesis 6.4).
 
 A read may be served at index i if i was the commit index after the read arrived, and a majority still
-followed this (shard, term) after that. One round confirms all reads that came before it was issued; a
-reply to a later round confirms the earlier rounds too.
+followed this leader after that. The leader checks this with a numbered round of heartbeats. One round
+confirms all reads that arrived before it was issued; a reply to a later round confirms the earlier rounds
+too. A read is known by its context, an id that the caller chooses.
 
-Reads stay parked until the leader has committed an entry of its own term: before that its commit index
-may lie below what an earlier leader has acknowledged.
+New reads are "parked" until a round is issued for them. None is issued until the leader has committed an
+entry of its own term: before that, its commit index may be below what an earlier leader has committed.
 """
 
 from collections import deque
@@ -18,9 +19,9 @@ class WaitingReads:
 
     def __init__(self) -> None:
         self.parked: list[int] = []
-        """Contexts of reads that no round was issued for yet."""
+        """The ids (contexts) of the reads for which no round was issued yet."""
         self._issued: deque[tuple[int, LogIndex, list[int]]] = deque()
-        """(round, read index, contexts), rounds ascending."""
+        """(round, read index, ids of the reads that wait for this round), in ascending order of rounds."""
 
     def __bool__(self) -> bool:
         return bool(self.parked or self._issued)

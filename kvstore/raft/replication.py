@@ -1,8 +1,8 @@
 """The leader's messages to its followers, built once per Ready.
 
-Building them late creates batches: everything proposed since the last Ready goes out as one AppendRequest per
-peer, and all new reads share one confirmation round. Appends carry the commit index and the round; a
-heartbeat carries them only if there is no append to send.
+Building them this late batches them: everything proposed since the last Ready goes out together, and all new
+reads share one confirmation round, the numbered check that a quorum still follows this leader (`rounds.py`).
+Appends carry the commit index and the round number, so a peer that gets an append needs no heartbeat.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from kvstore.raft.core import Core
 
 SNAPSHOT_TIMEOUT_FACTOR = 10
-"""A snapshot is no longer kept for a peer that has been silent for this many maximum election timeouts."""
+"""The leader stops offering a snapshot to a peer that is silent for this many maximum election timeouts."""
 
 
 def flush(core: Core) -> None:
@@ -120,7 +120,7 @@ def _replicate(core: Core, peer: Progress) -> bool:
 
 
 def want_snapshot(core: Core, peer: Progress) -> None:
-    """Request a snapshot for the peer from the host, unless the peer is inactive."""
+    """Ask this node to make a snapshot for the peer. A peer that has not replied lately is only probed."""
     if peer.is_active:
         peer.become_snapshot()
         core.snapshots_wanted.append(peer.replica)

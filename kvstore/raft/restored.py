@@ -16,7 +16,7 @@ class Restored(msgspec.Struct, frozen=True):
     entries: Sequence[Entry]
     """The live log, ascending without a gap."""
     snapshot: SnapshotMeta
-    """An index whose term is known and whose state the state machine has; `NO_SNAPSHOT` in a new group."""
+    """The index and term of an entry that the state machine has applied; `NO_SNAPSHOT` in a new group."""
     applied: LogIndex
     configuration: Configuration
     """The configuration in effect at `applied`."""

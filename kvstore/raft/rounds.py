@@ -42,9 +42,10 @@ def confirm_rounds(core: Core) -> None:
 
 
 def index_with(core: Core, peer: ReplicaId, term: Term) -> LogIndex | None:
-    """Return a read index without a round, if this leader and `peer`, seen in its term, form a quorum."""
+    """Return a read index without opening a round, if this leader and `peer` alone form a quorum and `term`,
+    taken from a message of `peer`, is the leader's term. Otherwise return None."""
     if peer not in core.partners or term != core.term or core.commit < core.term_start:
         return None
     progress = core.progress[peer]
-    # After `Core.forget`, a peer counts again only once it has answered a later round.
+    # A peer whose disk was found damaged (`Core.forget`) counts again only after it answers a newer round.
     return core.commit if progress.round >= progress.round_floor else None

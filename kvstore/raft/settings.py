@@ -6,15 +6,15 @@ MIB = 1 << 20
 
 
 class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """Times are in ticks; the replica host ticks every core every 50 ms.
+    """The settings of a `Core`. Times are in ticks; a node ticks each of its cores every 50 ms.
 
-    For safety, a leader lease must be shorter than `election_ticks_min - 1` ticks, because a follower that
-    has just heard its leader may count a tick at once."""
+    For safety, a leader's read lease must be shorter than `election_ticks_min - 1` ticks. One tick is
+    subtracted because a follower's first tick may come immediately after it has heard the leader."""
 
     election_ticks_min: int = 20
     """No vote is granted for this long after a leader was heard, or after a start."""
     election_ticks_max: int = 40
-    """Each follower campaigns after a random silence of min to max ticks."""
+    """A follower campaigns when it has not heard a leader for a random time between the minimum and this."""
     heartbeat_ticks: int = 2
     append_bytes_max: int = MIB
     """Maximum size of one AppendRequest, unless a single entry is larger."""
@@ -34,7 +34,7 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def rest_ticks(self) -> int:
-        """How many ticks in a row the host may withhold from an idle core (see `Core.rest`)."""
+        """How many calls of `tick` in a row a node may skip for an idle core (see `Core.rest`)."""
         return self.election_ticks_min // 2
 
     def __post_init__(self) -> None:
