@@ -1,1 +1,1 @@
-"""Clock, timers, threads, promises and metric cells, shared by the node and the gateway."""
+"""Clock, timers, threads, promises and metrics, shared by the node and the gateway."""

@@ -1,8 +1,9 @@
-"""The `Runtime` of a real process: the asyncio loop, CLOCK_BOOTTIME, and one worker thread per lane.
+"""The `Runtime` of a real process: the asyncio loop, CLOCK_BOOTTIME, and worker threads. Each "lane", a named
+queue of blocking work such as "wal", has one thread.
 
 A switch to a thread costs about 40 us, so callers batch their work, and results that pile up while the loop
 is busy are delivered in one wake-up. Workers are daemon threads, because a thread in a hung fdatasync cannot
-be stopped and must not keep the process from ending (pitfall 22).
+be stopped and must not keep the process from ending (pitfall 22 in docs/pitfalls.md).
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ class Worker:
             except BaseException as raised:  # noqa: BLE001 - passed to `done` on the loop
                 result, error = None, raised
             self._deliver(done, result, error)
-            # While we wait for the next job, these variables would keep a whole batch in memory.
+            # Otherwise these variables would keep the finished job's data in memory until the next job.
             del job, work, done, result, error
 
 

@@ -1,8 +1,9 @@
 """Tunes glibc's malloc to keep large blocks for reuse, and to return memory to the kernel on request.
 
 By default a block of 128 KiB or more is mapped and unmapped on every use, and each of its pages is faulted in
-and zeroed again. That is most of the cost of a large frame, which is copied several times. CPU time per frame
-for both ends of a link, untuned and tuned: 1,450 and 130 us for 256 KiB, 6,100 and 1,000 us for 1 MB.
+and zeroed again. That is most of the cost of a large message between nodes, which is copied several times.
+The tuning cuts the CPU time of sender and receiver together from 1,450 to 130 us for a message of 256 KiB,
+and from 6,100 to 1,000 us for 1 MB.
 """
 
 from __future__ import annotations
@@ -14,9 +15,10 @@ M_TRIM_THRESHOLD = -1
 M_MMAP_THRESHOLD = -3
 
 MMAP_BYTES = 4 << 20
-"""Smaller blocks come from the heap. This exceeds any body or batch under the default size limits."""
+"""Blocks below this size come from the heap, not from mmap. It is larger than any request body or batch under
+the default size limits."""
 TRIM_BYTES = 16 << 20
-"""How much free memory is kept at the top of the heap. This bounds the cost of the tuning."""
+"""How much free memory may stay at the top of the heap. This bounds the extra memory that the tuning uses."""
 
 
 def keep_large_blocks() -> bool:
@@ -31,6 +33,6 @@ def keep_large_blocks() -> bool:
 
 
 def release_free_memory() -> None:
-    """Return free pages to the kernel. Unasked, glibc returns only the top of the heap."""
+    """Return all free pages to the kernel. On its own, glibc returns only those at the top of the heap."""
     with suppress(OSError, AttributeError):
         ctypes.CDLL(None).malloc_trim(0)

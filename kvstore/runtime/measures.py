@@ -1,4 +1,5 @@
-"""Plain counters and histograms that components update as they run. The metrics read them at a scrape."""
+"""Plain counters and histograms that components update as they run. They are read when /metrics is
+scraped."""
 
 from __future__ import annotations
 

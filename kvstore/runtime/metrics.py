@@ -1,6 +1,7 @@
-"""Metric cells for the node and the gateway, exported in the Prometheus text format.
+"""Metrics for the node and the gateway, exported in the Prometheus text format.
 
-The counters of prometheus_client take a lock for each increment. These cells are plain attributes.
+A "cell" holds the value of one metric for one combination of labels. Cells are plain Python objects, used
+instead of the counters of prometheus_client because those take a lock for each increment.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ Cell = TypeVar("Cell", bound=Number | Histogram)
 
 
 class Family(Generic[Cell]):
-    """A metric and its labelled cells. Callers on hot paths keep the cell, not the labels."""
+    """A metric, with one cell per combination of labels. Hot paths look their cell up once and keep it."""
 
     def __init__(
         self, name: str, help_text: str, labels: Sequence[str], make: Callable[[], Cell], kind: str

@@ -1,5 +1,6 @@
-"""Divides the process's limit on open files between tablets and connections. Tablets come first, because the
-store fails without a file that it needs, while an excess connection is only refused."""
+"""Divides the process's limit on open files between tablets and connections. A tablet is the RocksDB database
+of one replica. Tablets come first, because the store fails if it cannot open a file, while an excess
+connection is only refused."""
 
 from __future__ import annotations
 
@@ -7,14 +8,16 @@ import contextlib
 from typing import NamedTuple
 
 OWN_FILES = 80
-"""Files reserved for standard streams, the event loop, listeners, unidentified connections to the peer port,
-the log, snapshot transfers, and the inputs of compactions."""
+"""Files reserved for standard streams, the event loop, listeners, connections from nodes that have not
+identified themselves yet, the write-ahead log, snapshot transfers, and the inputs of RocksDB's compactions.
+"""
 PEER_FILES = 8
-"""Sockets per peer: three lanes in each direction, and two for reconnecting."""
+"""Sockets per other node: three connections in each direction, and two spare for reconnecting."""
 TABLET_FILES = 6
-"""The files of an open tablet apart from its tables: lock, logs, manifest, directories."""
+"""The files of an open tablet apart from its table (SST) files: lock, logs, manifest, directories."""
 TABLES_MIN, TABLES_MAX = 10, 54
-"""Open table files per tablet. RocksDB accepts no fewer; at the maximum, few reads need to reopen one."""
+"""Bounds on the open table files per tablet. RocksDB accepts no fewer than the minimum; at the maximum, few
+reads need to reopen a file."""
 CONNECTIONS_MIN = 32
 BACKLOG_MIN, BACKLOG_MAX = 32, 1024
 
@@ -24,9 +27,11 @@ class Shares(NamedTuple):
     """How many table files each tablet may keep open."""
     connections: int
     backlog: int
-    """The listen backlog. The loop may accept this many connections at once, before any are counted."""
+    """The listen backlog. It needs files too, because the event loop may accept this many connections at
+    once, before the server can refuse any."""
     is_tight: bool
-    """The limit suffices only while the tablets are small and have few table files."""
+    """True if the shares add up to more than the limit, which then suffices only while tablets have few
+    files."""
 
 
 def files_advised(tablets: int, peers: int, connections: int) -> int:
@@ -52,8 +57,8 @@ def _held(tablets: int, peers: int) -> int:
 
 
 def raise_limit(wanted: int) -> int | None:
-    """Raise the soft limit on open files to the hard limit, or to `wanted` if there is no hard limit. Returns
-    the new soft limit, or None if there is none."""
+    """Raise the soft limit on open files to the hard limit, or to `wanted` if the hard limit is infinite.
+    Returns the new soft limit, or None if open files are not limited."""
     try:
         import resource
     except ImportError:  # not a Unix

@@ -1,7 +1,8 @@
-"""Promises, and a driver for coroutines that await them. Neither needs an event loop.
+"""Promises, and a driver for coroutines that await them.
 
-So request handlers run unchanged on asyncio and in the deterministic simulator. Resolving a promise resumes
-the waiting coroutine within the same call: there is no queue, no task and no scheduler.
+Neither needs an event loop, so request handlers run unchanged on asyncio and in the deterministic simulator.
+Resolving a promise resumes the waiting coroutine within the same call: there is no queue, no task and no
+scheduler.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ T = TypeVar("T")
 
 
 class Promise(Generic[T]):
-    """A value or an error. Only the first result counts, so a timeout and an answer may race."""
+    """A future value or error. Only the first result counts, so a timeout and an answer may safely race."""
 
     __slots__ = ("_callbacks", "_error", "_value", "is_done")
 
@@ -77,7 +78,8 @@ def then(coroutine: Coroutine[Any, Any, T], done: Callable[[T | None, BaseExcept
 
 
 class _Run(Generic[T]):
-    """Drives one coroutine. A closure that referred to itself would leave a reference cycle on every call."""
+    """Drives one coroutine. This is a class because a closure would have to refer to itself, which would
+    leave a reference cycle for the garbage collector on every call."""
 
     __slots__ = ("_coroutine", "outcome")
 
@@ -97,8 +99,10 @@ class _Run(Generic[T]):
 
 
 def prefetched(promises: Iterator[Promise[T]]) -> Iterator[Promise[T]]:
-    """Start lazily created promises in growing batches, for a caller that awaits them in order and may stop
-    early. Reaching the end takes few round trips, and stopping wastes at most four times the work used."""
+    """Yield `promises`, drawing them from the iterator ahead of time in batches of 1, 4, 16, ...
+
+    Drawing a promise starts its work, so each batch runs concurrently. A caller that awaits all of them in
+    order needs few round trips, and one that stops early wastes at most four times the work that it used."""
     count = 1
     while batch := list(islice(promises, count)):
         yield from batch

@@ -17,7 +17,8 @@ class Timer(Protocol):
 
 
 class Lane(IntEnum):
-    """Each peer has one link per lane, so that bulk data never delays a heartbeat."""
+    """A class of traffic between nodes. Each has its own connection, so bulk data never delays a
+    heartbeat."""
 
     CONTROL = 0
     """Heartbeats, votes, acknowledgements, read confirmations."""
@@ -40,8 +41,9 @@ class Runtime(Protocol):
     def in_thread(
         self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None], *, lane: str
     ) -> None:
-        """Run blocking `work` off the loop, then `done(result, error)` on it. Calls with the same
-        `lane` name ("wal", "store", "files") run one after another, in order."""
+        """Run blocking `work` in a thread, then `done(result, error)` on the event loop. Calls with the same
+        `lane` name ("wal", "store", "files"; unrelated to the class `Lane`) run one after another, in order.
+        """
         ...
 
 

@@ -11,8 +11,8 @@ T = TypeVar("T")
 
 
 class Scatter(Generic[T]):
-    """Calls `done` with the results of all items, once the last of them has been delivered. An item is known
-    by its position in the request. Errors are delivered as results."""
+    """Collects one result per item of a request, and calls `done` with all of them once the last has been
+    delivered. An item is identified by its position in the request. An error is delivered like any result."""
 
     __slots__ = ("_done", "_results", "missing", "parts")
 
@@ -28,7 +28,8 @@ class Scatter(Generic[T]):
         self._done = done
 
     def start(self, send: Callable[[ShardId, list[int]], None]) -> None:
-        """Calls `send` for each part. It must `deliver` each position exactly once, at once or later."""
+        """Calls `send(shard, positions)` for each shard. `send` must see to it that `deliver` is called, now
+        or later, exactly once for each of the positions."""
         if not self.parts:
             self._done([])
         for shard, positions in self.parts.items():

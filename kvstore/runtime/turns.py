@@ -54,7 +54,8 @@ class Slices:
             self._begin()
 
     async def in_thread(self, work: Callable[[], T], lane: str) -> T:
-        """Run a long step in a thread. `work` must not touch state that the loop changes. See `pause`."""
+        """Run a step that cannot be divided in the thread named `lane`. `work` must not touch state that the
+        event loop changes. Raises `ReadTimeout` after the deadline."""
         outcome: Promise[T] = Promise()
 
         def in_time() -> T:
