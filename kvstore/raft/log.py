@@ -94,8 +94,8 @@ class RaftLog:
     def restore(cls, snapshot: SnapshotMeta, entries: Sequence[Entry], applied: LogIndex) -> "RaftLog":
         """Build the log from the state read at a restart. All given entries count as synced.
 
-        `snapshot` is any index whose term is known and whose state the state machine has. Entries below it
-        are kept for lagging peers if they reach it without a gap.
+        `snapshot` gives the index and term of an entry that the state machine has already applied. Earlier
+        entries are kept, for the sake of lagging peers, if they reach that index without a gap.
 
         Raises:
             Corrupt: there is a gap, terms decrease, or the log contradicts the snapshot or `applied`."""
