@@ -111,7 +111,7 @@ def plain_path(path: str) -> str:
 def percent_decoded(text: str, where: str) -> bytes:
     """Percent-decode `text`, leaving `+` as it is. `where` names the part of the request in errors."""
     raw = text.encode("utf-8", "surrogateescape")
-    if b"%" not in raw:
+    if "%" not in text:
         return raw
     head, *escapes = raw.split(b"%")
     pieces = [head]

@@ -6,6 +6,8 @@ import re
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
+from multidict import istr
+
 from kvstore import __version__
 from kvstore.access.caller import UNRESTRICTED
 from kvstore.errors import Denied, KvError, MethodNotAllowed, NotFound
@@ -48,6 +50,7 @@ _SUBJECTS: Final = (
     monitoring,
 )
 
+_REQUEST_ID: Final = istr("KV-Request-Id")
 _KEY_PREFIX: Final = "/v1/kv/"
 _HOT: Final = {"GET": kv.get, "PUT": kv.put, "DELETE": kv.delete, "HEAD": kv.get}
 """Requests for one key without a query string go to these handlers without a search of the routes."""
@@ -147,8 +150,7 @@ class Api:
         )
 
     def _id_of(self, headers: Headers) -> bytes:
-        given = api.request_id_of(headers)
-        if given is not None:
+        if _REQUEST_ID in headers and (given := api.request_id_of(headers)) is not None:
             return given.encode()
         self._id_count += 1
         return b"%b-%x" % (self._id_prefix, self._id_count)

@@ -156,7 +156,7 @@ def incr(exchange: Exchange, encoded_key: str) -> None:
 
 def content_type_of(headers: Headers) -> str | None:
     """Return the content type to store with the value of a PUT, or None for the default."""
-    if headers.get(_CONTENT_RANGE) is not None:
+    if _CONTENT_RANGE in headers:
         raise InvalidArgument("Content-Range: a value cannot be written in parts (RFC 9110 14.5)")
     content_type = headers.get(_CONTENT_TYPE)
     return content_type if content_type and content_type != _OCTETS else None
@@ -181,8 +181,8 @@ def ttl_ms_of(exchange: Exchange, text: str, where: str) -> int:
 
 
 def _add_conditions(headers: Headers, options: PutOptions, *, is_put: bool) -> None:
-    is_none_match = headers.get(_IF_NONE_MATCH) is not None
-    if headers.get(_IF_MATCH) is not None:
+    is_none_match = _IF_NONE_MATCH in headers
+    if _IF_MATCH in headers:
         if is_none_match:
             raise InvalidArgument("give either If-Match or If-None-Match, not both")
         revision = api.revision_of_if_match(api.all_lines(headers, _IF_MATCH))
@@ -253,14 +253,14 @@ def _answer_item(exchange: Exchange, item: Item, head: bytes, clock_ms: int) -> 
         head += b"KV-Lease: %b\r\n" % item.lease
     if item.deadline_ms is not None:
         head += b"KV-TTL: %.3f\r\n" % (max(0, item.deadline_ms - clock_ms) / 1000)
-    if headers.get(_IF_MATCH) is not None:
+    if _IF_MATCH in headers:
         tags = api.all_lines(headers, _IF_MATCH)
         if not api.matches_etag(tags, revision, "If-Match", weakly=False):
             raise Conflict(f"the key's revision is {revision}", current_revision=revision)
-    if headers.get(_IF_NONE_MATCH) is not None:
+    if _IF_NONE_MATCH in headers:
         tags = api.all_lines(headers, _IF_NONE_MATCH)
         if api.matches_etag(tags, revision, "If-None-Match", weakly=True):
             exchange.respond(Response(304, head))
             return
-    media = (item.content_type or _OCTETS).encode()
+    media = b"application/octet-stream" if item.content_type is None else item.content_type.encode()
     exchange.respond(Response(200, b"Content-Type: %b\r\n%b" % (media, head), item.value or b""))
