@@ -1,6 +1,6 @@
 """Builds the HTTP request and response decoder (`ApiCall`) for reads, range operations and raw requests.
 
-Writes of a single key are in `op.py`.
+Operations that can also be part of a batch, like put, are in `op.py`.
 """
 
 from __future__ import annotations

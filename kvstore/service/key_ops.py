@@ -7,12 +7,12 @@ from typing import Final
 import msgspec
 
 from kvstore.access.caller import UNRESTRICTED, Caller
-from kvstore.errors import IdempotencyMismatch, InvalidArgument, KvError
+from kvstore.errors import InvalidArgument, KvError
 from kvstore.service.guard import UNDERSCORE, Guard, check_revision
 from kvstore.store import commands
 from kvstore.store.kv.ops import Delete, Incr, Item, Put
 from kvstore.store.ops import INT64_MAX, INT64_MIN, KeyOp
-from kvstore.store.results import Result, RevisionResult, error_of
+from kvstore.store.results import Result, RevisionResult, error_of, foreign_result
 
 
 class Get(msgspec.Struct, frozen=True, gc=False):
@@ -74,10 +74,10 @@ def outcome_of(kind: type[KeyOp], result: Result) -> RevisionResult | KvError:
         return refusal
     try:
         named = kind.SPEC.result(*result)
-    except TypeError:
-        # The result has the wrong shape: the client reused a sequence number for another kind of write, and
-        # the session returned the stored result of the first one.
-        return IdempotencyMismatch("this identity was used with another request")
+        if kind is not Put:  # No other stored result has the length of a put's.
+            msgspec.convert(result, kind.SPEC.result)
+    except (TypeError, msgspec.ValidationError):
+        return foreign_result()
     assert isinstance(named, RevisionResult), "the result of a write to a key has a revision"
     return named
 

@@ -132,3 +132,9 @@ _ERRORS: Final[dict[int, Callable[..., KvError]]] = {
     QUEUE_FULL: lambda count: Overloaded(f"the queue has {count} entries and takes no more", retry_after=1),
 }
 """Each function takes the fields that follow the code."""
+
+
+def foreign_result() -> KvError:
+    """The error for a result that does not fit its op. A session replays what it stored, even if the client
+    reuses the sequence number for another kind of write."""
+    return IdempotencyMismatch("this session and sequence number were used for another kind of request")

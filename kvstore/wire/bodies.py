@@ -43,7 +43,7 @@ class _KeyOp(msgspec.Struct, forbid_unknown_fields=True, tag_field="op", gc=Fals
     key_b64: Text = None
 
 
-class PutOp(_KeyOp, tag="put"):
+class BatchPut(_KeyOp, tag="put"):
     value: Text = None
     value_b64: Text = None
     if_revision: int | None = None
@@ -54,22 +54,22 @@ class PutOp(_KeyOp, tag="put"):
     lease: str | None = None
 
 
-class GetOp(_KeyOp, tag="get"):
+class BatchGet(_KeyOp, tag="get"):
     revision: int | None = None
 
 
-class DeleteOp(_KeyOp, tag="delete"):
+class BatchDelete(_KeyOp, tag="delete"):
     if_revision: int | None = None
     prev: bool = False
 
 
-class IncrOp(_KeyOp, tag="incr"):
+class BatchIncr(_KeyOp, tag="incr"):
     by: int = 1
     min: int | None = None
     max: int | None = None
 
 
-BatchOp = PutOp | GetOp | DeleteOp | IncrOp
+BatchOp = BatchPut | BatchGet | BatchDelete | BatchIncr
 
 
 class Batch(msgspec.Struct, forbid_unknown_fields=True):
@@ -79,7 +79,7 @@ class Batch(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class PlainPut(msgspec.Struct, forbid_unknown_fields=True, tag_field="op", tag="put", gc=False):
-    """A put without options, which decodes faster than a `PutOp`."""
+    """A put without options, which decodes faster than a `BatchPut`."""
 
     key: Any
     value: Any

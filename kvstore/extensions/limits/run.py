@@ -35,10 +35,10 @@ from kvstore.runtime.turns import Turns
 from kvstore.service.backend import Backend
 from kvstore.store import commands
 from kvstore.store.counters.apply import newer_limit
-from kvstore.store.counters.ops import Charge, ChargeResult, GiveBack, limit_of
+from kvstore.store.counters.ops import Charge, ChargeResult, CounterVerdict, GiveBack, limit_of
 from kvstore.store.counters.queries import CountersAnswer
 from kvstore.store.request_identity import RequestIdentity
-from kvstore.store.results import OK, Result, error_of
+from kvstore.store.results import OK, Result, error_of, foreign_result
 from kvstore.types import ShardId
 from kvstore.wire import api
 
@@ -302,6 +302,9 @@ def _take_result(outcome: Outcome, shard: ShardId, position: int, result: Result
     """Record the result of a charge. It may be replayed from an earlier attempt with other policies."""
     if result[0] != OK:
         outcome.error = error_of(result)
+        return
+    if len(result) <= len(CounterVerdict.__struct_fields__):  # Too short to hold a verdict.
+        outcome.error = foreign_result()
         return
     charged = ChargeResult.of(result)
     if charged.position != position:

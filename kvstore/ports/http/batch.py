@@ -19,7 +19,7 @@ from kvstore.service.bulk_puts import BulkPuts
 from kvstore.service.key_ops import Get, Operation, ttl_ms
 from kvstore.store.kv.ops import Delete, Incr, Item, Put, PutOptions, PutResult
 from kvstore.wire import bodies
-from kvstore.wire.bodies import Batch, BatchOp, DeleteOp, GetOp, PutOp, bytes_of
+from kvstore.wire.bodies import Batch, BatchDelete, BatchGet, BatchIncr, BatchOp, BatchPut, bytes_of
 
 routes = Routes()
 
@@ -73,12 +73,12 @@ def key_op_of(exchange: Exchange, op: BatchOp, where: str) -> Operation:
     key = op.key
     if type(key) is not bytes or op.key_b64 is not None:
         key = bytes_of(key, op.key_b64, "key", where)
-    if isinstance(op, GetOp):
+    if isinstance(op, BatchGet):
         return Get(key, op.revision)
-    if not isinstance(op, PutOp | DeleteOp):
+    if isinstance(op, BatchIncr):
         return Incr(key, op.by, op.min, op.max)
     options: PutOptions = {}
-    if isinstance(op, PutOp):
+    if isinstance(op, BatchPut):
         if op.content_type is not None:
             options["content_type"] = op.content_type
         if op.ttl is not None:
@@ -89,7 +89,7 @@ def key_op_of(exchange: Exchange, op: BatchOp, where: str) -> Operation:
         options["if_revision"] = op.if_revision
     if op.prev:
         options["prev"] = True
-    if isinstance(op, DeleteOp):
+    if isinstance(op, BatchDelete):
         return Delete(key, options)
     if op.if_absent:
         options["if_absent"] = True

@@ -106,6 +106,8 @@ class Api:
             )
             for route in self.routes
         }
+        names = [route.name for route in self.routes]
+        assert len(names) == len(set(names)), f"two routes are called {max(names, key=names.count)}"
         paths: dict[str, _Path] = {}
         for route in self.routes:
             methods = paths.setdefault(route.path, _Path(route.path, {})).routes

@@ -99,7 +99,10 @@ def write_fields(result: RevisionResult, is_msgpack: bool) -> Mapping[str, objec
         fields = Deleted(deleted=result.deleted, revision=result.revision)
     else:
         # Any other result appears with its own fields, like `Incremented`.
-        own = {name: getattr(result, name) for name in result.__struct_fields__[2:]}
+        own: dict[str, Any] = {}
+        for name in result.__struct_fields__[2:]:
+            content = getattr(result, name)
+            (_set_text if type(content) is bytes and not is_msgpack else setitem)(own, name, content)
         return own | {"revision": result.revision}
     if result.prev is not None:
         fields["prev"] = item_fields(ops.Item(*result.prev), is_msgpack)

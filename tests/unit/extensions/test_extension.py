@@ -103,3 +103,11 @@ def test_a_reserved_prefix_brings_the_grant_that_reads_it() -> None:
             assert reservation.grant in PLAIN
             rights = Rights([Grant(reservation.grant)])
             assert [each for each in reserved.RESERVED if rights.may_read(each + b"a")] == [prefix]
+
+
+def test_a_route_name_that_is_taken_stops_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    clashing = GREETINGS._replace(routes=[routes[0]._replace(name="get")])
+    monkeypatch.setitem(reserved.RESERVED, b"_greetings/", reserved.Reservation(GRANT, 1, "/v1/greetings"))
+    monkeypatch.setattr(registry, "EXTENSIONS", (clashing,))
+    with pytest.raises(AssertionError, match="two routes are called get"):
+        ApiNode()

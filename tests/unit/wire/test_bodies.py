@@ -19,7 +19,7 @@ def batch_ops(headers: dict[str, str], body: bytes) -> list[bodies.BatchOp]:
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "utf-8"])
 def test_json_is_read_in_every_encoding_that_can_be_distinguished(encoding: str) -> None:
     [put] = batch_ops({}, (TEXT + "\r\n").encode(encoding))
-    assert isinstance(put, bodies.PutOp)
+    assert isinstance(put, bodies.BatchPut)
     assert (put.key, put.value) == ("ä", "€")
     assert len(bodies.decode(Txn, {}, TEXT.replace("ops", "then").encode(encoding), "").then) == 1
 

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 PYTHON_CALLS = """
 import io, sys
 from made import Client
-from made.api.default import get, put, txn
+from made.api.default import batch, get, incr, put, txn
 from made.models import Txn
 from made.types import File
 

@@ -75,7 +75,7 @@ def test_operations_are_described_with_the_fields_that_are_understood(document: 
     ops = schemas["Batch"]["properties"]["ops"]["items"]
     assert ops == schemas["Txn"]["properties"]["then"]["items"]
     assert ops["discriminator"]["mapping"].keys() == {"put", "get", "delete", "incr"}
-    assert schemas["PutOp"]["properties"].keys() == names_of(bodies.PutOp) | {"op"}
+    assert schemas["BatchPut"]["properties"].keys() == names_of(bodies.BatchPut) | {"op"}
     assert schemas["Txn"]["properties"].keys() == names_of(txn_bodies.Txn)
 
 
