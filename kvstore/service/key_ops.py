@@ -1,5 +1,4 @@
-"""Operations on one key, as single requests, batches and transactions share them: their checks and
-results."""
+"""Checks and results of operations on one key, shared by single requests, batches and transactions."""
 
 from __future__ import annotations
 
@@ -8,12 +7,12 @@ from typing import Final
 import msgspec
 
 from kvstore.access.caller import UNRESTRICTED, Caller
-from kvstore.errors import IdempotencyMismatch, InvalidArgument, KvError
+from kvstore.errors import InvalidArgument, KvError
 from kvstore.service.guard import UNDERSCORE, Guard, check_revision
 from kvstore.store import commands
 from kvstore.store.kv.ops import Delete, Incr, Item, Put
 from kvstore.store.ops import INT64_MAX, INT64_MIN, KeyOp
-from kvstore.store.results import Result, RevisionResult, error_of
+from kvstore.store.results import Result, RevisionResult, error_of, foreign_result
 
 
 class Get(msgspec.Struct, frozen=True, gc=False):
@@ -32,7 +31,7 @@ _REVEALING: Final = ("prev", "if_absent", "if_present")
 
 
 def check_get(guard: Guard, caller: Caller, op: Get, where: str) -> None:
-    """`where` starts the names of the op's fields in errors, like `$.ops[3].` or `the `."""
+    """Validate and authorize a get. Errors prefix field names with `where`, like `$.ops[3].` or `the `."""
     guard.check_key(op.key, f"{where}key")
     caller.read(op.key)
     if op.revision is not None:
@@ -75,9 +74,10 @@ def outcome_of(kind: type[KeyOp], result: Result) -> RevisionResult | KvError:
         return refusal
     try:
         named = kind.SPEC.result(*result)
-    except TypeError:
-        # A session replays what it stored, even if the sequence number is reused for another kind of write.
-        return IdempotencyMismatch("this identity was used with another request")
+        if kind is not Put:  # No other stored result has the length of a put's.
+            msgspec.convert(result, kind.SPEC.result)
+    except (TypeError, msgspec.ValidationError):
+        return foreign_result()
     assert isinstance(named, RevisionResult), "the result of a write to a key has a revision"
     return named
 

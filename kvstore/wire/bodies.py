@@ -21,10 +21,11 @@ from kvstore.wire.api import MSGPACK_TYPES, HeaderLookup, text_or_base64
 T = TypeVar("T")
 
 _JSON_TYPES = frozenset({"application/json", "application/x-www-form-urlencoded", "text/plain"})
-"""curl -d sends its bodies as a form; refusing that would only teach people to add a header."""
+"""Content types that are parsed as JSON. The form type is included because `curl -d` sends it by default."""
 
 _MARKS = b"\xef\xfe\xff\0"
-"""First bytes of text with a byte-order mark, or in UTF-16 or UTF-32: some systems save and send it so."""
+"""A body that starts with one of these bytes has a byte-order mark, or is UTF-16 or UTF-32. Some systems send
+JSON that way, so its encoding must be detected."""
 
 
 _PLACE = re.compile(r" - at `\$\.?(.+)`$")
@@ -42,7 +43,7 @@ class _KeyOp(msgspec.Struct, forbid_unknown_fields=True, tag_field="op", gc=Fals
     key_b64: Text = None
 
 
-class PutOp(_KeyOp, tag="put"):
+class BatchPut(_KeyOp, tag="put"):
     value: Text = None
     value_b64: Text = None
     if_revision: int | None = None
@@ -53,22 +54,22 @@ class PutOp(_KeyOp, tag="put"):
     lease: str | None = None
 
 
-class GetOp(_KeyOp, tag="get"):
+class BatchGet(_KeyOp, tag="get"):
     revision: int | None = None
 
 
-class DeleteOp(_KeyOp, tag="delete"):
+class BatchDelete(_KeyOp, tag="delete"):
     if_revision: int | None = None
     prev: bool = False
 
 
-class IncrOp(_KeyOp, tag="incr"):
+class BatchIncr(_KeyOp, tag="incr"):
     by: int = 1
     min: int | None = None
     max: int | None = None
 
 
-BatchOp = PutOp | GetOp | DeleteOp | IncrOp
+BatchOp = BatchPut | BatchGet | BatchDelete | BatchIncr
 
 
 class Batch(msgspec.Struct, forbid_unknown_fields=True):
@@ -78,7 +79,7 @@ class Batch(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class PlainPut(msgspec.Struct, forbid_unknown_fields=True, tag_field="op", tag="put", gc=False):
-    """A put without options, which decodes faster than a `PutOp`."""
+    """A put without options, which decodes faster than a `BatchPut`."""
 
     key: Any
     value: Any
@@ -189,8 +190,10 @@ def _named_in(error: msgspec.ValidationError) -> dict[str, str]:
 
 
 def plain_puts(headers: HeaderLookup, body: bytes) -> list[PlainPut]:
-    """Return the operations of a batch that has only puts without options, and else an empty list. If the
-    first put has text, all text is encoded. The service checks that keys and values are bytes."""
+    """Fast path: return the operations of a batch that has only puts without options, else an empty list.
+
+    Text keys and values are encoded to bytes, but only if the first put uses text. So the service must still
+    check that all keys and values are bytes."""
     decoder = _decoder(_PlainBatch, is_msgpack(headers))
     try:
         puts: list[PlainPut] = decoder.decode(body).ops

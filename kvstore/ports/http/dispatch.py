@@ -6,6 +6,8 @@ import re
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
+from multidict import istr
+
 from kvstore import __version__
 from kvstore.access.caller import UNRESTRICTED
 from kvstore.errors import Denied, KvError, MethodNotAllowed, NotFound
@@ -48,6 +50,7 @@ _SUBJECTS: Final = (
     monitoring,
 )
 
+_REQUEST_ID: Final = istr("KV-Request-Id")
 _KEY_PREFIX: Final = "/v1/kv/"
 _HOT: Final = {"GET": kv.get, "PUT": kv.put, "DELETE": kv.delete, "HEAD": kv.get}
 """Requests for one key without a query string go to these handlers without a search of the routes."""
@@ -65,7 +68,8 @@ class _Path(NamedTuple):
 
 
 class Api:
-    """`id_prefix` is unique to this process, and starts the ids of requests that bring none."""
+    """The HTTP API of one node. For a request without KV-Request-Id it generates an id that begins with
+    `id_prefix`, which must be unique to this process."""
 
     def __init__(
         self, service: Service, metrics: NodeMetrics, id_prefix: str, more_routes: Iterable[Route] = ()
@@ -102,6 +106,8 @@ class Api:
             )
             for route in self.routes
         }
+        names = [route.name for route in self.routes]
+        assert len(names) == len(set(names)), f"two routes are called {max(names, key=names.count)}"
         paths: dict[str, _Path] = {}
         for route in self.routes:
             methods = paths.setdefault(route.path, _Path(route.path, {})).routes
@@ -146,14 +152,14 @@ class Api:
         )
 
     def _id_of(self, headers: Headers) -> bytes:
-        given = api.request_id_of(headers)
-        if given is not None:
+        if _REQUEST_ID in headers and (given := api.request_id_of(headers)) is not None:
             return given.encode()
         self._id_count += 1
         return b"%b-%x" % (self._id_prefix, self._id_count)
 
     async def _authenticate(self, exchange: Exchange) -> None:
-        """Unknown credentials need a read of the meta shard. Health checks never wait for that."""
+        """Authenticate credentials that are not cached, then dispatch. That may need a read of the meta
+        shard; public routes such as health checks skip the read, so that they never wait."""
         if exchange.request.target.partition("?")[0] in self._public:
             exchange.caller = self._access.authenticate_locally(exchange.credentials)
         else:
@@ -223,7 +229,8 @@ class Api:
 
 
 def _subject_of(path: str) -> str:
-    """Return the path up to its second segment, like `/v1/locks/`. No route has an argument that early."""
+    """Return the first two segments of the path, like `/v1/locks/`. They contain no arguments, so they can be
+    used to look up the candidate routes."""
     return path[: path.find("/", path.find("/", 1) + 1) + 1]
 
 
@@ -239,8 +246,9 @@ def _answer_options(exchange: Exchange, allow: str) -> None:
 
 
 def _refuse_cross_origin(headers: Headers) -> None:
-    """A browser lets any page send a POST with a plain body, but names the page's origin. PUT and DELETE need
-    a CORS preflight, which this server never approves."""
+    """Refuse a POST from a web page of another origin (CSRF). Browsers let any page send a simple POST, but
+    they report its origin. PUT and DELETE need no such check: they require a CORS preflight, which this
+    server never approves."""
     site, origin = headers.get("Sec-Fetch-Site"), headers.get("Origin")
     is_other_origin = origin is not None and origin.partition("://")[2] != headers.get("Host")
     if is_other_origin or site not in (None, "same-origin", "none"):
