@@ -76,8 +76,8 @@ class Documents(NamedTuple):
         def ls(settings: Settings) -> None:
             stored = settings.fetch("GET", self.route)[kinds]
             rows = [{kind: name, **document} for name, document in stored.items()]
-            error_column = ["error"] if any("error" in row for row in rows) else []
-            output.show_rows(settings.form(), kinds, rows, (kind, *columns, *error_column))
+            rare = [name for name in ("shadow", "error") if any(name in row for row in rows)]
+            output.show_rows(settings.form(), kinds, rows, (kind, *columns, *rare))
 
         exits = "Exits 3 if it does not exist."
 

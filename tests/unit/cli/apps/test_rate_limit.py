@@ -46,6 +46,14 @@ def test_a_bad_file_changes_nothing_and_names_the_field(run: Run, cluster: LiveC
     assert b"_limits/api" not in cluster.keys
 
 
+def test_a_shadow_policy_is_marked_and_its_opinion_is_shown(run: Run) -> None:
+    run("limit", "apply", "-", stdin=b"tried: {by: user, rate: 0, shadow: true}")
+    header, row = run("limit", "ls", "-o", "table").stdout.splitlines()
+    assert (header.split()[-1], row.split()[-1]) == ("SHADOW", "yes")
+    checked = run("limit", "check", "--user", "ann", "-o", "table")
+    assert (checked.exit_code, "would refuse" in checked.stdout) == (0, True)
+
+
 def test_policies_are_listed_and_removed(run: Run) -> None:
     run("limit", "apply", "-", stdin=POLICIES)
     assert [line.split()[0] for line in run("limit", "ls").stdout.splitlines()] == ["POLICY", "api", "login"]
