@@ -1,5 +1,7 @@
-"""Bounds the values that one query or command reads, because the answer must fit into a frame between nodes
-and reading blocks the event loop. The error reports how much fits, so that the sender can split the request.
+"""Bounds the size of the values that one query or command reads.
+
+The answer must fit into a frame between nodes, and reading blocks the event loop. The error reports how many
+keys or ops fit, so that the sender can split the request.
 """
 
 from __future__ import annotations
@@ -12,10 +14,11 @@ from kvstore.store.ops import KEY_CODES, Packed
 from kvstore.store.txn.ops import transaction_of
 
 SHARD_ANSWER_BYTES_MAX: Final = 8 << 20
-"""With the 4 MiB that a transaction may read, this leaves room for the keys in a frame of 16 MiB."""
+"""The most bytes of values in one answer. A frame of 16 MiB then still has room for the keys, and for the 4
+MiB that a transaction may read."""
 FEW_KEYS: Final = 8
 MANY_KEYS: Final = 64
-"""Keys per engine look-up: few at first, and many as long as the records turn out to be small."""
+"""The number of keys per engine look-up is `FEW_KEYS` at first, and `MANY_KEYS` while records are small."""
 SMALL_BYTES: Final = 1 << 20
 SAMPLE_EVERY: Final = 32
 

@@ -18,7 +18,7 @@ NOWHERE: Final[deque[Result]] = deque(maxlen=0)
 
 
 def apply_once(batch: WriteBatch, command: list[Any]) -> CommandResult:
-    """Executes the ops that the command's session has no result for, and returns the results of all ops."""
+    """Executes the ops that have no stored result from an earlier try. Returns the results of all ops."""
     identity, ops = RequestIdentity(*command[0]), command[1:]
     sessions = batch.sessions
     session = sessions.find(identity)

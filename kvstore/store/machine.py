@@ -217,8 +217,8 @@ class Machine:
             term = entry.term
 
     def _give_up(self, entries: Sequence[Entry], error: Exception) -> None:
-        """Resets the caches after a failed apply, because they are ahead of the engine. Every error except
-        DiskFull stops the machine for good."""
+        """Resets the caches after a failed apply, because they are ahead of the engine. For any error but
+        DiskFull, also stops the machine for good and raises Fatal."""
         self._heads.clear()
         self._sessions.reset()
         self._compaction.reset()
@@ -276,7 +276,8 @@ class Machine:
         return queries.unpack(query).answer(self._engine, self._meta)
 
     def check_size(self, command: bytes, ops: Sequence[Packed]) -> None:
-        """The leader calls this before it proposes a command. Raises: TooLarge, see `answer_size`."""
+        """Raises TooLarge if the command would read too many bytes of values (see `answer_size`). The leader
+        calls this before it proposes the command."""
         if b"prev" in command:
             answer_size.check_prev(self._heads.get_all, ops)
         if len(ops) >= answer_size.SAMPLE_EVERY:

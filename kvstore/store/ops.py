@@ -77,7 +77,7 @@ class BaseOp(Shape, frozen=True):
         return (), ()
 
     def is_blocked(self, intents: Intents) -> bool:
-        """Whether the op's command must apply as LOCKED, because a prepared transaction holds a key."""
+        """Whether a prepared transaction holds a key that the op needs. Its command then fails as LOCKED."""
         return intents.is_blocked(*self.lock_sets())
 
 

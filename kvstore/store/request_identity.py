@@ -30,7 +30,8 @@ class RequestIdentity(msgspec.Struct, frozen=True, array_like=True):
     """
     body_hash: bytes | None = None
     principal: Annotated[bytes, Meta(max_length=PRINCIPAL_BYTES_MAX)] = b""
-    """The user, or else the client address, whose share of the session storage this request uses."""
+    """The user, or the client's address if there is no user. The stored results count against its share of
+    the session storage."""
 
 
 class TxnIdentity(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

@@ -239,7 +239,8 @@ class Sessions:
             session.counted_bytes = session.kept_bytes
 
     def _usage(self) -> dict[bytes, int]:
-        """The bytes that each principal uses. Must first be called before this batch changes any total."""
+        """Returns the bytes that each principal uses. The first call reads them from the engine, so it must
+        come before the current batch changes any of them."""
         if self._bytes_of is None:
             usage: dict[bytes, int] = {}
             for _, record in self._engine.scan(keys.SESSION, keys.SESSION_END):

@@ -109,8 +109,10 @@ def newer_limit(state: bytes | None, limit: Limit) -> Limit:
 def refusals(
     find: Callable[[bytes], bytes | None], ops: Sequence[Packed], now_ms: int, *, is_identified: bool
 ) -> list[Result] | None:
-    """Returns the results if all ops are charges that would be refused and need not be logged; otherwise
-    None. `find` looks up a record."""
+    """Returns the results of a command that changes nothing, and so needs no log entry; otherwise None.
+
+    That is the case if every op is a charge that would be refused. `find` looks up a record. `is_identified`
+    says that the command has a request identity (see `Charge.is_kept`)."""
     results = []
     for op in ops:
         if op[0] != CHARGE:
@@ -200,7 +202,8 @@ class _Counter:
         self.due_ms = 0 if record is None else int.from_bytes(record[:_DUE_BYTES], "big")
 
     def keep(self, state: bytes | None, room_bytes: int) -> None:
-        """Writes the new state, or deletes the counter if `state` is None."""
+        """Writes the new state, or deletes the counter if `state` is None. A new counter is not written if
+        its group would then exceed `room_bytes`."""
         if state is self.state:
             return
         # Another counter of the same op may have evicted this one since it was read.

@@ -87,7 +87,7 @@ class Engines(Protocol):
         ...
 
     def trim_cache(self, stored_bytes: int) -> None:
-        """Frees the part of the read cache that tablets with a total of `stored_bytes` cannot need."""
+        """Shrinks the read cache to what the tablets can need. `stored_bytes` is their total size."""
         ...
 
     def destroy(self, directory: str) -> None:
@@ -96,8 +96,7 @@ class Engines(Protocol):
 
 
 def kinds_of(files: Files, directory: str) -> set[str]:
-    """The kinds of engine that have written to `directory`; none if it was never flushed. Raises:
-    DiskFailed."""
+    """Returns the kinds of engine whose marker file is in `directory`. Raises: DiskFailed."""
     try:
         return {kind for kind, name in MARKER_FILES.items() if files.exists(join(directory, name))}
     except OSError as error:

@@ -104,7 +104,7 @@ def marker_parts(record_key: bytes) -> tuple[bytes, int]:
 
 
 def old(revision: int, key: bytes) -> bytes:
-    """The record key of the large version of `key` that the change at `revision` replaced."""
+    """Returns the record key for a large old version of `key`. `revision` is the one that replaced it."""
     return OLD + number(revision) + key
 
 

@@ -190,7 +190,7 @@ _SESSION: Final = struct.Struct(">QQQQ")
 
 class SessionHeader(NamedTuple):
     floor: int
-    """Lower sequences are acknowledged or forgotten, and are never executed again."""
+    """The lowest sequence that may still be executed. Lower ones are acknowledged or forgotten."""
     newest: int
     used_ms: int
     """The shard clock of the session's latest command, from which its lifetime counts."""
@@ -207,8 +207,8 @@ class SessionHeader(NamedTuple):
 
 
 def pack_result(clock_ms: int, body_hash: bytes | None, runs: list[list[Any]]) -> bytes:
-    """`runs` is `[[index of the first op, [result, ...]], ...]`, in ascending order and with gaps between
-    runs."""
+    """Packs the stored results of one request. `runs` groups the results of consecutive ops, in ascending
+    order: `[[index of the first op, [result, ...]], ...]`."""
     return _encode([clock_ms, body_hash, runs])
 
 

@@ -15,7 +15,8 @@ from kvstore.store.results import LEASE_NOT_FOUND, REFUSED, Result
 from kvstore.store.write_batch import WriteBatch
 
 AHEAD_MS_MAX: Final = 60_000
-"""A `not_after` that is further ahead comes from a node with a wrong estimate of the shard clock."""
+"""How far a put's `lease_until_ms` may be ahead of the shard clock. A later value comes from a node with a
+wrong estimate of that clock."""
 RESERVED: Final = b"\x01"
 ATTACHED: Final = "tied"
 """The name of an option that `reserve` adds to a transaction's put. Its value is the packed generation and
@@ -29,7 +30,7 @@ class LeaseRecord(NamedTuple):
     ttl_ms: int
     deadline_ms: int
     is_home_used: bool
-    """Keys on the home shard itself may be attached."""
+    """Whether keys of the lease's home shard may be attached to it."""
     shard_count: int
     """The number of other shards that are registered."""
 
@@ -51,7 +52,7 @@ def write_lease(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord) -> None:
 
 
 def refusal_of(batch: WriteBatch, options: Mapping[str, Any]) -> Result | None:
-    """The failed result of a put that cannot be attached to the lease in its options; otherwise None."""
+    """Returns a failed result if the put cannot be attached to the lease in `options`; otherwise None."""
     generation = options.get("lease_generation")
     if generation is None:
         return [LEASE_NOT_FOUND] if find_lease(batch, options["lease"]) is None else None
@@ -66,7 +67,7 @@ def refusal_of(batch: WriteBatch, options: Mapping[str, Any]) -> Result | None:
 
 
 def resolve(batch: WriteBatch, options: Mapping[str, Any]) -> tuple[bytes | None, Result | None]:
-    """Returns the `Attributes.lease` for a put with these options, or else the put's failed result."""
+    """Returns (the put's `Attributes.lease`, None), or (None, a failed result) if it cannot be attached."""
     refusal = refusal_of(batch, options)
     return (None, refusal) if refusal is not None else (_attach(batch, options), None)
 
@@ -85,8 +86,9 @@ def _attach(batch: WriteBatch, options: Mapping[str, Any]) -> bytes:
 
 
 def reserve(batch: WriteBatch, key: bytes, options: Mapping[str, Any]) -> dict[str, Any]:
-    """Reserves the key of a prepared put under its lease, so that deleting the lease's keys waits for the
-    decision. Returns options with which the put succeeds even if the lease has ended by then."""
+    """Reserves the key of a prepared put under its lease. If the lease ends, the deletion of its keys then
+    waits for the transaction's decision. Returns new options, with which the put succeeds even if the lease
+    has ended by the time of the commit."""
     packed = _attach(batch, options)
     record_key = keys.leased_key(packed[8:], packed[:8], key)
     if batch.get(record_key) is None:

@@ -100,8 +100,8 @@ def _neighbours(changes: list[Change]) -> list[tuple[int, int]]:
 
 
 class _Values:
-    """Finds the records that the changes of a slice wrote. Many need no look-up, because the key's next
-    change in the slice holds the record as the version that it replaced."""
+    """Finds the records that the changes of a slice wrote. If the same key changes again within the slice,
+    that later change holds the record as its replaced version, which saves a look-up."""
 
     def __init__(self, engine: Engine, record_at: RecordAt, changes: list[Change]) -> None:
         self._engine = engine

@@ -27,8 +27,8 @@ CHANGES_PER_ENTRY: Final = 64
 load."""
 _RECORDS_AHEAD: Final = 32
 _RECORDS_KEPT: Final = 1024
-"""This many change records are cached as they are written, so that compaction need not read them again. At
-100 changes each, they cover the default history."""
+"""The most change records that are cached as they are written, so that compaction need not read them again.
+With 100 changes per record, that covers the default `history_revisions`."""
 PINS_MAX: Final = 16
 
 Pins = dict[int, int]

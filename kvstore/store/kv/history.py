@@ -15,7 +15,8 @@ from kvstore.store.format import keys, records
 from kvstore.store.format.records import Change, Meta, unpack_head
 
 _STEPS_BEFORE_SEEK: Final = 8
-"""A step costs 0.25 us and a seek 4 us. After this many markers of one key, seek to the next key."""
+"""The number of version markers of one key that a scan steps over before it seeks to the next key. A step
+costs 0.25 us and a seek 4 us."""
 
 
 def readable(meta: Meta, revision: int | None) -> int:

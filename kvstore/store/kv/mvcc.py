@@ -59,8 +59,8 @@ def heads_of(payloads: list[list[Any] | None]) -> list[bytes]:
 def apply_plain_puts(
     batch: WriteBatch, ops: list[Packed], position: int, results: list[Result] | deque[Result]
 ) -> int:
-    """The hot loop. Applies the run of puts without options that starts at `position`, and returns the
-    position after it. It has the same effect as `_apply_put`, which a test verifies."""
+    """Applies consecutive puts without options, starting at `ops[position]`. Returns the position after them.
+    This is the hot loop. It has the same effect as `_apply_put`, which a test verifies."""
     writes, heads = batch.writes, batch.heads
     changed, answer, known = batch.changes.extend, results.append, heads.get
     revision, created = batch.revision, 0

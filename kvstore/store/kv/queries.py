@@ -43,7 +43,8 @@ class Get(Query, frozen=True, tag="get"):
 
 @since_level(0)
 class Wait(WaitingQuery, frozen=True, tag="wait"):
-    """Like `Get`, but waits while the key has `known_revision` (0: absent; None: any revision)."""
+    """Like `Get`, but waits while the key's revision is `known_revision`. With 0 it waits until the key
+    exists, and with None until the key is absent."""
 
     READS_KEYS = True
     key: bytes
@@ -159,7 +160,8 @@ class ScanPage(Fields):
     rows: list[Packed]
     """Each is a `Row`."""
     has_more: bool
-    """To get the next page of the same snapshot, set the options `after=last_key` and `revision`."""
+    """Whether rows remain. To get them from the same snapshot, repeat the scan with this page's `last_key` as
+    the option `after`, and with its `revision`."""
     revision: int
     last_key: bytes | None
 

@@ -58,7 +58,8 @@ unpack_ended = msgspec.msgpack.Decoder(tuple[bytes, int, int]).decode
 
 
 class EndedCount:
-    """Caches the number of ended generations, so that a leader scans for them only if there are any."""
+    """Caches the number of ended generations that may still have keys. If it is 0, a leader need not scan for
+    them."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine

@@ -25,8 +25,9 @@ from kvstore.store.results import OK, Result
 from kvstore.store.write_batch import WriteBatch
 
 TOMBSTONE_MS: Final = 600_000
-"""How long a tombstone stays. A put in flight has a `not_after` of at most a minute or two after the lease's
-end (`node/leases/keepalive.py`). The rest is a margin for shard clocks that stood still."""
+"""How long a tombstone stays. It must outlive every put in flight. The deadline (`not_after`) of such a put
+is at most a minute or two after the lease's end (`node/leases/keepalive.py`). The remaining time is a margin
+for shard clocks that stood still."""
 KEYS_MAX: Final = 1000
 """Caps the `limit` of an `Ended` op."""
 
@@ -78,7 +79,8 @@ def expire_tombstone(batch: WriteBatch, due_ms: int, subject: bytes) -> bool:
 
 
 def _written_since(batch: WriteBatch) -> Written:
-    """The attachment records that this batch has written or deleted."""
+    """Returns the records that attach a key to a lease (`LEASED_KEY`) and that this batch has changed. A
+    deleted record has the value None."""
     return {
         key: value
         for layer in (batch.pending, batch.writes)

@@ -25,7 +25,7 @@ class LeaseAnswer(Fields):
     ttl_ms: int
     deadline_ms: int
     is_registered: bool = False
-    """The shard named in the query is registered for this generation. Absent in the answer to `leases`."""
+    """Whether the shard named in `FindLease` is registered for this generation. `FindLeases` omits it."""
 
 
 @since_level(0)

@@ -74,7 +74,7 @@ class LeaveResult(LockResult):
 
 
 class Leave(BaseOp, frozen=True, tag=LEAVE):
-    """Build this op with `give_up` or `release`."""
+    """Removes a claim from the queue, or withdraws one of its attempts. Built by `release` and `give_up`."""
 
     SPEC = Spec(level=0, result=LeaveResult, runs=Runs.ALWAYS)
     name: Name

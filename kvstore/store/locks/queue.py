@@ -44,7 +44,8 @@ from kvstore.store.write_batch import WriteBatch
 ENTRIES_MAX: Final = 1000
 """The maximum length of a queue, including the holder."""
 AHEAD_MS_MAX: Final = 60_000
-"""How far `not_after` may exceed clock + wait. This also bounds how long a withdrawn claim is remembered."""
+"""How far an `Enter`'s `not_after_ms` may exceed the shard clock plus its `wait_ms`. This also bounds how
+long a withdrawn claim is remembered."""
 LATE_MS: Final = 5_000
 """A waiting entry outlives its wait by this much, so that its node normally withdraws it first."""
 PICKUP_MS: Final = 10_000
@@ -90,7 +91,8 @@ class ClaimRecord(msgspec.Struct, array_like=True):
     due_ms: int = 0
     """When this record expires, if the claim has no queue entry."""
     fence: int = 0
-    """Set when the claim becomes the holder. That write wakes the reads that wait for the lock."""
+    """The claim's fence, set when it becomes the holder. That write wakes the reads that wait for the
+    lock."""
 
 
 decode_head = msgspec.msgpack.Decoder(tuple[int, int, int]).decode
@@ -165,8 +167,8 @@ class Queue:
         self.write_claim(entry.claim, None, ClaimRecord(order, fence=entry.fence))
 
     def end(self, order: int, entry: QueueEntry, kind: int) -> None:
-        """Removes an entry. If it was the holder, the lock passes on, or its key is deleted with change
-        `kind`."""
+        """Removes an entry. If it was the holder, the next waiting entry gets the lock. If none waits, the
+        lock's key is deleted, and watches see a change of `kind` (CHANGE_DELETE or CHANGE_EXPIRE)."""
         self._remove(order, entry, EXPIRED if kind == CHANGE_EXPIRE else RELEASED)
         if order == self.holder:
             self._hand_over(kind)

@@ -67,7 +67,7 @@ def _row(txid: bytes, packed: bytes) -> TxnRow:
 
 @since_level(1)
 class Written(Query, frozen=True, tag="written"):
-    """Answers with the keys that were written at a revision, or with none if the revision is compacted."""
+    """Answers with the keys that changed at a revision. The list is empty if that history is deleted."""
 
     revision: Unsigned
 

@@ -73,7 +73,7 @@ FINISHED_KEPT_MS: Final = 10_000
 EXPIRY_GRID_MS: Final = 5_000
 """Deadlines of transaction records are rounded up to a multiple of this, so that one entry expires many."""
 GROUP_MAX: Final = 100
-"""The number of finished transactions that share one deadline."""
+"""The most finished transactions that share one deadline."""
 PREPARED_MAX: Final = 4096
 """A shard with this many prepared transactions votes no."""
 

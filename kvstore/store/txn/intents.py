@@ -106,8 +106,8 @@ class Pending(NamedTuple):
 
 
 class Intents:
-    """Caches a tablet's locks and unfinished transactions, so that a command in a tablet without any pays
-    only for testing an empty dict. All changes to the records go through this class."""
+    """Caches a tablet's locks and unfinished transactions. While there are none, the lock check of a command
+    is only a test for an empty dict. All changes to the records go through this class."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
