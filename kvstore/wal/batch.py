@@ -68,7 +68,7 @@ def byte_count(rows: int, payload_bytes: int) -> int:
 def encode(
     nonce: int, sequence: int, previous_checksum: int, rows: list[bytes], payloads: list[bytes]
 ) -> tuple[bytes, int]:
-    """The bytes to write and the batch's checksum."""
+    """Return the bytes of a batch, padding included, and the batch's checksum."""
     payload_bytes = sum(map(len, payloads))
     start = _START.pack(MAGIC, nonce)
     covered = _REST.pack(previous_checksum, len(rows), payload_bytes, sequence) + b"".join(rows)

@@ -33,7 +33,8 @@ from kvstore.wal.record import (
 )
 
 PIECE_BYTES: Final = 256 * 1024
-"""Maximum span of a `Piece` in its segment. Relocating an entry reads the whole piece that contains it."""
+"""The span in its segment up to which a `Piece` grows; a single batch may be larger. The span is bounded
+because relocating an entry reads the whole piece that contains it."""
 
 Lasting = HardStateRecord | SnapshotInstalled | ShardCreated | ShardDestroyed | Quarantined
 
@@ -49,8 +50,8 @@ class BatchLocation(msgspec.Struct, frozen=True, gc=False):
 
 @dataclass(slots=True)
 class Piece:
-    """Entries first..last are in the batches within offset..end of the segment. If an index occurs there more
-    than once, its last occurrence counts."""
+    """The location of a replica's entries first..last: the batches within offset..end of one segment. If an
+    index occurs there more than once, its last occurrence counts."""
 
     first: int
     last: int
@@ -204,7 +205,8 @@ class Index:
         return numbers
 
     def _may_begin(self, record: Record, key: Key) -> bool:
-        """A replica's first record is its creation, or a quarantine marker if its data is missing."""
+        """Whether `record` may be the first of replica `key`. It must be the creation, or a quarantine marker
+        for a replica whose data is missing. No later incarnation may exist."""
         return isinstance(record, (ShardCreated, Quarantined)) and not self.is_superseded(key)
 
 

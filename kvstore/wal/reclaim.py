@@ -33,7 +33,8 @@ LIVE_SHARE: Final = 16
 """A segment is relocated only if at most 1/LIVE_SHARE of it is live. Copying more would be wasted I/O."""
 
 READ_BYTES_MAX: Final = 4 << 20
-"""One `Wal.reclaim` call reads at most this much, so that an append queued behind it waits about 20 ms."""
+"""The bytes after which one `Wal.reclaim` call stops reading. An append that is queued behind the call then
+waits about 20 ms."""
 
 
 def holders(index: Index, segment: int) -> tuple[Key, ...]:

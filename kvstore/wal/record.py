@@ -118,7 +118,8 @@ class Relocated(msgspec.Struct, frozen=True):
     shard: ShardId
     incarnation: Incarnation
     origin: int
-    """The sequence of the batch that held the first entry. Later truncations also apply to the copies."""
+    """The sequence of the batch that held the first entry. A truncation written after that batch also applies
+    to these copies."""
     entries: tuple[Entry, ...]
 
 

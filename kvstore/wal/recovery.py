@@ -197,12 +197,14 @@ def _check_end(replay: Replay, content: bytes, tail: Tail, header: Header) -> Ta
 
 
 def _beyond(sequence: int, lost_bytes: int) -> int:
-    """Return a sequence above any that the batches in `lost_bytes` of log can have used."""
+    """Return a sequence number that no lost batch can have used. The lost batches start at number `sequence`
+    and occupy at most `lost_bytes` bytes; each takes at least `HEADER_BYTES`."""
     return sequence + lost_bytes // HEADER_BYTES + 1
 
 
 def _later(content: bytes, offset: int, nonce: int, above: int) -> Batch | None:
-    """Find the next batch from `offset` with a sequence over `above`. It proves that `above` was synced."""
+    """Return the first readable batch from `offset` on whose sequence is greater than `above`, or None. Such
+    a batch proves that batch number `above` was once synced."""
     batch = find(content, offset, nonce)
     while batch is not None and batch.sequence <= above:
         batch = find(content, batch.offset + 1, nonce)

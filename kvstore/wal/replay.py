@@ -110,7 +110,8 @@ class ReplayedReplica:
         return True
 
     def take(self, record: ReplicaRecord, last: int, place: BatchLocation) -> str | None:
-        """Apply one record to the entries. Return the problem if the record contradicts them."""
+        """Apply one record to the entries, whose last index is `last`. Return a description of the problem if
+        the record contradicts them, else None."""
         match record:
             case Entries(_, _, entries):
                 if entries[0].index != last + 1:
@@ -200,7 +201,8 @@ class Replay:
     def replay(
         self, batch: Batch, payloads: list[bytes | None], place: BatchLocation, *, is_intact: bool = False
     ) -> None:
-        """Replay one batch. Unreadable payloads are None; `is_intact` promises that there are none."""
+        """Replay one batch. An unreadable payload is None. `is_intact` says that all payloads are
+        readable."""
         if not is_intact and None in payloads:
             self._mark_damaged_by_rows(batch, payloads, place)
         replayed_of: Callable[[tuple[int, int]], ReplayedReplica | None] = self._replayed.get  # type: ignore[assignment]

@@ -195,7 +195,10 @@ class Wal:
         wants_inventory: bool = False,
         oldest: int | None = None,
     ) -> None:
-        """The log's own writes (`is_own`) may use the reserve. `oldest` is the oldest segment to keep."""
+        """Write the records as one batch, preceded by an inventory if one is wanted or due.
+
+        `is_own` marks a write of the log itself, which may use the reserve. `oldest` is the oldest segment
+        that the inventory declares to be still needed."""
         self._refuse_if_poisoned()
         numbers = self._index.number_records(records)
         coded = [encode(record) for record in records]
