@@ -121,7 +121,7 @@ LEVELS: Final = (
         meta_keys=(NODE_PREFIX, PLACEMENT_PREFIX, SETTINGS_KEY, ACCESS_KEY),
         reserved=tuple(prefix for prefix, reservation in RESERVED.items() if reservation.level == 1),
     ),
-    # Also the fields of documents that `DocumentKind.levels_needed` names.
+    # Level 2 also introduces some fields of documents. `DocumentKind.levels_needed` lists them.
     Level(
         release="0.3.0",
         ops=commands.parts_of_level(2),
@@ -134,7 +134,7 @@ SUPPORTED: Final = len(LEVELS) - 1
 
 
 def release_for(level: int) -> str:
-    """Describes the releases that support `level`, for messages."""
+    """Return a phrase for error messages that names the releases which support `level`."""
     return f"release {LEVELS[level].release} or later" if level < len(LEVELS) else "a later release"
 
 

@@ -20,7 +20,8 @@ JOIN_S = 10.0
 """For this long after a start, the node is ready only if all its replicas know a leader, so that a rolling
 restart waits for it. A shard that is leaderless for longer no longer makes this node unready."""
 OLD_INTENT_S = 3.0
-"""Warn of transactions undecided for this long. Resolving one whose coordinator died takes just over 2 s."""
+"""The age from which an undecided transaction causes a warning. Resolving a transaction whose coordinator
+died takes just over 2 s."""
 DETAIL_CHARS_MAX = 500
 
 
@@ -88,8 +89,9 @@ class Health:
         return self._host.runtime.now() - self._node.hosting_since < JOIN_S
 
     def _leaders_known(self) -> Check:
-        """Fails if the node is cut off or knows no leader at all. Some leaderless shards are only a warning,
-        because a shard without a majority is unavailable through every node."""
+        """Return a check that fails if the node is cut off or none of its replicas knows a leader. During the
+        first `JOIN_S`, one leaderless shard makes it fail too. Later that is only a warning, because a shard
+        without a majority is unavailable through every node."""
         replicas = self._host.replicas
         leaderless = [replica.shard for replica in replicas.values() if replica.core.leader is None]
         if isolation := self._isolation():

@@ -94,7 +94,7 @@ class Boot:
         self.identity = identity
         """This seed's Paxos state as it is on disk. A change that is not durable yet is in `_wanted`."""
         self.refusal: NodeIdTaken | None = None
-        """Set when this node must not start. The caller then stops the node with this error."""
+        """The reason why this node must not start, or None. The caller stops the node with this error."""
         self._me = identity.node
         self._seeds = tuple(sorted(seeds))
         self._facts = as_text(facts)

@@ -135,7 +135,7 @@ def was_member(files: Files, path: str) -> bool:
 
 
 def refuse_removed(identity: DirectoryIdentity, path: str) -> None:
-    """Raises: DirectoryRefused, if the cluster has removed the node of this data directory."""
+    """Raise DirectoryRefused if the cluster has removed the node of this data directory."""
     if identity.stage == REMOVED:
         raise DirectoryRefused(
             f"node {identity.node} was removed from cluster {identity.cluster!r}; data directory {path} "

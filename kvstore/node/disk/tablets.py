@@ -260,7 +260,8 @@ def _is_known(key: Key, recovered: Recovered) -> bool:
 
 
 def _is_debris(key: Key | None, recovered: Recovered, missing: set[Key]) -> bool:
-    """Whether a tablet directory that the log does not mention can be removed."""
+    """Return whether a tablet directory that the log does not mention can be removed. `key` is the replica
+    that the directory's name refers to, or None if the name has another form."""
     if key is None:
         return True
     replica = recovered.replicas.get(key)

@@ -51,7 +51,7 @@ class Trim:
         self._record_count = 0
         self.settings = TrimSettings()
         self.release_memory = release_memory
-        """Returns freed memory to the operating system. It runs in a thread."""
+        """A function that returns freed memory to the operating system. It runs in a thread."""
 
     def start(self) -> None:
         self._host.runtime.call_later(self.settings.interval_s, self._round)

@@ -48,7 +48,7 @@ class _Home(msgspec.Struct):
     until: float = 0.0
     back_off_s: float = 0.0
     first_seen: dict[int, float] = {}
-    """When each revoked generation was first seen, see `REVOKER_S`."""
+    """The time at which each revoked generation was first seen. `REVOKER_S` counts from it."""
 
 
 class LeaseEnds:

@@ -56,12 +56,12 @@ ROWS: Final = 2_000
 OPS_MAX: Final = 500
 """The maximum number of decisions in one command."""
 NAMED_MAX: Final = 1_000
-"""Keys are looked up for at most this many torn transactions."""
+"""The maximum number of torn transactions whose keys are looked up for the report."""
 
 
 class RecoveryPlan(NamedTuple):
     losses: list[Loss]
-    """The meta shard comes first."""
+    """The shards that have lost their majority. The meta shard comes first, if it is among them."""
     unsettled: list[ShardId]
     """The shards that an earlier run has left closed."""
 

@@ -98,7 +98,8 @@ class Access:
         self._forget_callers()
 
     def _forget_callers(self) -> None:
-        """Rights follow from the users and roles, and from the prefixes that the feature level reserves."""
+        """Clear the cache of callers and notify `on_change`. Cached rights become stale when the users, the
+        roles or the reserved key prefixes change."""
         self.callers.clear()
         for callback in self.on_change:
             callback()
@@ -181,13 +182,13 @@ class Access:
         return found
 
     def authenticate_locally(self, credentials: Credentials) -> Caller:
-        """The caller according to the current copy. For requests that must not wait for a refresh, and for
-        checking a long-running request again."""
+        """Return the caller according to the current copy, without a refresh. This serves requests that must
+        not wait, and repeated checks of a long-running request."""
         found = self.caller(credentials, is_final=True)
         return Caller("", NOTHING, self._refuse) if found is None else found
 
     def _refuse(self, caller: Caller, grant: str) -> None:
-        """Raises: Unauthenticated, Denied. In the mode `observe` the refusal is only logged."""
+        """Log a refused request, and raise Unauthenticated or Denied. In the mode `observe`, only log it."""
         if caller.name:
             self.refusals.note(caller, grant)
             if not caller.is_observed:
@@ -265,7 +266,7 @@ class Access:
         return updated
 
     async def until_in_force(self) -> None:
-        """Wait until the other nodes enforce the latest change too."""
+        """Wait `IN_FORCE_S`, the time that connected nodes need to learn of the latest change."""
         await sleep(self._runtime, IN_FORCE_S)
 
     def check_peers(self) -> None:

@@ -1,7 +1,8 @@
-"""`kvctl auth reset`: an admin user is written into a stopped node's data directory when no token works.
+"""Adds an admin user for an operator who has no working token (`kvctl auth reset`).
 
-The node adds the user to the meta shard by an ordinary write once it runs and the cluster answers. This opens
-no security hole: write access to the data directory already gives access to all data.
+The command saves the user in a stopped node's data directory. Once the node runs and the cluster answers, the
+node adds the user to the meta shard by an ordinary write. This opens no security hole: write access to the
+data directory already gives access to all data.
 """
 
 from __future__ import annotations

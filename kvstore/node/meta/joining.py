@@ -94,7 +94,7 @@ def has_entered(files: Files, data: str) -> bool:
 
 
 def certificate_files(directory: str) -> dict[str, str]:
-    """Return a `tls` section's file names for a directory that holds the certificates of all nodes."""
+    """Return the file names for a `tls` section of cluster.yaml. `directory` holds the certificates."""
     return {
         "certificate": join(directory, "{node}.crt"),
         "key": join(directory, "{node}.key"),

@@ -27,11 +27,12 @@ log = logging.getLogger(__name__)
 CHECK_S: Final = 0.5
 """How often a leader checks for the next step and repeats `CreateReplica` messages, which may be lost."""
 HEARD_S: Final = 0.5
-"""A learner silent for longer is not keeping pace. A healthy learner answers several times in this period."""
+"""The longest silence of a learner that still counts as keeping pace. A healthy learner answers several times
+in this period."""
 NOTICED_S: Final = 5.0
 """How long a replica counts as damaged after its node has reported it so. The report repeats every second."""
 LEARNER_TIMEOUT_S: Final = 60.0
-"""A learner that is silent for this long, although its node is connected, is replaced."""
+"""The time after which a silent learner is replaced. Silence counts only while its node is connected."""
 HAND_OVER_S: Final = 5.0
 """Pause between a leaving leader's attempts to transfer leadership, because each attempt blocks writes."""
 ADDING_MAX: Final = 2

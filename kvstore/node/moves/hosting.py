@@ -90,7 +90,8 @@ class Hosting:
         self._host.write_down([created], then=lambda: self._created(RecoveredReplica(created=created)))
 
     def _created(self, replica: RecoveredReplica) -> None:
-        """Open the new replica. A new tablet cannot be damaged, so a failure is retried later."""
+        """Open the new replica. If that fails, try again later instead of quarantining it: a new tablet
+        cannot be damaged."""
         created = replica.created
         assert created is not None, "its creation is in the log"
         if self._host.is_stopped:

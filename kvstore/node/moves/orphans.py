@@ -31,7 +31,8 @@ log = logging.getLogger(__name__)
 
 ASK_S: Final = 1.0
 ASK_ALL_EVERY: Final = 10
-"""Every n-th membership question goes to all nodes, in case the shard has moved to unexpected nodes."""
+"""The number of rounds after which a replica asks all nodes instead of only its shard's nodes. The shard may
+have moved to nodes that the replica does not know of."""
 PROOF_S: Final = 5.0
 _NO_OP: Final = commands.encode(None, [])
 

@@ -22,12 +22,13 @@ class Move(msgspec.Struct, frozen=True):
     """The progress of one replica's move or rebuild."""
 
     source: NodeId | None = msgspec.field(name="from")
-    """Equal to `to` if a lost replica is rebuilt, or None if the shard gets an additional voter."""
+    """The node that the replica leaves. It equals `to` if a lost replica is rebuilt, and is None if the shard
+    gets an additional voter."""
     to: NodeId
     step: str
     """One of "waiting", "copying" and "catching up"."""
     copied_bytes: int | None = None
-    """Set only while a snapshot is being transferred."""
+    """The bytes of the snapshot that have arrived. None unless a snapshot is being transferred."""
     total_bytes: int | None = None
     left_ms: int | None = None
     """The estimated remaining time of the snapshot transfer, at its rate so far."""

@@ -90,5 +90,6 @@ class InLinks:
 
 
 def runs_twice(node: NodeId) -> str:
-    """The start of the refusal that a second process gets. That process matches on these exact words."""
+    """Return the first words of the refusal that a second process of `node` gets. That process recognises the
+    refusal by these exact words."""
     return f"node {node} runs twice"

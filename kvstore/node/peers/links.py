@@ -67,10 +67,10 @@ class LinkSettings(msgspec.Struct, frozen=True):
     retry_removed_s: float = 60.0
     """The longest back-off for removed nodes. If such a node connects to us, we dial it at once."""
     silence_s: float = 3.0
-    """A socket is closed if sent bytes stay unacknowledged for this long. A peer's process that has been
-    silent for this long may be replaced by a new process of the same node."""
+    """The time after which a socket is closed if sent bytes stay unacknowledged. It is also the time that a
+    peer's process must be silent before a new process of the same node may replace it."""
     log_again_s: float = 60.0
-    """The same warning about the same node is logged at most once in this time."""
+    """The minimum time between two identical warnings about the same node."""
 
 
 class LinkTls(NamedTuple):

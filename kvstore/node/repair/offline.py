@@ -51,7 +51,7 @@ class Examination(NamedTuple):
     """Why the replica was quarantined."""
     first: int
     last: int
-    """`first` and `last` are the range of the replica's entries in the log."""
+    """The index of the replica's last entry in the log. `first` is the index of its first."""
     applied: int | None
     """The applied index of the replica's tablet, or None if the tablet was not read."""
     objection: str | None
@@ -113,7 +113,7 @@ def _examine(
 
 
 def _check_log(recovered: Recovered, key: Key) -> None:
-    """Raises: Corrupt, if the replica may have lost data or may have been replaced."""
+    """Raise Corrupt if the replica may have lost data or may have been replaced."""
     replica = recovered.replicas[key]
     if any(shard == key[0] and incarnation > key[1] for shard, incarnation in recovered.replicas):
         raise Corrupt("a later incarnation has taken its place")

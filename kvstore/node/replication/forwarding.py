@@ -58,7 +58,7 @@ class Forward(msgspec.Struct):
     call: Call
     node: NodeId
     due: float
-    """When the request or its reply counts as lost."""
+    """The time at which the request or its reply counts as lost."""
     doubt_at: float
 
 

@@ -145,7 +145,8 @@ class ReadIndexes:
 
 
 def _index_with(replica: Replica, node: NodeId, message: IndexRequest | IndexReply) -> LogIndex | None:
-    """The read index, if the leading `replica` and the sender of `message` form a quorum in one term."""
+    """Return the read index if `replica`, the leader, and the sender of `message` form a quorum in one term.
+    Otherwise return None."""
     if message.replica is None or node_of(message.replica) != node:
         return None
     return replica.core.read_index_with(message.replica, message.term)

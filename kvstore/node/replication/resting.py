@@ -15,7 +15,7 @@ from kvstore.types import ShardId
 
 
 class Resting:
-    """Only the replicas in `awake` get ticks."""
+    """Tracks which replicas rest. Only the replicas in `awake` get ticks."""
 
     def __init__(self, replicas: Mapping[ShardId, Replica], ticks: Ticks, now: Callable[[], float]) -> None:
         self._replicas = replicas
@@ -31,7 +31,8 @@ class Resting:
         self.awake.pop(replica.shard, None)
 
     def wake(self, replica: Replica) -> None:
-        """Call this before passing a message or a call to the replica."""
+        """End the replica's rest, and give a follower the ticks that it has missed. Call this before passing
+        a message or a call to the replica."""
         since, replica.rests_since = replica.rests_since, None
         if since is None or self._replicas.get(replica.shard) is not replica:
             return

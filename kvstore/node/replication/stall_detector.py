@@ -15,6 +15,7 @@ class StallDetector:
         """The number of consecutive checks that found a write running."""
 
     def is_over(self, busy_s: float) -> bool:
-        """Check once. `busy_s` is how long the current write has been running, or 0 if there is none."""
+        """Count one check, and return whether the write is stuck. `busy_s` is how long the current write has
+        been running, or 0 if there is none."""
         self._checks = self._checks + 1 if busy_s > 0 else 0
         return busy_s > self._limit_s and self._checks >= self._checks_needed

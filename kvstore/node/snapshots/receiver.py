@@ -49,7 +49,8 @@ ChunkId = tuple[int, int]
 FREE_BYTES_MIN = 64 << 20
 """Disk space that must remain free after the snapshot has been fetched."""
 SYNC_EVERY_BYTES = 1 << 20
-"""Sync at this interval so that log syncs never have to wait behind one huge sync of the entire snapshot."""
+"""The number of bytes after which a file being fetched is synced. One huge sync at the end would delay the
+log's syncs."""
 
 
 class FetchProgress(NamedTuple):
@@ -57,7 +58,7 @@ class FetchProgress(NamedTuple):
     meta: SnapshotMeta
     bytes_done: int
     bytes_total: int
-    """0 until the manifest has arrived."""
+    """The size of the snapshot, or 0 until the manifest has arrived."""
     left_ms: int | None
     """The estimated remaining time at the rate so far, or None until a chunk has arrived."""
 

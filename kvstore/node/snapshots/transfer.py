@@ -20,7 +20,7 @@ REST_FACTOR: Final = 5.0
 REST_S_MAX: Final = 0.06
 """Upper limit of that spacing. With the default chunk size, a busy node still transfers about 4 MiB/s."""
 CALLS_PER_S_MIN: Final = 20.0
-"""Above this rate of calls a node counts as serving clients. Its own housekeeping stays below it."""
+"""The rate of calls from which a node counts as serving clients. Its own housekeeping stays below it."""
 SAMPLE_S: Final = 0.5
 
 
@@ -33,13 +33,13 @@ class SnapshotSettings(msgspec.Struct, frozen=True):
     retry_s: float = 1.0
     """Timeout after which a request is repeated. It doubles, up to three times, while nothing arrives."""
     stall_s: float = 30.0
-    """A fetch is abandoned after this long without progress."""
+    """The time without progress after which a fetch is abandoned."""
     keep_s: float = 120.0
-    """The sender drops a checkpoint after this long without a request for it."""
+    """The time without a request after which the sender drops a checkpoint."""
     kept_max: int = 8
     """Maximum number of checkpoints kept for sending. Each pins disk space and a part of the log."""
     damaged_max: int = 8
-    """A fetch is abandoned after this many chunks with a wrong checksum."""
+    """The number of chunks with a wrong checksum at which a fetch is abandoned."""
 
 
 class TransferPace:

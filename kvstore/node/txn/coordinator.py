@@ -53,7 +53,7 @@ from kvstore.types import ShardId
 NOT_AFTER_MS: Final = 10_000
 """A shard refuses a prepare that it applies more than this long, by its own clock, after the try began."""
 IN_ORDER_FROM: Final = 3
-"""From this try on, shards are prepared one after another."""
+"""The number of the first try that prepares the shards one after another instead of all at once."""
 BACK_OFF_S: Final = 0.004
 BACK_OFF_MAX_S: Final = 0.15
 PAUSED_POLL_S: Final = 0.03
@@ -65,8 +65,8 @@ FINISH_MAX: Final = 1000
 """The maximum number of transactions in one `Finish` op."""
 
 RESEND_S: Final = 1.0
-"""An unanswered prepare or decision is resent after this time, which doubles with each resend so that resends
-do not add to an overload."""
+"""The time after which an unanswered prepare or decision is resent. It doubles with each resend, so that
+resends do not add to an overload."""
 RESEND_PAUSE_S: Final = 0.05
 
 
@@ -139,7 +139,7 @@ class FailedTry(NamedTuple):
     """The client's request may have been committed, or may still be. Either a shard reported an earlier try
     of the request, or this try may have been committed and already forgotten by the shards."""
     error: KvError | None = None
-    """Set if another try would be pointless."""
+    """The error that makes another try pointless, or None."""
 
 
 class ShardReply(NamedTuple):
@@ -291,8 +291,8 @@ class Transactions:
         *,
         is_ordered: bool,
     ) -> dict[ShardId, ShardReply]:
-        """Returns the votes of the shards that were asked. With `is_ordered`, asking stops at the first
-        no."""
+        """Send the prepares, and return the votes of the shards that were asked. With `is_ordered`, ask the
+        shards one by one and stop at the first that neither votes yes nor reports an earlier try's result."""
         shards = plan.shards
         limits = [(int(shard), (self._router.clock_of(shard) or 0) + NOT_AFTER_MS) for shard in shards]
         txn_identity = None if identity is None else TxnIdentity.of(identity)
@@ -355,7 +355,8 @@ class Transactions:
                 await sleep(self._runtime, RESEND_PAUSE_S)
 
     def _earlier(self, plan: TxnPlan, votes: dict[ShardId, ShardReply]) -> CommittedTxn | FailedTry:
-        """Evaluates an aborted try. Returns the result of an earlier try if every shard reported one."""
+        """Evaluate an aborted try. Return the result of an earlier try if every shard reported one, and a
+        `FailedTry` otherwise."""
         is_doubtful = any(vote.has_state(EARLIER) or vote.has_state(IN_PROGRESS) for vote in votes.values())
         if all(vote.has_state(EARLIER) for vote in votes.values()) and len(votes) == len(plan.parts):
             results = {shard: TxnResult(*vote.status.detail) for shard, vote in votes.items()}

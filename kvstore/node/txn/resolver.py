@@ -35,14 +35,16 @@ LOOK_EVERY_S: Final = 0.25
 ASK_S: Final = 0.25
 FORCE_S: Final = 2.0
 ROUNDS: Final = 6
-"""A live coordinator gets this many times the duration of a round of asking before the resolver steps in."""
+"""The time that a coordinator gets before the resolver steps in, as a multiple of the measured duration of a
+round of asking. The result is kept between `ASK_S` and `FORCE_S`."""
 ROUND_DECAY: Final = 0.9
 """Every `LOOK_EVERY_S`, the measured duration of a round shrinks by this factor, so that old peaks fade."""
 AGAIN_S_MAX: Final = 3.0
 LATER: Final = 2
 """A transaction's second shard waits twice as long as its first before asking, all others three times."""
 REMIND_S: Final = 3.0
-"""A committed transaction that is still pending after this time has probably lost its coordinator."""
+"""The age at which the resolver resends the commit of a pending transaction. Its coordinator is probably
+lost."""
 DEADLINE_S: Final = 2.0
 AT_ONCE_MAX: Final = 64
 """The maximum number of transactions that one node resolves at a time."""

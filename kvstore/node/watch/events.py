@@ -1,4 +1,4 @@
-"""A change as watches receive it, and the two interfaces by which a port sends changes to its caller."""
+"""A change as watches receive it, and the two interfaces by which a watch sends changes to its client."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Event(msgspec.Struct, eq=False):
     shard: ShardId
     revision: int
     kind: int
-    """As in `ChangeRow`: a put, a delete or an expiry."""
+    """The kind of change, with the codes of `ChangeRow`: a put, a delete or an expiry."""
     key: bytes
     item: Item | None
     """The version that was written, or None for a deletion."""
@@ -37,7 +37,7 @@ class Encoding(Protocol):
     def change(self, event: Event, position: str) -> bytes: ...
 
     def notice(self, kind: str, position: str, **fields: Any) -> bytes:
-        """`kind` is `start`, `progress`, `compacted` or `end`."""
+        """Encode a line that is not a change. `kind` is `start`, `progress`, `compacted` or `end`."""
 
     def error(self, error: KvError, position: str) -> bytes: ...
 
@@ -47,7 +47,7 @@ class Stream(Protocol):
     def is_open(self) -> bool: ...
 
     def write(self, piece: bytes) -> bool:
-        """Returns False if the buffer is full or the caller has disconnected."""
+        """Send `piece`. Return False if the buffer is now full or the client has disconnected."""
 
     def on_drain(self, callback: Callable[[], None]) -> None:
         """Call back once, when writing may continue or the caller has disconnected."""

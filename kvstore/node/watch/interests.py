@@ -12,7 +12,8 @@ if TYPE_CHECKING:
     from kvstore.node.watch.watcher import Subscription
 
 FILTERED_MAX: Final = 64
-"""Up to this many keys and prefixes are sent with a read of the change log, so that the shard filters it."""
+"""The maximum number of keys and prefixes that are sent as a filter with a read of the change log. With more,
+the read is unfiltered."""
 
 
 class Interest(msgspec.Struct, frozen=True):

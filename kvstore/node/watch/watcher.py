@@ -45,7 +45,7 @@ class Subscription:
         self.watcher = watcher
         self.feed = feed
         self.at = at
-        """Changes before this position are not delivered. It may lag behind the cursor; see `position`."""
+        """The position before which no change is delivered. It may lag behind the cursor; see `position`."""
         self.is_live = False
         self.cursor: LogCursor | None = None
         """The cursor that this subscription follows, or None while it is paused or waits for a replay."""
@@ -109,7 +109,7 @@ class Watcher:
         self.credentials: tuple[str | None, str, str] = (None, "", "")
         """The client's credentials, kept to authorize the watch again when users or roles change."""
         self.hidden: tuple[bytes, ...] = ()
-        """Changes of keys with these prefixes are not sent to the client."""
+        """The prefixes of keys whose changes are not sent to the client."""
         self.bucket = 0
         self.is_paused = False
         self.is_closed = False
