@@ -61,7 +61,7 @@ class CachedOperation(Operation[T]):
 
 
 def get(cache: str, key: str | bytes) -> Operation[bytes | None]:
-    """The result is the entry's value, or None if there is no entry."""
+    """Build a get, whose result is the entry's value, or None if there is no entry."""
     return CachedOperation(cache, "get", key, {})
 
 
@@ -79,5 +79,5 @@ def put(
 
 
 def delete(cache: str, key: str | bytes) -> Operation[bool]:
-    """The result is whether the entry existed."""
+    """Build a delete, whose result is whether the entry existed."""
     return CachedOperation(cache, "delete", key, {})

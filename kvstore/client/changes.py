@@ -38,7 +38,7 @@ class Put:
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """A key was deleted by a request."""
+    """A key was deleted by a request, or because its lease was revoked."""
 
     key: bytes
     revision: int
@@ -48,7 +48,7 @@ class Delete:
 
 @dataclass(frozen=True, slots=True)
 class Expire:
-    """A key's time to live ran out, or its lease ended."""
+    """A key was deleted because its time to live ran out or its lease expired."""
 
     key: bytes
     revision: int

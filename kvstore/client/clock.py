@@ -5,7 +5,8 @@ from __future__ import annotations
 import time
 
 _BOOT_CLOCK = getattr(time, "CLOCK_BOOTTIME", None)
-"""Linux only. Elsewhere, a machine that resumes from sleep may briefly believe that it still holds a lock."""
+"""The id of a clock that counts suspended time; None except on Linux. Without it, a machine that resumes from
+sleep may briefly believe that it still holds a lock."""
 
 
 def claim_s() -> float:

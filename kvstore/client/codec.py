@@ -64,7 +64,7 @@ def query(path: str, **parameters: str | bytes | int | None) -> str:
 
 
 def milliseconds(seconds: float) -> str:
-    """Format a duration for a parameter or header, never rounding a positive one to nothing."""
+    """Format a duration for a parameter or header, in whole milliseconds and at least `1ms`."""
     return f"{max(1, int(seconds * 1000))}ms"
 
 
@@ -105,7 +105,8 @@ def integer(fields: Mapping[str, Any], name: str) -> int:
 
 
 def octets(fields: Mapping[str, Any], name: str) -> bytes:
-    """Return a key or value: bytes, UTF-8 text, or base64 under the name with `_b64`. Absent is empty."""
+    """Return the key or value in field `name` as bytes. The field holds bytes or text, or there is base64 in
+    the field `name` + `_b64`. If both fields are absent, the result is empty."""
     found = fields.get(name)
     if isinstance(found, bytes):
         return found
@@ -123,8 +124,8 @@ def octets(fields: Mapping[str, Any], name: str) -> bytes:
 
 
 def item(fields: Mapping[str, Any], key: bytes | None = None, *, content_type: str | None = None) -> Item:
-    """Build an Item from an item of a scan, a result of a batch, or a `prev`, which has no key of its own.
-    `content_type` is the default for an item without one."""
+    """Build an Item from its fields in a scan, a batch result or a `prev`. Pass `key` if the fields have
+    none. `content_type` is used if the fields have none."""
     ttl_ms = fields.get("ttl_ms")
     return Item(
         octets(fields, "key") if key is None else key,

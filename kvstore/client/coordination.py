@@ -1,13 +1,13 @@
-"""The requests and plans of leases, locks and elections. Pure: times and clocks are arguments.
+"""The requests and plans of leases, locks and elections. This module does no I/O: callers pass in the clock.
 
 A plan is a generator that yields I/O requests (effects) for a driver to perform; see `client/plan.py`. A
 fence is a number that increases with each new holder of a lock.
 
-All three are claims that expire unless they are renewed. The store decides by its own clock, so the client is
-conservative: it counts the TTL from the moment at which it *sent* the claim or its last successful renewal. A
-process that was suspended therefore knows on resuming that its claim may have expired. Work that is already
-in progress at that moment is stopped only by the fence: the protected resource must reject a fence lower than
-one it has seen.
+Leases, locks and leaderships are *claims*: they expire unless they are renewed. The store decides that by its
+own clock, so the client is conservative. It counts the TTL from the moment at which it *sent* the claim or
+its last successful renewal. A process that was suspended therefore knows on resuming that its claim may have
+expired. Work that is already in progress at that moment is stopped only by the fence: the protected resource
+must reject a fence lower than one it has seen.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
 
 RENEWALS_PER_TTL = 3
-"""A claim is renewed after a third of its TTL, so two renewals in a row may fail."""
+"""A claim is renewed after a third of its TTL, which leaves time to try again if a renewal fails."""
 RENEWAL_S_MIN = 0.02
 WAIT_S_MAX = 300.0
 """How long one request waits in a queue. A caller that waits longer rejoins at the end of the queue."""
@@ -156,7 +156,7 @@ class ClaimQueue(NamedTuple):
     value: bytes | None
     """The value that the leader of an election publishes; None for a lock."""
     what: str
-    """"lock" or "leadership of": the words before the name in the message of LockLost."""
+    """The words before the name in the message of LockLost: either "lock" or "leadership of"."""
 
     @classmethod
     def lock(cls, name: str | bytes) -> ClaimQueue:

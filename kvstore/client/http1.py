@@ -13,7 +13,7 @@ _WITHOUT_BODY = (204, 304)
 
 
 def encode(request: Request, address: str, token: str | None = None) -> bytes:
-    """Raises ValueError if a header contains a line break."""
+    """Return the bytes of a request. Raises ValueError if a header contains a line break."""
     lines = [f"{request.method} {request.target} HTTP/1.1", f"Host: {address}"]
     if token is not None:
         lines.append(f"Authorization: Bearer {token}")

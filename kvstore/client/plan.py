@@ -54,19 +54,21 @@ Plan = Generator[Send | Sleep, Event, T]
 BACKOFF_S_MIN = 0.05
 BACKOFF_S_MAX = 1.0
 ATTEMPT_S_MIN = 1.0
-"""The timeout of the first two attempts; it doubles with each further timeout. It must be well above a busy
-node's worst latency, because an attempt that is abandoned too early doubles the work."""
+"""The timeout of an attempt until two attempts have timed out; it then doubles with each timeout. It must be
+well above a busy node's worst latency, because an attempt that is abandoned too early doubles the work."""
 LAST_ATTEMPT_S_MIN = 0.01
 """No attempt is made with less time than this."""
 FAIR_ATTEMPT_S = 0.1
-"""A write that has certainly not been applied is retried only if this much time is left (at most a quarter of
-the call's timeout). A hurried attempt could time out, turning a certain failure into an unknown outcome."""
+"""The time that must be left to retry a write that has certainly not been applied. If a quarter of the call's
+timeout is less, that is enough. A hurried attempt could time out, which would turn a certain failure into an
+unknown outcome."""
 SERVED_S_MAX = 600.0
 """The longest that a node works on a request (`KV-Timeout`)."""
 ANSWER_SHARE = 0.9
 """The share of an attempt's timeout that the server may use, so that its error arrives before we give up."""
 WAIT_ANSWER_S = 5.0
-"""How far the `KV-Timeout` of a long poll must exceed its wait for the server to wait in full."""
+"""The margin by which the `KV-Timeout` of a long poll exceeds its wait. With less, the server would cut the
+wait short."""
 CONTACT_S_MIN = 0.9
 """If an attempt lasts longer than this before it fails, assume that a live node was serving the long poll."""
 REFRESH_S_MAX = 1.0
@@ -238,7 +240,7 @@ class _Execution(Generic[T]):
         self.deadline = start.now + timeout_s
         self.wait_until = start.now + call.wait_s
         self.contact_at = start.now
-        """When a node was last known to be working on the call."""
+        """The time at which a node was last known to be working on the call."""
         self.timeout_count = 0
         self.round_count = 0
         self.refusal_count = 0
@@ -250,7 +252,7 @@ class _Execution(Generic[T]):
         """The outcome of the last attempt at each node, for the error message."""
         self.last_error: KvError | None = None
         self.attempt = 0
-        """How often the current identity has been sent."""
+        """The number of attempts that were sent with the current identity."""
         self.is_maybe_applied = False
         self.partial: T | None = None
         self.shard: int | None = None
@@ -368,7 +370,7 @@ class _Execution(Generic[T]):
     # After an attempt.
 
     def settle(self, address: str, event: Event) -> T:
-        """Return the result, raise the call's error, or raise _Again with the pause before the next."""
+        """Evaluate an attempt: return the call's result, raise its final error, or raise _Again to retry."""
         reply = event.reply
         if reply is None:
             assert event.failure is not None

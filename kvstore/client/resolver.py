@@ -49,5 +49,5 @@ class _LookUp:
             self.answer.set_result(found)
 
     def is_old(self) -> bool:
-        """A failed look-up counts as old immediately."""
+        """Whether the look-up must be repeated: it has failed, or its result is older than `AGE_S_MAX`."""
         return self.answer.done() and time.monotonic() - self._done_at > AGE_S_MAX

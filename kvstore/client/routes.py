@@ -1,7 +1,7 @@
 """The client's cached view of the cluster: shard ranges, leaders, addresses, and recently failed nodes.
 
 A route is only a hint. Any node serves any request, so a wrong or missing route costs a hop, never an error.
-Pure: times are arguments.
+This module does no I/O and reads no clock: callers pass the current time as `now`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ FETCH_GAP_S_MIN = 0.2
 SUSPECT_S_MIN = 0.5
 SUSPECT_S_MAX = 30.0
 CLOCK_AGE_S_MAX = 60.0
-"""A reading of a shard's clock that is older than this is not sent with writes (`KV-Since`), because the
+"""The maximum age of a shard clock reading that is sent with writes (`KV-Since`). With an older one, the
 store might reject the write as a retry that comes too late."""
 
 

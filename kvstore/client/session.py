@@ -1,10 +1,11 @@
 """The identities of a client's writes: a session and a sequence number, by which a retry is applied once.
 
-The store keeps the result of each write until the client acknowledges it: every write carries the lowest
-sequence number that is still open (`KV-Acked-Below`). The open sequence numbers of a session must lie within
-a window. If a stuck write would block the window, the client starts a new session instead of waiting.
+The store keeps the result of each write until the client acknowledges it. To do that, every write carries the
+lowest sequence number that is still unfinished (`KV-Acked-Below`). The unfinished numbers of a session must
+lie within a window. If a stuck write would block the window, the client starts a new session instead of
+waiting.
 
-Pure: the caller supplies the random session names.
+This module does no I/O and draws no random numbers: the caller supplies the session names.
 """
 
 from __future__ import annotations
@@ -66,8 +67,8 @@ class Ticket:
 
     @property
     def acked_below(self) -> int:
-        """Read for each attempt, because other writes may have finished. It never exceeds this write's
-        sequence."""
+        """The session's lowest unfinished sequence number, which is at most this write's. Read it anew for
+        each attempt, because other writes may have finished."""
         return self._session.acked_below
 
     def note_answer(self, address: str, shard: int) -> None:

@@ -88,7 +88,7 @@ class _Value:
 
 class When:
     """Builds compares, like `when("a").revision.eq(7)`; also `.version`, `.create_revision` and `.value`. A
-    missing key has revision and version 0, and of the compares of its value only `ne` holds."""
+    missing key has revision and version 0. Its value is unequal to everything, so only `.value.ne` holds."""
 
     def __init__(self, key: str | bytes) -> None:
         self._key = codec.key_bytes(key)
@@ -263,8 +263,8 @@ class Runs:
         self._begun_at = now
 
     def check_refusal(self, error: NotApplied, now: float) -> None:
-        """Handle a run that failed with `error`. If it only ran out of time because earlier runs had
-        conflicts, raise the last Conflict instead."""
+        """Raise the last Conflict in place of `error`, if this run only ran out of time because earlier runs
+        had conflicts. Otherwise do nothing."""
         if self._conflict is not None and error.retryable and now >= self.deadline - LAST_ATTEMPT_S_MIN:
             raise self._conflict from error
 

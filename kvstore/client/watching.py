@@ -143,7 +143,7 @@ class _Follower:
         self.must_list = options.has_snapshot
         self.must_learn = True
         self.contact_at = start.now
-        """When a node last delivered a listing, a change or a Progress."""
+        """The time at which a node last delivered a listing, a change or a Progress."""
         self.opened_at = start.now
         self.round_count = 0
         self.avoid: set[str] = set()

@@ -113,7 +113,8 @@ class Coalescer(forks.PerProcess):
         loop = asyncio.get_running_loop()
         group = self._lanes.answered(shared, shard, loop.time())
         if group is not None:
-            # The callers that this response wakes run in the next iteration. Let their new calls join.
+            # Send the group two loop iterations from now. The callers that this response wakes run in the
+            # next one, so their new calls can still join.
             loop.call_soon(loop.call_soon, self._leave, shared.lane.key, group)
 
     def _leave(self, lane_key: LaneKey, group: _TimedGroup) -> None:

@@ -55,7 +55,8 @@ class Driver(BaseDriver):
 
     def _on_fork(self) -> None:
         parents = self.connections
-        # Keep the parent's objects alive: their finalizers would remove sockets from the shared selector.
+        # Keep the parent's objects alive. Their finalizers would remove sockets from the selector that this
+        # child shares with its parent.
         self._inherited += (parents, self._loop, self._background)
         self._reset()
         self.connections.is_closed = parents.is_closed

@@ -254,8 +254,8 @@ class _Connection(asyncio.Protocol):
             self._transport.write(encoded)
 
     async def wait(self, what: _Until, until: float) -> Failure | None:
-        """Wait for the given part of the response. A timeout or cancellation closes the connection, except
-        while a stream is read (`SOME`)."""
+        """Wait until the part `what` of the response has arrived, or until the loop time `until`. Return None
+        on success. A timeout or cancellation closes the connection, unless `what` is `SOME` (a stream)."""
         begun_at, is_there = self._loop.time(), self._is_there(what)
         if not is_there and self._failure is None:
             self._awaited, self._waiter = what, self._loop.create_future()

@@ -1,6 +1,7 @@
 """Base classes of the objects that represent a lease (`Lease`) or a held lock or leadership (`Held`).
 
-`Client` and `AsyncClient` each subclass them, to renew in a thread or in a task. %K
+`Client` and `AsyncClient` each subclass them, to renew in a thread or in a task. A claim is a lease, lock or
+leadership that the client holds, and that expires unless it is renewed.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The base class of the drivers, which perform the I/O of `Client` and of `AsyncClient`.
 
-%P
+A plan is a generator that yields I/O requests, called effects; see `client/plan.py`.
 """
 
 from __future__ import annotations

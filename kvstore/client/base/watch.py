@@ -46,7 +46,7 @@ class BaseWatch(Generic[Stream]):
         self._effect: Effect | None = None
         """The effect that the plan is waiting for."""
         self._until = 0.0
-        """When that effect times out, if it is a Receive or a Sleep."""
+        """The time at which that effect times out, if it is a Receive or a Sleep."""
         self._ready: deque[Change] = deque()
         self._is_begun = False
         self.pos: str | None = terms.from_pos
@@ -68,7 +68,8 @@ class BaseWatch(Generic[Stream]):
             self._ready.extend(effect.changes)
 
     def _drop_progress(self) -> None:
-        """Note the position of leading Progress changes, and skip them unless the caller asked for them."""
+        """Remove the Progress changes at the front of the queue, and update `pos` from them. If the caller
+        asked for Progress changes, the first one stays in the queue."""
         while self._ready and isinstance(self._ready[0], Progress):
             self._is_begun = True
             self.pos = self._ready[0].pos

@@ -24,8 +24,8 @@ LEAVE_S_MAX = 2.5
 
 
 class Renewer(BaseRenewer[threading.Event]):
-    """Renews and releases a claim in a separate thread. The claim is thus released even if the block's thread
-    is interrupted while it leaves the block, for example by a second Ctrl-C."""
+    """Renews and releases a claim in a separate thread. So the release happens even if the user's thread is
+    interrupted on its way out of the `with` block, for example by a second Ctrl-C."""
 
     _driver: Driver
     _flag_type = threading.Event

@@ -215,8 +215,8 @@ class _Connection:
 
     @property
     def is_readable(self) -> bool:
-        """A readable idle connection was closed by the server or has unsolicited data, so it cannot be
-        reused."""
+        """Whether the socket has data or was closed by the server. If an idle connection is readable, it
+        cannot be reused."""
         if not hasattr(select, "poll"):  # Windows, where `select` accepts any descriptor
             return bool(select.select([self._socket], [], [], 0)[0])
         poll = select.poll()
