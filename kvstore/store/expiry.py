@@ -1,14 +1,11 @@
 """Applies the EXPIRE op, which handles a limited number of due deadlines.
 
-A tablet is the database of one replica.
+An EXPIRE op names the term of the leader that proposed it, and does nothing in an entry of another term
+(pitfall 3 in docs/pitfalls.md). What is due depends only on the entry's clock and on the replica's data. So a
+lease that was renewed after the proposal survives.
 
-An EXPIRE op names the term of the leader that proposed it and does nothing in an entry of another term
-(pitfall 3 in docs/pitfalls.md). Only the entry's clock and the tablet determine what is due, so a lease that
-was renewed after
-the proposal survives.
-
-The handler of a deadline must remove it or replace it with a later one. If a transaction holds the subject,
-the handler returns False and the deadline stays.
+The handler of a deadline must remove it or replace it with a later one. If a transaction has locked the key
+that would expire, the handler returns False and the deadline stays.
 """
 
 from __future__ import annotations

@@ -47,7 +47,6 @@ LOOK_MS_MIN: Final = 60_000
 LOOKED_AT: Final = 8 * CANDIDATES
 """The number of counters that one eviction examines."""
 VERDICT_FIELDS: Final = 6
-"""The number of fields of a `CounterVerdict`."""
 
 _DUE_BYTES: Final = 8
 

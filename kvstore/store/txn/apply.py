@@ -4,10 +4,10 @@ A transaction within one shard is a single `Txn` op. Across shards, each shard g
 its keys and votes, and then a `Decide`. Once every shard has voted yes, the votes alone determine the
 decision (`decision_of`), so every node that sees them decides alike. A single no aborts the transaction.
 
-A no must be final. A shard refuses a prepare after its `not_after`, a deadline in the shard clock, and stores
-the no until then (pitfall 33 in docs/pitfalls.md). So a transaction id must never be used with two values of
-`not_after`. A
-retried request is a new transaction, and learns the outcome of earlier tries from its session.
+A no must be final. Each prepare has a `not_after`, a deadline in the shard clock. A shard stores its no until
+then, and refuses every prepare afterwards (pitfall 33 in docs/pitfalls.md). So a transaction id must never be
+used with two values of `not_after`. A retried request is a new transaction, and learns the outcome of earlier
+tries from its session.
 
 Apply never waits. A prepare that meets a lock votes no, or returns LOCKED if it has `waits` set.
 """
