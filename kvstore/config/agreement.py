@@ -10,8 +10,8 @@ from kvstore.config.settings import SINGLE_VALUES, Config
 
 
 def agreed_facts(config: Config) -> dict[str, Any]:
-    """The settings that all seeds must share, by path: the members, the placement of shards, and every
-    setting on which a replicated decision or a guarantee to another node depends.
+    """Return the settings that all seeds must share, by path. These are the members, the placement of shards,
+    and every setting on which a replicated decision or a guarantee to another node depends.
 
     Addresses are left out, because each node announces its own and they may change."""
     facts: dict[str, Any] = {name: getattr(config, name) for name in SINGLE_VALUES}
@@ -34,5 +34,6 @@ def as_text(facts: Mapping[str, Any]) -> dict[str, str]:
 
 
 def config_hash(config: Config) -> bytes:
-    """A 16-byte hash of `agreed_facts`. Nodes of different releases compare it, so it must not change."""
+    """Return a 16-byte hash of `agreed_facts`. Nodes of different releases compare it, so the way it is
+    computed must never change."""
     return hashlib.sha256(msgspec.json.encode(agreed_facts(config), order="deterministic")).digest()[:16]

@@ -11,8 +11,8 @@ RING_POINTS_MAX = 20_000
 
 
 def contradictions(config: Config, *, is_founded: bool = False) -> Iterator[tuple[str, str]]:
-    """Yield the path and the problem of each contradiction. Once the cluster `is_founded`, `replication` has
-    no effect and `nodes` need not list all nodes."""
+    """Yield the path and the problem of each contradiction. Pass `is_founded` if the cluster already exists.
+    `replication` is then not checked, because it has no effect any more and `nodes` may be incomplete."""
     yield from _contradictions_of_nodes(config)
     if not is_founded and config.replication % 2 == 0:
         yield "replication", f"expected an odd number, found {config.replication}: an even one only adds cost"

@@ -241,12 +241,13 @@ class Config(SettingsGroup, frozen=True):
     """Warnings about environment variables that look like settings but have no effect."""
 
     def origin(self, path: str) -> str:
-        """A suffix for errors about the value at `path`, which names the variable that set it, if any."""
+        """Return " (set by VARIABLE)" if an environment variable set the value at `path`, else an empty
+        string. Error messages append it."""
         variable = self.variables.get(path)
         return f" (set by {variable})" if variable else ""
 
     def node(self, node: str) -> NodeConfig:
-        """Raises `ConfigError` if no seed has this id."""
+        """Return the seed with this id. Raises `ConfigError` if there is none."""
         for each in self.nodes:
             if each.id == node:
                 return each

@@ -29,7 +29,8 @@ class Expected(Enum):
 
 
 Schema = Expected | Mapping[str, "Schema"]
-"""A mapping has the schema of each field, with `*` for all others. A list has the schema of its elements."""
+"""The kinds of value that a file's positions expect. For a YAML mapping, it maps each field to its schema,
+and `*` to the schema of all other fields. For a list, it is the schema of the elements."""
 
 _LEADING_ZERO: Final = re.compile(r"[-+]?0[0-9_]+")
 _THOUSANDS: Final = re.compile(r"-?[1-9][0-9]{0,2}(_[0-9]{3})+")
