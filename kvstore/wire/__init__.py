@@ -1,1 +1,1 @@
-"""The encodings used between nodes, and between clients and nodes. Pure, no I/O."""
+"""The encodings used between nodes, and between clients and nodes. This package does no I/O."""

@@ -207,7 +207,8 @@ def choice_of(query: Query, name: str, choices: Collection[str], default: str) -
 
 
 def integer(text: str, where: str, low: int, high: int) -> int:
-    """A plain decimal integer within [low, high]; no spaces, underscores or other scripts' digits."""
+    """Parse a decimal integer within [low, high]. Unlike `int`, refuse spaces, underscores and non-ASCII
+    digits. `where` names the part of the request in errors."""
     digits = text.removeprefix("-")
     if digits.isascii() and digits.isdigit() and len(digits) <= 19:
         number = int(text)
@@ -220,7 +221,7 @@ def integer(text: str, where: str, low: int, high: int) -> int:
 
 
 def etags(value: str, where: str) -> list[tuple[bool, str]] | None:
-    """(is_weak, opaque tag) of each tag of a condition header; None stands for `*`."""
+    """Parse an If-Match or If-None-Match header into (is_weak, tag) pairs. Return None for `*`."""
     if value.strip() == "*":
         return None
     found = [(bool(weak), tag) for weak, tag in _ETAG.findall(value)]
@@ -245,13 +246,15 @@ def revision_of_if_match(value: str) -> int | None:
 
 
 def require_absent(value: str) -> None:
-    """The only If-None-Match a write may carry is `*`: create, never replace."""
+    """Raise InvalidArgument unless a write's If-None-Match is `*`, which means "only if the key is
+    absent"."""
     if etags(value, "If-None-Match") is not None:
         raise InvalidArgument("If-None-Match on a write must be *; to compare revisions use If-Match")
 
 
 def matches_etag(value: str, revision: int, where: str, *, weakly: bool) -> bool:
-    """Whether a condition header of a read names `revision` (RFC 9110 8.8.3.2)."""
+    """Whether the If-Match or If-None-Match `value` names `revision` (RFC 9110 8.8.3.2). Weak tags count only
+    with `weakly`. `where` is the header's name, for errors."""
     tags = etags(value, where)
     if tags is None:
         return True
@@ -260,7 +263,7 @@ def matches_etag(value: str, revision: int, where: str, *, weakly: bool) -> bool
 
 
 def revision_to_wait_on(headers: HeaderLines) -> int | None:
-    """The revision that a long poll names in If-None-Match, 0 for an absent key; None stands for `*`."""
+    """Return the revision in a long poll's If-None-Match: 0 for an absent key, and None for `*`."""
     value = all_lines(headers, "If-None-Match")
     if not value:
         raise InvalidArgument(
@@ -323,7 +326,8 @@ def wants(headers: HeaderLines, offered: str, usual: str) -> bool:
 
 
 def _prefers(accept: str, offered: Collection[str], usual: str) -> bool:
-    """RFC 9110 12.5.1. A wildcard like `*/*` counts only for the default type `usual`."""
+    """Whether `accept` gives one of the `offered` types at least the weight of the default type `usual` (RFC
+    9110 12.5.1). A wildcard like `*/*` counts only for `usual`."""
     weights: dict[str, float] = {}
     for part in accept.lower().split(","):
         media, *parameters = (each.strip() for each in part.split(";"))

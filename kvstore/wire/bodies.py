@@ -207,7 +207,8 @@ def plain_puts(headers: HeaderLookup, body: bytes) -> list[PlainPut]:
 
 
 def bytes_of(plain: Any, encoded: Any, name: str, where: str) -> bytes:
-    """The bytes given as `name` or as `name_b64`, of which there must be exactly one."""
+    """Return the bytes of a key or value. `plain` is the field `name`, and `encoded` is its base64 variant;
+    exactly one of them must be given. `where` is the path of their object, for errors."""
     if encoded is None:
         if type(plain) is bytes:
             return plain

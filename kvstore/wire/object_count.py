@@ -14,7 +14,7 @@ from kvstore.wire.bodies import is_msgpack
 
 
 def check_objects(headers: HeaderLookup, body: bytes, count_max: int) -> None:
-    """Raises: TooLarge."""
+    """Raise TooLarge if the body has more than `count_max` lists and objects."""
     if len(body) <= count_max:
         return
     has_more = _has_more_packed if is_msgpack(headers) else _has_more_json
