@@ -49,8 +49,8 @@ HOME_PREFIX: Final = b"_leases/"
 """Prefixed to a lease id to find its home shard. No key with this prefix is stored."""
 HORIZON_MS: Final = 10_000
 ATTACHMENTS_MAX: Final = 20
-"""How often a put with a lease is tried. A put that is refused for an outdated deadline or generation is
-tried again with fresh values, so more than two tries are rare."""
+"""The maximum number of tries of a put with a lease. A put that is refused for an outdated deadline or
+generation is tried again with fresh values, so more than two tries are rare."""
 RENEWALS_PER_COMMAND: Final = 2_000
 SLICE: Final = 100
 """Keys per shard that the revoke request deletes. The rest are deleted in the background."""

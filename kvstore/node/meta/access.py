@@ -113,8 +113,9 @@ class Access:
     # ---- authentication --------------------------------------------------------------------------
 
     def caller(self, credentials: Credentials, *, is_final: bool = False) -> Caller | None:
-        """The caller with these credentials, or None if this node's copy of the users must be refreshed
-        first. With `is_final`, unknown credentials give an anonymous caller instead of None."""
+        """Return the caller with these credentials, or None if this node's copy of the users must be
+        refreshed first. With `is_final`, unknown credentials give an anonymous caller, and None means that
+        the node has no copy yet."""
         if self.is_open:
             return UNRESTRICTED
         known = self.callers.get(credentials)

@@ -341,7 +341,8 @@ class PeerLinks:
                 continue
 
     async def _dial(self, link: OutLink, address: str) -> bool:
-        """Connect, and keep the link until it breaks. True if the handshake succeeded."""
+        """Connect, and keep the link until it breaks. Return True if the handshake succeeded and the link
+        later ended without an error."""
         settings = self._settings
         ws: aiohttp.ClientWebSocketResponse | None = None
         try:
@@ -373,7 +374,8 @@ class PeerLinks:
                 await _close(ws)
 
     def _note_problem(self, link: OutLink, reason: str) -> None:
-        """Record and log why a link failed. A removed node is expected to be unreachable."""
+        """Record and log why a link failed. Do nothing for a removed node, which is expected to be
+        unreachable."""
         if not self._handshake.is_removed(link.node):
             self.problems[link.node] = reason
             self._warn(link.node, reason)

@@ -183,7 +183,8 @@ class ForwardReceiver:
         self._accept = accept
         self._now = host.runtime.now
         self._seen: OrderedDict[tuple[NodeId, int], None] = OrderedDict()
-        """Senders and ids of recent writes. Ordered, because evicting a plain dict's oldest key gets slow."""
+        """The senders and ids of recent writes, oldest first. It is an OrderedDict because removing a plain
+        dict's oldest key gets slow."""
         host.register({peer.ForwardWrite: self._on_write, peer.ForwardRead: self._on_read})
         host.register({peer.ForwardWait: self._on_wait})
 

@@ -24,9 +24,11 @@ from kvstore.types import LogIndex, NodeId, node_of
 from kvstore.wire.peer import IndexReply, IndexRequest
 
 RETRY_S = 0.25
-"""A follower repeats an unanswered request after this time, with the same id, and accepts the answer to any
-attempt. That is safe, because every attempt is sent after the reads arrived. Accepting only the latest would
-starve reads on a link slower than this."""
+"""The time after which a follower repeats an unanswered request, and a leader falls back to a Raft round.
+
+The follower reuses the id and accepts the answer to any attempt. That is safe, because every attempt is sent
+after the reads arrived. Accepting only the latest would starve reads on a link slower than this.
+"""
 
 NO_INDEX = LogIndex(0)
 

@@ -41,7 +41,8 @@ ROUND_DECAY: Final = 0.9
 """Every `LOOK_EVERY_S`, the measured duration of a round shrinks by this factor, so that old peaks fade."""
 AGAIN_S_MAX: Final = 3.0
 LATER: Final = 2
-"""A transaction's second shard waits twice as long as its first before asking, all others three times."""
+"""The highest position among a transaction's shards that lengthens the wait before asking. The second shard
+(position 1) waits twice as long as the first, and all later ones three times as long."""
 REMIND_S: Final = 3.0
 """The age at which the resolver resends the commit of a pending transaction. Its coordinator is probably
 lost."""
