@@ -24,7 +24,7 @@ class ObservedShard(msgspec.Struct, frozen=True):
 
     leader: NodeId
     voters: tuple[NodeId, ...]
-    """During a membership change, both the old and the new voters."""
+    """The nodes with a voter. During a membership change these are both the old and the new voters."""
     learners: tuple[NodeId, ...]
     live: frozenset[NodeId]
     """The voters whose node answers and whose replica is neither missing nor quarantined."""
@@ -52,8 +52,10 @@ class BalancerSteps(msgspec.Struct, frozen=True):
 
 
 def starting_map(observed: Observation) -> Placement:
-    """Return the placement to plan from: each shard's desired nodes, or its current voters if the target of a
-    pending move is itself leaving or has been removed."""
+    """Return the placement to plan from: normally each shard's desired nodes.
+
+    If a shard is moving to a node that is itself leaving or removed, use its current voters instead. That
+    cancels the move."""
     staying_nodes = {member.node for member in observed.members if not member.is_leaving}
     start = {}
     for shard, desired in sorted(observed.desired.items()):

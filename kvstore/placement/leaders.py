@@ -12,8 +12,10 @@ from kvstore.types import NodeId, ShardId
 def spread_leaders(
     holders: Mapping[ShardId, Sequence[NodeId]], current: Mapping[ShardId, NodeId]
 ) -> dict[ShardId, NodeId]:
-    """Choose a leader for each shard. A node with a fraction x of all replicas leads x of all shards, rounded
-    up or down, which is always possible. `current` leaders are kept where that rule allows."""
+    """Choose a leader for each shard from `holders`, the nodes that have its replicas.
+
+    A node with a fraction x of all replicas leads x of all shards, rounded up or down, which is always
+    possible. `current` leaders are kept where that rule allows."""
     loads = Counter(node for nodes in holders.values() for node in nodes)
     share = {node: Fraction(load * len(holders), loads.total()) for node, load in loads.items()}
     led: dict[NodeId, set[ShardId]] = {node: set() for node in sorted(loads)}

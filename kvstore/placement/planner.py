@@ -136,7 +136,8 @@ class _Draft:
                     self.fresh[node].add(shard)
 
     def redirect(self) -> None:
-        """Reassign replicas that `fill` has just placed to nodes below their minimum, where possible."""
+        """Give nodes below their minimum some of the replicas that `fill` has just placed elsewhere. Those
+        replicas do not exist yet, so this costs no additional move."""
         for node in filter(self._is_short, self.sites):
             while self._is_short(node):
                 givers = [each for each, shards in self.fresh.items() if shards and self._can_give(each)]
@@ -144,7 +145,8 @@ class _Draft:
                     break
 
     def lift(self) -> None:
-        """Move replicas to nodes below their minimum. This is how a new node receives its share."""
+        """Move replicas to nodes below their minimum. This is how a new node receives its share. When a
+        placement is changed, only nodes that are empty or far below their share are filled (rule 3)."""
         self.givers.update(self._as_giver(node) for node in self.sites if self._can_give(node))
         lifted = [node for node in self.sites if not self.is_change or self._is_far_below(node)]
         for node in sorted(lifted, key=lambda each: (self._fullness(each), each)):

@@ -69,7 +69,7 @@ class Ring:
         return len(passed)
 
     def _steps_to(self, node: NodeId, first: int) -> int:
-        """Count the points from `first` to the node's next one."""
+        """Count the points on the ring from index `first` to the node's next point."""
         points = self._points[node]
         at = bisect_left(points, first)
         return points[at] - first if at < len(points) else points[0] + len(self._owners) - first
