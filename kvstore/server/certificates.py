@@ -20,7 +20,8 @@ REFRESH_S: Final = 5.0
 
 
 class NodeCertificates:
-    """The certificates of the client port and of the peer port. None means that the port has no TLS."""
+    """The certificates of the client port and of the peer port. `client` or `peer` is None if that port has
+    no TLS."""
 
     def __init__(
         self, client: Certificate | None, peer: Certificate | None, wall_clock: Callable[[], float]

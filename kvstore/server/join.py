@@ -53,8 +53,10 @@ class Contact(NamedTuple):
 
 
 def contact_of(address: str, certificates: str | None, me: NodeId, token: str | None) -> Contact:
-    """Parse the options for reaching the cluster. Raises `ConfigError`. If `certificates`, the directory of
-    this node's certificates, is given, TLS is used unless the address begins with `http://`."""
+    """Parse the options for reaching the cluster. Raises `ConfigError`.
+
+    `certificates` is the directory of this node's certificates. If it is given, TLS is used unless the
+    address begins with `http://`."""
     scheme, _, address = address.rstrip("/").rpartition("://")
     scheme = scheme.lower()
     try:
@@ -103,7 +105,8 @@ def configuration(
 
 
 def _tls_with(certificates: str, config: Config) -> Tls:
-    """The `tls` section with the files of `--tls`. Paths that an operator wrote by hand are kept."""
+    """Return the `tls` section with the files in `certificates`, the directory given by `--tls`. Paths that
+    an operator wrote by hand are kept."""
     own, tls = certificate_files(certificates), config.tls
     if tls.client is None and tls.peer is None:
         # Allow plain connections, because other nodes and clients may not use TLS yet.
@@ -144,7 +147,8 @@ def _is_same_cluster(config: Config, contact: Contact) -> bool:
 
 
 def _with_present_addresses(config: Config, contact: Contact, me: NodeId) -> Config:
-    """Ask the cluster for the other nodes' addresses, which may all have changed since our last run."""
+    """Return `config` with the other nodes' current addresses, which may all have changed since our last run.
+    If the cluster does not answer, return `config` unchanged."""
     try:
         _status, answer, _ = _ask(contact, "GET", "/v1/nodes", None, OPTIONAL_ANSWER_S)
         rows = {row["id"]: {"client": row["client"], "peer": row["peer"]} for row in answer["nodes"]}
@@ -160,7 +164,8 @@ def _with_present_addresses(config: Config, contact: Contact, me: NodeId) -> Con
 def saved_configuration(
     data: str, me: NodeId, given: dict[str, Any], environment: Mapping[str, str]
 ) -> Config:
-    """The configuration saved at the join, overridden by `given`. Raises `ConfigError` or `OSError`."""
+    """Return the configuration that was saved at the join. `given` holds the fields of this node that the
+    command line overrides. Raises `ConfigError` or `OSError`."""
     path = join(data, CONFIG)
     if not (files := OsFiles()).exists(path):
         raise ConfigError(

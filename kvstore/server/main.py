@@ -108,7 +108,8 @@ def run(arguments: Sequence[str]) -> int:
 
 
 class _Last(argparse.Action):
-    """Keeps the last value of an option, as argparse does, and all its values in `written`."""
+    """Stores the last value of an option, as argparse does. It also collects all values in
+    `namespace.written`, so that a repeated option can cause a warning."""
 
     def __call__(
         self, parser: object, namespace: argparse.Namespace, values: Any, option: str | None = None

@@ -51,7 +51,7 @@ GC_THRESHOLDS = (50_000, 20, 50)
 PLAIN_PATHS = frozenset({"/livez", "/readyz"})
 """These paths are served without TLS too, for the probes of supervisors and load balancers."""
 HAND_OVER_S = 0.5
-"""A clean stop waits this long for peers to take over the leaderships."""
+"""The time that a clean stop waits for peers to take over the leaderships."""
 
 
 class Server:
