@@ -8,11 +8,11 @@ from kvstore.config import Limits
 from kvstore.errors import KvError, Overloaded, TooLarge
 
 SMALL_BYTES: Final = 1 << 20
-"""An answer up to this size is sent in one piece, and is never refused because of other answers."""
+"""The size up to which an answer is sent in one piece and is never refused because of other answers."""
 
 
 class AnswerBudget:
-    """The total over all answers of this node."""
+    """Counts the bytes that all unsent answers of this node hold."""
 
     def __init__(self, limits: Limits) -> None:
         self.limits = limits

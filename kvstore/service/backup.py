@@ -38,13 +38,15 @@ class CutShard(msgspec.Struct, frozen=True):
 
 
 class Cut(msgspec.Struct, frozen=True):
-    """At these revisions every transaction is visible in all of its shards or in none."""
+    """The revision at which to back up each shard. At these revisions every transaction is visible in all of
+    its shards or in none."""
 
     shards: list[CutShard]
 
 
 class BackupPage(msgspec.Struct, frozen=True):
-    """An item is `[key, value, content_type, lease, deadline_ms]`, or `[key, value]` in the meta shard."""
+    """One page of a shard's keys. An item is `[key, value, content_type, lease, deadline_ms]`, or `[key,
+    value]` in the meta shard."""
 
     items: list[tuple[Any, ...]]
     next: bytes | None
@@ -99,7 +101,8 @@ class Backups:
         return BackupPage(items, after if has_more else None)
 
     async def records(self, context: Context, after: bytes) -> BackupPage:
-        """Return the meta shard's current records, without those that describe this cluster's nodes."""
+        """Return a page of the meta shard's current records that belong in a backup (`IN_BACKUPS`). Records
+        about this cluster's nodes, placement and settings are left out."""
         authorize_shard(self._backend, context, META_SHARD)
         page = await self._scan(context, META_SHARD, after=after, limit=PAGE_ITEMS)
         rows = (Row(*row) for row in page.rows)

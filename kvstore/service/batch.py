@@ -46,7 +46,7 @@ class BatchResult:
         self.clocks: dict[ShardId, int] = {}
         """The clock of each shard that answered, needed to compute the remaining TTL of its items."""
         self.replayed: bool | None = None
-        """All writes had been applied by an earlier attempt. None if the batch sent no write."""
+        """Whether an earlier attempt had already applied all writes. None if the batch sent no write."""
 
 
 class Batches:
@@ -82,8 +82,8 @@ class Batches:
         self._backend.guard.check_count("the batch", "batch_ops_max", count, "operations")
 
     def acknowledge(self, context: Context, shards: Sequence[int]) -> None:
-        """Let `shards` delete the session's results that the client has received. This does not wait: if a
-        write fails, the results are deleted when the session expires."""
+        """Tell `shards` to delete the session's stored results that the client has received. The writes that
+        say so are not awaited. If one fails, the results are deleted when the session expires."""
         self._backend.guard.require_user(context)
         router, identity, deadline = self._backend.router, context.identity, context.deadline
         if identity is None or identity.body_hash is not None:

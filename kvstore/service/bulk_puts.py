@@ -30,7 +30,8 @@ class KeyValue(Protocol):
 
 
 class BulkPuts:
-    """A batch in progress. When `done` gets it, the public attributes are as in `batch.BatchResult`."""
+    """A batch in progress. It is passed to `done` as its own result: `outcomes`, `clock_ms` and `replayed`
+    then mean the same as in `batch.BatchResult`."""
 
     __slots__ = (
         "_context",

@@ -112,7 +112,7 @@ class ClusterControl:
     # ---- transfer --------------------------------------------------------------------------------
 
     async def transfer(self, shard: ShardId, to: NodeId, deadline: float) -> None:
-        """Return once `to` leads the shard."""
+        """Transfer the shard's leadership to the node `to`, and wait until that node leads."""
         if to not in (nodes := self._view.nodes_of(shard)):
             raise InvalidArgument(f"{to} holds no voting replica of shard {shard}: try {', '.join(nodes)}")
         while await self._current_leader(shard) != to:
@@ -162,8 +162,8 @@ class ClusterControl:
     # ---- rebuild ---------------------------------------------------------------------------------
 
     async def rebuild(self, shard: ShardId, node: NodeId, deadline: float) -> RebuildRow:
-        """Ask the shard's leader for a new replica on `node`, until that replica appears in the committed
-        configuration. From then on the rebuild survives any crash."""
+        """Ask the shard's leader to replace the lost replica on `node`. Repeat that until the new replica
+        appears in the committed configuration. From then on the rebuild survives any crash."""
         replacement: ReplicaId | None = None
         while True:
             failure: KvError = NoLeader(f"shard {shard} has no leader that could rebuild it", retry_after=1)
@@ -237,7 +237,8 @@ def pending_on(node: NodeId, led: LedShard, status: StatusReply | None) -> Repli
 
 
 def check_lost(replica: ReplicaId, led: LedShard, status: StatusReply | None) -> None:
-    """A replica may be replaced only if its own node confirms that the replica is out of service.
+    """Check that the replica's own node reports it as out of service. Only then may it be replaced. `status`
+    is that node's report, or None if it did not answer.
 
     Raises: Unavailable, if the node cannot be asked; InvalidArgument, if the replica is healthy."""
     node = node_of(replica)

@@ -20,8 +20,8 @@ class ReplicaRow(msgspec.Struct, frozen=True):
 
 
 class ShardRow(msgspec.Struct, frozen=True):
-    """`start` and `end` are the shard's first and last hash token in hexadecimal; empty for the meta
-    shard."""
+    """The state of one shard. `start` and `end` are its first and last hash token in hexadecimal, and are
+    empty for the meta shard."""
 
     id: ShardId
     start: str
@@ -76,11 +76,12 @@ class NodeRow(msgspec.Struct, frozen=True):
     zone: str
     weight: float
     up: bool
-    """The answering node has had a heartbeat from this node within the election timeout."""
+    """Whether the answering node is connected to this node and has had a heartbeat from it within the
+    election timeout. The answering node itself is always up."""
     release: str | None = None
-    """None if the node does not answer and its record names no release."""
+    """The release that the node runs. None if the node does not answer and its record names no release."""
     troubles: list[Trouble] = []
-    """As the node reports them; empty if it does not answer."""
+    """The checks that fail or warn on the node. Empty if it does not answer."""
     state: str = "member"
     """joining, member, draining, dead, or down for a member that does not answer."""
     replicas: int = 0
@@ -163,8 +164,8 @@ class LostShardRow(msgspec.Struct, frozen=True):
     """The node from whose surviving replica the shard continues; None if no replica is left."""
     keys: int
     silent_s: float | None
-    """The surviving replica may lack the writes of the last this many seconds. None if it has heard no leader
-    since its node started."""
+    """The seconds since the surviving replica last heard from a leader. It may lack the writes of that time.
+    None if it has heard no leader since its node started."""
     aside: list[NodeId]
     """The nodes whose surviving replicas are not used, but saved on their disks for the operator."""
 

@@ -22,7 +22,7 @@ class Context(Protocol):
 
     caller: Caller
     shard: ShardId | None
-    """Set by the service when a single shard serves the request."""
+    """The shard that serves the whole request, or None if there is no single one. The service sets it."""
     started_s: float
     """When the request arrived. All times are in the clock of `Runtime.now`."""
 
@@ -39,7 +39,8 @@ class Context(Protocol):
 
     @property
     def credentials(self) -> Credentials:
-        """Long requests are authenticated again with these, because users and roles can change."""
+        """The caller's credentials. Long requests are authenticated again with them, because users and roles
+        can change."""
 
     @property
     def epoch(self) -> int | None:

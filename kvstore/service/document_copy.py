@@ -39,7 +39,7 @@ READ_S: Final = 5.0
 RETRY_S: Final = 0.2
 POLL_S: Final = 0.02
 FRESH_FOR_S: Final = 1.0
-"""After all feeds were found up to date, they are not checked again for this long."""
+"""The time for which the feeds are not checked again after all were found up to date."""
 SMALL_BYTES: Final = 1024
 """A document up to this size is parsed on the event loop, and a larger one in a thread."""
 
@@ -98,7 +98,7 @@ class DocumentCopy(Generic[T]):
         return now < self._fresh_until
 
     async def until_complete(self, deadline: float) -> None:
-        """Raises: NotReady, at the deadline."""
+        """Start the copy if necessary, and wait until `is_complete`. Raises: NotReady, at the deadline."""
         await self._start_and_wait(lambda: self.is_complete, deadline)
 
     async def until_listed(self, deadline: float, or_has: bytes | None = None) -> None:
@@ -189,7 +189,7 @@ class DocumentCopy(Generic[T]):
             del self._deleted[name]
 
     def compacted(self, subscription: Subscription, oldest: int) -> None:
-        """The shard no longer has the changes that this node missed, so its documents are listed again."""
+        """List a shard's documents again, because the changes that this node missed have been compacted."""
         self._watches.unfollow(subscription)
         shard = subscription.feed.shard
         self._incomplete.add(shard)
@@ -242,8 +242,8 @@ class DocumentCopy(Generic[T]):
         self._wake()
 
     def _load(self, name: bytes, document: Document) -> T | None:
-        """Returns None for an unreadable document: one from a later release, or a key that was written before
-        the prefix was reserved."""
+        """Parse a stored document. Return None if it is unreadable: it may come from a later release, or be a
+        user's key from before the prefix was reserved."""
         kind, text = self.kind, name.decode("utf-8", "replace")
         try:
             return kind.load(text, msgspec.json.decode(document.value), document.revision)

@@ -14,7 +14,7 @@ class DocumentKind(NamedTuple, Generic[T]):
     """Describes the documents under one prefix. `T` is the form in which the extension uses a document."""
 
     prefix: bytes
-    """Must be listed in `kvstore.reserved`."""
+    """The prefix of the documents' keys. It must be listed in `kvstore.reserved`."""
     grant: str
     """The grant that is needed to read the documents. Writing them always needs `admin`."""
     singular: str
@@ -27,11 +27,12 @@ class DocumentKind(NamedTuple, Generic[T]):
     keeps_last_readable: bool = False
     """Whether the previous version stays active if a new one is unreadable, instead of being dropped."""
     loads_at_once: bool = False
-    """`load` is always quick, so it is called on the event loop as soon as a document arrives."""
+    """Whether `load` is always quick. If so, it is called on the event loop as soon as a document arrives."""
     count_max: Callable[[Limits], int] = lambda limits: 1000
-    """How many documents of this kind may exist. Errors call this bound `{plural}_max`."""
+    """Returns how many documents of this kind may exist. Error messages call this limit `{plural}_max`."""
     levels_needed: Callable[[Any], Mapping[str, int]] = lambda content: {}
-    """The parts of a normalized document that earlier releases do not know, each with the feature level that
-    introduces it, such as `{"shadow": 2}`. Below that level the document is refused, and the part named."""
+    """Returns the parts of a normalized document that earlier releases do not know, each with the feature
+    level that introduces it, such as `{"shadow": 2}`. Below that level the document is refused with an error
+    that names the part."""
     as_written: Callable[[Any], Any] = lambda content: content
-    """Returns what the routes show of a stored document, whatever its content is."""
+    """Converts a stored document's content to the form that the API shows. It must accept any content."""

@@ -129,9 +129,9 @@ class Documents(Generic[T]):
             self._guard.check_level(level, f"`{part}` in {what}")
 
     def _check_restored(self, key: bytes, value: bytes) -> None:
-        """A backup may come from a cluster at a higher feature level."""
+        """Refuse a document in a backup if it needs a higher feature level than this cluster has."""
         if key.startswith(self.kind.prefix) and self._backend.view.feature_level() < SUPPORTED:
-            # An unreadable document is restored as it is: it was not in force there either.
+            # An unreadable document is restored as it is: the backed-up cluster did not use it either.
             with suppress(InvalidArgument, msgspec.DecodeError, ValueError, RecursionError):
                 content = self.kind.normalize(msgspec.json.decode(value))
                 self._check_parts(content, f"the backup's {printable(key)}")

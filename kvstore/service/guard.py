@@ -126,7 +126,7 @@ class Guard:
             )
 
     def check_level(self, needed: int, what: str) -> None:
-        """Refuse something that only the nodes of the feature level `needed` understand."""
+        """Raise Unsupported if the cluster's feature level is below `needed`. `what` names the feature."""
         if (level := self._feature_level()) < needed:
             raise Unsupported(
                 f"{what} needs feature level {needed}, and the cluster is at {level}: once all nodes are "
@@ -134,7 +134,8 @@ class Guard:
             )
 
     def check_restorable(self, key: bytes) -> None:
-        """A backup of an earlier feature level may have a user's key where no route could change it now."""
+        """Refuse a key from a backup if its prefix is reserved and no route can write it. A user may have
+        written such a key at an earlier feature level, and could never change or delete it here."""
         for prefix in self._protected() if key[0] == UNDERSCORE else ():
             if key.startswith(prefix) and not RESERVED[prefix].routes:
                 raise InvalidArgument(

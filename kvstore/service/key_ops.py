@@ -18,7 +18,7 @@ from kvstore.store.results import Result, RevisionResult, error_of, foreign_resu
 class Get(msgspec.Struct, frozen=True, gc=False):
     key: bytes
     revision: int | None = None
-    """Read the key as of this revision instead of the newest."""
+    """The revision as of which the key is read. None reads the newest version."""
 
 
 Operation = Get | KeyOp
@@ -27,7 +27,8 @@ Outcome = RevisionResult | Item | None | BaseException
 error."""
 
 _REVEALING: Final = ("prev", "if_absent", "if_present")
-"""With these options, as with `if_revision`, a write reveals the previous state, so it also needs `read`."""
+"""The options that make a write reveal the key's previous state, so that it also needs the grant `read`.
+`if_revision` does that too, and is checked separately."""
 
 
 def check_get(guard: Guard, caller: Caller, op: Get, where: str) -> None:

@@ -28,7 +28,7 @@ WAIT_ANSWER_S: Final = 5.0
 
 class Read(msgspec.Struct, frozen=True, gc=False):
     item: Item | None
-    """None if the key is absent."""
+    """The key's value and metadata, or None if the key is absent."""
     clock_ms: int
     """The shard's own clock, by which its keys expire, at the time of the read."""
     staleness_s: float | None
@@ -37,7 +37,7 @@ class Read(msgspec.Struct, frozen=True, gc=False):
 
 class Written(msgspec.Struct, frozen=True):
     outcome: RevisionResult | KvError
-    """An error if the shard refused the write, for example because a condition failed."""
+    """The write's result, or an error if the shard refused it, for example because a condition failed."""
     clock_ms: int
     replayed: bool
     """The request is a retry of one that was already applied, and this is the original result."""

@@ -42,7 +42,7 @@ _ENTRY_EXPIRED: Final = "the request's entry in the queue has expired"
 class Terms(NamedTuple):
     ttl_ms: int
     wait_ms: int | None
-    """None: wait as long as the request's timeout allows."""
+    """The longest wait for the lock. None waits as long as the request's timeout allows."""
     value: bytes
 
 
@@ -206,7 +206,8 @@ class Taking:
         raise Unavailable("the shard's clock is not known well enough to enter the queue", retry_after=1)
 
     async def _wait(self) -> LockResult:
-        """Wait in the queue. Then accept the lock by a second `Enter`, or leave if the wait is over."""
+        """Wait in the queue. If the lock is granted, confirm it with a second `Enter` op. If the wait ends
+        first, leave the queue."""
         failure: KvError | None = None
         fence: int | None = 0
         if not self._is_abandoned:
@@ -282,5 +283,6 @@ class Taking:
 
 
 def _longest_wait_ms(timeout_s: float) -> int:
-    """Return the wait that leaves a second of the timeout for the answer, or half of a short timeout."""
+    """Return the longest wait that fits into `timeout_s`. It leaves one second for the answer, or half of the
+    timeout if that is less."""
     return int(min(timeout_s - min(1.0, timeout_s / 2), ops.WAIT_MS_MAX / 1000) * 1000)

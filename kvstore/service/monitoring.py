@@ -25,7 +25,7 @@ LOCK_LIMITS: Final = {
     "value_bytes_max": lock_ops.VALUE_BYTES_MAX,
     "entries_max": ENTRIES_MAX,
 }
-"""These limits cannot be configured, because all replicas must enforce the same values."""
+"""The limits of locks. They cannot be configured, because all replicas must enforce the same values."""
 
 
 class CheckRow(TypedDict, total=False):

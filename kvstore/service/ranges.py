@@ -17,7 +17,7 @@ from kvstore.store.results import require_ok
 from kvstore.types import ShardId
 
 COUNT_SLICE_S: Final = 1.0
-"""A count that the caller can continue with a cursor returns after this time."""
+"""The time after which a count with `is_sliced` returns its partial result and a cursor to continue from."""
 _DELETE_PASSES_MAX: Final = 100_000
 
 
@@ -89,7 +89,8 @@ class Ranges:
         identity: commands.RequestIdentity | None,
         deadline: float,
     ) -> RangeDeleted:
-        """An op deletes a bounded number of keys, so repeat `ops` until the shard has none left."""
+        """Delete the ranges in one shard. An op deletes a limited number of keys, so `ops` are repeated until
+        none are left."""
         deleted, replayed = 0, True
         for number in range(_DELETE_PASSES_MAX):
             if identity is not None:

@@ -35,7 +35,7 @@ from kvstore.wire.admin_bodies import Restore, check_fields
 
 _Row = TypeVar("_Row")
 _TtlMs = Annotated[int, msgspec.Meta(ge=1, le=1 << 51)]
-"""The upper bound exceeds any `limits.ttl_ms_max`, but cannot make a deadline overflow."""
+"""A TTL in a backup. Its upper bound exceeds any `limits.ttl_ms_max`, but cannot make a deadline overflow."""
 _CLOSED: Final = (FILLING, EMPTYING)
 
 
@@ -65,7 +65,7 @@ class RestoreProgress(msgspec.Struct, frozen=True, omit_defaults=True):
     state: str = ""
     """`filling`: send all steps. `filled`: only `end` is left. `open`: the restore is complete."""
     merges_users: bool = False
-    """Informs the client that the step `end` restores the backup's users and roles; older releases do not."""
+    """Whether the step `end` restores the backup's users and roles. Older releases do not restore them."""
 
 
 class Restores:
@@ -205,7 +205,8 @@ class _AllShards:
         await gather(spawn(self._empty(shard, restore_id)) for shard, restore_id in closed.items())
 
     async def _empty(self, shard: ShardId, restore_id: bytes) -> None:
-        """Delete the restored keys and reopen the shard. This repeats an op that deletes a limited number."""
+        """Delete the restored keys and reopen the shard. One op deletes a limited number of keys, so it is
+        repeated."""
         state = EMPTYING
         while state == EMPTYING:
             state = ops.StateResult(*await self._write(shard, ops.EndRestore(restore_id, False))).state
@@ -225,7 +226,7 @@ class _AllShards:
 
 
 def _check_free(restore_id: bytes, states: Mapping[ShardId, RestoreAnswer | ops.BeginRestoreResult]) -> None:
-    """Raises: InvalidArgument, unless every shard is empty and open, or belongs to this restore."""
+    """Raise InvalidArgument unless every shard is empty and open, or belongs to this restore."""
     for shard, each in states.items():
         if each.restore_id == restore_id and each.state in (FILLING, COMPLETE):
             continue

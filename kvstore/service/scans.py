@@ -51,7 +51,8 @@ class KeyRange(msgspec.Struct, frozen=True):
 
 
 class Cursor(msgspec.Struct, frozen=True):
-    """A scan continues with the key following `after`, and reads each shard at its entry in `revisions`."""
+    """The point at which a scan continues: the first key beyond `after`. `revisions` has the revision at
+    which each shard is read."""
 
     keys: KeyRange
     after: bytes
@@ -65,7 +66,9 @@ class Cursor(msgspec.Struct, frozen=True):
 
     @staticmethod
     def unsealed(text: str, shard_count: int) -> Cursor:
-        """Raises: InvalidArgument if `text` is no cursor; Compacted if the store was restored since."""
+        """Decode a cursor that `sealed` returned.
+
+        Raises: InvalidArgument if `text` is no cursor; Compacted if it is for another number of shards."""
         match api.unseal("cursor", text):
             case [bytes(start), bytes() | None as end, bool(descending), bytes(after), [*revisions]]:
                 is_range = end is None or start < end
@@ -189,7 +192,8 @@ class Scan(_RangeReader):
         return found
 
     def resume(self) -> None:
-        """Call this before each further page of a stream. It restarts the timeout and authorizes again."""
+        """Restart the timeout and authorize the caller again. Call this before each further page of a
+        stream."""
         self._deadline = self._backend.runtime.now() + self._timeout_s
         self._backend.guard.authenticate_again(self._context)
         self._hidden = self._context.caller.read_range(self.keys.start, self.keys.end)

@@ -26,7 +26,7 @@ from kvstore.types import ShardId
 
 class TxnOutcome(NamedTuple):
     succeeded: bool
-    """The compares held, so `then` ran instead of `otherwise`."""
+    """Whether all compares held, so that `then` ran instead of `otherwise`."""
     outcomes: list[Outcome]
     revisions: dict[ShardId, int]
     clock_ms: int

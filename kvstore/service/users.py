@@ -37,7 +37,7 @@ class Auth(msgspec.Struct, frozen=True):
     refused: list[RefusalRow]
     """The requests that `node` has refused, or would have in the mode `observe`."""
     admin_made: bool | msgspec.UnsetType = msgspec.UNSET
-    """After a change of the mode: whether it created the first administrator."""
+    """Whether a change of the mode created the first administrator. Unset in other answers."""
 
 
 class Accounts:
@@ -64,7 +64,7 @@ class Accounts:
         return _user(directory, name)
 
     async def remove_user(self, context: Context, name: str) -> None:
-        """Succeeds also if there is no such user."""
+        """Remove a user. This also succeeds if there is no such user."""
         await self._change(context, lambda old: old.without_user(name) if name in old.users else old)
         audit_change(context, "user remove", subject=name)
 
@@ -96,7 +96,7 @@ class Accounts:
         return _role(directory, name)
 
     async def remove_role(self, context: Context, name: str) -> None:
-        """Succeeds also if there is no such role."""
+        """Remove a role. This also succeeds if there is no such role."""
         await self._change(context, lambda old: old.without_role(name) if name in old.roles else old)
         audit_change(context, "role remove", subject=name)
 

@@ -27,7 +27,8 @@ class WatchPlan(NamedTuple):
     interest: Interest
     shards: list[ShardId]
     starts: dict[ShardId, At] | None
-    """None starts the watch after the newest revision of each shard."""
+    """The position at which to resume in each shard. None starts the watch after each shard's newest
+    revision."""
 
 
 class Watching:
