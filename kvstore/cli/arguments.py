@@ -58,8 +58,9 @@ def repeated(arguments: Sequence[str], parameters: Iterable[click.Parameter]) ->
 
 
 def misplaced_command_warning(arguments: Sequence[str], parameters: Sequence[click.Parameter]) -> str | None:
-    """For a command like `lock NAME -- CMD...`: returns a warning if kvctl would take a word for itself that
-    was probably meant for CMD, because "--" is missing or comes too early."""
+    """Returns a warning if kvctl would take a word for itself that was probably meant for CMD, else None.
+
+    This concerns commands like `lock NAME -- CMD...`, when "--" is missing or comes too early."""
     leading = [each for each in parameters if isinstance(each, click.Argument)]
     if not leading or leading.pop().type is not click.UNPROCESSED:
         return None

@@ -30,8 +30,8 @@ _TLS_FILES = (
 def global_options(*, is_hidden: bool = False) -> list[click.Parameter]:
     """Returns the options that every command accepts.
 
-    Subcommands get them with `is_hidden`: left out of --help, and not read from the environment, which would
-    override an option given before the subcommand's name."""
+    Subcommands pass `is_hidden`. Their copies of the options are left out of --help and ignore the
+    environment. Otherwise a variable would override an option given before the subcommand's name."""
 
     def option(*names: str, variable: str, **more: Any) -> click.Option:
         return _GlobalOption(names, envvar=None if is_hidden else variable, hidden=is_hidden, **more)
@@ -119,8 +119,8 @@ def _check_repeats(context: click.Context, arguments: list[str]) -> None:
 
 
 def warn_unused(where: str, *parameters: str) -> None:
-    """Warns about each of the options `parameters` that was given on the command line: it has no effect
-    `where`, for example "with --abort"."""
+    """Warns "OPTION has no effect `where`" for each of `parameters` that was given on the command line.
+    `parameters` are the Python names of options, and `where` is a phrase like "with --abort"."""
     context = click.get_current_context()
     typed = {
         max(each.opts, key=len): None

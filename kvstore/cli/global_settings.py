@@ -168,8 +168,8 @@ class Settings:
         """Returns the authentication token. There is no option for it, because `ps` shows command lines."""
         exported = self._given("token", os.environ.get("KVCTL_TOKEN"))
         if self.endpoints is not None and self._given("endpoints", self.endpoints) is None:
-            # --context overrides KVCTL_ENDPOINTS. KVCTL_TOKEN belongs to the cluster of that variable, so it
-            # must not be sent to the context's cluster.
+            # Here --context has overridden KVCTL_ENDPOINTS. KVCTL_TOKEN is meant for the cluster at
+            # KVCTL_ENDPOINTS, so it must not be sent to the context's cluster.
             exported = None
         found = exported or self._from_context().get("token")
         return None if found is None else found.strip()

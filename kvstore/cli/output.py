@@ -32,8 +32,8 @@ _UNSAFE_IN_JSON = re.compile(f"[{_BEYOND_ASCII}]")
 def prepare() -> None:
     """Makes the standard streams safe to use.
 
-    A closed stream is reopened on /dev/null, so that no socket gets its descriptor. stdin and stdout are
-    reopened in the wrong direction, so that using them still fails. Characters that stdout's encoding lacks
+    A closed stream is reopened on /dev/null, so that no socket gets its descriptor. stdin is then opened for
+    writing and stdout for reading, so that using them still fails. Characters that stdout's encoding lacks
     are escaped."""
     for name, other_way in (("stdin", os.O_WRONLY), ("stdout", os.O_RDONLY), ("stderr", os.O_WRONLY)):
         if getattr(sys, name) is None:
@@ -83,7 +83,8 @@ def _escape_sequence(found: re.Match[str]) -> str:
 def bare(value: bytes, form: str | None, *, is_line: bool = False) -> None:
     """Writes a key or value on its own. `form` is the value of -o, if given.
 
-    On a terminal a newline always follows, so that the prompt starts on a new line."""
+    In a pipe, a newline follows only with `is_line`. On a terminal one always follows, so that the prompt
+    starts on a new line."""
     if not is_terminal():
         click.echo(value, nl=is_line)
     else:

@@ -46,8 +46,8 @@ REQUEST_S = 30.0
 """Default of --timeout: long enough that a node restart or a change of leader does not abort the run."""
 ABORT_S = 600.0
 KEEPALIVE_S = 30.0
-"""Interval between the requests that keep the backup's revisions from being compacted. A shard retains such a
-revision for four times as long."""
+"""Interval between the requests that keep the backup's revisions from being compacted. After each request, a
+shard keeps its revision for four such intervals."""
 RATE_MIN = 1e-6
 
 _Part = TypeVar("_Part", bound=BackupFile)
@@ -200,8 +200,8 @@ class _Copier:
             list(threads.map(renew, self._unread))
 
     def _copy_current(self, part: BackupFile, pages: Iterator[list[Any]]) -> BackupFile:
-        """Copies data of which only the current state can be read. Such a copy cannot be resumed at the same
-        revision, so an unfinished file is started over."""
+        """Copies leases or records, which cannot be read as of an earlier revision. An interrupted copy
+        therefore cannot be resumed, and an unfinished file is started over."""
         with closing(PartFile(self._directory / part.file)) as file:
             if not file.is_finished:
                 file.restart()

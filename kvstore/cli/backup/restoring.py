@@ -83,8 +83,8 @@ class Restorer:
         manifest, now = self._manifest, datetime.now(UTC)
         backup_id = sha256(encode(manifest)).digest()[:16]
         highest = max(part.revision for part in manifest.shards)
-        # Revisions must not go back, although the old cluster may have run on after the backup. No cluster
-        # reaches 2**20 revisions for every second since 1970, so start there.
+        # Revisions must not go back, and the old cluster may have issued more after the backup. So start at
+        # 2**20 times the Unix time in seconds, which no cluster can have reached.
         revision = max(highest + 1, int(now.timestamp()) << 20)
         age_s = max(1.0, (now - datetime.fromisoformat(manifest.created)).total_seconds())
         clock_ms = max(part.clock_ms for part in manifest.shards) + int(age_s * 1000 * CLOCK_RATE_MAX)
@@ -124,7 +124,8 @@ class Restorer:
             send("leases", rows)
 
     def _holds_same_keys(self, stored: Iterable[Item]) -> bool:
-        """Compares the cluster's keys with the backup's, except keys whose lease is not in the backup."""
+        """Whether `stored`, the cluster's keys, are the backup's keys with the same values and content types.
+        Locks and elections are ignored, and so are keys of the backup whose lease is not in it."""
         leases = {None, *(row[0] for row in self._rows(self._manifest.leases))}
         wanted = (row[:3] for part in self._manifest.shards for row in self._rows(part) if row[3] in leases)
         found = (

@@ -29,7 +29,7 @@ TIMER_STEP_S = 0.002
 PRELOAD_COUNT = 500
 RECONNECT_S = 0.1
 STRAGGLER_S = 1.0
-"""How long to wait for outstanding responses beyond the request timeout."""
+"""The extra time, on top of the request timeout, to wait for outstanding responses."""
 REMOVAL_S = 30.0
 
 

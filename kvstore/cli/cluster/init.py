@@ -83,7 +83,7 @@ def render(*, name: str, host: str, node_count: int, shards: int, replication: i
 
 
 def cluster_yaml(name: str, nodes: list[dict[str, str]], shards: int, replication: int) -> str:
-    """Returns the required part of a cluster.yaml: the settings that have no default."""
+    """Returns the first part of a cluster.yaml: the top-level settings and the nodes."""
     lines = [
         _line(f"cluster: {_scalar(name)}", "name; part of the cluster's identity"),
         _line(f"replication: {replication}", "replicas per shard, odd; survives the loss of fewer than half"),

@@ -79,8 +79,8 @@ def recover(settings: Settings, dead: tuple[str, ...], is_sure: bool) -> None:
 
 
 def _step(driver: Driver, step: str, **fields: Any) -> dict[str, Any]:
-    # Recovered shards jump to this revision, so that they never reuse the revision of a lost write. No shard
-    # reaches 2**20 revisions for every second since 1970.
+    # Recovered shards jump to this revision, so that they never reuse the revision of a lost write. It is
+    # 2**20 times the Unix time in seconds, which no shard can have reached.
     body = {"step": step, "revision": int(datetime.now(UTC).timestamp()) << 20, **fields}
     try:
         return as_object(driver.call(api_calls.fetch("POST", PATH, body), None), PATH)
@@ -111,8 +111,8 @@ def _torn_row(torn: dict[str, Any]) -> dict[str, Any]:
 
 
 def _time_before(seconds: float | None) -> str:
-    """Formats the local time `seconds` ago, when a replica last heard from its leader. `seconds` is None if
-    that time is unknown, because the replica's node has restarted since."""
+    """Formats the local time that was `seconds` ago: the time at which a replica last heard from its leader.
+    `seconds` is None if the replica's node has restarted since, which gives "unknown"."""
     if seconds is None:
         return "unknown"
     return (datetime.now(UTC) - timedelta(seconds=seconds)).astimezone().strftime("%H:%M:%S")

@@ -156,7 +156,8 @@ class _Writer:
         self._progress = progress
         self._grant = lru_cache(LEASES_KNOWN_MAX)(self._grant_once)
         self._batch: dict[bytes, tuple[int, Line]] = {}
-        """(line number, line) by key. A repeated key starts a new batch, so that the later line wins."""
+        """The line number and the parsed line of each key in the next batch. A repeated key starts a new
+        batch, so that the later line wins."""
         self._batch_bytes = 0
         self.next_line = 1
         self.refused = 0

@@ -17,7 +17,8 @@ from kvstore.errors import InvalidArgument
 from kvstore.wire.bodies import json_number
 
 TTL_MS_MIN = 1000
-"""Shorter times to live are raised to this minimum, because the store rejects a TTL of a few milliseconds."""
+"""The minimum time to live of an imported key. Shorter ones are raised to it, because the store rejects a TTL
+of a few milliseconds."""
 _TEXTS = ("key", "key_b64", "value", "value_b64", "content_type", "lease")
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
 _NUMBERS = ("ttl_ms", "lease_ttl_ms")

@@ -370,7 +370,7 @@ _NEED_TROUBLES: Final = (
     _settings,
     _others,
 )
-"""The checks that need every node's metrics, and the checks that need every node's troubles."""
+"""The checks that need every node's troubles. Those in `_NEED_METRICS` need every node's metrics."""
 
 
 def backup_age(created: datetime, now: datetime, age_s_max: float) -> Finding:

@@ -24,8 +24,8 @@ NAMED_MAX: Final = 20
 
 
 def check(client: Client) -> Finding:
-    """Reports the stored patterns that can match no path. Also lists the patterns with a `{name}`
-    placeholder, which matches any path segment but was literal text in older releases."""
+    """Reports the stored patterns that can match no path, and those with a `{name}` placeholder. A
+    placeholder matches any path segment, but older releases took it as literal text."""
     problems: dict[str, str] = {}
     """Maps each problem to its remedy."""
 

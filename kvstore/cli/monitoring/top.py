@@ -28,8 +28,8 @@ _LINES_AROUND = 5
 @click.option("-n", "--count", type=click.IntRange(1), metavar="N", help="Stop after N updates.")
 @pass_settings
 def top(settings: Settings, every_s: float, count: int | None) -> None:
-    """Show all nodes and shards, the busiest shards first, until interrupted. Rates cover the time since the
-    previous update. On a terminal, only the shards that fit are shown.
+    """Show all nodes and shards until interrupted. Shards without a leader come first, then the busiest.
+    Rates cover the time since the previous update. On a terminal, only the shards that fit are shown.
 
     \b
     Nodes: shards led, operations per second, p99 of requests and of log syncs,
@@ -39,8 +39,7 @@ def top(settings: Settings, every_s: float, count: int | None) -> None:
     \b
     Examples:
       kvctl top
-      kvctl top -n 1 -o json
-    """
+      kvctl top -n 1 -o json"""
     with settings.client() as client:
         before = samples.take(client, settings)
         while count is None or count > 0:

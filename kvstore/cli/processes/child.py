@@ -36,9 +36,9 @@ def run(
 ) -> Exit:
     """Runs the command until it exits. Its stdin is `content`, or kvctl's own stdin if that is None.
 
-    Signals are forwarded to the command's process group. If the command exits after a signal, the rest of the
-    group gets `grace_s` to exit and is then killed; after a normal exit the rest keeps running. When `lost`
-    is set, the whole group gets SIGTERM, and SIGKILL `grace_s` later."""
+    Signals are forwarded to the command's process group. If the command exits after a signal, the group's
+    other processes get `grace_s` to exit and are then killed. After a normal exit they keep running. When the
+    event `lost` is set, the whole group gets SIGTERM, and SIGKILL `grace_s` later."""
     group: ProcessGroup | None = None
     signals = list[int]()
 
@@ -76,7 +76,8 @@ def run_while_held(
 
 
 def _forward(group: ProcessGroup, number: int, grace_s: float) -> None:
-    """Forwards a signal. A command that handles SIGTERM may take its time; one that ignores it is killed."""
+    """Forwards a signal to the group. If the signal is SIGTERM and the command ignores it, the group is
+    killed after `grace_s`. A command that handles SIGTERM may take as long as it needs."""
     group.signal(number)
     if number == signal.SIGTERM and group.ignores(number):
         killing = threading.Timer(grace_s, group.signal, (signal.SIGKILL,))

@@ -110,11 +110,13 @@ def describe(pem: bytes) -> dict[str, Any]:
 
 
 def warnings(file: str, pem: bytes, ca_file: str, ca_pem: bytes) -> list[str]:
-    """Returns expiry warnings for the first certificate in `pem` and for its CAs. Any of them gets a warning
-    if it expires soon; a CA also gets one if it expires before that first certificate.
+    """Returns expiry warnings for the first certificate in `pem` and for its CAs.
 
-    The CAs are the other certificates in `pem`, and those in `ca_pem` (may be empty) that signed a
-    certificate in `pem`. Raises ValueError if `pem` has no certificate."""
+    Each of them gets a warning if it expires soon. A CA also gets one if it expires before that first
+    certificate. The CAs are the other certificates in `pem`, and those in `ca_pem` (may be empty) that signed
+    a certificate in `pem`. `file` and `ca_file` name the two sources in the warnings.
+
+    Raises ValueError if `pem` has no certificate."""
     own, *chain = _certificates(pem)
     above = [(file, each) for each in chain]
     with suppress(ValueError):
