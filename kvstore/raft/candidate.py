@@ -3,9 +3,12 @@
 A replica first holds a pre-vote: it asks whether it would win in the next term, without entering that term.
 
 A voter refuses both votes and pre-votes for `election_ticks_min` after it has heard from a leader, because
-that leader's read lease relies on no other leader being elected in that time. A voter refuses for as long
-after its own start, because it may have heard from a leader just before. The refusal outlasts a change of
-term: otherwise one stray message of a higher term would free the voters while the lease still runs.
+that leader's read lease relies on no other leader being elected in that time. The exception is a leadership
+transfer, for which the leader has given up its lease. The refusal outlasts a change of term: otherwise one
+stray message of a higher term would free the voters while the lease still runs.
+
+A voter also refuses for that long after its own start, even in a transfer. It may have heard from a leader
+just before the restart.
 """
 
 from __future__ import annotations
@@ -87,7 +90,7 @@ def own_vote_synced(core: Core) -> None:
 
 def learn(core: Core, message: VoteRequest | VoteReply) -> None:
     """Adopt the sender's commit index and shard clock (the group's replicated time) from a vote message, if
-    they are newer, however the vote turns out.
+    they are newer. This happens whether or not the vote is granted. A leader adopts neither.
 
     Without the commit index, a restarted voter might not know that a membership change is committed. It would
     campaign in the old configuration and be rejected forever by replicas that know of the change but cannot

@@ -214,9 +214,10 @@ class ClusterHistory:
     def __init__(self) -> None:
         self.leaders: dict[Term, ReplicaId] = {}
         self.entries: dict[tuple[LogIndex, Term], tuple[Term | None, Entry]] = {}
-        """(index, term) → (term of the previous entry, entry)."""
+        """Every entry seen so far, by (index, term). The value is the previous entry's term and the entry."""
         self.committed: dict[LogIndex, tuple[Term, Entry]] = {}
-        """index → (term in which the entry was first seen committed, entry)."""
+        """Every committed entry, by index. The value is the term in which it was first seen committed, and
+        the entry."""
         self._seen: dict[ReplicaId, _Seen] = {}
 
     def check(self, core: Core) -> None:
@@ -234,8 +235,9 @@ class ClusterHistory:
         self._seen[core.me] = _Seen(core, log.truncations, log.last_index, core.commit)
 
     def _check_log_matching(self, core: Core, start: LogIndex) -> None:
-        """Two logs with the same (index, term) are equal up to that entry. This follows by induction if the
-        entry has the same content and the same predecessor in every log."""
+        """Check Log Matching: two logs that share an (index, term) are equal up to that entry. By induction
+        it is enough to check that each entry has the same content and the same preceding term in every log.
+        """
         log = core.log
         term_before = log.term_at(start)
         for entry in log.between(start, log.last_index):

@@ -19,7 +19,8 @@ from kvstore.raft.messages import CONFIGURATION, Entry, SnapshotMeta
 from kvstore.types import LogIndex, ReplicaId, Term
 
 ENTRY_OVERHEAD_BYTES = 24
-"""Added to each entry's payload size, so that the byte limits also bound a flood of empty entries."""
+"""The bytes that are counted for each entry besides its payload, so that the byte limits also bound a flood
+of empty entries."""
 
 
 def _term_of(entry: Entry) -> Term:
@@ -153,7 +154,8 @@ class RaftLog:
         return tuple(self._entries[after - base : upto - base])
 
     def read(self, after: int, upto: int, bytes_max: int) -> tuple[tuple[Entry, ...], int]:
-        """Return the first entries of (after, upto] that fit in `bytes_max`, at least one, and their size."""
+        """Return the first entries of (after, upto] that fit in `bytes_max`, and their total size. The first
+        entry is returned even if it does not fit."""
         low = after - self.base_index
         high = upto - self.base_index
         assert low >= 0, f"entries from {after + 1} are cut off"

@@ -82,8 +82,8 @@ class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The shard clock (the group's replicated time) as the sender knows it, for a new leader to continue."""
     commit: LogIndex = LogIndex(0)
     commit_term: Term = Term(0)
-    """The sender's last committed entry. A receiver that has this entry learns that it is committed, which
-    may change the configuration that decides the election."""
+    """The term of the sender's last committed entry; `commit` is its index. A receiver that has this entry
+    learns that it is committed, which may change the configuration that decides the election."""
     clock_term: Term = Term(0)
     """The term of the leader that `clock_ms` came from."""
 
@@ -98,7 +98,7 @@ class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
     commit: LogIndex = LogIndex(0)
     commit_term: Term = Term(0)
     clock_term: Term = Term(0)
-    """The last four fields are as in `VoteRequest`."""
+    """The term of the leader that `clock_ms` came from. All four optional fields are as in `VoteRequest`."""
 
 
 class AppendRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -118,11 +118,13 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=4):
     target: ReplicaId
     term: Term
     index: LogIndex
-    """Accepted: highest index known to match and synced. Rejected: the `prev_index` that failed."""
+    """If the append was accepted: the highest index that matches the leader's log and is synced. If it was
+    rejected: its `prev_index`."""
     is_rejected: bool
     hint_index: LogIndex
     hint_term: Term
-    """Rejected: the leader should probe next at or below `hint_index`, where the follower has `hint_term`."""
+    """The term of the follower's entry at `hint_index`. After a rejection, the leader should probe next at or
+    below that index. Both fields are 0 if the append was accepted."""
     round: int
 
 

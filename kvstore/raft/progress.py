@@ -49,15 +49,16 @@ class Progress:
         """The first index of the next append."""
         self.is_probe_sent = False
         self.is_poked = False
-        """Send an append even without entries, to learn from the reply whether an earlier append was lost."""
+        """Whether to send an append even if it has no entries. The reply shows whether an earlier append was
+        lost."""
         self.is_active = True
         """The member replied since the last quorum check. A new member gets one period of grace."""
         self.round = 0
         """The highest confirmation round (see `rounds.py`) that the member has echoed in a reply in this
         term."""
         self.round_floor = 0
-        """Replies to rounds below this are ignored: they were sent before the member's disk was found
-        damaged, so what they acknowledge may be lost."""
+        """The lowest round whose replies count. Replies to earlier rounds were sent before the member's disk
+        was found damaged, so what they acknowledge may be lost."""
         self.commit_sent = 0
         """The commit index that the member will know if no message is lost."""
         self.inflight: deque[tuple[int, int]] = deque()

@@ -8,4 +8,4 @@ class NotLeader(NoLeader):
 
 
 class ProposalDropped(Overloaded):
-    """The leader refuses for now: too much is uncommitted, or a membership change is in flight."""
+    """The leader refuses for now: too much is uncommitted, or it cannot start a membership change yet."""

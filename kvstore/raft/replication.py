@@ -18,7 +18,8 @@ if TYPE_CHECKING:
     from kvstore.raft.core import Core
 
 SNAPSHOT_TIMEOUT_FACTOR = 10
-"""The leader stops offering a snapshot to a peer that is silent for this many maximum election timeouts."""
+"""The number of maximum election timeouts after which the leader stops offering a snapshot to a silent
+peer."""
 
 
 def flush(core: Core) -> None:

@@ -12,9 +12,11 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     subtracted because a follower's first tick may come immediately after it has heard the leader."""
 
     election_ticks_min: int = 20
-    """No vote is granted for this long after a leader was heard, or after a start."""
+    """The time for which a replica grants no vote after its start, or after it has heard a leader. In the
+    second case a leadership transfer is exempt."""
     election_ticks_max: int = 40
-    """A follower campaigns when it has not heard a leader for a random time between the minimum and this."""
+    """The longest election timeout. A follower campaigns when it has not heard a leader for a random time
+    between the minimum and this."""
     heartbeat_ticks: int = 2
     append_bytes_max: int = MIB
     """Maximum size of one AppendRequest, unless a single entry is larger."""
@@ -23,14 +25,16 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     inflight_bytes_max: int = 4 * MIB
     """Soft bound on the unacknowledged bytes per peer: the last message may exceed it."""
     uncommitted_bytes_max: int = 32 * MIB
-    """Proposals that would exceed this are dropped. Empty and configuration entries are always accepted."""
+    """The limit on a leader's uncommitted payload. A proposal that would exceed it is dropped, unless nothing
+    is uncommitted. Empty and configuration entries are always accepted."""
     entry_bytes_max: int = 8 * MIB
     """Maximum size of one proposed payload."""
     committed_bytes_max: int = 4 * MIB
     """Soft bound on the committed entries in one Ready, so that a replay does not stall the event loop."""
 
     commit_write_entries: int = 64
-    """The commit index on disk is only a lower bound, and is updated once per this many entries."""
+    """The number of entries by which the commit index must advance before it is written for its own sake. So
+    the index on disk is only a lower bound."""
 
     @property
     def rest_ticks(self) -> int:
