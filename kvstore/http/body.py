@@ -86,7 +86,8 @@ class ChunkedBody:
         self.is_complete = False
 
     def feed(self, data: bytes, at: int) -> int:
-        """As `Body.feed`. Raises: InvalidArgument."""
+        """Consume bytes from position `at` on, and return the position after them. Raises InvalidArgument if
+        the chunks are malformed."""
         began_at = at
         while at < len(data) and not self.is_complete:
             if self._missing:

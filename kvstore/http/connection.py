@@ -192,7 +192,7 @@ class Connection(asyncio.Protocol):
         self._upload: UploadExchange | None = None
         """The request whose body is being received, if that request was already dispatched."""
         self._upgrade: Upgrade | None = None
-        """Takes all input after a WebSocket handshake."""
+        """The receiver of all input after a WebSocket handshake."""
         self._uploaded_bytes = 0
         """Bytes of the current upload received since `since_s`."""
         self._expects_continue = False
@@ -246,7 +246,8 @@ class Connection(asyncio.Protocol):
         self._held.clear()
 
     def eof_received(self) -> bool:
-        """Return True, which keeps the socket open, if the half-closed peer is still owed responses."""
+        """Handle a half-close by the peer. Return True, which keeps the socket open, if responses are still
+        due. If the half-close cuts an upload short, close the socket anyway."""
         self._is_refusing = True
         if not (self._open or self._held) or self._upload is not None:
             return False
@@ -374,7 +375,8 @@ class Connection(asyncio.Protocol):
         self._last_bytes = (self._last_bytes + piece)[-3:]
 
     def _begin_body(self, head: Head, body: Body, data: bytes, at: int) -> int:
-        """Validate the head of a large, encoded or incomplete body, then start to read that body."""
+        """Start reading a body that is large, chunked, encoded or incomplete. Refuse the request instead if
+        its head shows that the body is not acceptable."""
         if self._server.takes_uploads:
             return self._begin_upload(head, body, data, at)
         name, allowed = self._body_limit = self._server.body_limit(head.method, head.path)
@@ -466,7 +468,8 @@ class Connection(asyncio.Protocol):
             self.transport.write(_CONTINUE)
 
     def _expects(self, head: Head, is_body_coming: bool) -> bool:
-        """Whether the peer waits for `100 Continue` before sending its body. Raises: ExpectationFailed."""
+        """Return whether the peer waits for `100 Continue` before sending its body. `is_body_coming` is true
+        if no byte of the body has arrived yet. Raises: ExpectationFailed."""
         expects = head.headers.get("Expect")
         if expects is None or head.version is not HttpVersion11 or not is_body_coming:
             return False
@@ -686,7 +689,8 @@ class Connection(asyncio.Protocol):
         self._refuse(error)
 
     def expire(self) -> None:
-        """Handle a peer that took too long to send a head or a body."""
+        """Refuse a request whose head or body took too long. If no byte of a request has arrived, abort the
+        connection without a response."""
         if self.is_in_head and self._head_bytes == 0:
             self.abort()
             return

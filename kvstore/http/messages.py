@@ -131,9 +131,10 @@ class Request:
     )
 
     may_stream = True
-    """False where `respond_stream` must not be used."""
+    """Whether the handler may answer this request with `respond_stream`."""
     upgrade: Upgrade | None = None
-    """Set if the request is a WebSocket handshake. Only a server with `takes_uploads` has such requests."""
+    """The connection's further input if the request is a WebSocket handshake, and otherwise None. Only a
+    server with `takes_uploads` has such requests."""
 
     @property
     def upload(self) -> Upload | None:

@@ -41,7 +41,7 @@ VERSIONS: Final = "3.14"
 """The aiohttp versions that the tests have passed with."""
 
 _BODY_BYTES_MAX = 2**30
-"""The parser requires a buffer limit. This limit is never reached, because the parser gets no bodies."""
+"""The buffer limit that the parser requires. It is never reached, because the parser gets no bodies."""
 _TOKEN = frozenset(b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789!#$%&'*+-.^_`|~")
 
 

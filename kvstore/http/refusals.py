@@ -25,7 +25,8 @@ def headers_too_large(allowed: int) -> KvError:
 
 
 def target_too_large(allowed: int) -> KvError:
-    """413 rather than 414, because a long target means a long key, and the API answers that with 413."""
+    """Return the error for a request target that is too long. Its status is 413 rather than 414, because a
+    long target means a long key, and the API answers that with 413."""
     return TooLarge(
         f"the request target has more than target_bytes_max = {allowed} bytes",
         limit="target_bytes_max",

@@ -41,8 +41,8 @@ class HttpLimits(msgspec.Struct, frozen=True):
     """The server's size limits (in bytes), timeouts (in seconds) and caps on connections."""
 
     target_bytes_max: int = 65_536
-    """Far above the 12 KiB that the longest key takes when percent-encoded, so that a key that is too long
-    usually reaches the handler and gets the more specific error there."""
+    """Limit for the request target. It is far above the 12 KiB of the longest percent-encoded key, so that a
+    key that is too long usually reaches the handler and gets the more specific error there."""
     field_bytes_max: int = 16_384
     header_bytes_max: int = 98_304
     """Limit for the target and all header fields together. It also caps the two limits above."""
@@ -50,7 +50,8 @@ class HttpLimits(msgspec.Struct, frozen=True):
     body_bytes_max: int = 8_388_608
     """The body limit, unless the server is given a `body_limit` function."""
     body_bytes_unasked: int = 16_384
-    """A body up to this size that arrives together with its head is accepted without calling `body_limit`."""
+    """The size up to which a body is accepted without calling `body_limit`. The body must arrive together
+    with its head, and have a Content-Length and no Content-Encoding."""
     buffered_bytes_max: int = 268_435_456
     """Limit for the partial bodies of all connections together. Above it, the slowest sender is dropped."""
     pipeline_max: int = 32
@@ -63,7 +64,7 @@ class HttpLimits(msgspec.Struct, frozen=True):
     """Time allowed for a body. A streamed upload need only deliver `body_bytes_min` in each such period."""
     body_bytes_min: int = 65_536
     write_s: float = 30.0
-    """A peer with a full write buffer must read at least `write_bytes_min` in this time."""
+    """Time allowed for a peer to read `write_bytes_min` while our write buffer is full."""
     write_bytes_min: int = 65_536
     unread_bytes_max: int = 268_435_456
     """Limit for the unread responses of all connections together. Above it, the slowest reader is dropped."""
@@ -82,7 +83,8 @@ class TlsPort(msgspec.Struct, frozen=True):
     """The TLS settings of a port. Plaintext requests are refused unless a field below allows them."""
 
     context: Callable[[], ssl.SSLContext]
-    """Called for each connection, because certificates can be reloaded."""
+    """Returns the current TLS context. It is called for each connection, because certificates can be
+    reloaded."""
     takes_plain: bool = False
     plain_paths: frozenset[str] = frozenset()
     """Paths that are served in plaintext even without `takes_plain`."""

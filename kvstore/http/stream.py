@@ -30,8 +30,10 @@ class StreamedConnection(Protocol):
 
 
 class Stream:
-    """A response body that is sent in pieces. It uses chunked encoding, except if its length is known (the
-    pieces are sent as they are) or the peer is HTTP/1.0 (closing the connection ends the body)."""
+    """A response body that is sent in pieces, normally with chunked encoding.
+
+    The pieces are sent as they are in two cases: if a relayed response has a Content-Length, or if the peer
+    speaks HTTP/1.0. Without a length, closing the connection then ends the body."""
 
     __slots__ = (
         "_callback",

@@ -1,6 +1,7 @@
-"""What a peer sends after a WebSocket handshake (RFC 6455 4). It is never read as HTTP.
+"""Passes a peer's input after a WebSocket handshake (RFC 6455 4) to the handler, without parsing it as HTTP.
 
-A handler accepts the handshake by streaming a 101 response. After any response the connection closes.
+A handler accepts the handshake by streaming a 101 response. The connection closes when the response ends,
+whatever its status.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from kvstore.http.parser import Head, HttpVersion11
 
 
 def is_handshake(head: Head) -> bool:
-    """Whether a request that asks for an upgrade asks for a WebSocket, and has no body."""
+    """Return whether an upgrade request is a WebSocket handshake: an HTTP/1.1 GET without a body."""
     headers = head.headers
     return (
         head.method == "GET"

@@ -11,7 +11,8 @@ from typing import Protocol
 from kvstore.errors import KvError
 
 WAITING_BYTES_MAX = 65_536
-"""Reading from the peer pauses when more bytes than this wait for the handler. One read may overshoot."""
+"""The number of bytes that may wait for the handler before reading from the peer pauses. One read may
+overshoot it."""
 
 
 class UploadConnection(Protocol):
@@ -40,7 +41,8 @@ class Upload:
     def __init__(self, connection: UploadConnection, size: int | None) -> None:
         self.size = size
         self.bytes_max: int | None = None
-        """A limit that the handler may set. The upload fails as soon as it exceeds that."""
+        """The size limit of the body, which the handler may set. The upload fails as soon as it exceeds the
+        limit."""
         self.is_complete = False
         """The whole body has arrived, though the handler may not have consumed it yet."""
         self.error: KvError | None = None
