@@ -40,7 +40,8 @@ def files_advised(tablets: int, peers: int, connections: int) -> int:
 
 
 def share(files: int, tablets: int, peers: int, connections: int) -> Shares | None:
-    """Divide a limit of `files`. None if it is too low for all tablets and a few connections."""
+    """Divide a limit of `files` open files. The other arguments are the numbers of tablets, other nodes and
+    wanted connections. Return None if the limit is too low for all tablets and a few connections."""
     left = files - _held(tablets, peers)
     if left < CONNECTIONS_MIN + BACKLOG_MIN:
         return None

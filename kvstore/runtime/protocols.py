@@ -41,9 +41,10 @@ class Runtime(Protocol):
     def in_thread(
         self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None], *, lane: str
     ) -> None:
-        """Run blocking `work` in a thread, then `done(result, error)` on the event loop. Calls with the same
-        `lane` name ("wal", "store", "files"; unrelated to the class `Lane`) run one after another, in order.
-        """
+        """Run blocking `work` in a thread, then `done(result, error)` on the event loop.
+
+        `lane` names the thread, such as "wal", "store" or "files", and is unrelated to the class `Lane`.
+        Calls with the same name run one after another, in order."""
         ...
 
 

@@ -17,7 +17,7 @@ class Scatter(Generic[T]):
     __slots__ = ("_done", "_results", "missing", "parts")
 
     def __init__(self, shards: Sequence[ShardId], done: Callable[[list[T]], None]) -> None:
-        """`shards` has the shard of each item."""
+        """Group the items by shard. `shards[i]` is the shard of the item at position i."""
         self.parts: dict[ShardId, list[int]] = {}
         """The positions of each shard's items, in ascending order."""
         for position, shard in enumerate(shards):
