@@ -65,8 +65,8 @@ def of_error(error: errors.KvError, *, is_write: bool = False) -> Failure:
     message = error.detail
     if tried:
         message = message.partition(" (")[0]
-    if isinstance(error, errors.OutcomeUnknown) and _UNKNOWN not in message:
-        message = f"the write {_UNKNOWN}: {message}"
+    if isinstance(error, errors.OutcomeUnknown):
+        message = message if _UNKNOWN in message else f"the write {_UNKNOWN}: {message}"
     elif is_write and exit_codes.of_error(error) == exit_codes.UNAVAILABLE:
         message = f"{message}; {_CERTAIN}"
     if error.request_id:
