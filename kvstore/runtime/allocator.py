@@ -15,8 +15,8 @@ M_TRIM_THRESHOLD = -1
 M_MMAP_THRESHOLD = -3
 
 MMAP_BYTES = 4 << 20
-"""The size below which blocks come from the heap, not from mmap. It is larger than any request body or batch
-under the default size limits."""
+"""The size below which blocks come from the heap, not from mmap. Under the default size limits any single
+value is smaller, but the largest batches are not."""
 TRIM_BYTES = 16 << 20
 """How much free memory may stay at the top of the heap. This bounds the extra memory that the tuning uses."""
 
