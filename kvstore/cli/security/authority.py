@@ -1,4 +1,4 @@
-"""A small certificate authority (CA) that creates PEM keys and certificates. Needs `tls`."""
+"""A small certificate authority (CA) that creates PEM keys and certificates. Needs the extra `tls`."""
 
 from __future__ import annotations
 
