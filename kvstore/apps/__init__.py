@@ -80,7 +80,8 @@ _FIRST_USED = {
     "limit_fastapi": "fastapi_limits",
     "limit_flask": "flask_limits",
 }
-"""The modules of the names that are imported on first use, so that a local `Limiter` loads no client."""
+"""The module of each name that is imported on first use. Importing late means that a program with only a
+local `Limiter` does not load the client."""
 
 if not TYPE_CHECKING:  # otherwise a type checker would accept any name, even a misspelt one
 

@@ -46,7 +46,7 @@ def limit_aiohttp(
         trusted_proxies=trusted_proxies,
     )
 
-    is_skipped = Requests((), skip).is_skipped  # asked before `canonical` removes what is never skipped
+    is_skipped = Requests((), skip).is_skipped
 
     async def refuse(request: web.Request, verdict: Verdict) -> web.StreamResponse:
         response: web.StreamResponse | None = await awaited(limits.own_refusal(request, verdict))
@@ -59,7 +59,8 @@ def limit_aiohttp(
 
     @web.middleware
     async def limited(request: web.Request, handler: Handler) -> web.StreamResponse:
-        # aiohttp routes before it decodes `%2F`, so an escaped slash does not separate segments.
+        # aiohttp routes before it decodes `%2F`, so an escaped slash does not separate segments. `skip` is
+        # checked before `canonical`, which would turn `//livez` into the exempt `/livez`.
         endpoint = f"{request.method} {request.rel_url.path_safe.replace('?', '%3F')}"
         if is_skipped(endpoint):
             return await handler(request)

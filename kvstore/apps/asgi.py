@@ -22,8 +22,8 @@ POLICY_VIOLATION = 1008
 class LimitASGI:
     """Applies rate limits: `app = LimitASGI(app, AsyncLimiter(kv), user=name_of)`.
 
-    The arguments are those of `RequestLimiter`. The functions get the ASGI scope. `on_refused` returns an
-    ASGI application, such as a response of Starlette."""
+    The arguments are those of `RequestLimiter`. `user`, `tier`, `key` and `cost` are called with the ASGI
+    scope. `on_refused` returns an ASGI application, such as a Starlette response."""
 
     def __init__(
         self,
@@ -52,8 +52,8 @@ class LimitASGI:
         self._app = app
         root_path = getattr(app, "root_path", "")
         self._root_path = root_path if isinstance(root_path, str) else ""
-        """Read from the app, because `FastAPI(root_path=…)` adds it to the scope only after this
-        middleware."""
+        """The prefix at which the app is mounted. It is read from the app, because `FastAPI(root_path=…)`
+        adds it to the scope only after this middleware has run."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] not in ("http", "websocket"):

@@ -70,14 +70,15 @@ class AsyncLimiter:
         self._following = AsyncBackgroundWatch(kv, copy, prefix=LIMITS, snapshot=True)
 
     def _forked(self) -> None:
-        """Create this process's state. A forked child must not spend its parent's allowances."""
+        """Create this process's state, at the start and after a fork. A child must not spend its parent's
+        allowances (quota that was charged at the cluster in advance)."""
         self._limits = SharedLimits(claim_s, self._policies, self._without_policies)
         self._has_policies = asyncio.Event()
         self._queues = AsyncQueues()
         self._tasks = set[asyncio.Task[None]]()
         """The tasks that fetch allowances in the background."""
         self._wait_until = 0.0
-        """Checks wait until this time for the first snapshot of the policies."""
+        """The time until which checks wait for the policies to arrive. 0 until a check has waited."""
 
     async def __aenter__(self) -> AsyncLimiter:
         return self
@@ -96,7 +97,7 @@ class AsyncLimiter:
         return self._policies.was_read
 
     def start(self) -> None:
-        """Follow the policies from now on, instead of from the first check on."""
+        """Start watching the policies now. Otherwise the first check starts the watch."""
         self._following.start()
 
     async def close(self) -> None:
@@ -199,7 +200,7 @@ class AsyncLimiter:
             return verdict
         check = codec.pack({**kind.fields, "cost": cost})
         try:
-            # Callers with different timeouts share a request, so each enforces its own.
+            # Checks with different timeouts may be sent in one request, so each enforces its own timeout.
             async with asyncio.timeout(limit_s):
                 answer = await self._coalescer.combine(self._send, check, ELECTION_S)
         except (KvError, TimeoutError) as error:

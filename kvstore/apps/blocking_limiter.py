@@ -58,7 +58,8 @@ class BlockingLimiter:
         self._following = BackgroundWatch(kv, copy, prefix=LIMITS, snapshot=True)
 
     def _forked(self) -> None:
-        """Create this process's state. A forked child must not spend its parent's allowances."""
+        """Create this process's state, at the start and after a fork. A child must not spend its parent's
+        allowances (quota that was charged at the cluster in advance)."""
         self._limits = SharedLimits(claim_s, self._policies, self._without_policies)
         self._lock = threading.Lock()
         """Guards `_limits`. It is never held during I/O."""

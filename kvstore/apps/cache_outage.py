@@ -1,4 +1,5 @@
-"""Decides whether a shared cache asks the store, and whether a request without an answer is a miss."""
+"""Decides what a shared cache does while the store is unreachable. With `on_outage="open"` it bypasses the
+store, and reads are misses. With "closed" the errors are raised."""
 
 from __future__ import annotations
 
@@ -23,20 +24,22 @@ class CacheOutage:
         if on_outage not in ("open", "closed"):
             raise InvalidArgument(f'on_outage must be "open" or "closed", got {on_outage!r:.80}')
         self._kv, self._name, self._is_open = kv, name, on_outage == "open"
-        # Stored with the client, because a program may create an object for each request.
+        # The circuit breaker is kept on the client, because a program may create a new cache object for each
+        # request.
         self._contact: Contact = kv._driver.attached.setdefault((CacheOutage, name), Contact())
 
     def may_read(self) -> bool:
         return not self._is_open or self._contact.may_ask(time.monotonic())
 
     def may_fill(self) -> bool:
-        """Whether to store a loaded value. After a failed read, its caller would only wait once more."""
+        """Return whether to store a loaded value. With "open", it is not stored after a failed request,
+        because the caller would probably wait for a second timeout."""
         return not self._is_open or self._contact.is_healthy
 
     @contextmanager
     def asking(self) -> Iterator[float | None]:
-        """Wraps a request that the caller can do without, and yields its timeout. With "open", an error is
-        suppressed unless it is a refusal, such as a missing grant."""
+        """Wrap an optional request, and yield its timeout (None for the client's default). With "open",
+        suppress errors that indicate an outage. Others, such as a missing grant, are raised."""
         if not self._is_open:
             yield None
             return

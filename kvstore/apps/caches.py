@@ -30,7 +30,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 TTL_MS_MAX: Final = 3650 * 86_400_000
 _KEYS: Final = "_kvstore_local_keys"
-"""The attribute of a function with a `key` or a `name` that holds, by the cache's id, what makes its keys."""
+"""The name of an attribute that `cached` sets on a function if it was given a `key` or a `name`. The
+attribute maps the id of each cache to the function that builds the cache keys."""
 
 
 class CachedOptions(TypedDict, total=False):
@@ -74,7 +75,7 @@ class Cache(Generic[K, V]):
         self._decorated: set[str] = set()
         """The qualified names of the functions that `cached` has decorated without a `key` or a `name`."""
         if type(self).get is Cache.get:
-            # Bypass the `get` method, which would be a quarter of the time of a hit.
+            # Bind `get` directly to the entries. The extra method call would take a quarter of a hit's time.
             self.get = self._entries.get  # type: ignore[method-assign]
 
     def __len__(self) -> int:
@@ -224,7 +225,8 @@ class Cache(Generic[K, V]):
 
 
 class _TimedCall(tuple[Any, ...]):
-    """The key of a result with a TTL of its own. It equals the plain tuple."""
+    """The cache key of a function call whose result has its own TTL. It compares equal to the same tuple
+    without a TTL."""
 
     ttl_s: float
 

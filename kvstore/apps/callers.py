@@ -1,4 +1,4 @@
-"""Finds the client address of a request: the rightmost hop that is not a trusted proxy. Pure."""
+"""Finds the client address of a request: the rightmost hop that is not a trusted proxy."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Callers:
     def __init__(self, trusted: Iterable[Network] = ()) -> None:
         self._trusted = tuple(trusted)
         self.peer = lru_cache(4096)(self._peer)
-        """Returns the hops that are known from the connection's address alone."""
+        """A cached function that returns the `Hops` for a connection's address, ignoring X-Forwarded-For."""
 
     def behind(self, peer: Hops, forwarded_for: str) -> Hops:
         """Return the hops from the X-Forwarded-For header of a trusted `peer`. Entries to the left of the

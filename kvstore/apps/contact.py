@@ -1,7 +1,7 @@
-"""The circuit breaker of the limiters, which detects an outage of the cluster. Pure.
+"""The circuit breaker that detects an outage of the cluster. Callers pass the current time as `now`.
 
-Five requests in a row without a verdict are an outage, during which one request per second is tried. An
-election is not an outage: while nodes respond, wait up to `ELECTION_S` in all.
+An outage begins after five failed requests in a row. During an outage, one request per second is tried. A
+leader election is not an outage: as long as nodes respond, a request waits for up to `ELECTION_S`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ ASK_GAP_S: Final = 1.0
 class Contact:
     def __init__(self, *, is_starting: bool = False) -> None:
         self.is_starting = is_starting
-        """The cluster has not answered yet and the caller has a fallback, so one failure is an outage."""
+        """True until the cluster first answers, if the caller has a fallback. While it is true, a single
+        failure counts as an outage."""
         self._failure_count = 0
         self._failing_since = 0.0
         self._ask_at = 0.0

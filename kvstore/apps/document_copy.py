@@ -14,7 +14,7 @@ D = TypeVar("D")
 
 
 class DocumentCopy(Generic[D]):
-    """One thread applies changes, while other threads may look documents up."""
+    """Holds the parsed documents by name. One thread applies changes, while other threads may read."""
 
     def __init__(
         self,

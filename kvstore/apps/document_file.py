@@ -1,6 +1,6 @@
-"""The file in which a `DocumentCopy` outlives its process, for a start during an outage.
+"""Saves the documents of a `DocumentCopy` in a file, so that a process can start during an outage.
 
-Its first line is JSON with the prefix and the documents, and its second line is the SHA-256 of the first.
+The first line is JSON with the prefix and the documents. The second line is the SHA-256 of the first.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ class _Content(msgspec.Struct):
 
 
 class DocumentFile(forks.PerProcess):
-    """Several processes may share one file: each replaces it as a whole."""
+    """Loads and saves the file. Several processes may share it, because each save replaces it atomically."""
 
     def __init__(self, path: FilePath, prefix: bytes) -> None:
-        """Raises InvalidArgument if `path` is not a regular file, or could never be one."""
+        """Raises InvalidArgument if `path` exists and is not a regular file."""
         super().__init__()
         self._path, self._prefix = Path(os.path.realpath(os.path.expanduser(path))), prefix.decode()
         if os.path.exists(self._path) and not self._path.is_file():
@@ -49,8 +49,8 @@ class DocumentFile(forks.PerProcess):
         self._is_writing = False
 
     def load(self) -> Stored | None:
-        """None if there is no file yet, or it cannot be trusted. Raises InvalidArgument if it holds another
-        kind of documents."""
+        """Return the saved documents, or None if the file is missing, unreadable or damaged. Raises
+        InvalidArgument if it was saved for another key prefix."""
         try:
             content = self._read()
         except FileNotFoundError:
@@ -66,7 +66,8 @@ class DocumentFile(forks.PerProcess):
         return content.documents
 
     def save(self, documents: Stored) -> None:
-        """Write in a thread, for which the process waits when it exits. A failure is logged."""
+        """Write the documents in a background thread, and log any failure. The process waits for that thread
+        before it exits."""
         self._notice_fork()
         with self._lock:
             self._latest = documents
@@ -107,7 +108,7 @@ class DocumentFile(forks.PerProcess):
             self._read()
         except FileNotFoundError:
             pass
-        except ValueError:  # keep it: the path may name another file by mistake
+        except ValueError:  # keep the old content: `path` may name an unrelated file by mistake
             path.replace(f"{path}.damaged")
         descriptor, temporary = tempfile.mkstemp(".tmp", f"{path.name}.", path.parent)
         try:

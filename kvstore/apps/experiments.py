@@ -36,7 +36,7 @@ OnOutage = Literal["raise", "default"]
 FIRST_S: Final = 5.0
 """How long the first call waits for the experiments."""
 WAIT_S: Final = 1.0
-"""How long it waits by default if the caller can do without them."""
+"""The default wait, in place of `FIRST_S`, if the caller has a fallback for an outage."""
 POLL_S: Final = 0.01
 WARNED_MAX: Final = 1000
 """How many names `is_enabled` remembers, so that it warns only once about each."""
@@ -62,7 +62,7 @@ class _Copy(Generic[E]):
         self._wait_s = WAIT_S if wait is None else arguments.seconds(wait, "wait", may_be_zero=True)
         self._may_be_empty = on_outage == "default"
         self.expects_outage = self._may_be_empty or file is not None or wait is not None
-        """Whether the caller has provided for a start during an outage."""
+        """Whether the caller passed `file`, `wait` or `on_outage="default"`."""
         self._new_event: Callable[[], E] = new_event
         self.experiments = DocumentCopy(EXPERIMENTS, _parse, keeps_last_readable=True, file=file)
         self.callbacks = WatchCallbacks(self.on_change, self.on_fork, self.on_error)
@@ -87,7 +87,8 @@ class _Copy(Generic[E]):
             self.answered.clear()
 
     def check_read(self) -> None:
-        """Raise the reason if the experiments are still unknown. Call this after waiting for `answered`."""
+        """Raise an error that says why, if the experiments are still unknown. Call this after waiting for
+        `answered`."""
         error = self._error
         if self.is_current:
             return
@@ -103,8 +104,8 @@ class _Copy(Generic[E]):
             self.answered.set()
 
     def is_worth_waiting(self, kv: Client | AsyncClient) -> bool:
-        """Whether a caller that can do without the store should still wait for it. All calls of a process
-        share one deadline, so an outage delays only the first ones."""
+        """Return whether a caller that has a fallback should keep waiting for the store. All callers in a
+        process share one deadline, so an outage delays only the first ones."""
         now, routes = time.monotonic(), kv._driver.core.routes
         if self._deadline is None:
             self._deadline = now + self._wait_s
@@ -113,8 +114,8 @@ class _Copy(Generic[E]):
         return now < self._deadline and not self.answered.is_set()
 
     def fall_back(self, *, has_default: bool = False) -> None:
-        """Like `check_read`, but in an outage it accepts the experiments of the file or of the parent
-        process, or none if the caller has a default."""
+        """Like `check_read`, but tolerate an outage if there is a fallback. The first choice is the
+        experiments from the file or the parent process. The second is the caller's defaults."""
         try:
             self.check_read()
         except Unavailable as error:
@@ -332,7 +333,8 @@ def _check_user(user: str | None) -> None:
 
 
 def _limit_of(timeout: Duration | None, is_brief: bool) -> float | None:
-    """The seconds to wait for the experiments, or None for as long as `_Copy.is_worth_waiting`."""
+    """Return the seconds to wait for the experiments. None means: wait while `_Copy.is_worth_waiting` returns
+    true."""
     if timeout is None:
         return None if is_brief else FIRST_S
     return arguments.seconds(timeout, "timeout", may_be_zero=True)

@@ -1,4 +1,5 @@
-"""Reports exposures to the caller's `on_exposure`, whose failures never reach the code that evaluates."""
+"""Passes exposures (a user was given a variant) to the application's `on_exposure` callback. Exceptions from
+the callback are logged, not raised."""
 
 from __future__ import annotations
 
@@ -18,7 +19,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.experiments.experiment import Variant
 
 REPORTED_MAX: Final = 100_000
-"""How many exposures `exposure_once` remembers. Beyond that it forgets the one that recurred longest ago."""
+"""How many exposures `exposure_once` remembers. Beyond that, the least recently seen is forgotten."""
 EXPOSURES_MAX: Final = 10_000
 """The maximum number of running calls of an `async def` on_exposure. Further exposures are logged as lost."""
 EXPOSURES_S_MAX: Final = 5.0
@@ -52,7 +53,8 @@ class Reporter:
             raise InvalidArgument("exposure_once has no effect without on_exposure")
         self.on_exposure, self._is_once = on_exposure, is_once
         self._reported = OrderedDict[int, object]()
-        """Its keys are hashes, so that an entry has the same size for users' names of any length."""
+        """The hashes of the reported exposures. Hashing keeps the entries small, however long a user name
+        is."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._running = set[Future[Any]]()
 
@@ -110,6 +112,6 @@ class Reporter:
             self._on_failed(key, error)
 
     def _on_failed(self, key: int, error: BaseException) -> None:
-        """The exposure was not recorded, so the user's next one is reported."""
+        """Log the error and forget the exposure, so that `exposure_once` reports it again next time."""
         self._reported.pop(key, None)
         log.error("on_exposure has failed", exc_info=error)

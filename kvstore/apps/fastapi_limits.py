@@ -16,7 +16,7 @@ Dependency = Callable[..., Any] | params.Depends | None
 
 
 class LimitExceeded(HTTPException):
-    """The 429. To change the response, register a handler: `@app.exception_handler(LimitExceeded)`."""
+    """Becomes a 429 response. To customise it, register `@app.exception_handler(LimitExceeded)`."""
 
     def __init__(self, verdict: Verdict) -> None:
         super().__init__(verdict.status, verdict.problem()["detail"], verdict.headers)
@@ -68,6 +68,7 @@ def limit_fastapi(
 
 
 def _takes_request(function: Callable[..., Any]) -> bool:
-    """FastAPI would fill a bare parameter from the query, and so let the caller name any user."""
+    """Return whether the function has exactly one parameter, without annotation or default. It must not be
+    used as a dependency: FastAPI would fill the parameter from the query, so a client could name any user."""
     parameters = list(signature(function).parameters.values())
     return len(parameters) == 1 and parameters[0].annotation is parameters[0].default is Parameter.empty

@@ -22,11 +22,11 @@ log = logging.getLogger(__name__)
 
 
 class WatchCallbacks(NamedTuple):
-    """The methods by which a background watch updates a copy."""
+    """The callbacks through which a background watch updates an in-memory copy of the watched keys."""
 
     on_change: Callable[[Change], None]
     on_fork: Callable[[], None]
-    """Called in a forked child, where the copy is as old as the fork and its locks may be held."""
+    """Called in a forked child. There the copy no longer gets updates, and its locks may be stuck."""
     on_error: Callable[[KvError], None] = lambda error: None
     """Called when the watch fails. It is restarted after a pause."""
     on_start: Callable[[], None] = lambda: None
@@ -135,8 +135,8 @@ class AsyncBackgroundWatch(_BaseWatch):
             self._task = loop.create_task(self._run(self._process), name="kvstore-following")
 
     def check(self) -> None:
-        """Like `start`, but for callers in any thread: it starts nothing, and raises RuntimeError if the copy
-        is frozen because its event loop has ended."""
+        """Raise RuntimeError if the watch's event loop has ended, so that the copy gets no more updates.
+        Unlike `start`, this starts nothing and may be called from any thread."""
         self._notice_fork()
         task = self._task
         if task is not None and task.get_loop().is_closed() and not (self._is_closed or self._kv.is_closed):

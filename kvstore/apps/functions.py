@@ -24,8 +24,8 @@ K = TypeVar("K")
 KEY_CHARS_MAX: Final = 1000
 """A key that is derived from a call is hashed if it is longer than this."""
 CLOSURES_MAX: Final = 10_000
-"""The maximum number of functions with opaque objects that one cache remembers. It keeps the objects
-alive."""
+"""The maximum number of functions that one cache remembers together with their opaque objects (see
+`FunctionNames`). The cache keeps those objects alive."""
 DEPTH_MAX: Final = 8
 """Wrappers and tuples that are nested deeper count as opaque objects."""
 
@@ -99,7 +99,8 @@ def check_options(key: Callable[..., Any] | None, name: str | None) -> None:
 
 
 def check_keys(keys: Iterable[K]) -> list[K]:
-    """Check the argument of `get_many`. Raises TypeError for one key, which would be read as letters."""
+    """Return the keys as a list. Raises TypeError for a single string, which would be split into
+    characters."""
     if isinstance(keys, str | bytes):
         raise TypeError(f"expected a list of keys, got {keys!r:.80}")
     return list(keys)
@@ -128,8 +129,8 @@ class FunctionNames:
         key: Callable[..., Any] | None,
         name: str | None,
     ) -> KeyOf:
-        """Return what makes the function's keys, and record it on `made`, the decorated function. Raises
-        TypeError."""
+        """Return the function that builds the cache keys for `function`, and store it on the wrapper `made`.
+        Raises TypeError for invalid options, or if two functions cannot be told apart."""
         check_options(key, name)
         named = name or self._derive(function)
 
@@ -218,7 +219,7 @@ class _Captured:
         """Whether `text` has more than the function's name and the types of `objects`."""
         code = getattr(inspect.unwrap(function), "__code__", None)
         self.code = None if code is None or code.co_name == "<lambda>" else code
-        """None for a lambda, whose code is a part of `text`."""
+        """The function's code object, if it has one. None for a lambda, whose code is a part of `text`."""
 
     def _describe(self, value: Any, depth: int) -> str:
         if (plain := _plain(value)) is not None:

@@ -1,4 +1,4 @@
-"""Builds the client calls for the routes under `/v1/limits/`. Pure."""
+"""Builds the client calls for the routes under `/v1/limits/`. It does not send them."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ _MSGPACK: Final = (("Content-Type", codec.MSGPACK), ACCEPT_MSGPACK)
 def check(
     checks: Sequence[bytes], on_outcome: OnOutcome, attempt_s_max: float | None = None
 ) -> ApiCall[list[Outcome]]:
-    """Charge each of the encoded checks independently. All attempts have the same sequence number, so a retry
-    does not charge a check twice."""
+    """Build a call that charges each of the encoded checks independently. All attempts have the same sequence
+    number, so a retry does not charge a check twice."""
 
     def decode(reply: Reply) -> list[Outcome]:
         results = codec.document(reply).get("results")
@@ -51,7 +51,7 @@ def peek(check: Mapping[str, Any]) -> ApiCall[Mapping[str, Any]]:
 
 
 def reset(name: str, subject: str) -> ApiCall[Mapping[str, Any]]:
-    """Reset a subject's counter for a limit that is defined by its checks rather than by a policy."""
+    """Reset a subject's counter for a limit that callers pass with their checks (not a stored policy)."""
     return _request(Kind.REPEATABLE, "reset", {"name": name, "subject": subject})
 
 

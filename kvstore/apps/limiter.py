@@ -28,12 +28,13 @@ POLICY: Final = "local"
 BYTES_MAX: Final = 64 << 20
 BYTES_MAX_LEAST: Final = 1 << 20
 HELD_S_MAX: Final = 1.0
-"""If the counters' lock is held for this long after a fork, its holder was a thread of the parent."""
+"""If the counters' lock stays held this long after a fork, it is assumed that a thread of the parent held
+it."""
 
 
 class _Guard(forks.PerProcess):
-    """The counters' lock. Reading the pid costs a third of a check, so forks are checked only on
-    contention."""
+    """Holds the counters' lock, and frees it after a fork. It looks for a fork only when the lock is
+    contended, because reading the pid takes a third of the time of a check."""
 
     def __init__(self) -> None:
         super().__init__()

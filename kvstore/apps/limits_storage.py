@@ -39,8 +39,8 @@ if TYPE_CHECKING:
 NAME: Final = STORAGE_NAME
 """The name of the limit in every check of this storage. The key from `limits` is the check's subject."""
 REVISION: Final = 1
-"""The revision of every limit that charges. A peek at a higher revision reads the counter with other numbers,
-without changing it."""
+"""The revision that is sent with every charge. A peek (a check that charges nothing) may send a higher
+revision to evaluate the same counter against a different rate."""
 
 PROBED: Final = "probe"
 """The key that a health check reads."""
@@ -74,20 +74,20 @@ def _check(limit: Fields, cost: int = 1) -> Fields:
 
 
 def _window(key: str) -> Fields:
-    """Read a fixed window. The cluster ignores the period, because the revision is older than the
-    counter's."""
+    """Build a check that reads a fixed window. Its period is a dummy: the cluster ignores it, because
+    revision 0 is older than the counter's."""
     return _check(_count(key, 1, revision=0))
 
 
 def _full(key: str, count: int, period_s: int) -> Fields:
-    """Read a log of `count` entries with a limit of `count`, so that `retry_after_ms` is when the first
-    expires."""
+    """Build a check that sets a sliding log's limit to its current `count`. The log is then full, so
+    `retry_after_ms` tells when its oldest entry expires."""
     return _check(_log(key, count, period_s, REVISION + 1))
 
 
 def _filled(key: str, count: int, period_s: int) -> Fields:
-    """Read a sliding counter at `count` with a limit of `count`, so that `retry_after_ms` is when it
-    drops."""
+    """Build a check that sets a sliding counter's limit to its current `count`. The counter is then full, so
+    `retry_after_ms` tells when the count drops."""
     return _check(_counter(key, count, period_s, REVISION + 1))
 
 
@@ -121,9 +121,11 @@ def _start_s(answer: Fields, count: int, period_s: int) -> float:
 
 
 def _windows(count: int, room_s: float, period_s: int) -> tuple[int, float, int, float]:
-    """Invent two windows, each a count and a TTL, from which `limits` computes `count`, and `room_s` as the
-    time until the reset. It takes the current window's TTL modulo the period, or the previous window's TTL
-    modulo the period divided by that window's count."""
+    """Return (previous count, previous TTL, current count, current TTL) for `limits`. The cluster does not
+    report its windows, so these are made up such that `limits` derives `count`, and a reset in `room_s`.
+
+    `limits` computes the reset as the current TTL modulo the period, or as the previous TTL modulo (period /
+    previous count)."""
     if room_s < period_s:
         return 0, 0.0, count, period_s + room_s
     # The cluster rounds the previous window's share up, so the reset can be two periods away. In the formula
@@ -132,7 +134,7 @@ def _windows(count: int, room_s: float, period_s: int) -> tuple[int, float, int,
 
 
 def _wall_s() -> float:
-    """`limits` reports times to its callers as wall time."""
+    """Return the wall time, which is what `limits` reports to its callers."""
     return time.time()  # noqa: TID251
 
 
@@ -241,8 +243,8 @@ class _OfLoop:
 
 
 async def _open_with_loop(kv: AsyncClient) -> AsyncGenerator[None, None]:
-    """Close the client with its event loop, which finalizes all started async generators when it shuts
-    down."""
+    """Keep the client open until its event loop shuts down. This works because a loop finalizes all started
+    async generators at shutdown."""
     async with kv:
         yield
 

@@ -31,7 +31,7 @@ class _Load(Future[tuple[V] | None]):
     def __init__(self, owner: Any) -> None:
         super().__init__()
         self.owner = owner
-        # A running future cannot be cancelled by a waiter.
+        # Mark the future as running, so that a waiter cannot cancel it.
         self.set_running_or_notify_cancel()
 
 

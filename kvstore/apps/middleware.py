@@ -1,4 +1,4 @@
-"""A web request's endpoint and client address, and the rejection."""
+"""Helpers for the web middlewares: find a request's endpoint and client address, and build a rejection."""
 
 from __future__ import annotations
 
@@ -57,7 +57,8 @@ class Requests:
             return True
         if full is None:
             return False
-        # A header can set the prefix, so the prefix alone must not exempt a request.
+        # A header can set the mount prefix, so a pattern that matches the prefix alone must not exempt a
+        # request.
         root = canonical(f"{endpoint.partition(' ')[0]} {endpoint.partition(MOUNTED)[2]}")
         return any(each.covers(full) and not each.covers(root) for each in self._skipped)
 

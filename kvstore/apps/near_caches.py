@@ -25,8 +25,9 @@ C = TypeVar("C", Client, "AsyncClient")
 D = TypeVar("D")
 
 SILENCE_S_MAX: Final = 25.0
-"""The cache is bypassed if its watch has been silent for this long. A watch reports progress every 10 s,
-which covers all changes older than 15 s, so no value is served more than 40 s after it was replaced."""
+"""The cache is bypassed if its watch has reported no progress for this long. Each progress report (every 10
+s) confirms that all changes older than 15 s have arrived. So a value is at most 25 + 15 = 40 s out of date,
+unless `outage` allows more."""
 OUTAGE_READ_S: Final = 0.5
 """The timeout of a read if a cached value can be served instead."""
 OUTAGE_PAUSE_S: Final = 1.0
@@ -77,8 +78,8 @@ class _Copies:
         return claim_s() - self._confirmed_at < SILENCE_S_MAX
 
     def awaits_first_watch(self) -> bool:
-        """Whether a read that the store has answered should wait for the watch, without which nothing is
-        cached."""
+        """Return whether a read should keep waiting for the first watch to start. No value can be cached
+        before then."""
         self._first_read_at = min(self._first_read_at, claim_s())
         is_early = claim_s() - self._first_read_at < FIRST_WATCH_S
         return is_early and self._outage_s > 0 and self._confirmed_at == -math.inf
@@ -252,7 +253,7 @@ class AsyncNearCache(_BaseNearCache["AsyncClient"]):
         copies, kept = self._copies, self._copies.for_outage(name)
         if kept is ABSENT:
             value = await self._read(name)
-            while copies.awaits_first_watch():  # noqa: ASYNC110 - `_Copies` also serves threads
+            while copies.awaits_first_watch():  # noqa: ASYNC110 - threads use `_Copies`, so no Event
                 await asyncio.sleep(FIRST_WATCH_LOOK_S)
             return await copies.values.get_or_await(name, self._read) if copies.are_current else value
         if copies.may_ask:

@@ -1,4 +1,4 @@
-"""Checks the requests of a web application: what all middlewares, decorators and dependencies share."""
+"""The rate-limiting logic that all web middlewares, decorators and dependencies share."""
 
 from __future__ import annotations
 
@@ -50,17 +50,16 @@ class Origin(NamedTuple):
 
 
 class RequestLimiter:
-    """The functions get the framework's request. With `is_async` they may be coroutine functions.
+    """Checks the requests of a web application against a limiter.
+
+    `user`, `tier`, `key` and `cost` are called with the framework's request. With `is_async` they may be
+    coroutine functions.
 
     Args:
-        limiter: a limiter of the cluster, or of this process. The latter counts a request by its user, else
-            by its key, else by its address.
-        user, tier, key: return the request's user, tier and API key, or None. They must rely on credentials,
-            like a session or a token, and not on a name that the caller merely states.
-        cost: how many requests this one counts as, or a function that returns it. 0 is not checked.
-        on_refused: gets the request and the verdict, and returns the response in place of the usual 429.
-        trusted_proxies: the networks whose `X-Forwarded-For` header is trusted.
-        skip: endpoints that are never limited, like "/livez"."""
+    |    limiter: a limiter of the cluster, or of this process. The latter counts a request by its user, else
+    |        by its key, else by its address.
+    |    user, tier, key: return the request's user, tier and API key, or None. They must rely on credentials,
+    |        like a session or a token, and not on a name that the caller merely states."""
 
     def __init__(
         self,
