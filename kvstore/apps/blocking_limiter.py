@@ -78,7 +78,7 @@ class BlockingLimiter:
         timeout: Duration | None = None,
     ) -> Verdict:
         """Charge the request to all policies that match it, or to none if one of them rejects it. Arguments
-        and errors are those of `AsyncLimiter.check`."""
+        and errors are those of `AsyncLimiter.check`, except that there is no `own`."""
         self._following.start()
         if not self._has_policies.is_set() and not self._limits.contact.is_starting:
             self._wait_for_policies()

@@ -253,7 +253,8 @@ class AsyncNearCache(_BaseNearCache["AsyncClient"]):
         copies, kept = self._copies, self._copies.for_outage(name)
         if kept is ABSENT:
             value = await self._read(name)
-            while copies.awaits_first_watch():  # noqa: ASYNC110 - threads use `_Copies`, so no Event
+            # Poll: threads also use `_Copies`, so it cannot use an asyncio.Event.
+            while copies.awaits_first_watch():  # noqa: ASYNC110
                 await asyncio.sleep(FIRST_WATCH_LOOK_S)
             return await copies.values.get_or_await(name, self._read) if copies.are_current else value
         if copies.may_ask:

@@ -56,10 +56,14 @@ class RequestLimiter:
     coroutine functions.
 
     Args:
-    |    limiter: a limiter of the cluster, or of this process. The latter counts a request by its user, else
-    |        by its key, else by its address.
-    |    user, tier, key: return the request's user, tier and API key, or None. They must rely on credentials,
-    |        like a session or a token, and not on a name that the caller merely states."""
+        limiter: a limiter of the cluster, or of this process. The latter counts a request by its user, else
+            by its key, else by its address.
+        user, tier, key: return the request's user, tier and API key, or None. They must rely on credentials,
+            like a session or a token, and not on a name that the caller merely states.
+        cost: how many requests this one counts as, or a function that returns it. A cost of 0 always passes.
+        on_refused: gets the request and the verdict, and returns the response in place of the usual 429.
+        trusted_proxies: the networks whose `X-Forwarded-For` header is trusted.
+        skip: endpoints that are never limited, like "/livez"."""
 
     def __init__(
         self,

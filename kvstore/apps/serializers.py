@@ -1,7 +1,8 @@
 """Turns the results of cached functions into bytes, and back.
 
-What JSON can hold is stored as plain JSON. Anything else is stored as `TYPED` and a JSON document in which
-each value other than a scalar is a list `[tag, ...]`. Reading it imports no module and calls no `__init__`.
+A value that `json.dumps` accepts is stored as plain JSON, so its tuples come back as lists. Any other value
+is stored as the prefix `TYPED` and a JSON document in which each non-scalar is a list `[tag, ...]`. Reading
+it imports no module and calls no `__init__`.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ _FROM_TEXT: Final[dict[str, Callable[[str], Any]]] = {
     "UUID": UUID,
 }
 _written: WeakValueDictionary[str, type] = WeakValueDictionary()
-"""The classes that this process has written. A class inside a function cannot be found in its module."""
+"""The classes of the values that this process has serialized, by name. Needed for classes defined inside a
+function, which cannot be looked up in their module."""
 
 
 class Serializer(Protocol):
@@ -43,7 +45,7 @@ class Serializer(Protocol):
 
 
 class Outdated(Exception):
-    """A stored value is of a class that this program does not have, or has with other fields."""
+    """A stored value's class does not exist in this program, or now has different fields."""
 
 
 class TypedJson:

@@ -63,8 +63,8 @@ class _Entries:
         return op.delete(self._key(key)) if self.is_replicated else cached.delete(self._name, key)
 
     def describe(self) -> ApiCall[Any]:
-        """Read the settings and statistics. The node asks all leaders, which first catch up with its version
-        of the settings: after `redefine`, that makes them drop their entries."""
+        """Build the call that reads the settings and statistics. To answer it, every leader first loads the
+        latest settings. So after `redefine`, this call makes all leaders drop their entries."""
         return self._on_settings("GET", None)
 
     def redefine(self, described: dict[str, Any]) -> ApiCall[Any]:
@@ -73,7 +73,8 @@ class _Entries:
         return self._on_settings("PUT", settings)
 
     def _on_settings(self, method: str, body: Any) -> ApiCall[Any]:
-        """The key routes all these calls to one node, which so has the latest settings."""
+        """Build a call on the cache's settings. All such calls have the same routing key, so they reach the
+        same node, which therefore has the latest settings."""
         call = api_calls.fetch(method, f"/v1/caches/{self._name}", body)
         return call._replace(key=CACHES + self._name.encode())
 
@@ -166,8 +167,8 @@ class SharedCache(_Shared):
         return default if found is None else found
 
     def get_many(self, keys: Iterable[K]) -> dict[K, bytes]:
-        """Return the values of those keys that are cached, with one request to each node. Each key is read by
-        itself, not from a snapshot."""
+        """Return the values of those keys that are cached, with one request to each node. The reads are
+        independent: they do not form a snapshot."""
         reads = {key: self._entries.get(key) for key in check_keys(keys)}
         if reads and self._outage.may_read():
             with self._outage.asking() as timeout:
@@ -310,8 +311,7 @@ class AsyncSharedCache(_Shared):
         return default if found is None else found
 
     async def get_many(self, keys: Iterable[K]) -> dict[K, bytes]:
-        """Return the values of those keys that are cached, with one request to each node. Each key is read by
-        itself, not from a snapshot."""
+        """Like `SharedCache.get_many`."""
         reads = {key: self._entries.get(key) for key in check_keys(keys)}
         if reads and self._outage.may_read():
             with self._outage.asking() as timeout:

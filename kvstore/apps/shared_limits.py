@@ -1,5 +1,9 @@
 """The logic of `AsyncLimiter` and `BlockingLimiter`: which policies match a request, which requests can be
-decided locally, and what happens in an outage. It does no I/O and is not thread-safe."""
+decided locally, and what happens in an outage. It does no I/O and is not thread-safe.
+
+An allowance is quota that the cluster has charged in advance, and that this process spends without asking. A
+shadow policy only reports what it would have rejected.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +47,7 @@ PREFETCH_MIN: Final = 20
 theirs."""
 
 Identities = tuple[str | None, str | None, str | None, str | None, str | None]
-"""user, key, ip, endpoint, tier"""
+"""The user, key, ip, endpoint and tier of a request."""
 Own = tuple[OwnLimit, ...]
 WithoutPolicies = Literal["open", "closed"]
 _IDENTITIES: Final = ("user", "key", "ip", "endpoint", "tier")
@@ -129,7 +133,7 @@ class RequestKind:
         self.matches = [each for each in matches if not each.is_shadow]
         self.shadows = [each for each in matches if each.is_shadow]
         self.prefetches = prefetches
-        """One for each match. Empty if any matching policy must be checked at the cluster for each
+        """The allowance for each match. Empty if any matching policy must be checked at the cluster for each
         request."""
         self.last = Verdict(True)
         """The cluster's last verdict that allowed such a request."""
@@ -162,9 +166,10 @@ class SharedLimits:
         self._prefetches: Recent[tuple[str, str], Prefetch] = Recent(KINDS_MAX)
         self._outage_counters: dict[str, Counters] = {}
         self.is_low = False
-        """An allowance is nearly used up: call `prefetch_calls` before it runs out."""
+        """True if an allowance is nearly used up. The owner should then call `prefetch_calls`."""
         self._outage_ms: int | None = None
-        """When a request was last decided locally because the cluster did not answer."""
+        """The time at which the local counters last decided a request because the cluster did not answer.
+        None if that has never happened."""
 
     @property
     def _knows_policies(self) -> bool:
@@ -193,7 +198,8 @@ class SharedLimits:
     # Before a check is sent.
 
     def kind_of(self, identities: Identities, own: Own = ()) -> RequestKind:
-        """Raises InvalidArgument or TypeError for an invalid identity."""
+        """Return the cached state for such a request. Raises InvalidArgument or TypeError for an invalid
+        field."""
         found = self._kinds.get((identities, own))
         if found is None:
             found = self._new(identities, own)

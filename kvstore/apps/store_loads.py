@@ -1,4 +1,4 @@
-"""Loads that write their value to the store, ordered with this process's other writes of the same key."""
+"""Loads missing values and writes them to the store, without overwriting this process's newer writes."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ if TYPE_CHECKING:
 
 
 class StoreLoads(Loads[Hashable, bytes]):
-    """A write of a key outdates its load in progress, whose value is then not stored. If the load's put has
-    already been sent, the write waits for it, so that the put cannot arrive later and undo the write."""
+    """A write to a key makes a running load of that key outdated, so the loaded value is not stored. If the
+    load has already sent its put, the write waits for it. Otherwise the put could arrive later and undo the
+    write."""
 
     def _reset(self) -> None:
         super()._reset()
@@ -32,7 +33,8 @@ class StoreLoads(Loads[Hashable, bytes]):
     ) -> bytes:
         """Return what `find` reads from the store. If that is None, call `load` and pass its result to
         `put`."""
-        # Do not join a running load without a read: another process may have put a newer value.
+        # If a load is running, read the store before waiting for it: another process may have put a newer
+        # value.
         if self._is_loading(key) and (found := find()) is not None:
             return found
 

@@ -1,7 +1,7 @@
 """Waits until a limiter admits a request: the `acquire` of all limiters.
 
 Rejected callers queue up, and only the first of a queue asks again. So a cheap request does not overtake an
-expensive one, and a thousand waiting workers load the cluster no more than one does.
+expensive one, and many waiting threads or tasks of a process load the cluster no more than one does.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _LATE: Final = "the timeout ended while earlier callers were waiting for this li
 
 
 class Queues:
-    """The threads that wait, by what they are counted as."""
+    """One queue of waiting threads for each subject (the name or caller whose limit is checked)."""
 
     def __init__(self) -> None:
         self._locks = WeakValueDictionary[Hashable, threading.Lock]()
@@ -95,7 +95,7 @@ def _deadline(timeout: object) -> float:
 
 
 def _pause_s(verdict: Verdict, deadline: float) -> float:
-    """Raises RateLimited if waiting cannot help."""
+    """Return the seconds to sleep before the next check. Raises RateLimited if waiting cannot help."""
     if verdict.is_blocked or time.monotonic() + verdict.retry_after > deadline:
         raise RateLimited(verdict.problem()["detail"], retry_after=verdict.retry_after)
     return min(PAUSE_S_MAX, max(0.001, verdict.retry_after))

@@ -73,5 +73,5 @@ def origin_of(environ: WSGIEnvironment) -> Origin:
 
 
 def _text(value: str) -> str:
-    """WSGI passes the bytes of a path as Latin-1."""
+    """Decode a path as UTF-8. WSGI passes its bytes as Latin-1 text."""
     return value.encode("latin-1").decode("utf-8", "replace")
