@@ -45,7 +45,8 @@ class Line(msgspec.Struct, omit_defaults=True):
 
 
 class AccessLog:
-    """`is_shared` says that other workers write to the same descriptor."""
+    """Queues lines and writes them to a file descriptor. Pass `is_shared` if other workers write to it
+    too."""
 
     def __init__(self, descriptor: int, *, is_shared: bool = False) -> None:
         self._is_shared = is_shared
@@ -84,7 +85,8 @@ class AccessLog:
         self._done_count += line_count
 
     def _lock(self, operation: int) -> None:
-        """A pipe mixes large writes of several processes in the middle of lines."""
+        """Lock or unlock a shared descriptor. Without the lock, large writes of several processes to one pipe
+        could interleave in the middle of a line."""
         if self._is_shared:
             with contextlib.suppress(OSError):  # the log is written even where it cannot be locked
                 fcntl.lockf(self._descriptor, operation)

@@ -1,4 +1,4 @@
-"""Builds the chain of request steps from the settings."""
+"""Builds from the settings the chain of steps (authentication, limits, proxying, ...) that requests pass."""
 
 from __future__ import annotations
 
@@ -52,7 +52,8 @@ class Parts(NamedTuple):
 
 
 def assemble(settings: Settings, parts: Parts, verifiers: Mapping[str, Verifier]) -> Chain:
-    """`verifiers` has a verifier of JSON Web Tokens for each of `settings.jwt_sections`."""
+    """Build the chain, and apply the settings to `parts.registry`. `verifiers` has a JWT verifier for each of
+    `settings.jwt_sections`."""
     parts.registry.configure(settings)
     upstreams = parts.registry.upstreams
     wall_s = time.time  # noqa: TID251 - tokens and passports expire by the wall clock

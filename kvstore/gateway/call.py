@@ -1,4 +1,4 @@
-"""The state of one request, and the loop that runs the request through its steps."""
+"""The state of one request (a "call"), and the loop that runs it through its steps (see `Step`)."""
 
 from __future__ import annotations
 
@@ -23,9 +23,10 @@ class Principal(msgspec.Struct, frozen=True):
     tier: str = ""
     country: str = ""
     issuer: str = ""
-    """Set only if the gateway accepts several issuers, whose subjects may be equal."""
+    """The token's issuer. Set only if the gateway accepts several issuers, whose subjects could collide."""
     claims: str = ""
-    """Further claims for the passport, as a JSON object, or empty. Text keeps the principal hashable."""
+    """The extra JWT claims to pass to the backend, as JSON text (so that the struct is hashable), or
+    empty."""
 
 
 class GatewayCall(msgspec.Struct, eq=False):
@@ -35,7 +36,7 @@ class GatewayCall(msgspec.Struct, eq=False):
     id: str
     started_s: float
     is_late: bool = False
-    """Whether the call fetches a section of a page whose time budget has run out."""
+    """True if this call fetches one section of a composed page, and that page's time budget has run out."""
     is_half_closed: bool = False
     """Whether the caller has closed its side of the connection. The caller has probably left, but may still
     be reading: TCP shows no difference until the gateway writes."""
@@ -60,7 +61,7 @@ class GatewayCall(msgspec.Struct, eq=False):
     token: Token | None = None
     """The caller's API token, on routes with `auth: token`."""
     has_api_key: bool = False
-    """Whether the token came in X-API-Key. Otherwise that header is the backend's business."""
+    """Whether the token came in X-API-Key. If not, that header is forwarded like any other."""
     backend: str = ""
     is_sent: bool = False
     """Whether a backend may have received part of the request. Valid once the call has ended."""

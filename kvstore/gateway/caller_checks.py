@@ -11,7 +11,7 @@ from kvstore.gateway.settings import CorsSettings, PageSettings, RouteSettings, 
 
 _NAME: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _SCOPE: Final = re.compile(r"[!#-\[\]-~]+")
-"""RFC 6749 3.3."""
+"""The syntax of one OAuth scope (RFC 6749 3.3)."""
 _PASSPORT_FIELDS: Final = ("sub", "auth", "req", "iat", "exp", "kid")
 
 

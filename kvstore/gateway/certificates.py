@@ -20,7 +20,8 @@ class GatewayCertificates:
         self._warned: list[str] = []
 
     def refresh(self, now: float, is_asked: bool) -> None:
-        """Load renewed files and log new warnings, or all warnings if a reload `is_asked` for. Blocks."""
+        """Load renewed files and log new warnings. With `is_asked` (an explicit reload), log all warnings.
+        Does blocking I/O."""
         if self.own is not None:
             self.own.refresh(now, is_asked=is_asked)
         warnings = self.warnings(now)

@@ -56,7 +56,7 @@ class Chain:
         has_cors: bool = False,
     ) -> None:
         self.cors = cors
-        """For requests without a route."""
+        """The CORS step for requests that match no route."""
         self._has_cors = has_cors or cors is not None
         self._routes = routes
         self._callers = callers
@@ -85,7 +85,8 @@ class Chain:
         return steps
 
     def cors_of(self, call: GatewayCall) -> Cors | None:
-        """The CORS step for a call that `route` has refused, perhaps before it looked for the route."""
+        """Return the CORS step whose headers belong on the error response after `route` has raised. The route
+        is looked up again, because `route` may have failed before its own lookup."""
         if not self._has_cors:
             return None
         try:

@@ -1,4 +1,4 @@
-"""Filters the headers of requests and responses on their way through the gateway (RFC 9110 7.6). Pure.
+"""Filters the headers of requests and responses on their way through the gateway (RFC 9110 7.6).
 
 Hop-by-hop headers are dropped, and so is every header named in `Connection`. Headers that the gateway sets
 itself are dropped from requests, so that callers cannot forge them.
@@ -53,7 +53,7 @@ def request_fields(headers: Headers, dropped: frozenset[str], via: str) -> str:
     lines = []
     for name, value in headers.items():
         plain = name.lower()
-        # Many servers read `X_Passport` as `X-Passport`.
+        # Drop names with an underscore too: many servers read `X_Passport` as `X-Passport`.
         if (
             plain in _DROPPED_FROM_REQUESTS
             or plain in dropped

@@ -1,7 +1,7 @@
 """Responses saved in the store under the caller's Idempotency-Key, so that a retry is not executed again.
 
-All keys of one principal share a hash tag and thus a shard. Claiming a key and charging the principal's quota
-is therefore a transaction on a single shard.
+A request first claims its key by writing a "running" record. All keys of one principal (authenticated caller)
+share a hash tag, and thus a shard. So one single-shard transaction can claim a key and charge the quota.
 """
 
 from __future__ import annotations

@@ -30,17 +30,19 @@ log = logging.getLogger(__name__)
 
 
 class KeyRing:
-    """The `JwtKeys` of every section of `jwt`. `new_keys` creates one."""
+    """Holds one `JwtKeys` for each entry of the `jwt` setting. `new_keys` creates an empty `JwtKeys`."""
 
     def __init__(self, new_keys: Callable[[], JwtKeys]) -> None:
         self._new_keys = new_keys
         self._keys: dict[str, JwtKeys] = {}
-        """By the path or URL of the keys and the issuers, so that a reload may reorder the sections."""
+        """The keys by their path or URL and their issuers. Not by position, because a reload may reorder the
+        entries."""
 
     def configure(
         self, wanted: Mapping[str, JwtSettings], jwks: Mapping[str, bytes]
     ) -> dict[str, JwtVerifier]:
-        """Return the verifiers. All three mappings have the keys of `Settings.jwt_sections`."""
+        """Apply the settings, and return a verifier for each entry of `wanted`. `jwks` has the content of the
+        key files, under the same names. Entries whose keys come from a URL are absent from it."""
         earlier, self._keys, verifiers = self._keys, {}, {}
         issuer_count = sum(len(each.issuers) for each in wanted.values())
         for where, settings in wanted.items():
@@ -59,7 +61,8 @@ class KeyRing:
 
     @property
     def are_loaded(self) -> bool:
-        """Whether any token can be verified. One issuer's outage must not make all gateways unready."""
+        """Whether at least one entry has its keys, or none is configured. One suffices, because an outage of
+        one issuer must not make all gateways unready."""
         return not self._keys or any(keys.are_loaded for keys in self._keys.values())
 
     @property
@@ -184,7 +187,7 @@ class _Refresher:
         self._fetched = fetched = Promise[None]()
         accept = "Accept: application/json\r\n"
         call, answer = fetch([self._proxy], self._path, accept, "jwks", self._now())
-        self._set_timer(TIMEOUT_S, call.time_out)  # bounds the entire fetch, for which requests wait
+        self._set_timer(TIMEOUT_S, call.time_out)  # limits the whole fetch, because requests wait for it
         answer.on_done(self._take)
         answer.on_done(lambda _: fetched.resolve(None))
 

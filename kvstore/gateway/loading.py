@@ -46,7 +46,8 @@ class Loaded(NamedTuple):
 
 
 def load(source: Source, content: bytes | None = None) -> Loaded:
-    """`content` is used in place of what the configuration file holds. Blocks. Raises: ConfigError."""
+    """Read and validate the configuration. If `content` is given, it replaces the file's content. Does
+    blocking I/O. Raises: ConfigError."""
     name = source.file or "environment"
     if content is None and source.file is not None:
         content = _content(source.file, name, "")
@@ -110,7 +111,7 @@ Contents = tuple[bytes | None, Mapping[str, bytes | None]]
 
 
 def contents(source: Source, settings: Settings) -> Contents:
-    """Read the configuration file and the JWT key files. An unreadable file gives None. Blocks."""
+    """Read the configuration file and the JWT key files. An unreadable file gives None. Does blocking I/O."""
     jwks = {where: _content_or_none(path) for where, path in _key_files(settings).items()}
     return _content_or_none(source.file), jwks
 

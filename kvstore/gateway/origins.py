@@ -1,4 +1,4 @@
-"""The origins that a `cors` setting allows, compared in the form in which browsers send them. Pure."""
+"""Matches a request's Origin against the `cors` setting, normalized to the form that browsers send."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Requests that the gateway itself sends, for page sections and JWT keys. They use the ordinary steps."""
+"""Requests that the gateway itself makes, to fetch JWT keys and the sections of a composed page. They go
+through the same proxy code as callers' requests."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ class NoRoute(NotFound):
 
 
 class InsufficientScope(Denied):
-    """The field `scope` has all scopes that the route needs (RFC 6750 3.1)."""
+    """The token lacks a scope. The error's `scope` field lists all that the route needs (RFC 6750 3.1)."""
 
 
 class Shed(Unavailable):

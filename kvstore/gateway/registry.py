@@ -31,7 +31,8 @@ from kvstore.tls.certificates import CertificateError
 
 
 class _Key(NamedTuple):
-    """A target is shared by backends, and kept over a reload, if all of this is equal."""
+    """Identifies a target (one backend URL with its connections and breaker). Backends with equal keys share
+    a target, and a reload keeps it."""
 
     origin: str
     path: str
@@ -53,9 +54,9 @@ class Registry:
         self._checks: dict[_Key, HealthCheck] = {}
         self._tls: dict[BackendTlsSettings, BackendTls] = {}
         self.upstreams: dict[str, Upstream] = {}
-        """By backend name."""
+        """Each backend with its shedder (the limit on concurrent requests), by backend name."""
         self.stream_upstreams: dict[str, Upstream] = {}
-        """For the routes that set `streams` and so have their own shedder, by the route's name."""
+        """The same for routes that set `streams`, by route name. Each has its own shedder."""
         self.route_names: set[str] = set()
         """The patterns of all routes and pages, as they appear in logs and metrics."""
         self.address_limit: AddressLimit | None = None
@@ -77,14 +78,14 @@ class Registry:
             self.address_limit = AddressLimit(wanted.address_limit)
 
     def check_health(self) -> None:
-        """Start the health checks of new targets. `configure` does not, because a configuration may only be
-        tried."""
+        """Start the health checks of new targets. This is separate from `configure`, which is also used for
+        dry runs of a configuration."""
         for key, target in self._targets.items():
             if key.health is not None and key not in self._checks:
                 self._checks[key] = HealthCheck(target, key.health, key.health.timeout or key.timeout)
 
     def refresh_certificates(self) -> None:
-        """Blocks."""
+        """Reload the backends' TLS files if they have changed. Does blocking I/O."""
         for tls in self._tls.values():
             tls.refresh()
 

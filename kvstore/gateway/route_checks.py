@@ -1,4 +1,5 @@
-"""Validates what a route changes in its requests and responses. Yields like the checks in `checks.py`."""
+"""Validates what a route changes in its requests and responses. Each check yields (setting, problem)
+pairs."""
 
 from __future__ import annotations
 
@@ -25,7 +26,7 @@ _KEPT_IN_REQUESTS: Final = {
     ),
     **dict.fromkeys(("x-request-id", "traceparent", "tracestate", "via"), "the gateway sets it"),
 }
-"""Why a route cannot change a header, by a regular expression for its name."""
+"""The request headers that a route must not change. Maps a regular expression for the name to the reason."""
 _KEPT_IN_RESPONSES: Final = _FRAMING | dict.fromkeys(
     ("x-request-id", "date", "ratelimit", "ratelimit-policy", "idempotency-replayed"), "the gateway sets it"
 )
@@ -33,7 +34,7 @@ _KEPT_WITH_CORS: Final = _KEPT_IN_RESPONSES | {"access-control-(allow-.*|max-age
 
 
 def wrong_in_route(where: str, route: RouteSettings, has_cors: bool) -> Iterator[tuple[str, str]]:
-    """The route's `match` must be a valid pattern."""
+    """Yield the route's wrong settings. The caller must already have validated `route.match`."""
     if route.host is not None and not _HOST.fullmatch(route.host_name):
         expected = 'expected a name like "api.example" or "*.example", in ASCII and without a port'
         yield f"{where}.host", f"{expected}, found {route.host!r}"

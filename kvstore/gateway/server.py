@@ -70,7 +70,7 @@ GC_THRESHOLDS = (50_000, 20, 50)
 
 
 class Server:
-    """A worker leaves the admin port to its supervisor."""
+    """One gateway process. With `is_worker` it does not open the admin port, which its supervisor serves."""
 
     def __init__(self, source: Source, loaded: Loaded, *, is_worker: bool = False) -> None:
         self._is_worker = is_worker

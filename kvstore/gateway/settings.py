@@ -44,7 +44,7 @@ class Bytes(int):
 
 
 class CacheSeconds(Seconds):
-    """May also be 0."""
+    """A duration like `Seconds` that may also be 0."""
 
     @classmethod
     def parse(cls, value: object) -> Seconds:
@@ -75,7 +75,7 @@ class HealthSettings(SettingsGroup, frozen=True):
     path: str
     interval: Seconds = Seconds(5)
     timeout: Seconds | UnsetType = UNSET
-    """The default is the backend's."""
+    """The timeout of one check. The default is the backend's `timeout`."""
     failures: Count = 2
     """Consecutive failed checks after which a URL gets no requests."""
     successes: Count = 1
@@ -119,25 +119,27 @@ class RouteSettings(SettingsGroup, frozen=True):
     idempotency: Literal["optional"] | None = None
     """If set, the response to a request with an Idempotency-Key is saved for retries."""
     streams: Count | UnsetType = UNSET
-    """Gives the route its own limit of concurrent requests, so that long streams do not use the backend's."""
+    """The route's own limit of concurrent requests. With it, long streams do not use up the backend's
+    limit."""
     stream_idle: Seconds | UnsetType = UNSET
     """How long a stream or a WebSocket may be silent."""
     host: str | None = None
     strip_prefix: str | None = None
     preserve_host: bool = False
     timeout: Seconds | UnsetType = UNSET
-    """The default is the backend's."""
+    """The timeout for this route. The default is the backend's `timeout`."""
     body_bytes_max: Bytes | UnsetType = UNSET
     request_headers: HeaderSettings | None = None
     response_headers: HeaderSettings | None = None
 
     @property
     def host_name(self) -> str:
-        """`host` as it is compared, or empty."""
+        """Return `host` in lower case and without a final dot, or "" if the route is for any host."""
         return (self.host or "").lower().removesuffix(".")
 
     def pattern(self) -> Pattern:
-        """Its `text` names the route in logs and metrics, and so has the host: `GET api.example/users/*`."""
+        """Return the parsed `match`. Its `text` names the route in logs and metrics, so it includes the host:
+        `GET api.example/users/*`."""
         pattern = Pattern(self.match)
         pattern.text = pattern.text.replace("/", f"{self.host_name}/", 1)
         return pattern
@@ -167,7 +169,7 @@ class JwtSettings(SettingsGroup, frozen=True):
     algorithms: tuple[Algorithm, ...] = ("RS256",)
     scope_claim: str = "scope"
     claims: tuple[str, ...] = ()
-    """The claims to copy into the passport."""
+    """The claims to copy into the passport, the signed header that tells backends who the caller is."""
 
     @property
     def issuers(self) -> tuple[str, ...]:
@@ -215,7 +217,7 @@ class Settings(SettingsGroup, frozen=True):
     """The default for routes and pages."""
     jwt: JwtSettings | None = None
     jwt_list: tuple[JwtSettings, ...] = ()
-    """Takes the place of `jwt` if the file has a list there."""
+    """The entries of `jwt` if the file has a list there. The field `jwt` is then None."""
     cors: CorsSettings | None = None
     backends: dict[str, BackendSettings] = {}
     routes: tuple[RouteSettings, ...] = ()
@@ -229,7 +231,7 @@ class Settings(SettingsGroup, frozen=True):
 
     @property
     def store_endpoints(self) -> list[str]:
-        """With `store_tls` an address without a scheme means TLS."""
+        """Return the store's addresses. With `store_tls`, those without a scheme get `https://`."""
         if self.store_tls is None:
             return list(self.store)
         return [each if "://" in each else f"https://{each}" for each in self.store]

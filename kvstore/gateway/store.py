@@ -1,4 +1,5 @@
-"""The gateway's client of the store. It wraps coroutines in promises, because steps do not run in tasks."""
+"""The gateway's client of the store. It wraps coroutines in promises, because the gateway handles requests
+with callbacks and cannot await."""
 
 from __future__ import annotations
 
@@ -73,7 +74,7 @@ class Store:
     async def watch_health(self) -> None:
         """Log when an outage of the store begins and ends, until cancelled. Requests may not reveal an
         outage, because known tokens are verified from the cache."""
-        if self._saves_policies:  # also a gateway without requests keeps its file up to date
+        if self._saves_policies:  # start now, so that even an idle gateway keeps the file current
             self.limiter.start()
         earlier = ""
         while True:

@@ -36,8 +36,9 @@ class Backend:
         """The targets in round-robin order, starting after the target that was chosen last."""
 
     def choose(self, now_s: float, tried: Container[Target] = ()) -> Target:
-        """Choose the target with the fewest running requests among those that their breakers allow. Ties go
-        round-robin. A target in `tried` is chosen only as a last resort. Raises: CircuitOpen."""
+        """Choose the target (one URL of the backend) with the fewest running requests, among those whose
+        circuit breaker allows a request. Ties go round-robin. A target in `tried` is chosen only as a last
+        resort. Raises: CircuitOpen."""
         targets = self._rotation
         if len(targets) == 1 and targets[0].breaker.is_closed:
             return targets[0]

@@ -6,7 +6,7 @@ import math
 
 
 class Breaker:
-    """Pure: `now_s` comes from any monotonic clock.
+    """Reads no clock: callers pass the time of any monotonic clock as `now_s`.
 
     After `failures_max` consecutive failures the breaker opens and blocks all requests for `open_s`. Then it
     allows one probe request at a time. If a probe has no result after `probe_s`, the next probe is allowed.
@@ -47,7 +47,8 @@ class Breaker:
             self._probe_until_s = now_s + self._probe_s
 
     def succeed(self, now_s: float) -> None:
-        """A success within `open_s` is ignored: that request was sent before the breaker opened."""
+        """Record a success, which closes the breaker. During `open_s` it is ignored, because that request was
+        sent before the breaker opened."""
         if self.is_closed or now_s >= self._open_until_s:
             self.failures = 0
             self.is_closed = True

@@ -130,7 +130,7 @@ class BackendConnection(asyncio.Protocol):
         self._transport.write(request)
 
     def write(self, piece: bytes) -> bool:
-        """Returns False if the send buffer is full. Wait for `on_drain` then."""
+        """Send a piece of the request body. Returns False if the send buffer is full: wait for `on_drain`."""
         if self._transport is None or self._transport.is_closing():
             return True
         self._restart_timeout()
@@ -184,7 +184,8 @@ class BackendConnection(asyncio.Protocol):
             self._transport.resume_reading()
 
     def close(self) -> None:
-        """Leave the pool at once, because the transport calls `connection_lost` only later."""
+        """Abort the connection. `on_lost` is called at once, so that the pool cannot hand the connection out
+        before the transport reports the loss."""
         transport, self._transport = self._transport, None
         if transport is not None:
             self._on_lost(self)
@@ -304,8 +305,8 @@ class BackendConnection(asyncio.Protocol):
             self.close()
             return
         self.is_reused = True
-        # The timer is not moved up to this deadline: that would cost more than keeping the socket open
-        # longer.
+        # The timer is not rescheduled for this deadline, so an idle socket may stay open longer. That is
+        # cheaper than a new timer per request.
         self._due_s = now_s + IDLE_S
         self._on_free(self)
 

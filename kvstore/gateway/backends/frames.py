@@ -1,6 +1,6 @@
-"""Finds the ends of WebSocket frames in a stream of bytes, without buffering them (RFC 6455 5.2). Pure.
+"""Finds the ends of WebSocket frames in a stream of bytes, without buffering them (RFC 6455 5.2).
 
-The gateway needs these ends for one thing: a Close frame of its own may only go between two frames.
+The gateway needs them because it may insert its own Close frame only between two frames.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Parses the head of a backend's response: its framing, and the header lines to forward to the caller. Pure.
+"""Parses the head of a backend's response: how its body is delimited, and which headers to forward.
 
 One strict regular expression defines a valid head (RFC 9112 4 and 5). It rejects bare line feeds, folded
 lines and control characters, some of which aiohttp's parser accepts.

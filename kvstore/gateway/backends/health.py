@@ -28,7 +28,7 @@ class HealthCheck:
             "User-Agent: kvgateway\r\nConnection: close\r\n\r\n"
         ).encode()
         self._contrary_count = 0
-        """The consecutive checks whose result differs from the present state."""
+        """The number of consecutive checks that contradict the current state (healthy or unhealthy)."""
         self._connection: BackendConnection | None = None
         self._is_stopped = False
         self._timer: asyncio.Handle = target.loop.call_soon(self._connect)

@@ -1,4 +1,4 @@
-"""Rewrites response headers that link to the backend's own address. Pure.
+"""Rewrites response headers that link to the backend's own address.
 
 Backends build links from the `Host` header that the gateway sends, but callers cannot reach that host. A link
 without scheme and host leads back to the gateway, under whichever name the caller uses.
@@ -52,8 +52,8 @@ def _is_under(path: bytes, start: bytes) -> bool:
 
 
 def _pattern(urls: Iterable[str], forwarded_scheme: str) -> re.Pattern[bytes]:
-    """Matches only the backend's own scheme and the forwarded scheme. If a redirect from http to https were
-    made relative, it would loop forever."""
+    """Build a pattern for links to these URLs. It matches only the backend's scheme and the caller's scheme,
+    because a redirect from http to https would loop forever if it were made relative."""
     origins = []
     for url in urls:
         scheme, _, authority = url.partition("://")

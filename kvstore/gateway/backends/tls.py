@@ -1,4 +1,4 @@
-"""The certificate authority and the client certificate of one backend, which follow their files."""
+"""The certificate authority and client certificate for one backend, reloaded when their files change."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class BackendTls:
         self._load()
 
     def refresh(self) -> None:
-        """Use renewed files for new connections. Invalid files are logged and ignored. Blocks."""
+        """Reload the files if they have changed. Invalid files are logged and ignored. Does blocking I/O."""
         seen, self._seen = self._seen, self._versions()
         if seen != self._seen:
             try:

@@ -16,11 +16,13 @@ from kvstore.http.messages import BodyStream
 from kvstore.http.upgrade import Upgrade
 
 CLOSING_S: Final = 5.0
-"""How long a backend has to close its connection, after a Close frame of the gateway or the caller's end."""
+"""How long a backend has to close its connection, once the gateway has sent a Close frame or the caller has
+closed its side."""
 
 
 class Tunnel:
-    """Its owner forwards what `from_backend` returns, and ends the tunnel when either connection closes.
+    """Forwards the caller's bytes to the backend. For the other direction, the owner passes the backend's
+    bytes through `from_backend` and sends the result. The owner calls `stop` when either connection closes.
     `give_up` is called if the backend does not close in time."""
 
     def __init__(
@@ -50,7 +52,7 @@ class Tunnel:
         return self._backends_frames.passed(piece)
 
     def on_end_of_input(self) -> None:
-        """The caller has closed its side of the connection."""
+        """Close the sending side to the backend, because the caller has closed its own."""
         self._begin_closing()
         self._backend.write_eof()
 

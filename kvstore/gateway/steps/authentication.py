@@ -51,7 +51,7 @@ class Authentication:
 
 
 def bearer_token(headers: Headers) -> str:
-    """Raises: Unauthenticated."""
+    """Return the token from the Authorization header. Raises: Unauthenticated."""
     given = headers.getall("Authorization", ())
     if len(given) == 1:
         scheme, _, token = given[0].partition(" ")

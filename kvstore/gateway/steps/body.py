@@ -1,4 +1,5 @@
-"""Buffers the request body before the request acquires a backend slot, so that slow senders hold no slots."""
+"""Buffers the request body before the request counts against its backend's concurrency limit, so that slow
+senders cannot use up that limit."""
 
 from __future__ import annotations
 
@@ -14,7 +15,7 @@ ALL_HELD_BYTES_MAX: Final = 256 * 1024 * 1024
 
 
 class BodyLimit:
-    """Rejects a body above `bytes_max` as soon as its size shows. Must run before any step reads the body."""
+    """Rejects a body as soon as it is known to exceed `bytes_max`. Must run before the body is read."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = int(bytes_max)

@@ -1,4 +1,4 @@
-"""CORS: answers preflights, and tells browsers which origins may read a response (Fetch 3.2). Pure."""
+"""CORS: answers preflights, and tells browsers which origins may read a response (Fetch 3.2)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _VARY: Final = re.compile(rb"^vary:[^\r]*", re.IGNORECASE | re.MULTILINE)
 
 
 class Cors:
-    """The first step of a route, so that the refusals of all later steps carry the headers."""
+    """Adds the CORS headers to responses. It runs first in a route, so that error responses get them too."""
 
     def __init__(self, settings: CorsSettings) -> None:
         self._is_public = "*" in settings.origins
@@ -38,7 +38,8 @@ class Cors:
         self._max_age = f"Access-Control-Max-Age: {int(settings.max_age)}\r\n"
 
     def __call__(self, call: GatewayCall) -> None:
-        """Raises: Denied, InvalidArgument; both only for a preflight."""
+        """Add the headers, and answer a preflight. Raises Denied or InvalidArgument, but only for a
+        preflight."""
         self.add_to(call.request)
         if (method := asked_method(call)) is not None:
             self._answer_preflight(call, method)
@@ -74,14 +75,16 @@ class Cors:
 
 
 def _listed(names: Sequence[str]) -> str | None:
-    """None for `*`. Browsers take that literally with credentials, so a preflight gets what it asks for."""
+    """Join the names, or return None if they include `*`. The preflight response then echoes what was asked
+    for, because with credentials browsers do not treat `*` as a wildcard."""
     return None if "*" in names else ", ".join(names)
 
 
 def with_cors(response: Response, fields: bytes) -> Response:
-    """A copy of the response with these header lines, in place of a backend's own permissions.
+    """Return a copy of the response with the CORS header lines `fields`, replacing the backend's own.
 
-    It varies by Origin even without `fields`, or a cache could give it to an origin that is allowed."""
+    `Vary: Origin` is added even if `fields` is empty. Otherwise a cache could serve this response, which
+    lacks the CORS headers, to an allowed origin."""
     head, vary_count = _VARY.subn(rb"\g<0>, Origin", response.head, count=1)
     own = fields if vary_count else fields + b"Vary: Origin\r\n"
     if isinstance(response, RelayedResponse):

@@ -17,7 +17,8 @@ from kvstore.runtime.promises import Promise
 
 ANSWER_BYTES_MAX: Final = 256 * 1024
 RUNNING_S: Final = 300
-"""If a claim has no response after this long, the gateway that made the claim is assumed to have crashed."""
+"""If a request that claimed a key has saved no response after this long, its gateway is assumed to have
+crashed."""
 _METHODS: Final = frozenset({"POST", "PUT", "PATCH", "DELETE"})
 _KEY: Final = re.compile(r"[\x21-\x7e]{1,255}")
 _NOT_DONE: Final = frozenset({429, 503})

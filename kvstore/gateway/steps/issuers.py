@@ -1,4 +1,4 @@
-"""Chooses the keys for a JSON Web Token by its issuer, so that no issuer can sign for another. Pure."""
+"""Chooses the keys for a JSON Web Token by its issuer, so that no issuer can sign for another."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from kvstore.runtime.promises import Promise
 
 
 class ByIssuer:
-    """`steps` has the authentication of each issuer. That step verifies the token, including its `iss`."""
+    """Reads the token's unverified `iss`, and calls that issuer's entry in `steps`, which verifies the
+    token."""
 
     def __init__(self, steps: Mapping[str, Step]) -> None:
         self._steps = steps

@@ -1,4 +1,5 @@
-"""Verifies JSON Web Tokens (RFC 8725). Pure: the time is an argument.
+"""Verifies JSON Web Tokens (RFC 8725). This module does no I/O and reads no clock: callers pass the current
+time as `now_s`.
 
 Checking a signature takes far longer than all other work on a request, so verified tokens are cached.
 """
@@ -35,7 +36,8 @@ class _Key(NamedTuple):
 
 
 class JwtVerifier:
-    """`copied` names the claims for the passport. `names_issuer` sets `Principal.issuer`."""
+    """Verifies tokens against one set of keys. `copied` names the claims to pass on to backends. With
+    `names_issuer`, the returned `Principal` includes the issuer."""
 
     def __init__(
         self,
@@ -89,7 +91,8 @@ class JwtVerifier:
         self._verified.clear()
 
     def verify(self, token: str, now_s: float) -> Principal:
-        """Raises: Unauthenticated, or StoreUnavailable until the keys are loaded."""
+        """Return the caller that the token names. Raises: Unauthenticated, or StoreUnavailable until the keys
+        are loaded."""
         name = blake2b(token.encode("utf-8", "surrogateescape"), digest_size=16).digest()
         known = self._verified.get(name)
         if known is None:

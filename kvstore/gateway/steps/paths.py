@@ -1,6 +1,6 @@
 """Normalizes request paths, so that the gateway authorizes exactly the path that the backend will serve.
 
-Spellings that servers interpret differently are rejected, because they could bypass a route. Pure.
+Spellings that servers interpret differently are rejected, because they could bypass a route.
 """
 
 from __future__ import annotations

@@ -32,9 +32,11 @@ _UPGRADE: Final = b"Upgrade: websocket\r\n"
 
 
 class Proxy:
-    """`offer_slot` is called with calls whose caller has
-    probably left. With `has_streams`, every response is treated as a long-lived stream. `timeout_s`
-    replaces the backend's timeout, and `stream_idle_s` replaces that after the head of a stream."""
+    """Forwards calls (requests) to one backend.
+
+    `offer_slot` is told of calls whose caller has probably left, so that they can be aborted under load. With
+    `has_streams`, every response is treated as a long-lived stream. `timeout_s` replaces the backend's
+    timeout. Once a stream's head has arrived, `stream_idle_s` is the timeout."""
 
     def __init__(
         self,
@@ -107,8 +109,9 @@ class _Relay:
         self._give_up(CallerGone("the caller left before the response was complete"))
 
     def on_maybe_gone(self) -> None:
-        """The call is late or half-closed. A late call continues until the response head arrives or the
-        backend times out, because only that shows whether the backend is slow or has failed."""
+        """React to a caller that has half-closed, or to a call that is late (its page's time budget has run
+        out). A late call continues until the response head arrives or the backend times out, because only
+        that shows whether the backend is slow or has failed."""
         if self._call.is_late and self._head is not None:
             self.leave()
             return
@@ -135,7 +138,7 @@ class _Relay:
         if not isinstance(failure, BackendFailure) or failure.is_sent:
             call.is_sent = True
         if failure is None:
-            # Nearly always the breaker has nothing to forget, and the calls are saved.
+            # Skip `succeed` in the usual case, in which the breaker has no failures to reset.
             if not self._is_reported and (target.breaker.failures or not target.breaker.is_closed):
                 target.succeed(self._proxy.now())
             self.done.resolve(None)
@@ -176,8 +179,9 @@ class _Relay:
     # --- reporting to the breaker ----------------------------------------------------------------
 
     def _report_head(self, head: AnswerHead) -> None:
-        """Report a response that has failed or is incomplete. For a stream only the head counts: a stream
-        may last for hours, and all streams break at once when their backend restarts."""
+        """Tell the breaker about a response that has a failing status, or whose body is still arriving. A
+        stream is judged by its head alone: it may last for hours, and a backend's restart breaks all its
+        streams at once."""
         target, now_s = self._target, self._proxy.now()
         if head.code in self._proxy.failing:
             self._is_reported = True

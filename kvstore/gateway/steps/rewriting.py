@@ -1,4 +1,4 @@
-"""What a route changes on the way to its backend and back: the path, the Host, and other headers. Pure."""
+"""Applies a route's changes to the path, the Host and other headers of requests and responses."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Rewriting:
         request_headers: HeaderSettings | None = None,
         response_headers: HeaderSettings | None = None,
     ) -> None:
-        # Segments are counted and not compared, because a caller may spell them with escapes.
+        # Match the prefix by its number of segments, not by its text: a caller may percent-encode it.
         self._prefix = re.compile("/[^/]*" * (strip_prefix or "").rstrip("/").count("/"))
         self._preserves_host = preserve_host
         self._request_edit = _HeaderEdit(request_headers or HeaderSettings())

@@ -1,4 +1,4 @@
-"""Routing: a request takes the first route whose pattern matches. Pure."""
+"""Routing: a request takes the first route whose pattern matches."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ T = TypeVar("T")
 
 
 class Routes(Generic[T]):
-    """An ordered list of patterns, like `POST /api/*`, each with its destination. `hosts` has the host of
-    each pattern that is only for one: a name in lower case, which may begin with `*.`."""
+    """An ordered list of patterns, like `POST /api/*`, each with its destination. `hosts` restricts patterns
+    to one host each. A host is in lower case, and may begin with `*.`."""
 
     def __init__(self, routes: Iterable[tuple[Pattern, T]], hosts: Mapping[Pattern, str] = {}) -> None:
         listed = list(routes)
@@ -37,8 +37,8 @@ class Routes(Generic[T]):
         return self._by_host.get(host, self)
 
     def find(self, method: str, path: str, asked_method: str | None = None) -> tuple[Pattern, T]:
-        """A CORS preflight takes the route of its `asked_method`, unless its first match names OPTIONS
-        explicitly.
+        """Return the first matching route. For a CORS preflight, return the route of `asked_method` instead,
+        unless the first match is explicitly for OPTIONS.
 
         Raises: NoRoute, MethodNotAllowed."""
         if "%" in path:

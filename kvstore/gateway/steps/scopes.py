@@ -1,4 +1,4 @@
-"""Checks that the caller's JSON Web Token has all the scopes that a route needs. Pure."""
+"""Checks that the caller's JSON Web Token has all the scopes that a route needs."""
 
 from __future__ import annotations
 

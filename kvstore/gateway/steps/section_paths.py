@@ -1,7 +1,8 @@
-"""Fills `{name}` in the path of a section from the path or the query of its page. Pure.
+"""Fills `{name}` placeholders in the backend path of a page's section. A page is a response composed of
+several backend responses, its sections. The values come from the path or query of the page's request.
 
-Values are percent-encoded. In a path that is not enough, because many servers decode `%2F` before they route,
-so a value that could leave its segment there is rejected.
+Values are percent-encoded. That is not enough in a path, because many servers decode `%2F` before they route.
+So a value that could escape its path segment is rejected.
 """
 
 from __future__ import annotations
@@ -43,7 +44,8 @@ def has_parameters(template: str) -> bool:
 
 
 def filled(template: str, values: Values) -> str:
-    """A parameter of the query is left out if a value for it is missing. Raises: InvalidArgument."""
+    """Return the template with its placeholders filled. A query parameter whose value is missing is left out.
+    Raises: InvalidArgument."""
     path, _, query = template.partition("?")
     path = "/".join(_segment(each, values) for each in path.split("/"))
     pairs = [each for each in query.split("&") if all(name in values for name in _names_in(each))]
@@ -72,7 +74,8 @@ def _substituted(template: str, values: Values) -> str:
 
 
 def _names_in(part: str) -> list[str]:
-    """A part that has other braces too, as JSON and GraphQL do, is plain text."""
+    """Return the placeholder names in `part`. Return none if it also has other braces, as JSON and GraphQL
+    do."""
     names = _NAME.findall(part)
     return names if len(names) == part.count("{") else []
 

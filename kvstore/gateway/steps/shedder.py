@@ -7,7 +7,8 @@ from kvstore.gateway.problems import Shed
 
 
 class Shedder:
-    """Has `limit` slots, one per running call. There is no queue: a call that finds no slot gets a 503."""
+    """Has `limit` slots, one per running request. There is no queue: a request that finds no slot gets a
+    503."""
 
     __slots__ = ("_offered", "limit", "name", "running", "shed_count")
 
@@ -19,9 +20,10 @@ class Shedder:
         self._offered: dict[GatewayCall, None] = {}
 
     def acquire(self) -> None:
-        """Raises: Shed."""
+        """Take a slot, if necessary by aborting a request that was passed to `offer`. Raises: Shed."""
         while self.running >= self.limit and self._offered:
-            # Evict the newest call, so that the oldest can reach its timeout and count for the breaker.
+            # Abort the newest, so that the oldest can time out and count as a failure for the circuit
+            # breaker.
             self._offered.popitem()[0].leave()
         if self.running >= self.limit:
             self.shed_count += 1

@@ -1,4 +1,4 @@
-"""W3C Trace Context: the ids by which a request is traced across services. Pure."""
+"""W3C Trace Context: the ids by which a request is traced across services."""
 
 from __future__ import annotations
 

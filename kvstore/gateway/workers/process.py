@@ -15,7 +15,8 @@ from kvstore.gateway.workers.messages import Report, Start, receive, send
 from kvstore.gateway.workers.totals import Samples
 
 ANSWER_S: Final = 2.0
-"""A worker that takes longer for a report makes the gateway unready: it still gets its share of callers."""
+"""The deadline for a worker's status report. A later report makes the gateway unready, because the stuck
+worker still gets its share of connections."""
 SILENT_S: Final = 60.0
 """A worker that sends no report for this long is killed."""
 REPORT_S: Final = 2.0
@@ -31,7 +32,7 @@ class WorkerProcess:
         self._process: asyncio.subprocess.Process | None = None
         self._wanted = asyncio.Event()
         self._next_report = asyncio.Event()
-        """Is set when the report that is asked for next has arrived."""
+        """An event that is set when the next report to be requested has arrived."""
         self._is_dismissed = False
 
     async def run(self, file: str | None, start: Start, on_end: Callable[[Samples], None]) -> int:

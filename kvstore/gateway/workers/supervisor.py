@@ -25,7 +25,8 @@ from kvstore.runtime.metrics import Metrics
 
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 10.0
-"""The pause before a worker is replaced doubles up to this, while workers end sooner than this."""
+"""The longest pause before a worker is replaced. The pause doubles whenever a worker lived for less than
+this."""
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +44,8 @@ class Supervisor:
         self._failure = ""
         """Why the gateway cannot start."""
         self._wake = asyncio.Event()
-        """Is set when all workers have started, when one has failed to, and by a signal to stop."""
+        """An event that is set when all workers have started, when one fails to start, or on a stop
+        signal."""
         self._dismissed = asyncio.Event()
         self._totals = Totals()
         self._metrics = Metrics()
@@ -92,8 +94,8 @@ class Supervisor:
         self._wake.clear()
 
     def _on_stop_signal(self) -> None:
-        # The signal is not passed on. A terminal or systemd sends it to the workers too, and they would
-        # take the copy for a second signal.
+        # Do not forward the signal. A terminal or systemd sends it to the workers too, and a second signal
+        # would make them skip their drain period.
         self._is_leaving = True
         self._wake.set()
 

@@ -33,7 +33,8 @@ def samples_of(metrics: Iterable[Metric]) -> list[tuple[Series, float]]:
 class Totals:
     def __init__(self) -> None:
         self._ended: dict[Series, float] = {}
-        """The counts of workers that have ended. Prometheus would take a smaller sum for a restart of all."""
+        """The final counts of workers that have ended. They stay in the sums, because Prometheus treats a
+        decreasing counter as a reset."""
 
     def keep(self, samples: Samples) -> None:
         """Keep the last counts of a worker that has ended."""
