@@ -1,4 +1,5 @@
-"""The async fixture. It is loaded after all other plugins, when it is known whether pytest-asyncio runs."""
+"""The `async_kv` fixture. This module is loaded after all other plugins, so that it can tell whether
+pytest-asyncio is in use."""
 
 from __future__ import annotations
 

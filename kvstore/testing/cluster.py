@@ -27,7 +27,8 @@ STORAGE: Final = "storage: {wal_segment_bytes: 4194304, reserve_bytes: 1048576, 
 TIMEOUTS_ALONE: Final = (
     "tick_ms: 10, heartbeat_ms: 20, election_ms_min: 60, election_ms_max: 80, lease_ms: 50"
 )
-"""A single node has no rival, so it need not wait long before it elects itself."""
+"""The Raft timeouts for a cluster of one. They are short, because no other node can compete in an
+election."""
 TIMEOUTS: Final = "election_ms_min: 500, election_ms_max: 1000, lease_ms: 350"
 
 
@@ -39,7 +40,7 @@ class Cluster:
         self._server = server
         self._addresses: dict[str, str] = {}
         self._pids: dict[str, int] = {}
-        """The nodes that have not been killed."""
+        """The pid of each node that has not been killed."""
 
     @property
     def endpoints(self) -> list[str]:
@@ -61,12 +62,13 @@ class Cluster:
         return str(leader)
 
     def kill(self, *nodes: str) -> None:
-        """End these nodes with SIGKILL, or all that run. Their data stays."""
+        """Kill the given nodes with SIGKILL, or all running nodes if none is given. Their data is kept."""
         for node in self._chosen(nodes, list(self._pids), "running"):
             self._server.kill(self._pids.pop(node))
 
     def restart(self, *nodes: str) -> None:
-        """Start these killed nodes again, or all of them. If a majority runs then, wait until it serves."""
+        """Restart the given killed nodes, or all killed nodes if none is given. Wait until they respond and,
+        if a majority is running, until the cluster serves requests."""
         for node in self._chosen(nodes, [each for each in self.nodes if each not in self._pids], "killed"):
             arguments = ["--config", str(self._config), "--node", node, "--data", str(self._data / node)]
             self._pids[node] = self._server.start(arguments, self.log_of(node))
@@ -130,14 +132,16 @@ class Cluster:
             return False
 
     def _has_all_features(self, address: str) -> bool:
-        """A new cluster raises its feature level a moment after it has begun to serve."""
+        """Return whether all shards have leaders and the cluster has enabled all features. A new cluster
+        enables them a moment after it starts serving."""
         with Client(address, direct=False, timeout=1) as kv:
             cluster = kv.fetch("GET", "/v1/cluster")
         return bool(cluster["feature_level"] == SUPPORTED and not cluster["shards_without_leader"])
 
 
 def _free_address(cleanup: ExitStack) -> str:
-    """On Linux the port stays bound, without listening, so that nothing takes it while its node is down."""
+    """Return a free loopback address. On Linux its port stays bound, without listening, so that no other
+    process takes it while the node is down."""
     holder = cleanup.enter_context(socket.socket())
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     holder.bind(("127.0.0.1", 0))

@@ -21,12 +21,12 @@ from kvstore.cli.processes import background
 
 
 class ForkServer:
-    """The tests' side of the server. Nodes keep their files below `directory`."""
+    """Starts the fork server and sends it requests. Nodes keep their files below `directory`."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._log = directory / "fork_server.log"
-        # The variables that configure a node are meant for some other cluster.
+        # Drop the KVSTORE_ variables: they configure the user's own cluster, not these test nodes.
         variables = {
             name: value for name, value in background.importable().items() if not name.startswith("KVSTORE_")
         }
@@ -49,11 +49,12 @@ class ForkServer:
         return bool(self._ask("is_alive", pid))
 
     def kill(self, pid: int) -> None:
-        """Return when the node has ended."""
+        """Kill the node, and wait until it has ended."""
         self._ask("kill", pid)
 
     def close(self) -> None:
-        # The input may not end by itself: a child that a test has forked holds it open too.
+        # Ask the server to exit. Closing its stdin is not enough if a test has forked a child that holds it
+        # open.
         self._process.communicate(b'["exit"]\n')
 
     def _ask(self, *request: Any) -> int:
