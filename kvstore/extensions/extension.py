@@ -35,13 +35,13 @@ class Extension(NamedTuple, Generic[S]):
     schema: Any
     """The type that describes one document in OpenAPI."""
     service: Callable[[Backend, Documents[Any]], S]
-    """Builds the extension's operations. Like those in `kvstore.service`, they know no protocol, take a
-    `Context`, and check grants and sizes."""
+    """The factory of the object that implements the extension's operations. Like those in `kvstore.service`,
+    the operations are independent of HTTP, take a `Context`, and check grants and sizes."""
     routes: Sequence[Route] = ()
     """Further routes. Their handlers get the extension's service as the first argument. A route replaces an
     automatic one of the same name."""
     route_name_prefix: str = ""
-    """The start of the automatic routes' names."""
+    """The prefix for the names of the automatically added routes."""
     metrics: Sequence[Metric] = ()
     shortcuts: Mapping[int, Shortcut] = {}
     """Lets a leader answer some forwarded commands without writing to the log. Keyed by the code of the

@@ -20,7 +20,7 @@ def _metric(name: str, count: str, text: str) -> Metric:
 EXTENSION = Extension(
     DocumentKind(
         prefix=reserved.CACHES,
-        # The grant `cache NAME` covers only one cache and its entries, not the list of all caches.
+        # Listing all caches needs `admin`, because the grant `cache NAME` covers only one cache.
         grant=ADMIN,
         singular="cache",
         plural="caches",

@@ -25,7 +25,7 @@ class BatchOutcomes(msgspec.Struct):
     epoch: int | None = None
     """The epoch (`kvstore.cache.dedup`) of the last shard leader that answered; None if none answered."""
     replayed: bool | None = None
-    """Every shard had applied its part in an earlier attempt. None if no shard was asked."""
+    """True if every shard had already applied its ops in an earlier attempt. None if no shard was asked."""
 
 
 class BatchRun:

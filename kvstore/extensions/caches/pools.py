@@ -40,8 +40,8 @@ log = logging.getLogger(__name__)
 ENTRY_BYTES: Final = 900
 """An upper bound of the memory that an entry needs besides its key and value. A test measures it."""
 REMEMBERED_PUTS: Final = 65_536
-"""How many recent puts a node remembers in order to detect duplicates. The shards share this number equally,
-and it applies per epoch (`kvstore.cache.dedup`)."""
+"""How many puts a node remembers per epoch (see `kvstore.cache.dedup`), to detect duplicates. Each shard gets
+an equal share."""
 SWEEP_S: Final = 1.0
 SWEPT_AT_ONCE: Final = 1000
 """The sweep pauses after visiting this many entries, so that it does not block the event loop."""
@@ -139,7 +139,8 @@ class Pools:
     def send(
         self, shard: ShardId, request: CacheRequest, deadline: float, done: Done, is_forwarded: bool = False
     ) -> None:
-        """Run a request at the shard's leader. `done` gets a `ReadAnswer` with a `LeaderAnswer` as a list."""
+        """Run a request at the shard's leader. `done` gets a `ReadAnswer`, whose value is the list of the
+        fields of a `LeaderAnswer`."""
         call = Call(
             shard,
             request,

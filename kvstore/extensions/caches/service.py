@@ -25,8 +25,8 @@ from kvstore.wire.cache_messages import CacheCounts, CachedPut, CacheIdentity, C
 class EntryOutcome(msgspec.Struct, frozen=True):
     outcome: Outcome
     epoch: int
-    """A number for the leader's term and its window of remembered puts (`kvstore.cache.dedup`). The client
-    sends it with later puts, so that a retry which is too old to be recognised is refused."""
+    """The leader's current epoch (see `kvstore.cache.dedup`). The client sends it with later puts, so that
+    the leader can refuse a retry that is too old to be recognised as a duplicate."""
     replayed: bool
 
 
@@ -118,7 +118,7 @@ class Caches:
         BatchRun(self._backend, self.pools, request, shards, refused, context.deadline, done).start()
 
     def _shard_of(self, name: str, op: EntryOp) -> ShardId:
-        """The shard that the same entry would have in a replicated cache."""
+        """Return the entry's shard: that of the key `_cached/NAME/KEY`, as in a replicated cache."""
         return self._backend.router.shard_of(b"%b%b/%b" % (CACHED, name.encode(), op.key))
 
     def _check_op(self, op: EntryOp, where: str) -> None:

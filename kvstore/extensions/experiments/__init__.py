@@ -16,7 +16,7 @@ EXTENSION = Extension(
         levels_needed=stored.levels_needed,
         as_written=stored.as_written,
         load=service.load,
-        # Dropping an experiment would take their variants away from its users.
+        # If a new version cannot be read, keep the old one, so that its users keep their variants.
         keeps_last_readable=True,
         count_max=lambda limits: limits.experiments_max,
     ),

@@ -74,7 +74,7 @@ class AllEvaluated(TypedDict):
 
 
 class _BadRequest(Exception):
-    """Its arguments are an error code of OFREP and an explanation."""
+    """A 400 response. `args` are an OFREP error code and an explanation."""
 
 
 @routes.add(
@@ -123,7 +123,7 @@ async def evaluate(experiments: Experiments, exchange: Exchange, encoded_name: s
 )
 async def evaluate_all(experiments: Experiments, exchange: Exchange) -> None:
     """Find the variants of all experiments that a user gets."""
-    # A node that is not ready reports that, whatever the body is.
+    # Wait before parsing the body, so that a node that is not ready says so even if the body is invalid.
     await experiments.documents.until_ready(exchange.deadline)
     try:
         user, attributes = _user_of(exchange)

@@ -1,4 +1,4 @@
-"""Assigns users to variants, by this node's copy of the experiments."""
+"""Assigns users to variants, using this node's in-memory copy of the experiments."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ class Evaluation(NamedTuple):
     experiment: str
     revision: int
     variant: Variant | None
-    """Its value is `msgspec.Raw` JSON. None if the experiment needs a user, and none was given."""
+    """The assigned variant, with its value as `msgspec.Raw` JSON. None if the experiment needs a user and
+    none was given."""
 
 
 class Running(NamedTuple):
@@ -64,7 +65,7 @@ class Experiments:
         await self.documents.until_ready(context.deadline)
         copy, bytes_max = self.documents.copy, self._backend.limits.evaluation_bytes_max
         size, count = len((user or "").encode()), len(copy.active)
-        # Each experiment hashes the user's name again.
+        # Bound the work: the user's name is hashed once per experiment.
         if size * count > bytes_max:
             detail = (
                 f"the user's name has {size} bytes; with {count} experiments it may have "

@@ -149,7 +149,8 @@ async def limit_reset(limits: RateLimits, exchange: Exchange) -> None:
     errors=(404, 422, 429, 507, *_ERRORS),
 )
 async def limit_allowance(limits: RateLimits, exchange: Exchange) -> None:
-    """Take and charge admissions in advance, to spend them in a process, and return unused ones."""
+    """Take an allowance: quota that is charged now and spent later by the client. Also refund unused
+    quota."""
     body = _body(exchange, Allowance, 'an object with "policy", "wanted" and the fields of a caller')
     taken = await limits.take_allowance(exchange, body)
     if taken is None:
@@ -198,7 +199,7 @@ def _fields(outcome: Outcome, verdicts: list[PolicyVerdict]) -> dict[str, Any]:
     if len(clocks) > 1:
         evaluated = compress(outcome.check.counters, outcome.verdicts)
         for shown, counter in zip(limits, evaluated, strict=True):
-            # A shard that failed has no clock. The check still has a verdict if another shard refused it.
+            # A shard that failed reported no time. The check still has a verdict if another shard refused it.
             if counter.shard in clocks:
                 shown["at_ms"] = clocks[counter.shard]
     fields: dict[str, Any] = {
@@ -210,7 +211,7 @@ def _fields(outcome: Outcome, verdicts: list[PolicyVerdict]) -> dict[str, Any]:
         "limits": limits,
     }
     if outcome.shadows:
-        # Not in `limits`, where a client that knows no shadow policies would take them for real ones.
+        # Kept out of `limits`, where an older client would mistake them for enforced policies.
         fields["shadow"] = [
             ShadowVerdict(
                 policy=policy, allowed=verdict.allowed, limit=limit.rate, remaining=verdict.remaining

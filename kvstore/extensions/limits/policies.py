@@ -23,7 +23,8 @@ log = logging.getLogger(__name__)
 
 OWN_LIMITS_MAX: Final = 16
 OWN_GROUP: Final = b""
-"""The group of the counters of all limits that are given in checks. They share one bound on their size."""
+"""The group for the counters of limits that callers pass in their checks. The counters of a group share one
+memory bound. Each stored policy has a group of its own."""
 
 
 class Counter(NamedTuple):
@@ -43,25 +44,27 @@ class MatchedCheck(NamedTuple):
     counters: list[Counter]
     cost: int
     shadows: Sequence[Counter] = ()
-    """The counters of shadow policies. Each is charged alone, after the request has been admitted."""
+    """The counters of shadow policies, which report but never refuse. Each is charged separately, after the
+    request has been admitted."""
     is_refused: bool = False
-    """No counter could ever admit the cost, so no shard is asked."""
+    """True if a counter could never admit this cost, so that the check is refused without asking a shard."""
 
 
 class Policies:
-    """`match` may run in a thread."""
+    """Finds the counters for checks. `match` is safe to call from another thread."""
 
     def __init__(self, copy: DocumentCopy[Rule], router: Router) -> None:
         self.pattern_count = 0
         """The number of endpoint patterns in all policies. A policy without patterns counts as one."""
         self._rules: dict[str, Rule] = {}
-        """Replaced by each change and never modified, because a thread may be reading it."""
+        """The rules by policy name. Each change replaces the dict, because a thread may be reading it."""
         self._copy = copy
         self._shard_of = router.shard_of
         copy.on_change.append(self._on_change)
 
     def _on_change(self, name: str) -> None:
-        # Sorted, because a stored result lists its verdicts by position and a retry may use another node.
+        # Sort, so that all nodes use the same order. A saved result lists its verdicts by position, and a
+        # retry may read it through another node.
         self._rules = dict(sorted(self._copy.active.items()))
         self.pattern_count = sum(len(rule.policy.endpoints) or 1 for rule in self._rules.values())
 
@@ -102,14 +105,16 @@ class Policies:
         return Counter(match.policy, *self.locate(match.policy, match.subject), match.limit)
 
     def locate(self, policy: str, subject: str) -> tuple[bytes, bytes, ShardId]:
-        """Return the group, subject and shard of a policy's counter. The first identity selects the shard."""
+        """Return the group, subject and shard of a policy's counter. If the subject has several parts (like a
+        user and an address), the first part selects the shard."""
         return policy.encode(), _bytes(subject), self._shard_of(_bytes(subject.partition("\0")[0]))
 
     def locate_own(self, name: str, subject: str) -> tuple[bytes, bytes, ShardId]:
         """Like `locate`, for a limit that is given in the check."""
         packed = _bytes(subject)
         if len(name) + len(packed) >= SUBJECT_BYTES_MAX:
-            # The shard would refuse the whole command, which may also hold the checks of other callers.
+            # Hash a long subject. Otherwise the shard would refuse the whole command, which may also hold
+            # other callers' checks.
             packed = b"sha256:" + sha256(packed).hexdigest().encode()
         return OWN_GROUP, b"%b\0%b" % (name.encode(), packed), self._shard_of(packed)
 

@@ -59,7 +59,7 @@ class Reset(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class Allowance(CallerFields, kw_only=True):
-    """Takes `wanted` admissions, and returns `unused` ones of the allowance that was taken at `at_ms`."""
+    """Asks for quota for `wanted` requests in advance, and refunds `unused` of those taken at `at_ms`."""
 
     policy: str
     wanted: int = 0

@@ -3,16 +3,17 @@
 If all counters of a check are in one shard, one op charges all of them or none. A check whose counters are
 spread over several shards takes two steps:
 
-1. Read all counters. If one refuses, that is the verdict, and nothing was charged.
-2. Each shard evaluates its counters again and charges them. If one shard refuses now, the others refund.
+|1. Read all counters. If one refuses, that is the verdict, and nothing was charged.
+|2. Each shard evaluates its counters again and charges them. If one shard refuses now, the others refund.
 
-So a race can refuse a request that had room, but never admits too much. If the request has an identity, each
-shard stores its verdict of step 2, so a retry through any node gets the same answer. A retry ignores step 1
-if an earlier attempt reached step 2. A refund has an identity derived from the check's, so it is applied
-once.
+So a race can refuse a request that had room, but never admits too much.
 
-Refusals are normally not logged. If another copy of the request may still be in flight, they are logged and
-step 1 is skipped. Otherwise that copy could be admitted later, after the caller was refused.
+A request may have an identity: a session and a sequence number, which its retries repeat. Each shard then
+stores its verdict of step 2, so a retry through any node gets the same answer. A retry ignores step 1 if an
+earlier attempt reached step 2. A refund's identity is derived from the check's, so it is applied only once.
+
+Refusals are normally not written to the Raft log. If a duplicate of the request may still be in flight, they
+are written, and step 1 is skipped. Otherwise the duplicate could be charged after the caller was refused.
 """
 
 from __future__ import annotations
@@ -89,7 +90,8 @@ class Outcome:
         self.error: BaseException | None = None
         """Why the check has no verdict. A refusal by one shard is a verdict even if other shards failed."""
         self.limits = [counter.limit for counter in counters]
-        """The limit that each counter was evaluated against. It may be newer than this node's policy."""
+        """The limit that each counter was evaluated against. It may come from a newer policy than this node
+        has."""
         self.verdicts: list[Verdict | None] = [None] * len(counters)
         """One for each counter. None if the shard replayed an attempt that was made under other policies."""
         self.at_ms: dict[ShardId, int] = {}
@@ -136,7 +138,7 @@ class Run:
         self._has_copies = has_copies
         self._outcomes = [Outcome(check) for check in checks]
         self._was_tried = False
-        """An earlier attempt of this request may have charged some counters."""
+        """True if an earlier attempt of this request may have charged some counters."""
 
     async def peek(self) -> list[Outcome]:
         """Evaluate the checks without charging them."""
@@ -144,7 +146,7 @@ class Run:
         return self._outcomes
 
     async def charge(self, room_bytes: int) -> list[Outcome]:
-        """`room_bytes` bounds the size of one policy's counters in one shard."""
+        """Charge the checks. `room_bytes` is the memory that one policy's counters may use in one shard."""
         outcomes = self._outcomes
         spread = [outcome for outcome in outcomes if outcome.is_spread]
         if spread and not self._has_copies:
@@ -270,7 +272,8 @@ class Run:
 
         identity = self._identity
         if first and identity is not None:
-            # A session knows each op by its index, so a retry may be divided into other chunks.
+            # Continue the numbering of the ops across chunks. The shard detects duplicates by each op's
+            # number, so a retry is recognised even if it is chunked differently.
             identity = msgspec.structs.replace(identity, first_index=identity.first_index + first)
         command, identified = commands.encode(identity, ops), identity is not None
         call = Call(shard, command, self._deadline, on_charged, identified=identified, shortcut=REFUSE)

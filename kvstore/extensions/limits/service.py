@@ -39,7 +39,8 @@ COMPARISONS_ON_LOOP: Final = 20_000
 ENDPOINT_CHARS: Final = 128
 """Comparing this many characters of an endpoint with one pattern counts as one comparison."""
 SHADOW_S: Final = 0.25
-"""The longest wait for the counters of shadow policies. Limiters take twice this for an outage."""
+"""The longest wait for the counters of shadow policies (which report but never refuse). It is half of the
+silence after which client-side limiters assume an outage."""
 
 T = TypeVar("T")
 
@@ -48,7 +49,8 @@ class RateLimits:
     def __init__(self, backend: Backend, documents: Documents[Rule]) -> None:
         self.documents = documents
         self.verdict_counts: defaultdict[tuple[str, ...], float] = defaultdict(int)
-        """By policy and verdict. Limits given in checks have no name here, because callers invent those."""
+        """The number of verdicts by policy and verdict. Limits given in checks are counted under the name "",
+        because callers could create any number of names."""
         self._backend = backend
         self._guard = backend.guard
         self._turns = documents.copy.turns
@@ -71,7 +73,8 @@ class RateLimits:
     async def check_many(
         self, context: Context, checks: Sequence[OneCheck], is_retry: bool = False
     ) -> list[Outcome]:
-        """The checks may come from unrelated callers, so an invalid one fails alone, in `Outcome.error`."""
+        """Charge each check independently. An invalid check fails alone, in its `Outcome.error`, because the
+        checks may come from unrelated callers."""
         context.caller.use(GRANT)
         self._guard.check_count("the request", "checks_max", len(checks), "checks")
         deadline = context.deadline
@@ -114,7 +117,8 @@ class RateLimits:
         else:
             matched = MatchedCheck([], peek.cost)
             if match := policies.rule(peek.policy).match_subject(parse_subject(peek.subject)):
-                # With revision 0, the limit of the counter's last charge wins, such as the limit of its tier.
+                # Revision 0 makes the shard use the limit that is stored with the counter. That may be a
+                # tier's limit, which the subject alone does not reveal.
                 oldest = msgspec.structs.replace(match.limit, revision=0)
                 counter = policies.counter_of(match._replace(limit=oldest))
                 matched = MatchedCheck([counter], peek.cost, is_refused=not oldest.rate)
@@ -142,7 +146,8 @@ class RateLimits:
         return ops.ResetResult(*await self._write(context, shard, ops.Reset(group, subject)))
 
     async def take_allowance(self, context: Context, asked: Allowance) -> ops.TakeResult | None:
-        """Refund unused admissions and take new ones. None if none are wanted, or the policy allows none."""
+        """Refund unused quota, and charge new quota that the client will spend locally. Returns None if none
+        is wanted, or if the policy does not allow prefetching."""
         context.caller.use(GRANT)
         for name, count in (("wanted", asked.wanted), ("unused", asked.unused), ("at_ms", asked.at_ms)):
             if not 0 <= count <= INT64_MAX:
@@ -158,7 +163,8 @@ class RateLimits:
         if bound is not None and asked.unused:
             counters = (counter.packed, (taken_of(counter.group), counter.subject, bound.packed))
             op = ops.GiveBack(min(asked.unused, RATE_MAX), asked.at_ms, counters)
-            # Index 0 of the request's identity belongs to the take below.
+            # Shards detect duplicates by identity and op number. The refund is op 1, and the take below is op
+            # 0.
             identity = identity and msgspec.structs.replace(identity, first_index=1)
             run.refund(self._backend, counter.shard, op, identity)
         if bound is None or not asked.wanted:
@@ -190,7 +196,8 @@ class RateLimits:
         identity = context.identity
         if identity is not None and identity.body_hash is not None:
             await self._backend.record_body_hash(identity, deadline)
-            # Callers that use an idempotency key do not mark their retries.
+            # A request with an Idempotency-Key is not marked when it is retried, so assume that duplicates
+            # exist.
             has_copies = True
         charging = Run(self._backend, self._turns, checks, deadline, identity, has_copies)
         outcomes = await charging.charge(self._room_bytes)
@@ -201,7 +208,8 @@ class RateLimits:
                         counter.group.decode(), "allowed" if verdict.allowed else "refused"
                     ] += 1
         if any(check.shadows for check in checks):
-            # No shard has more ops above than there are checks, so these indexes of the identity are free.
+            # Number the shadow ops after the real ones, or a shard would take them for duplicates. A shard
+            # got at most one real op per check.
             identity = identity and msgspec.structs.replace(identity, first_index=len(checks))
             charge = partial(Run.charge, room_bytes=self._room_bytes)
             await self._try_shadows(outcomes, charge, deadline, identity)
