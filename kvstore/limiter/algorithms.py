@@ -268,7 +268,8 @@ def _end_of_window(state: bytes, limit: Limit) -> int:
 # --- buckets: the time at which the debt is zero again, in ms x rate (GCRA) ------------------------
 
 REST_BYTES: Final = 12
-"""The time is multiplied by the rate, so that no rate from one a day to ten million a second is rounded."""
+"""The size of a bucket's stored time. That time is multiplied by the rate, which avoids rounding for any rate
+from one a day to ten million a second."""
 
 
 def _bucket(state: bytes | None, now_ms: int, limit: Limit, cost: int) -> tuple[Verdict, bytes | None]:
@@ -294,7 +295,7 @@ def _bucket_state(limit: Limit, now_ms: int, debt: int) -> bytes:
 
 
 def _refund_bucket(state: bytes, now_ms: int, limit: Limit, cost: int, charged_ms: int) -> bytes:
-    """Debt paid off since the charge may have been this charge's debt, so that part is not refunded."""
+    """Refund only the part of the charge that cannot have been paid off since `charged_ms`."""
     unpaid = max(0, limit.period_ms * cost - (now_ms - charged_ms) * limit.rate)
     return _bucket_state(limit, now_ms, max(0, _debt(state, now_ms, limit.rate) - unpaid))
 

@@ -15,7 +15,8 @@ from kvstore.limiter.limit import Algorithm, Limit
 
 LIFE_MS_MAX: Final = 1000
 RARE: Final = 4
-"""A subject that spends less than this during the life of an allowance gets none: each request is checked."""
+"""The least demand, per lifetime of an allowance, that earns one. Below it, the cluster checks each
+request."""
 LAST_PART: Final = 5
 """The next allowance is requested when 1 / LAST_PART of the life of the current one is left."""
 GROWTH_MAX: Final = 16
@@ -29,8 +30,8 @@ def life_ms(limit: Limit, prefetch: float) -> int:
 
 
 def outstanding_limit(limit: Limit, prefetch: float) -> Limit | None:
-    """Limits what all processes together may take during the life of an allowance. None if allowances are not
-    possible with this limit."""
+    """Return the limit on what all processes together may take in advance during one allowance's lifetime.
+    None if `limit` and `prefetch` permit no allowances."""
     most, life = int(limit.rate * prefetch), life_ms(limit, prefetch)
     if most < 2 or life < 1 or limit.algorithm is Algorithm.LEAKY_BUCKET:
         return None

@@ -1,4 +1,4 @@
-"""The counters of one policy in memory, bounded in bytes."""
+"""In-memory rate limit counters with a bound on their total size."""
 
 from __future__ import annotations
 
@@ -145,8 +145,8 @@ class Counters:
 
 
 def reserved_bytes(name_bytes: int, state: bytes) -> int:
-    """The memory reserved for a counter. A sliding log gets room for twice its size, because a counter above
-    half of its limit must never be dropped for lack of memory."""
+    """Return the memory to reserve for a counter. A sliding log reserves twice its size, up to that of a full
+    log. So a log above half of its limit never needs more memory, and cannot lose a charge for lack of it."""
     size = len(state)
     if state[0] == Algorithm.SLIDING_LOG:
         full = TIMES + packed_rate(state) * TIME_BYTES

@@ -15,8 +15,8 @@ PERIOD_MS_MAX: Final = 31 * 86_400_000
 
 _HEAD: Final = struct.Struct(">BQQIQ")
 HEAD_BYTES: Final = _HEAD.size
-"""The packed limit: algorithm, revision, rate, period (ms), burst. A new layout of a state needs a new
-algorithm number."""
+"""The size of a packed limit: algorithm, revision, rate, period (ms), burst. To change the layout of an
+algorithm's state, add a new algorithm number."""
 
 
 class Algorithm(IntEnum):
@@ -33,8 +33,8 @@ BUCKETS: Final = (Algorithm.TOKEN_BUCKET, Algorithm.LEAKY_BUCKET)
 
 
 class Limit(msgspec.Struct, frozen=True):
-    """Admits `rate` per `period_ms`. `revision` is the revision of the policy's document: a counter never
-    returns to a limit with a lower revision."""
+    """Admits `rate` per `period_ms`. `revision` is the version of the policy's document. A counter that was
+    charged under one revision ignores limits with a lower one."""
 
     algorithm: Algorithm
     rate: int

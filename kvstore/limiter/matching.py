@@ -18,7 +18,7 @@ INDEXED_ABOVE: Final = 16
 class Match(NamedTuple):
     policy: str
     subject: str
-    """With the policy, this names the counter: `user:ann`, or several such identities joined by NUL."""
+    """Whom the counter is for: an identity like `user:ann`, or several joined by NUL."""
     limit: Limit
     is_own: bool = False
     """True for a limit that was given in the check itself and belongs to no stored policy."""
@@ -47,8 +47,8 @@ class Rule:
         self._networks = _by_prefix(self._limits)
 
     def match(self, caller: Caller) -> Match | None:
-        """None if the policy does not apply: no pattern covers the endpoint, the caller lacks an identity
-        that the policy counts by, or the caller's rate is `none`."""
+        """Return the caller's subject and limit. Return None if no pattern covers the endpoint, if the caller
+        lacks something that the policy counts by (like a user), or if the caller's rate is `none`."""
         pattern = None
         if self._patterns:
             pattern = self._covering(caller.endpoint) or self._covering(caller.full_endpoint)

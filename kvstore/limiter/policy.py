@@ -34,8 +34,8 @@ BLOCK_PERIOD_MS: Final = 60_000
 ENDPOINTS_MAX: Final = 1000
 RATES_MAX: Final = 10_000
 STORAGE_NAME: Final = "limits"
-"""The name of the limits that `apps.limits_storage` gives in its checks. A check with only such limits and no
-caller describes no request, so no policy applies to it, not even one with `by: all`."""
+"""The limit name that `apps.limits_storage` uses in its checks. If a check has only such limits and no
+caller, no stored policy applies to it, not even one with `by: all`."""
 
 ALGORITHMS: Final = {each.name.lower().replace("_", "-"): each for each in Algorithm}
 _WHOLE: Final = re.compile(r"[0-9]{1,19}|[0-9]{1,3}(?:_[0-9]{3}){1,5}", re.ASCII)
@@ -48,7 +48,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
     endpoints: tuple[str, ...] = ()
     """The patterns of the endpoints that the policy applies to. Empty means all endpoints."""
     rate: int
-    """0 blocks, here and in `rates`."""
+    """The requests allowed per period. A rate of 0, here or in `rates`, refuses all requests."""
     period_ms: int
     algorithm: Algorithm = Algorithm.SLIDING_LOG
     burst: int = 0
@@ -58,7 +58,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
     on_outage: OnOutage = "local"
     prefetch: float = 0.0
     is_shadow: bool = False
-    """The policy counts and reports, but never refuses or delays a request."""
+    """True if the policy only counts and reports, and never refuses or delays a request."""
 
     def limit(self, revision: int, rate: int | None = None) -> Limit:
         """The policy's limit. If another `rate` is given, the burst is scaled in proportion."""
@@ -110,7 +110,7 @@ def parse_policy(document: Any, at: str = "") -> Policy:
 
 
 def levels_needed(document: Mapping[str, Any]) -> dict[str, int]:
-    """The parts of a stored policy that need a feature level above that of policies themselves."""
+    """Return the cluster feature level needed by each newer option that the stored policy uses."""
     is_used = {
         "shadow": "shadow" in document,
         "rate: 0": 0 in (document["rate"], *document.get("rates", {}).values()),
@@ -166,7 +166,7 @@ class OwnLimit(msgspec.Struct, frozen=True):
 
 
 def parse_own_limit(document: Any, at: str = "") -> OwnLimit:
-    """A `rate` of null gives a limit that counts requests and never refuses."""
+    """Parse a limit that is given in a check. With a `rate` of null it counts requests and never refuses."""
     fields = _Fields(document, at, ("name", "subject", *_NUMBERS, "revision"))
     name, subject = check_name(fields.required("name"), f"{at}name"), fields.required("subject")
     if not isinstance(subject, str) or not subject:
@@ -231,8 +231,8 @@ _NUMBERS: Final = ("rate", "period", "algorithm", "burst")
 
 
 def _numbers(fields: _Fields, rate_min: int = 1) -> tuple[int, int, Algorithm, int]:
-    """Returns rate, period, algorithm and burst. The period may be part of the rate: `rate: 100/minute`. It
-    is 0 if a rate of 0 has none."""
+    """Return rate, period, algorithm and burst. The period may be written in the rate: `rate: 100/minute`.
+    The period is 0 if the rate is 0 and no period is given."""
     algorithm = ALGORITHMS[fields.word("algorithm", tuple(ALGORITHMS), "sliding-log")]
     given = fields.required("rate")
     both = _RATE.fullmatch(given) if isinstance(given, str) else None

@@ -18,10 +18,11 @@ IDENTITIES: Final[tuple[IdentityKind, ...]] = get_args(IdentityKind)
 Address = IPv4Address | IPv6Address
 
 NAME_CHARS_MAX: Final = 200
-"""A longer name is replaced by its hash, so that a caller cannot avoid a limit by using a very long name."""
+"""The longest name that is kept as it is. Longer names are hashed, so that they still fit into a subject."""
 MOUNTED: Final = "? under "
-"""Appends a mount point to an endpoint: `GET /api/hello? under /api` is `/hello` of an application mounted at
-`/api`. No request target contains this text, and an older node drops it as a query string."""
+"""The separator between an endpoint and its mount point: `GET /api/hello? under /api` is `/hello` of an
+application mounted at `/api`. No real request target contains this text, and an older node ignores it as a
+query string."""
 _HASHED: Final = re.compile(r"sha256:[0-9a-f]{64}", re.ASCII)
 
 
@@ -46,7 +47,8 @@ def caller(
     endpoint: str | None = None,
     tier: str | None = None,
 ) -> Caller:
-    """`endpoint` is like `POST /api/x`. `key` is an API key, plain or hashed. Raises: InvalidArgument."""
+    """Normalize the facts about a request. `endpoint` is like `POST /api/x`. `key` is an API key, plain or
+    hashed. Raises: InvalidArgument."""
     endpoint, full_endpoint = read_endpoint(endpoint) if endpoint else (None, None)
     return Caller(
         user or None,
@@ -139,7 +141,8 @@ def parse_address(text: str) -> Address:
 
 
 def _counted_address(address: Address) -> str:
-    """IPv6 addresses are counted per /64 network, because one subscriber has at least that many."""
+    """Return the address as it is counted. IPv6 is counted per /64, because a subscriber gets at least a
+    whole /64."""
     if isinstance(address, IPv4Address):
         return str(address)
     return f"{IPv6Address(int(address) >> 64 << 64)}/64"

@@ -3,8 +3,8 @@
 If all counters of a check are in one shard, one op charges all of them or none. A check whose counters are
 spread over several shards takes two steps:
 
-|1. Read all counters. If one refuses, that is the verdict, and nothing was charged.
-|2. Each shard evaluates its counters again and charges them. If one shard refuses now, the others refund.
+1. Read all counters. If one refuses, that is the verdict, and nothing was charged.
+2. Each shard evaluates its counters again and charges them. If one shard refuses now, the others refund.
 
 So a race can refuse a request that had room, but never admits too much.
 
