@@ -19,7 +19,7 @@ class PutStatus(Enum):
     NEW = "new"
     REPEATED = "repeated"
     TOO_OLD = "too old"
-    """The leader cannot know whether an earlier copy was applied, by itself or by a previous leader."""
+    """The put is too old: the leader cannot know whether it or a previous leader has applied it."""
 
 
 class RecentPuts:

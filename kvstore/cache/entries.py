@@ -15,7 +15,8 @@ from kvstore.errors import InvalidArgument
 
 POLICIES: Final[dict[str, Callable[[], Eviction]]] = {"fifo": Fifo, "lfu": Lfu, "lru": Lru, "sieve": Sieve}
 EXPIRED_PER_PUT: Final = 4
-"""Each put adds one entry and removes up to this many expired entries."""
+"""The most expired entries that one put removes. It exceeds 1, so they are removed faster than puts add
+them."""
 
 
 class Lock(Protocol):
@@ -114,7 +115,7 @@ class Entries:
         self._eviction.on_put(key, entry)
 
     def delete(self, key: Hashable) -> bool:
-        """Returns whether the key had an entry that had not expired."""
+        """Remove the key, and return whether it had an entry that had not expired."""
         entry = self._remove(key)
         return entry is not None and (entry.expires_s is None or entry.expires_s > self._clock_s())
 

@@ -13,7 +13,7 @@ class Expiry:
         self._keys: dict[int, dict[Hashable, None]] = {}
         """The keys that expire in each second. Seconds without keys are removed."""
         self._next = 0
-        """No key expires before this second."""
+        """The second at which the search for expired keys continues. No key expires earlier."""
 
     def add(self, key: Hashable, expires_s: float) -> None:
         self._keys.setdefault(int(expires_s), {})[key] = None

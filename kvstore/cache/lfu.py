@@ -24,7 +24,7 @@ class Lfu:
         self._groups: dict[int, OrderedDict[Hashable, CacheEntry]] = {}
         """The keys by the use count that they had when they were grouped. Empty groups are removed."""
         self._uses: dict[Hashable, int] = {}
-        """The group of each key."""
+        """The use count under which each key is filed in `_groups`."""
 
     def on_put(self, key: Hashable, entry: CacheEntry) -> None:
         if key not in self._uses:

@@ -35,8 +35,8 @@ NAME_CHARS_MAX: Final = 128
 
 
 def parse_definition(document: Any, at: str = "") -> Definition:
-    """Accepts every document that any release has stored. A new document must also pass
-    `validate_definition`. `at` is put before field names in errors."""
+    """Parse an experiment. This accepts every document that any release has stored, so a new document must
+    also pass `validate_definition`. `at` is put before field names in errors."""
     given = _mapping(document, at.rstrip(".") or "the experiment", "fields like variants")
     check_fields(given, at, ("variants", "traffic", "target", "hash", "enabled", "force"))
     scheme = given.get("hash", "fnv1a")
@@ -156,7 +156,7 @@ def _rule(given: Any, at: str) -> Rule:
 
 
 def _user(given: Any) -> Any:
-    """A user is always text, so the number 101 stands for the user "101"."""
+    """Convert an integer to text, because users are always text: 101 means the user "101"."""
     return str(given) if type(given) is int else given
 
 

@@ -61,7 +61,7 @@ class Definition(NamedTuple):
     force: tuple[tuple[str, tuple[str, ...]], ...] = ()
     """Names of variants, each with the users who always get it."""
     enabled: bool | None = None
-    """None if the document does not say, which means on."""
+    """Whether the experiment is switched on. None if the document does not say, which also means on."""
 
     @property
     def rules(self) -> tuple[Rule, ...]:
@@ -79,7 +79,7 @@ class Definition(NamedTuple):
 
     @property
     def off_variant(self) -> Weighted:
-        """What all users get while the experiment is switched off. Its value is never true."""
+        """Return the variant that all users get while the experiment is off. Its value is never True."""
         candidates = [
             *(each for each in self.variants if each.value is False),
             *(each for each in self.variants if each.name == OFF.name),
@@ -131,7 +131,8 @@ class Experiment:
         self._outside = Variant(*first, "traffic")
         self._untargeted = Variant(*first, "target")
         self._forced = [Variant(each, values[each], "forced") for each, _ in definition.force]
-        # Places instead of variants, because the garbage collector skips a dict of plain values.
+        # Map users to indexes into `_forced`, not to variants: the garbage collector need not scan a dict of
+        # strings and integers.
         self._forced_places = {user: at for at, (_, users) in enumerate(definition.force) for user in users}
         if sole is not None and definition.traffic == BUCKETS:
             self._without_user = Variant(sole.name, values[sole.name], "match")

@@ -1,11 +1,11 @@
 """The form in which an experiment is stored, which the clients of every release can read.
 
-A client of feature level 1 cannot read a document with a field that it does not know, and then keeps the
-previous version. It would never see that a flag was switched off. So an experiment that uses level 2 is
-stored as an *approximation* in the fields of level 1. The real document is the value of one more variant,
-`CARRIER`, which has the weight 0 and is therefore given to no user.
+An old client (feature level 1) cannot read a document with an unknown field, and keeps the previous version
+instead. It would never see that a flag was switched off. So an experiment that uses newer fields (level 2) is
+stored as an approximation that uses only the old ones. New clients find the real document in the value of an
+extra variant, `CARRIER`. That variant has the weight 0, so no user gets it.
 
-The approximation gives each user either the right variant, or that of the switched-off experiment.
+Under the approximation, each user gets either the right variant or the one for a switched-off experiment.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def normalize(document: Any) -> dict[str, Any]:
 
 
 def as_written(stored: Any) -> Any:
-    """The real document inside a stored one. Anything that carries none is returned as it is."""
+    """Return the real document from the `CARRIER` variant, or `stored` itself if it has no such variant."""
     match stored:
         case {"variants": Mapping() as variants} if isinstance(variants.get(CARRIER), Mapping):
             return variants[CARRIER].get("value", stored)
@@ -52,7 +52,7 @@ def levels_needed(stored: Any) -> dict[str, int]:
 
 
 def read(stored: Any) -> Definition:
-    """Raises: InvalidArgument."""
+    """Parse a stored experiment. Raises: InvalidArgument."""
     return parse_definition(as_written(stored))
 
 
@@ -83,18 +83,19 @@ def _stored_form(definition: Definition) -> dict[str, Any]:
 
 
 def _approximation(definition: Definition) -> Definition | None:
-    """Keeps the first rule that compares no versions, and leaves out the forced users. Returns None if the
-    experiment has to be off for all users."""
+    """Approximate the definition for old clients. Keep only the first rule that compares no versions. Exclude
+    forced users whom the split could give another variant. Return None if old clients must treat the
+    experiment as off."""
     rule = next((rule for rule in definition.rules if not any(c.operator in VERSIONS for c in rule)), None)
     if definition.enabled is False or rule is None:
         return None
     sole = definition.sole_variant
     forced = [user for name, users in definition.force if sole is None or name != sole.name for user in users]
-    # Users who are left out get the first variant, which must not be one that switches something on.
+    # Excluded users get the first variant. That is safe only if it is the variant for "off".
     if (forced or definition.alternatives) and definition.off_variant is not definition.variants[0]:
         return None
     if forced:
         excluded = [user for each in rule if each[:2] == ("user", "not_in") for user in each.wanted]
-        # This replaces the rule's own `not_in` in the document, because it comes later.
+        # This condition comes last, so in the document it replaces the rule's own `not_in`.
         rule = (*rule, Condition("user", "not_in", excluded + forced))
     return Definition(definition.variants, definition.traffic, rule, definition.hash)

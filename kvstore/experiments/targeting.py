@@ -47,7 +47,8 @@ class Target:
 
 
 def _one_of(wanted: Sequence[Any]) -> Meets:
-    # The garbage collector skips a dict of plain values, but took 150 ms for sets with a million values.
+    # A dict, not a set: the garbage collector skips a dict of plain values, but needed 150 ms to scan sets
+    # with a million values.
     values = dict.fromkeys(wanted)
     return lambda found: isinstance(found, str | int | float) and found in values
 

@@ -18,7 +18,8 @@ _PERCENT: Final = BUCKETS // 100
 
 
 def validate_definition(definition: Definition, at: str = "") -> None:
-    """`at` is put before field names in errors. Raises: InvalidArgument."""
+    """Raise InvalidArgument if the experiment is on and cannot work. `at` is put before field names in
+    errors."""
     if definition.enabled is False:
         return
     _check_shares(definition, at)
@@ -51,14 +52,15 @@ def _check_shares(definition: Definition, at: str) -> None:
 
 
 def _shares(definition: Definition) -> list[int]:
-    """The share of all users that each variant gets, in buckets. `fnv1a-mod100` puts a whole percent of the
-    users into every hundredth bucket."""
+    """Return the share of all users that each variant gets, in buckets. `fnv1a-mod100` uses only every
+    hundredth bucket, each of which holds 1% of the users."""
     step = _PERCENT if definition.hash == "fnv1a-mod100" else 1
     return [step * (-each.start // step - -each.stop // step) for each in definition.ranges()]
 
 
 def _remedy(definition: Definition) -> str:
-    """Suggests the nearest traffic share that works. A new hash or new weights would reassign users."""
+    """Suggest the nearest traffic share that works. Changing the hash or the weights would reassign users, so
+    new weights are suggested only if no share works."""
     percents = sorted(range(_PERCENT, BUCKETS + 1, _PERCENT), key=lambda each: abs(each - definition.traffic))
     for traffic in percents:
         shares = _shares(definition._replace(traffic=traffic))

@@ -15,14 +15,14 @@ _VERSION: Final = re.compile(r"[vV]?(\d+(?:\.\d+)*)(?:-([\w-]+(?:\.[\w-]+)*))?(?
 
 class Version(NamedTuple):
     numbers: tuple[int, ...]
-    """Without trailing zeros, so that 2 equals 2.0.0."""
+    """The dotted numbers without trailing zeros, so that 2 equals 2.0.0."""
     is_release: bool
     pre_release: tuple[tuple[bool, int | str], ...]
-    """Each part with whether it is text, because numbers come before text."""
+    """The parts after the hyphen, each as (is text, value), so that numbers sort before text."""
 
 
 def version_of(given: Any) -> Version | None:
-    """Returns None for anything but the text of a version. As a number, 1.10 would be the same as 1.1."""
+    """Parse a version, or return None. Numbers are not accepted, because as a number 1.10 equals 1.1."""
     found = _VERSION.fullmatch(given) if isinstance(given, str) and len(given) <= VERSION_CHARS_MAX else None
     if found is None:
         return None
