@@ -1,1 +1,1 @@
-"""The HTTP API. `dispatch.Api` is the entry, and each other file has the routes of one subject."""
+"""The HTTP API. `dispatch.Api` is the entry point. Most other files have the routes of one subject."""

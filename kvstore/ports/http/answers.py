@@ -16,7 +16,7 @@ from kvstore.service import answer_budget
 from kvstore.service.answer_budget import AnswerBytes
 
 RESULTS_AT_ONCE: Final = 2000
-"""Formatting more results than this takes several milliseconds, so it is done in slices."""
+"""The most results that are formatted in one go. More would block the event loop for several milliseconds."""
 
 _encode_json = msgspec.json.Encoder().encode
 _encode_msgpack = msgspec.msgpack.Encoder().encode
@@ -96,7 +96,7 @@ def _msgpack_parts(fields: dict[str, Any], results: Iterable[Any], count: int) -
 
 
 def drained(stream: BodyStream) -> Promise[None]:
-    """Resolves in a later turn of the loop, when the caller has read enough that more can be written."""
+    """Return a promise that resolves, in a later turn of the loop, when the stream has room for more."""
     promise: Promise[None] = Promise()
     stream.on_drain(lambda: promise.resolve(None))
     return promise

@@ -142,6 +142,6 @@ def _results(exchange: Exchange, ops: list[Operation], done: BatchResult) -> Ite
 
 
 def _count(exchange: Exchange, name: str, status: int, count: int) -> None:
-    """In the metrics, each operation of a batch counts like a single request."""
+    """Count `count` operations of a batch in the metrics, each as if it were a single request."""
     if count:
         exchange.port.metrics.requests.of(name, str(status)).value += count

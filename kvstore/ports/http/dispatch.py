@@ -53,15 +53,15 @@ _SUBJECTS: Final = (
 _REQUEST_ID: Final = istr("KV-Request-Id")
 _KEY_PREFIX: Final = "/v1/kv/"
 _HOT: Final = {"GET": kv.get, "PUT": kv.put, "DELETE": kv.delete, "HEAD": kv.get}
-"""Requests for one key without a query string go to these handlers without a search of the routes."""
+"""The handlers for `/v1/kv/KEY` without a query string, by method. They skip the search of the routes."""
 _SMALL_BODY: Final = ("body_bytes_max", 65_536)
-"""The limit on the body of a route that declares none."""
+"""The name and size of the body limit for routes that declare none."""
 
 
 class _Path(NamedTuple):
     template: str
     routes: dict[str, Route]
-    """By method. HEAD is included if GET is."""
+    """The routes of this path by method. HEAD is included if GET is."""
 
     def allow(self) -> str:
         return ", ".join(sorted((*self.routes, "OPTIONS")))
@@ -158,8 +158,8 @@ class Api:
         return b"%b-%x" % (self._id_prefix, self._id_count)
 
     async def _authenticate(self, exchange: Exchange) -> None:
-        """Authenticate credentials that are not cached, then dispatch. That may need a read of the meta
-        shard; public routes such as health checks skip the read, so that they never wait."""
+        """Authenticate credentials that are not cached, then dispatch the request. Authentication may have to
+        read from the cluster. Public routes such as health checks skip that read, so they never wait."""
         if exchange.request.target.partition("?")[0] in self._public:
             exchange.caller = self._access.authenticate_locally(exchange.credentials)
         else:
@@ -235,7 +235,7 @@ def _subject_of(path: str) -> str:
 
 
 def _pattern(template: str) -> re.Pattern[str]:
-    """The argument `key` may contain slashes. Any other argument is one segment."""
+    """Compile a path template. `{key}` may contain slashes, and any other argument is one segment."""
     pattern = re.sub(r"\{(\w+)\}", lambda match: "(.*)" if match[1] == "key" else "([^/]+)", template)
     return re.compile(pattern, re.DOTALL)
 

@@ -129,7 +129,8 @@ class Exchange:
     # ---- the answer ------------------------------------------------------------------------------
 
     def head(self, clock_ms: int | None = None) -> bytes:
-        """Return the header lines that every answer has. KV-Shard and KV-Clock need a single shard."""
+        """Return the common header lines: KV-Request-Id, and KV-Shard if the request concerns a single shard.
+        KV-Clock is added if there is also a `clock_ms`."""
         if self.shard is None:
             return b"KV-Request-Id: %b\r\n" % self.id
         if clock_ms is None:
@@ -180,7 +181,7 @@ class Exchange:
             return
         if not isinstance(error, KvError):
             log.error("request %s failed", self.id.decode(), exc_info=error)
-            # The failure may have come after the proposal, so a write may have been applied.
+            # A write may already have been submitted to Raft, so its outcome is unknown.
             kind = KvError if self.request.method in ("GET", "HEAD") else OutcomeUnknown
             error = kind("the node failed to handle this request; see its log")
         error.request_id = self.id.decode()
@@ -190,7 +191,7 @@ class Exchange:
         self.respond(Response(status, problem_head + self.head() + head, body))
 
     def _redirect(self, address: str) -> None:
-        # A location without a scheme keeps the scheme of the request, which may or may not be https.
+        # With TLS configured, omit the scheme: the client then keeps its own, which may be http or https.
         scheme = "http:" if self.service.backend.config.tls.client is None else ""
         path, query = api.split_target(self.request.target)
         location = f"{scheme}//{address}{path}{'?' if query else ''}{query}".encode(

@@ -98,7 +98,7 @@ def write_fields(result: RevisionResult, is_msgpack: bool) -> Mapping[str, objec
     elif isinstance(result, ops.DeleteResult):
         fields = Deleted(deleted=result.deleted, revision=result.revision)
     else:
-        # Any other result appears with its own fields, like `Incremented`.
+        # Show any other result, such as that of incr, with all its fields after the two common ones.
         own: dict[str, Any] = {}
         for name in result.__struct_fields__[2:]:
             content = getattr(result, name)

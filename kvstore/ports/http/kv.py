@@ -1,5 +1,5 @@
-"""The routes of one key: get, put, delete and incr. This is the hot path, so headers are formatted in one
-step."""
+"""The routes of one key: get, put, delete and incr. This is the hot path, so response headers are formatted
+directly as bytes."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ class Keepalive(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Lease(TypedDict):
-    """After a renewal, `ttl_ms` is the time that is left and `granted_ttl_ms` the lease's full TTL."""
+    """A lease. After a renewal, `ttl_ms` is the time that is left and `granted_ttl_ms` the full TTL."""
 
     lease: str
     ttl_ms: int
@@ -50,7 +50,7 @@ class KeptLeases(TypedDict):
 
 
 class LeaseInfo(TypedDict):
-    """In JSON, a key that is not UTF-8 is an object with `key_b64`."""
+    """A lease and its keys. In JSON, a key that is not UTF-8 is an object with `key_b64`."""
 
     lease: str
     ttl_ms: int

@@ -1,5 +1,5 @@
-"""The routes of locks and elections. The `token` in paths and answers is a *claim* in hexadecimal: the
-unguessable id of one request's entry in the lock's queue."""
+"""The routes of locks and elections. Each request for a lock gets an entry in the lock's queue. The `token`
+in paths and answers is that entry's unguessable id (its "claim"), in hexadecimal."""
 
 from __future__ import annotations
 

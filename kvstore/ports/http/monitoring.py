@@ -16,7 +16,8 @@ from kvstore.wire.bodies import named_bytes
 
 
 class Explained(TypedDict, total=False):
-    """`token` is the hash of `hash_tag`. It lies in the range of `shard`, from `start` to `end`."""
+    """Where a key is stored. `hash_tag` is the part of the key that is hashed, and `token` is its hash.
+    `shard` owns the tokens from `start` to `end`."""
 
     key: str
     key_b64: str

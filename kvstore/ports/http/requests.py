@@ -1,9 +1,11 @@
 """`POST /v1/requests`: several requests in one, each answered as soon as its answer is known.
 
-A client with many calls for one node spends more time on HTTP than on the operations. These requests share
-one HTTP exchange and nothing else. Each has its own headers, and so its own session, deadline and routing
-epoch, and goes through the same handler as if it had come alone. A request that waits does not delay the
-others, unless hundreds are running: the answers of all started requests must fit into memory.
+Bundling helps a client with many calls for one node, which would spend more time on HTTP than on the
+operations. The inner requests share only the HTTP exchange and its credentials. Each has its own headers, and
+goes through the same handler as if it had come alone.
+
+A request that waits does not delay the others, unless `RUNNING_MAX` are running. That bound exists because
+the answers of all started requests must fit into memory.
 """
 
 from __future__ import annotations

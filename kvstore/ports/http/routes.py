@@ -29,7 +29,8 @@ IDENTITY: Final = ("Idempotency-Key", "KV-Session", "KV-Sequence", "KV-Acked-Bel
 """The headers of a write that can be retried safely."""
 
 VALUE: Final = {"application/octet-stream": Annotated[str, Meta(extra_json_schema={"format": "binary"})]}
-"""A stored value. It may have any media type, but with `*/*` generated clients would send it as JSON."""
+"""The body type of a stored value. A value may have any media type, but declaring `*/*` would make generated
+clients send it as JSON."""
 
 
 class Parameter(NamedTuple):
@@ -68,8 +69,8 @@ class Route(NamedTuple):
     errors: tuple[int, ...] = (503, 504)
     """The statuses of errors, beside 400, 401 and 403."""
     is_nestable: bool = False
-    """Whether the route may be called inside `/v1/requests`. This admits every path with the same prefix up
-    to the first argument, so none of those routes may stream its answer."""
+    """Whether the route may be called inside `/v1/requests`. That check looks only at the path up to its
+    first `{argument}`. So no route with the same prefix may stream its answer."""
 
 
 class Routes(list[Route]):

@@ -93,7 +93,8 @@ async def shard_move(exchange: Exchange, encoded_shard: str) -> None:
 
 
 def shard_in_path(exchange: Exchange, encoded: str) -> ShardId:
-    """Parse a shard's number, or `meta`. An unknown shard is a 404 even if the body is invalid too."""
+    """Parse a shard's number, or `meta`. Raises NotFound for an unknown shard. Handlers call this before they
+    parse the body, so that the 404 takes precedence."""
     text = api.path_text(encoded, "the shard")
     if text == "meta":
         return META_SHARD

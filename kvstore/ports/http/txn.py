@@ -34,8 +34,8 @@ class TxnResults(TypedDict):
     is_nestable=True,
 )
 async def txn(exchange: Exchange) -> None:
-    """Compare, then run one of two lists of operations, atomically and over any shards. The operations take
-    no `revision`, `if_revision` or `if_absent`."""
+    """Check some conditions, then run the `then` or the `else` operations, atomically and across any shards.
+    The operations take no `revision`, `if_revision` or `if_absent`."""
     service = exchange.service
     service.backend.guard.check_bytes("the body", "txn_bytes_max", len(exchange.request.body))
     body = exchange.body(Txn, EXPECTED)

@@ -52,7 +52,8 @@ class Roles(TypedDict):
 
 
 class AccessGone(TypedDict, total=False):
-    """`deleted` with `user` or `role`. After the removal of a token, the fields of a `User`."""
+    """The result of a removal: `deleted` with `user` or `role`. If a token was removed, the user's fields
+    instead."""
 
     user: str
     role: str

@@ -14,7 +14,7 @@ from kvstore.wire.api import problem_document
 from kvstore.wire.bodies import named_bytes
 
 _KINDS: Final = ("put", "delete", "expire")
-"""Indexed by `events.Event.kind`."""
+"""The names of the kinds of events, indexed by `events.Event.kind`."""
 
 _encode = msgspec.json.Encoder().encode
 
@@ -61,7 +61,7 @@ class Style:
         return fields
 
     def _framed(self, kind: str, body: bytes, position: str) -> bytes:
-        """`body` is a JSON object without its closing brace."""
+        """Add the position to `body` and frame it. `body` is a JSON object without its closing brace."""
         at = position.encode()
         if self.is_sse:
             return b'id: %b\nevent: %b\ndata: %b,"pos":"%b"}\n\n' % (at, kind.encode(), body, at)
@@ -80,4 +80,4 @@ def _item_fields(item: ops.Item) -> dict[str, Any]:
 
 
 STYLES: Final = {(is_sse, prev): Style(is_sse, prev) for is_sse in (False, True) for prev in (False, True)}
-"""There is one instance of each, because watches with the same style share their encoded lines."""
+"""The one `Style` for each (is_sse, wants_prev). Watches with the same style share their encoded lines."""
