@@ -26,7 +26,7 @@ Document = Mapping[str, Any]
 
 
 class Documents(NamedTuple):
-    """One kind of document."""
+    """Describes one kind of document, and provides its commands."""
 
     route: str
     kind: str
@@ -36,7 +36,8 @@ class Documents(NamedTuple):
     parse: Callable[[Any], Mapping[str, Document]]
     """Validates documents by name as written in YAML, and returns them in the form that is stored."""
     schema: Callable[[], Schema] = dict
-    """Returns which fields of a document are text, so that YAML does not read `no` as false there."""
+    """A function that returns the expected types of fields, so that YAML does not read the text `no` as
+    false."""
     ordered: tuple[str, ...] = ()
     """The fields that are mappings in which the order of the keys matters."""
 
@@ -168,7 +169,7 @@ class Documents(NamedTuple):
 
 
 def _exact(value: Any) -> str:
-    """Returns a form for exact comparison: in Python, 1, 1.0 and True are all equal."""
+    """Return JSON text for an exact comparison, because in Python 1, 1.0 and True are all equal."""
     return json.dumps(value, sort_keys=True)
 
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 SECRET_PREFIX = "kvg_"
 """Lets secret scanners recognize gateway tokens."""
 TOKENS_LEVEL = 1
-"""The feature level from which the key prefix of gateway tokens is reserved."""
+"""The lowest cluster feature level that supports gateway tokens, by reserving their key prefix."""
 EXPIRES_MS_MAX = 100 * 365 * 86_400_000
 
 gateway = LazyGroup("gateway", help="Manage the API gateway's tokens.", no_args_is_help=True)
@@ -234,7 +234,7 @@ def _write(client: Client, records: Iterable[tuple[Record, str | None]]) -> None
             next_step="once all nodes are upgraded: kvctl cluster upgrade",
         )
     for record, name in records:
-        if name is not None:  # first, so that a failure leaves no valid token without its name
+        if name is not None:  # write the name first, so that a failure leaves no token without it
             client.put(token_names.key_of(record.key), name)
         client.put(record.key, msgspec.json.encode(record), content_type="application/json")
 

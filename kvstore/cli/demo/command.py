@@ -190,7 +190,7 @@ class _Cluster:
     def __enter__(self) -> _Cluster:
         config = self._directory / "cluster.yaml"
         replication = 3 if len(self._plan) >= 3 else 1
-        # The cluster is certainly new, so its nodes need not wait for an existing one before founding it.
+        # `founding_s: 0` skips the search for an existing cluster, because this one is certainly new.
         text = cluster_yaml("demo", self._plan, self._shards, replication) + "timeouts: {founding_s: 0}\n"
         if self.security is not None:
             from kvstore.cli.demo.secure import SETTINGS
@@ -241,7 +241,8 @@ class _Cluster:
         return time.monotonic() - begun
 
     def watch(self) -> None:
-        """Runs until Ctrl-C, and reports each node that exits: users kill nodes to see what happens."""
+        """Report each node that exits, until Ctrl-C. The demo goes on, because users may kill nodes on
+        purpose."""
         while True:
             for node in self.nodes:
                 if node.process.poll() is not None and not node.is_reported:

@@ -20,7 +20,8 @@ PORTS = (8080, 8081)
 ROUTE = "/api/v1/*"
 PASSPORT_KEYS = "demo:only-for-this-demo"
 STOP_S = 2.0
-"""Short, because a stopping gateway waits for load balancers to notice, and a demo has none."""
+"""The time between SIGTERM and SIGKILL. It cuts short the gateway's wait for load balancers, of which a demo
+has none."""
 
 
 class DemoGateway:

@@ -45,7 +45,7 @@ class DemoSecurity:
                     client.fetch("PUT", "/v1/auth", body)
                     return
                 except KvError:
-                    # The cluster has only just started: some nodes may not have registered yet.
+                    # Retry: the cluster has only just started, and some nodes may not have registered yet.
                     if time.monotonic() > until:
                         raise
                 time.sleep(POLL_S)
