@@ -31,7 +31,7 @@ from kvstore.client.batch import OnOutcome
 from kvstore.client.clock import claim_s
 from kvstore.client.exchange import Event
 from kvstore.client.plan import ApiCall, Plan
-from kvstore.errors import KvError, NotApplied
+from kvstore.errors import KvError
 from kvstore.reserved import LIMITS
 
 if TYPE_CHECKING:
@@ -204,7 +204,7 @@ class AsyncLimiter:
             async with asyncio.timeout(limit_s):
                 answer = await self._coalescer.combine(self._send, check, ELECTION_S)
         except (KvError, TimeoutError) as error:
-            if isinstance(error, NotApplied) and not error.retryable:
+            if self._limits.contact.is_refusal(error):
                 raise
             return self._limits.decide_in_outage(kind, cost)
         return self._limits.settle(kind, cost, answer)

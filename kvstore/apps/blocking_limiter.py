@@ -28,7 +28,7 @@ from kvstore.client.blocking.coalesce import Coalescer
 from kvstore.client.clock import claim_s
 from kvstore.client.exchange import Event
 from kvstore.client.plan import ApiCall, Plan
-from kvstore.errors import KvError, NotApplied
+from kvstore.errors import KvError
 from kvstore.reserved import LIMITS
 
 if TYPE_CHECKING:
@@ -123,7 +123,7 @@ class BlockingLimiter:
         try:
             answer = self._coalescer.combine(self._send, codec.pack({**kind.fields, "cost": cost}), limit_s)
         except KvError as error:
-            if isinstance(error, NotApplied) and not error.retryable:
+            if self._limits.contact.is_refusal(error):
                 raise
             with self._lock:
                 return self._limits.decide_in_outage(kind, cost)

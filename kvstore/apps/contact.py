@@ -14,7 +14,7 @@ from kvstore.apps.limit_requests import Outcome
 from kvstore.client.batch import OnOutcome
 from kvstore.client.exchange import Event, Send
 from kvstore.client.plan import ClientCore, Plan, execute
-from kvstore.errors import KvError, NotApplied, Unavailable
+from kvstore.errors import KvError, NotApplied, Unavailable, Unsupported
 
 SILENCE_S: Final = 0.5
 """A request fails if no node has responded for this long."""
@@ -24,7 +24,8 @@ ASK_GAP_S: Final = 1.0
 
 
 class Contact:
-    def __init__(self, *, is_starting: bool = False) -> None:
+    def __init__(self, *, is_starting: bool = False, has_fallback: bool = False) -> None:
+        self._has_fallback = has_fallback
         self.is_starting = is_starting
         """True until the cluster first answers, if the caller has a fallback. While it is true, a single
         failure counts as an outage."""
@@ -54,6 +55,15 @@ class Contact:
             return ELECTION_S
         return max(SILENCE_S, self._failing_since + ELECTION_S - now)
 
+    def is_not_ready(self, outcome: object) -> bool:
+        """Whether the cluster's feature level has no policies yet, as while a new cluster boots. That is an
+        outage only for a caller that has a fallback. Others get the error."""
+        return self._has_fallback and isinstance(outcome, Unsupported)
+
+    def is_refusal(self, error: Exception) -> bool:
+        """Whether the error is the cluster's final answer to a check, and not a sign of an outage."""
+        return isinstance(error, NotApplied) and not error.retryable and not self.is_not_ready(error)
+
     def answered(self) -> None:
         self._failure_count = 0
         self.is_starting = False
@@ -80,7 +90,7 @@ def ask(
 
     def note_outcome(number: int, outcome: Outcome) -> None:
         nonlocal is_answered
-        is_answered = True
+        is_answered = is_answered or not contact.is_not_ready(outcome)
         on_outcome(number, outcome)
 
     call = limit_requests.check(checks, note_outcome, attempt_s_max=SILENCE_S)
@@ -101,7 +111,7 @@ def ask(
     except StopIteration:
         pass
     except KvError as error:
-        is_answered = is_answered or (isinstance(error, NotApplied) and not error.retryable)
+        is_answered = is_answered or contact.is_refusal(error)
         raise
     finally:
         plan.close()

@@ -156,7 +156,10 @@ class SharedLimits:
             raise InvalidArgument(
                 f'without_policies must be "open" or "closed", got {without_policies!r:.80}'
             )
-        self.contact = Contact(is_starting=policies.was_read or without_policies is not None)
+        self.contact = Contact(
+            is_starting=policies.was_read or without_policies is not None,
+            has_fallback=policies.has_file or without_policies is not None,
+        )
         self._policies = policies
         self._without_policies = without_policies
         self._is_followed = False

@@ -182,3 +182,13 @@ async def test_a_gateway_that_starts_during_an_outage_goes_by_its_file_or_its_se
         async with backend() as behind, gateway(to(behind.url), store=store) as running:
             assert [status_of(await ask(running)) for _ in range(3)] == statuses
         await store.close()
+
+
+@pytest.mark.parametrize(("choice", "status"), [("open", 200), ("closed", 503)])
+async def test_a_cluster_that_still_boots_is_an_outage(cluster, choice, status):
+    cluster.before = lambda seen: problem(501, "unsupported")
+    store = Store(cluster.endpoints, without_policies=choice)
+    async with backend() as behind, gateway(to(behind.url), store=store) as running:
+        assert [status_of(await ask(running)) for _ in range(3)] == [status] * 3
+        assert not running.parts.limits.knows_policies
+    await store.close()
