@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from msgspec import UNSET
@@ -63,7 +64,7 @@ def assemble(settings: Settings, parts: Parts, verifiers: Mapping[str, Verifier]
     keys = passport.parse_keys(settings.passport_keys) if settings.passport_keys else {}
 
     def steps(
-        route: RouteSettings | PageSettings, dropped: frozenset[str], *, keeps_answers: bool = False
+        route: RouteSettings | PageSettings, dropped: frozenset[str], idempotency: Step | None = None
     ) -> list[Step]:
         """The steps that a request passes before it reaches its backend or page."""
         first: list[Step] = []
@@ -78,12 +79,13 @@ def assemble(settings: Settings, parts: Parts, verifiers: Mapping[str, Verifier]
         if parts.limits is not None:
             first.append(parts.limits)
         first.append(parts.bodies)
-        if keeps_answers:
-            first.append(parts.idempotency or without_store)
+        if idempotency is not None:
+            first.append(idempotency)
         first.append(IdentityHeaders(parts.via, keys, wall_s, dropped, passes_token=route.pass_token))
         return first
 
     routes: list[tuple[Pattern, Sequence[Step]]] = []
+    hosts: dict[Pattern, str] = {}
     for path, page in settings.pages.items():
         sections = {
             name: PageSection(
@@ -93,12 +95,13 @@ def assemble(settings: Settings, parts: Parts, verifiers: Mapping[str, Verifier]
         }
         last = PageComposer(path, sections, page.budget, parts.now, parts.call_later)
         before = steps(page, PAGE_ONLY_HEADERS)
-        routes.append((Pattern(f"GET {path}"), [*before, answer_options, last]))
-    hosts: dict[Pattern, str] = {}
+        pattern = page.pattern(path)
+        hosts[pattern] = page.host_name
+        routes.append((pattern, [*before, answer_options, last]))
     for route in settings.routes:
         pattern = route.pattern()
         hosts[pattern] = route.host_name
-        before = steps(route, frozenset(), keeps_answers=route.idempotency is not None)
+        before = steps(route, frozenset(), _idempotency(route, parts))
         if route.body_bytes_max is not UNSET:
             before.insert(before.index(parts.bodies), BodyLimit(route.body_bytes_max))
         routes.append((pattern, [*before, *_to_backend(route, parts)]))
@@ -126,6 +129,15 @@ def _jwt_authentication(
     return ByIssuer({issuer: steps[where] for where, jwt in sections for issuer in jwt.issuers})
 
 
+def _idempotency(route: RouteSettings, parts: Parts) -> Step | None:
+    if route.idempotency is None:
+        return None
+    if parts.idempotency is None:
+        return without_store
+    is_per_host = route.preserve_host or route.host_name.startswith("*")
+    return partial(parts.idempotency, is_per_host=True) if is_per_host else parts.idempotency
+
+
 def _through(upstream: Upstream, parts: Parts) -> list[Step]:
     return [upstream.shedder, Proxy(upstream.backend, parts.now, upstream.shedder.offer)]
 
@@ -135,7 +147,7 @@ def _to_backend(route: RouteSettings, parts: Parts) -> list[Step]:
     upstream = (
         registry.stream_upstreams[route.pattern().text] if has_streams else registry.upstreams[route.backend]
     )
-    changes = route.strip_prefix, route.preserve_host, route.request_headers, route.response_headers
+    changes = route.strip_prefix or None, route.preserve_host, route.request_headers, route.response_headers
     proxy = Proxy(
         upstream.backend,
         parts.now,

@@ -26,6 +26,8 @@ def wrong_for_callers(parsed: Settings) -> Iterator[tuple[str, str]]:
         yield from _wrong_in_cors(f"{where}.cors", each.cors)
         if each.scopes and parsed.auth_of(each) != "jwt":
             yield f"{where}.scopes", "expected auth: jwt, because only JSON Web Tokens have scopes"
+        if each.pass_token and parsed.auth_of(each) == "none":
+            yield f"{where}.pass_token", "expected auth: token or jwt; auth: none passes Authorization anyway"
         for number, scope in enumerate(each.scopes):
             if not _SCOPE.fullmatch(scope):
                 yield f"{where}.scopes[{number}]", f'expected one scope like "orders:read", found {scope!r}'

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 from multidict import istr
@@ -90,12 +91,17 @@ class Chain:
         if not self._has_cors:
             return None
         try:
-            path = normalize_path(split_target(call.request.target)[0])
+            path = split_target(call.request.target)[0]
+            with suppress(InvalidArgument):  # a rejected path is matched as it was sent
+                path = normalize_path(path)
             routes = self._routes.for_host(requested_host(call.request))
-            first = routes.find(call.method, path, asked_method(call))[1][0]
+            try:
+                found = [routes.find(call.method, path, asked_method(call))]
+            except MethodNotAllowed as error:
+                found = [routes.find(method, path) for method in error.fields["allow"].split(", ")]
         except KvError:
             return self.cors
-        return first if isinstance(first, Cors) else None
+        return next((steps[0] for _, steps in found if isinstance(steps[0], Cors)), None)
 
     def _set_origin(self, call: GatewayCall) -> None:
         """Set the caller's address and scheme, and the X-Forwarded and trace headers for the backend."""

@@ -15,7 +15,7 @@ from kvstore.config import split_address
 from kvstore.errors import InvalidArgument
 from kvstore.gateway import passport
 from kvstore.gateway.caller_checks import wrong_for_callers
-from kvstore.gateway.route_checks import wrong_in_route
+from kvstore.gateway.route_checks import wrong_in_host, wrong_in_route
 from kvstore.gateway.settings import Auth, BackendSettings, PageSettings, Settings, origin_of
 from kvstore.gateway.steps.paths import base_path_of, why_unmatchable
 from kvstore.gateway.steps.routes import covers_host
@@ -92,6 +92,8 @@ def _wrong_in_backend(where: str, backend: BackendSettings) -> Iterator[tuple[st
     for number, url in enumerate(backend.urls):
         if problem := _error_of(origin_of, url) or _error_of(base_path_of, url):
             yield f"{where}.urls[{number}]", problem
+        elif "{" in urlsplit(url).path:
+            yield f"{where}.urls[{number}]", f"expected a path without placeholders, found {url!r}"
         elif backend.tls is not None and urlsplit(url).scheme != "https":
             yield f"{where}.urls[{number}]", f"expected https://, because the backend has tls, found {url!r}"
     if backend.tls is not None and backend.tls.key is not None and backend.tls.certificate is None:
@@ -103,6 +105,7 @@ def _wrong_in_backend(where: str, backend: BackendSettings) -> Iterator[tuple[st
 def _wrong_in_page(where: str, path: str, page: PageSettings, parsed: Settings) -> Iterator[tuple[str, str]]:
     if not path.startswith("/") or "*" in path or _error_of(Pattern, f"GET {path}"):
         yield where, f'expected a path like "/home", found {path!r}'
+    yield from wrong_in_host(where, page)
     if not page.sections:
         yield f"{where}.sections", "expected at least one section"
     yield from _wrong_auth(f"{where}.auth", parsed.auth_of(page), parsed)
@@ -159,7 +162,7 @@ def ineffective_settings(parsed: Settings) -> Iterator[tuple[str, str]]:
 
 def _unreachable_routes(parsed: Settings) -> Iterator[tuple[str, str]]:
     # Pages are tried before routes.
-    patterns = [(f"pages.{path}", Pattern(f"GET {path}"), "") for path in parsed.pages]
+    patterns = [(f"pages.{path}", each.pattern(path), each.host_name) for path, each in parsed.pages.items()]
     patterns += [
         (f"routes[{n}].match", each.pattern(), each.host_name) for n, each in enumerate(parsed.routes)
     ]

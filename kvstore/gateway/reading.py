@@ -13,6 +13,7 @@ from kvstore.config.errors import ConfigError, printable
 from kvstore.config.yaml_scalars import schema_of
 from kvstore.config.yaml_text import read_yaml, shown
 from kvstore.gateway.checks import contradictions, ineffective_settings
+from kvstore.gateway.likely_mistakes import likely_mistakes
 from kvstore.gateway.settings import JwtSettings, Settings
 
 PREFIX: Final = "KVGATEWAY_"
@@ -58,12 +59,12 @@ def parse(content: bytes | str | None, file: str, environment: Mapping[str, str]
         jwt_list=conversion.convert(listed, tuple[JwtSettings, ...], file, "jwt"),
         file=file,
         passport_keys=passport_keys,
-        unused=tuple(warnings),
     )
     for path, problem in contradictions(parsed):
         raise ConfigError(file, path, problem)
     ineffective = tuple(printable(f"{path}: {problem}") for path, problem in ineffective_settings(parsed))
-    return msgspec.structs.replace(parsed, ineffective=ineffective)
+    warnings += [printable(f"{path}: {problem}") for path, problem in likely_mistakes(parsed)]
+    return msgspec.structs.replace(parsed, unused=tuple(warnings), ineffective=ineffective)
 
 
 def _is_left_empty(name: str, value: Any) -> bool:

@@ -7,8 +7,10 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Final
 
+from msgspec import UNSET
+
 from kvstore.gateway.backends.heads import HOP_BY_HOP
-from kvstore.gateway.settings import HeaderSettings, RouteSettings
+from kvstore.gateway.settings import HeaderSettings, HostSettings, RouteSettings
 from kvstore.patterns import Pattern
 
 _HOST: Final = re.compile(r"(?:\*\.)?[a-z0-9_-]+(?:\.[a-z0-9_-]+)*|\[[0-9a-f:.]+\]")
@@ -35,10 +37,8 @@ _KEPT_WITH_CORS: Final = _KEPT_IN_RESPONSES | {"access-control-(allow-.*|max-age
 
 def wrong_in_route(where: str, route: RouteSettings, has_cors: bool) -> Iterator[tuple[str, str]]:
     """Yield the route's wrong settings. The caller must already have validated `route.match`."""
-    if route.host is not None and not _HOST.fullmatch(route.host_name):
-        expected = 'expected a name like "api.example" or "*.example", in ASCII and without a port'
-        yield f"{where}.host", f"{expected}, found {route.host!r}"
-    if (prefix := route.strip_prefix) is not None:
+    yield from wrong_in_host(where, route)
+    if (prefix := route.strip_prefix) is not UNSET:
         start = Pattern(route.match).path.removesuffix("/*") + "/"
         if not prefix.strip("/") or not start.startswith(prefix.removesuffix("/") + "/"):
             expected = f'expected the first segments of {route.match!r}, like "/api" for "/api/*"'
@@ -46,6 +46,12 @@ def wrong_in_route(where: str, route: RouteSettings, has_cors: bool) -> Iterator
     yield from _wrong_in_headers(f"{where}.request_headers", route.request_headers, _KEPT_IN_REQUESTS)
     kept = _KEPT_WITH_CORS if has_cors else _KEPT_IN_RESPONSES
     yield from _wrong_in_headers(f"{where}.response_headers", route.response_headers, kept)
+
+
+def wrong_in_host(where: str, place: HostSettings) -> Iterator[tuple[str, str]]:
+    if place.host is not UNSET and not _HOST.fullmatch(place.host_name):
+        expected = 'expected a name like "api.example" or "*.example", in ASCII and without a port'
+        yield f"{where}.host", f"{expected}, found {place.host!r}"
 
 
 def _wrong_in_headers(

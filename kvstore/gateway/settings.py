@@ -106,7 +106,23 @@ class HeaderSettings(SettingsGroup, frozen=True):
     remove: tuple[str, ...] = ()
 
 
-class RouteSettings(SettingsGroup, frozen=True):
+class HostSettings(SettingsGroup, frozen=True, kw_only=True):
+    """What restricts a route or a page to one host."""
+
+    host: str | UnsetType = UNSET
+
+    @property
+    def host_name(self) -> str:
+        """Return `host` in lower case and without a final dot, or "" for any host."""
+        return (self.host or "").lower().removesuffix(".")
+
+    def _named(self, pattern: Pattern) -> Pattern:
+        """Add the host to the pattern's `text`, which logs and metrics show: `GET api.example/users/*`."""
+        pattern.text = pattern.text.replace("/", f"{self.host_name}/", 1)
+        return pattern
+
+
+class RouteSettings(HostSettings, frozen=True):
     match: str
     backend: str
     auth: Auth | UnsetType = UNSET
@@ -123,8 +139,7 @@ class RouteSettings(SettingsGroup, frozen=True):
     limit."""
     stream_idle: Seconds | UnsetType = UNSET
     """How long a stream or a WebSocket may be silent."""
-    host: str | None = None
-    strip_prefix: str | None = None
+    strip_prefix: str | UnsetType = UNSET
     preserve_host: bool = False
     timeout: Seconds | UnsetType = UNSET
     """The timeout for this route. The default is the backend's `timeout`."""
@@ -132,17 +147,8 @@ class RouteSettings(SettingsGroup, frozen=True):
     request_headers: HeaderSettings | None = None
     response_headers: HeaderSettings | None = None
 
-    @property
-    def host_name(self) -> str:
-        """Return `host` in lower case and without a final dot, or "" if the route is for any host."""
-        return (self.host or "").lower().removesuffix(".")
-
     def pattern(self) -> Pattern:
-        """Return the parsed `match`. Its `text` names the route in logs and metrics, so it includes the host:
-        `GET api.example/users/*`."""
-        pattern = Pattern(self.match)
-        pattern.text = pattern.text.replace("/", f"{self.host_name}/", 1)
-        return pattern
+        return self._named(Pattern(self.match))
 
 
 class SectionSettings(SettingsGroup, frozen=True):
@@ -152,13 +158,16 @@ class SectionSettings(SettingsGroup, frozen=True):
     fallback: Any = UNSET
 
 
-class PageSettings(SettingsGroup, frozen=True):
+class PageSettings(HostSettings, frozen=True):
     sections: dict[str, SectionSettings]
     budget: Seconds = Seconds(0.5)
     auth: Auth | UnsetType = UNSET
     scopes: tuple[str, ...] = ()
     pass_token: bool = False
     cors: CorsSettings | None = None
+
+    def pattern(self, path: str) -> Pattern:
+        return self._named(Pattern(f"GET {path}"))
 
 
 class JwtSettings(SettingsGroup, frozen=True):
@@ -225,7 +234,7 @@ class Settings(SettingsGroup, frozen=True):
     passport_keys: str = ""
     """Set only by an environment variable, to keep these secrets out of the file."""
     unused: tuple[str, ...] = ()
-    """Warnings about ambiguous YAML values and misspelt environment variables."""
+    """Warnings about ambiguous YAML values, misspelt environment variables and other likely mistakes."""
     ineffective: tuple[str, ...] = ()
     """Messages about settings that cannot take effect. They fail `--check`, but a gateway only warns."""
 

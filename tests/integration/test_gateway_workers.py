@@ -12,6 +12,10 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from kvstore.errors import Fatal
+from kvstore.gateway.loading import Source, load
+from kvstore.gateway.workers.process import WorkerProcess
+from kvstore.gateway.workers.supervisor import Supervisor
 from tests.support.gateway_process import Process, gateway, service, to
 from tests.support.processes import is_alive, until
 
@@ -82,6 +86,22 @@ def test_a_worker_that_does_not_answer_makes_the_gateway_unready(tmp_path):
         finally:
             os.kill(worker, signal.SIGCONT)
         until(lambda: running.admin("/readyz")[0] == 200)
+
+
+async def test_no_worker_is_started_if_the_admin_port_is_taken(monkeypatch):
+    started = []
+
+    async def run(*arguments):
+        started.append(arguments)
+        return 1
+
+    monkeypatch.setattr(WorkerProcess, "run", run)
+    with socket.create_server(("127.0.0.1", 0)) as held:
+        admin = f"127.0.0.1:{held.getsockname()[1]}"
+        source = Source(None, {"KVGATEWAY_ADMIN": admin, "KVGATEWAY_ROUTES": "/*=http://127.0.0.1:1"})
+        with pytest.raises(Fatal, match="admin: cannot listen"):
+            await Supervisor(source, load(source), 2).run()
+    assert not started
 
 
 @pytest.mark.slow

@@ -13,8 +13,11 @@ from typing import Final
 _FIELD: Final = re.compile(rb"(?im)^(?:location|content-location|link|refresh):.*")
 _START: Final = rb"(^[a-z-]+:\s*+(?:[0-9]+\s*[;,]\s*(?:url\s*=\s*)?['\"]?)?|<)"
 """Matches the text before a URL: the header's name, the delay of a Refresh, or the `<` of a Link."""
-_LOCAL: Final = re.compile(_START + rb"(/(?![/\\])[^?#>'\"\s]*)", re.IGNORECASE)
-"""Matches the path of a link that has no host."""
+_LINK: Final = re.compile(
+    _START + rb"(?:(?P<origin>(?:https?:)?//(?P<host>[^/?#>'\"\s]+))|(?=/(?![/\\])))(?P<path>[^?#>'\"\s]*)",
+    re.IGNORECASE,
+)
+"""Matches a link that begins with a host or with an absolute path, up to the end of that path."""
 _DEFAULT_PORTS: Final = {"http": "80", "https": "443"}
 
 
@@ -31,20 +34,29 @@ class OwnLinks:
         return _FIELD.sub(lambda field: pattern.sub(_relative, field[0]), lines)
 
 
-def moved(lines: bytes, base: bytes, prefix: bytes) -> bytes:
+def moved(lines: bytes, base: bytes, prefix: bytes, host: bytes, scheme: bytes) -> bytes:
     """Turn links to the backend's paths under `base` into the gateway's paths under `prefix`. Each of these
-    is empty or a path without a final slash."""
+    is empty or a path without a final slash. `host` is the caller's Host if the backend got it, or else
+    empty. `scheme` is the caller's."""
 
     def move(found: re.Match[bytes]) -> bytes:
-        path = found[2]
+        origin, path = found["origin"] or b"", found["path"]
+        if origin and _plain_host(found["host"]) != _plain_host(host):
+            return found[0]
         # A backend that reads X-Forwarded-Prefix has added the prefix itself.
         has_prefix = len(prefix) > len(base) and _is_under(path, prefix)
         if has_prefix or not _is_under(path, base):
             return found[0]
         path = prefix + path.removeprefix(base) or b"/"
+        if origin and not origin.lower().startswith(scheme + b":"):  # such as a redirect from http to https
+            return found[1] + origin + path
         return found[1] + (b"/." + path if path.startswith((b"//", b"/\\")) else path)
 
-    return _FIELD.sub(lambda field: _LOCAL.sub(move, field[0]), lines)
+    return _FIELD.sub(lambda field: _LINK.sub(move, field[0]), lines)
+
+
+def _plain_host(host: bytes) -> bytes:
+    return host.lower().removesuffix(b":80").removesuffix(b":443")
 
 
 def _is_under(path: bytes, start: bytes) -> bool:

@@ -11,6 +11,7 @@ from kvstore.errors import IdempotencyMismatch, InvalidArgument, KvError, TooLar
 from kvstore.gateway.call import GatewayCall
 from kvstore.gateway.idempotent_answers import IdempotencyRecord, RecordKeys, SavedAnswers
 from kvstore.gateway.problems import InProgress, LimitReached, NotReplayable, StoreUnavailable
+from kvstore.gateway.steps.routes import host_name_of, requested_host
 from kvstore.gateway.store import Store
 from kvstore.http.messages import BodyStream, RelayedResponse, Request, Response, Sink
 from kvstore.runtime.promises import Promise
@@ -32,8 +33,10 @@ class Idempotency:
         self._wall_s = wall_s
         self._getrandbits = getrandbits
 
-    def __call__(self, call: GatewayCall) -> Promise[None] | None:
-        """Raises, or the promise fails with: InvalidArgument, TooLarge, IdempotencyMismatch, InProgress,
+    def __call__(self, call: GatewayCall, *, is_per_host: bool = False) -> Promise[None] | None:
+        """With `is_per_host`, each host that the route serves has its own keys.
+
+        Raises, or the promise fails with: InvalidArgument, TooLarge, IdempotencyMismatch, InProgress,
         NotReplayable, LimitReached, StoreUnavailable."""
         given = _idempotency_keys(call)
         if not given:
@@ -46,7 +49,8 @@ class Idempotency:
         principal = call.principal
         assert principal is not None, "only routes with authentication save responses"
         kind = f"{principal.kind} {principal.issuer!r}" if principal.issuer else principal.kind
-        keys = self._answers.keys_of(f"{kind}:{principal.subject}", call.route, given[0])
+        scope = f"{call.route} {host_name_of(requested_host(call.request))}" if is_per_host else call.route
+        keys = self._answers.keys_of(f"{kind}:{principal.subject}", scope, given[0])
         own = IdempotencyRecord(
             _fingerprint(call), self._getrandbits(128).to_bytes(16, "big"), self._wall_s()
         )

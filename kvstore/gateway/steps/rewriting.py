@@ -31,7 +31,7 @@ class Rewriting:
         """The request line and the header lines for `target`, without those that frame the body."""
         prefix = self._prefix_of(call)
         path = target.path + call.path.removeprefix(prefix) or "/"
-        host = requested_host(call.request) if self._preserves_host else ""
+        host = self._host_of(call)
         fields = f"{call.fields}X-Forwarded-Prefix: {prefix}\r\n" if prefix else call.fields
         host_line = f"Host: {host}\r\n" if host else target.host_line
         return f"{call.method} {path}{call.query} HTTP/1.1\r\n{host_line}{self._request_edit(fields)}"
@@ -40,8 +40,12 @@ class Rewriting:
         """The header lines of `target`'s response, as the caller gets them."""
         prefix = self._prefix_of(call)
         if prefix != target.path:
-            lines = moved(lines, target.path.encode(), prefix.encode())
+            host, scheme = self._host_of(call).encode(), call.scheme.encode()
+            lines = moved(lines, target.path.encode(), prefix.encode(), host, scheme)
         return self._response_edit(lines.decode("latin-1")).encode("latin-1")
+
+    def _host_of(self, call: GatewayCall) -> str:
+        return requested_host(call.request) if self._preserves_host else ""
 
     def _prefix_of(self, call: GatewayCall) -> str:
         found = self._prefix.match(call.path)

@@ -30,8 +30,7 @@ class Routes(Generic[T]):
 
     def for_host(self, authority: str) -> Routes[T]:
         """The routes for a request whose Host is `authority`. Its case and its port do not count."""
-        host = authority if authority.endswith("]") else authority.rsplit(":", 1)[0]
-        host = host.lower().removesuffix(".")
+        host = host_name_of(authority)
         if host not in self._by_host:
             host = next((each for each in self._wildcards if covers_host(each, host)), "")
         return self._by_host.get(host, self)
@@ -68,6 +67,12 @@ class Routes(Generic[T]):
 def covers_host(wanted: str, host: str) -> bool:
     """Whether a route for the host `wanted`, or for any host if that is empty, takes requests for `host`."""
     return wanted in ("", host) or (wanted[0] == "*" and host.endswith(wanted[1:]))
+
+
+def host_name_of(authority: str) -> str:
+    """The host in lower case, without a port or a final dot."""
+    host = authority if authority.endswith("]") else authority.rsplit(":", 1)[0]
+    return host.lower().removesuffix(".")
 
 
 def requested_host(request: Request) -> str:

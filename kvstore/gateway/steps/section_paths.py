@@ -40,17 +40,28 @@ class PageParameters:
 
 
 def has_parameters(template: str) -> bool:
-    return any(map(_names_in, re.split("[/?&]", template)))
+    path, _, query = template.partition("?")
+    pairs = [each for each in query.split("&") if not _is_graphql(path, each)]
+    return any(map(_names_in, [*path.split("/"), *pairs]))
 
 
 def filled(template: str, values: Values) -> str:
     """Return the template with its placeholders filled. A query parameter whose value is missing is left out.
     Raises: InvalidArgument."""
     path, _, query = template.partition("?")
-    path = "/".join(_segment(each, values) for each in path.split("/"))
-    pairs = [each for each in query.split("&") if all(name in values for name in _names_in(each))]
-    query = "&".join(_substituted(each, values) for each in pairs)
+    pairs = []
+    for pair in query.split("&"):
+        if _is_graphql(path, pair):
+            pairs.append(pair)
+        elif all(name in values for name in _names_in(pair)):
+            pairs.append(_substituted(pair, values))
+    path, query = "/".join(_segment(each, values) for each in path.split("/")), "&".join(pairs)
     return f"{path}?{query}" if query else path
+
+
+def _is_graphql(path: str, pair: str) -> bool:
+    """In `/graphql?query={me}` the braces select a field, and a caller must not replace them."""
+    return pair.startswith("query=") and "graphql" in path.lower()
 
 
 def _segment(template: str, values: Values) -> str:

@@ -61,6 +61,8 @@ class Supervisor:
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._on_stop_signal)
         loop.add_signal_handler(signal.SIGHUP, self._on_hangup)
+        # Open the admin port first, so that a gateway that cannot have it takes no traffic.
+        await listen_on(self._http, "admin", self._settings.admin, is_shared=False)
         async with self._tasks:
             for index in range(len(self._workers)):
                 self._tasks.create_task(self._keep_running(index))
@@ -77,11 +79,6 @@ class Supervisor:
 
     async def _serve(self) -> None:
         listen, admin = self._settings.listen, self._settings.admin
-        try:
-            await listen_on(self._http, "admin", admin, is_shared=False)
-        except Fatal as error:
-            self._failure = str(error)
-            return
         log.info("serves on %s with %d workers, admin on %s", listen, len(self._workers), admin)
         await self._woken()
         log.info("stopping")
@@ -144,7 +141,7 @@ class Supervisor:
     # --- the admin port ---------------------------------------------------------------------------
 
     def _on_request(self, request: Request) -> None:
-        if self._dismissed.is_set() or request.target.startswith("/livez"):
+        if not self._is_started or self._dismissed.is_set() or request.target.startswith("/livez"):
             self._admin.handle(request)
         else:
             self._tasks.create_task(self._answer_afresh(request))
@@ -166,6 +163,8 @@ class Supervisor:
             if worker.is_late:
                 checks["workers"] = f"worker {number} does not answer"
         checks.setdefault("workers", "" if checks else "none is running")
+        if not self._is_started:
+            checks["workers"] = "they are starting"
         checks["running"] = "it is stopping" if self._is_leaving else ""
         return Readiness(checks, list(dict.fromkeys(warnings)))
 

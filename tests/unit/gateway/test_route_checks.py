@@ -13,6 +13,9 @@ from tests.support.gateway import gateway, to
         ("host: 'a.example:80'", "host: expected a name"),
         ("host: 'https://a.example'", "host: expected a name"),
         ("host: ''", "host: expected a name"),
+        ("host: ", "host: expected a string"),
+        ("strip_prefix: ", "strip_prefix: expected a string"),
+        ("pass_token: true", "pass_token: expected auth: token or jwt"),
         ("strip_prefix: /ap", "strip_prefix: expected the first segments"),
         ("strip_prefix: api", "strip_prefix: expected the first segments"),
         ("strip_prefix: /api/*", "strip_prefix: expected the first segments"),
@@ -38,6 +41,7 @@ def test_a_wrong_route_is_refused(route, said):
     ("url", "more", "said"),
     [
         ("http://a/x/../y", "", "urls[0]: the path holds a segment"),
+        ("http://a/{id}", "", "urls[0]: expected a path without placeholders"),
         ("http://a", "tls: {ca: ca.crt}", "urls[0]: expected https://"),
         ("https://a", "tls: {key: a.key}", "tls: expected the certificate"),
         ("https://a", "tls: {ca: missing.crt}", "missing.crt"),
@@ -55,15 +59,29 @@ async def test_a_wrong_backend_is_refused(url, more, said):
 @pytest.mark.parametrize(
     ("first", "second", "is_hidden"),
     [
-        ("null", "a.example", True),
+        (None, "a.example", True),
         ("'*.example'", "a.example", True),
         ("A.example", "a.example", True),
-        ("a.example", "null", False),
+        ("a.example", None, False),
         ("a.example", "b.example", False),
         ("a.example", "'*.example'", False),
     ],
 )
 def test_a_route_is_hidden_only_by_routes_for_all_its_hosts(first, second, is_hidden):
-    routes = ", ".join(f"{{match: /*, backend: b, host: {host}}}" for host in (first, second))
+    hosts = (f"host: {each}" if each else "" for each in (first, second))
+    routes = ", ".join(f"{{match: /*, backend: b, {host}}}" for host in hosts)
     settings = parse(f"backends: {{b: {{urls: ['http://a']}}}}\nroutes: [{routes}]", "gateway.yaml", {})
     assert bool(settings.ineffective) == is_hidden
+
+
+@pytest.mark.parametrize(
+    ("top", "said"),
+    [
+        ("cors: {origins: []}", "cors sets it"),
+        ("pages: {/p: {host: 'a:80', sections: {s: {backend: b, path: /}}}}", "/p.host: expected a name"),
+    ],
+)
+def test_the_checks_also_cover_pages_and_the_cors_at_the_top(top, said):
+    route = "response_headers: {set: {Access-Control-Allow-Origin: '*'}}"
+    with pytest.raises(ConfigError, match=said):
+        parse(to("http://a", route=route) + top, "gateway.yaml", {})

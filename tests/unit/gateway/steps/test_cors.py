@@ -80,6 +80,22 @@ pages: {{/home: {{auth: none, sections: {{s: {{backend: b, path: /s}}}}}}}}"""
             assert (status, fields[ALLOW], fields["vary"]) == (expected, APP, "Origin")
 
 
+async def test_a_wrong_method_or_path_is_refused_with_the_headers_of_the_route():
+    cases = {"POST /o/x": (405, APP), "GET /o/a%2Fb": (400, APP), "POST /o//": (400, APP)}
+    cases |= {"GET /p/a%2Fb": (400, None), "GET /o/%zz%FF": (400, APP), "OPTIONS *": (400, None)}
+    async with gateway(to("http://b", route=CORS).replace("match: /*", "match: GET /o/*")) as running:
+        for line, expected in cases.items():
+            status, fields = await ask(running, line)
+            assert (status, fields.get(ALLOW)) == expected, line
+
+
+@pytest.mark.parametrize(("origin", "allowed"), [("*", "*"), (APP, None)])
+async def test_unreadable_headers_are_refused_readably_only_if_every_origin_is_allowed(origin, allowed):
+    async with gateway(to("http://b") + f"cors: {{origins: ['{origin}']}}") as running:
+        status, fields = await ask(running, "GET /", more=f"X-Big: {'a' * 70_000}\r\n")
+    assert (status, fields.get(ALLOW)) == (431, allowed)
+
+
 async def test_the_limit_of_an_address_refuses_with_the_headers_of_the_route():
     async with backend() as behind, gateway(to(behind.url, route=CORS) + "address_limit: 1/hour") as running:
         await ask(running, "GET /")

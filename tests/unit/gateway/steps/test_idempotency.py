@@ -32,14 +32,14 @@ def cluster():
 
 
 @asynccontextmanager
-async def keeping(cluster, *answers, wall=None):
+async def keeping(cluster, *answers, wall=None, route=""):
     """A gateway that stores answers, in front of a backend that gives `answers` in order."""
     store = Store(cluster.endpoints)
     try:
         async with backend(*answers) as behind:
             config = (
                 f"store: {cluster.endpoints}\nbackends: {{b: {{urls: ['{behind.url}'], timeout: 300ms}}}}\n"
-                "routes: [{match: /*, backend: b, idempotency: optional}]\n"
+                f"routes: [{{match: /*, backend: b, idempotency: optional, {route}}}]\n"
             )
             wall = wall or [1e9]
             async with gateway(config, store=store, wall_s=lambda: wall[0]) as running:
@@ -257,3 +257,13 @@ async def test_equal_subjects_of_two_issuers_share_no_answer(cluster):
             for issuer, body in (("a", b"first"), ("b", b"ok"), ("a", b"first")):
                 assert body_of(await second.exchange(request(secret=issuer))) == body
                 await settled(running)
+
+
+@pytest.mark.parametrize(("route", "count"), [("host: '*.example'", 2), ("preserve_host: true", 2), ("", 1)])
+async def test_a_route_that_tells_hosts_apart_keeps_their_keys_apart(cluster, route, count):
+    async with keeping(cluster, CREATED, route=route) as running:
+        for host in (b"x.example", b"y.example", b"X.example:80"):
+            received = await running.exchange(request().replace(b"Host: x", b"Host: " + host))
+            assert status_of(received) == 201
+            await settled(running)
+        assert len(running.behind.requests) == count

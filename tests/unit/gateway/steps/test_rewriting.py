@@ -25,8 +25,8 @@ def under_api(url, prefix):
     ],
 )
 async def test_a_request_takes_the_first_route_for_its_host(host, route):
-    hosts = ("a.example", "'*.example'", "'[::1]'", "null")
-    routes = ", ".join(f"{{match: /*, backend: b, streams: 1, host: {each}}}" for each in hosts)
+    hosts = ("host: a.example", "host: '*.example'", "host: '[::1]'", "")
+    routes = ", ".join(f"{{match: /*, backend: b, streams: 1, {each}}}" for each in hosts)
     async with backend() as behind:
         config = f"auth: none\nbackends: {{b: {{urls: ['{behind.url}']}}}}\nroutes: [{routes}]"
         async with gateway(config) as running:
@@ -119,3 +119,31 @@ async def test_only_a_stream_may_pause_for_its_idle_time(kind, is_cut):
     route = "timeout: 100ms, stream_idle: 1h"
     async with backend(pausing) as behind, gateway(to(behind.url, route=route)) as running:
         assert (b"second" not in await running.exchange(get("/", CLOSE))) == is_cut
+
+
+@pytest.mark.parametrize(
+    ("link", "passed"),
+    [
+        ("http://shop.example/items/?a", "/@api/items/?a"),
+        ("http://Shop.Example:80", "/@api"),
+        ("https://shop.example/items/", "https://shop.example/@api/items/"),
+        ("http://shop.example:81/items/", "http://shop.example:81/items/"),
+        ("http://shop.example.org/items/", "http://shop.example.org/items/"),
+    ],
+)
+async def test_a_redirect_to_the_preserved_host_leads_back_through_the_route(link, passed):
+    answer = f"HTTP/1.1 302 Found\r\nLocation: {link}\r\nContent-Length: 0\r\n\r\n".encode()
+    asked = get("/@api/items", CLOSE).replace(b"Host: x", b"Host: shop.example")
+    async with (
+        backend(answer) as behind,
+        gateway(under_api(behind.url, "/@api, preserve_host: true")) as running,
+    ):
+        assert f"\r\nLocation: {passed}\r\n".encode() in await running.exchange(asked)
+
+
+async def test_a_page_with_a_host_leaves_other_hosts_to_the_routes():
+    page = "pages: {/home: {host: X, auth: none, sections: {s: {backend: b, path: /s}}}}"
+    async with backend() as behind, gateway(to(behind.url) + page) as running:
+        for host in (b"Host: x", b"Host: y"):
+            await running.exchange(get("/home", CLOSE).replace(b"Host: x", host))
+        assert [call.route for call in running.calls] == ["GET x/home", "/*"]

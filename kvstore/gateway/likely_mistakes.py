@@ -1,0 +1,32 @@
+"""Finds settings that are valid but probably not what their author meant. They only cause warnings."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+from kvstore.gateway.settings import CorsSettings, Settings
+from kvstore.patterns import METHODS
+
+
+def likely_mistakes(parsed: Settings) -> Iterator[tuple[str, str]]:
+    yield from _unknown_methods("cors", parsed.cors)
+    for number, route in enumerate(parsed.routes):
+        where = f"routes[{number}]"
+        yield from _unknown_methods(f"{where}.cors", route.cors)
+        for side, edit in (("request", route.request_headers), ("response", route.response_headers)):
+            for name, value in edit.set.items() if edit else ():
+                if "${" in value:
+                    yield f"{where}.{side}_headers.set.{name}", "is sent as written: ${...} is not expanded"
+    for path, page in parsed.pages.items():
+        yield from _unknown_methods(f"pages.{path}.cors", page.cors)
+        for name, section in page.sections.items():
+            if found := re.search(r"/:(\w+)", section.path.partition("?")[0]):
+                problem = f":{found[1]} is sent as written; a parameter is written {{{found[1]}}}"
+                yield f"pages.{path}.sections.{name}.path", problem
+
+
+def _unknown_methods(where: str, cors: CorsSettings | None) -> Iterator[tuple[str, str]]:
+    for method in cors.methods if cors else ():
+        if method != "*" and method.upper() not in METHODS:
+            yield f"{where}.methods", f"{method!r} is not a known HTTP method"

@@ -1,0 +1,28 @@
+"""Settings that are probably mistakes get a warning, and the file stays valid."""
+
+import pytest
+
+from kvstore.gateway.reading import parse
+from tests.support.gateway import to
+
+PAGE = "pages: {/p: {auth: none, sections: {s: {backend: b, path: '%s'}}}}"
+
+
+@pytest.mark.parametrize(
+    ("route", "top", "said"),
+    [
+        ("request_headers: {set: {X-T: '${TOKEN}'}}", "", "request_headers.set.X-T: is sent as written"),
+        ("cors: {origins: [], methods: [get, '*', PSOT]}", "", "routes[0].cors.methods: 'PSOT'"),
+        ("", "cors: {origins: [], methods: [PSOT]}", "cors.methods: 'PSOT'"),
+        ("", PAGE % "/u/:id", "a parameter is written {id}"),
+    ],
+)
+def test_a_likely_mistake_only_gets_a_warning(route, top, said):
+    settings = parse(to("http://b", route=route) + top, "gateway.yaml", {})
+    [warning] = settings.warnings()
+    assert said in warning
+    assert not settings.ineffective
+
+
+def test_other_colons_get_none():
+    assert not parse(to("http://b") + PAGE % "/u:list?a=/:b", "gateway.yaml", {}).warnings()
