@@ -66,7 +66,7 @@ def read(value: str, *, keys: str | Mapping[str, bytes], now_s: float) -> dict[s
         raise NoPassport("the passport is malformed") from None
     if secret is None:
         raise NoPassport("the passport was signed with an unknown key")
-    if not dot or not hmac.compare_digest(signature.encode(), _signature(content, secret).encode()):
+    if not (dot and signature.isascii() and hmac.compare_digest(signature, _signature(content, secret))):
         raise NoPassport("the passport's signature is wrong")
     if not issued_s - LEEWAY_S <= now_s <= expires_s + LEEWAY_S:
         raise NoPassport("the passport has expired, or the clocks differ")

@@ -174,7 +174,8 @@ def test_passport_that_proves_nothing():
     good = passport.sign({"sub": "ann"}, passport.parse_keys(KEYS), NOW)
     content, _, signature = good.partition(".")
     forged = urlsafe_b64encode(json.dumps({"sub": "eve", "iat": NOW, "exp": NOW + 60, "kid": "new"}).encode())
-    for bad in ("", ".", "a.b", "é.é", content, f"{content}.", f"{forged.decode()}.{signature}", good + "x"):
+    wrong = (f"{content}.", f"{forged.decode()}.{signature}", good + "x", good + "\udcff")
+    for bad in ("", ".", "a.b", "é.é", content, *wrong):
         with pytest.raises(passport.NoPassport):
             passport.read(bad, keys=KEYS, now_s=NOW)
     for now_s in (NOW - 6, NOW + 66):
