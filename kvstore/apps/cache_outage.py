@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from kvstore.apps.contact import Contact
 from kvstore.client.plan import is_session_unknown
-from kvstore.errors import InvalidArgument, KvError, NotApplied
+from kvstore.errors import InvalidArgument, KvError, NotApplied, TooLarge
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient, Client
@@ -56,6 +56,20 @@ class CacheOutage:
             contact.failed(asked_at, time.monotonic())
         else:
             self._answered()
+
+    @contextmanager
+    def filling(self) -> Iterator[float | None]:
+        """Like `asking`, for the put of a loaded value. It suppresses all errors of the store."""
+        try:
+            with self.asking() as timeout:
+                yield timeout
+        except TooLarge as error:
+            warned: set[str] = self._kv._driver.attached.setdefault(TooLarge, set())
+            if self._name not in warned:
+                warned.add(self._name)
+                log.warning("the cache %s cannot keep a value, so each call loads it: %s", self._name, error)
+        except KvError:
+            pass
 
     def _answered(self) -> None:
         if not self._contact.is_healthy:

@@ -87,7 +87,7 @@ def key_of(name: str, args: tuple[Any, ...], keywords: dict[str, Any]) -> str:
 
 
 def _typed(argument: Any) -> dict[str, Any]:
-    return {"\0": tagged(argument, sorts_keys=True)}
+    return {"\0": tagged(argument, is_key=True)}
 
 
 def check_options(key: Callable[..., Any] | None, name: str | None) -> None:

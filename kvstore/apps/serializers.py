@@ -15,7 +15,7 @@ from collections.abc import Callable
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import reduce
+from functools import cached_property, reduce
 from typing import Any, Final, Protocol
 from uuid import UUID
 from weakref import WeakValueDictionary
@@ -60,6 +60,8 @@ class TypedJson:
             return TYPED + json.dumps(tagged(value), separators=(",", ":")).encode()
         except TypeError as error:
             raise TypeError(f"{error}: return another type, or give the cache a serializer") from None
+        except RecursionError:
+            raise TypeError("a value that contains itself cannot be stored without a serializer") from None
 
     def loads(self, stored: bytes, /) -> Any:
         if not stored.startswith(TYPED):
@@ -77,11 +79,12 @@ def check_serializer(serializer: Any) -> Serializer:
     return checked
 
 
-def tagged(value: Any, *, sorts_keys: bool = False) -> Any:
-    """Describe a value and its type in terms of JSON. Raises TypeError."""
+def tagged(value: Any, *, is_key: bool = False) -> Any:
+    """Describe a value and its type in terms of JSON. With `is_key`, equal values get the same description.
+    Raises TypeError."""
 
     def each_of(values: Any) -> list[Any]:
-        return [tagged(each, sorts_keys=sorts_keys) for each in values]
+        return [tagged(each, is_key=is_key) for each in values]
 
     kind = type(value)
     if isinstance(value, Enum):
@@ -89,10 +92,12 @@ def tagged(value: Any, *, sorts_keys: bool = False) -> Any:
     if value is None or isinstance(value, str | int | float):
         return value
     if (names := _fields_of(kind)) is not None:
-        return ["record", _name_of(kind), names, *each_of(getattr(value, name) for name in names)]
+        record = ["record", _name_of(kind), names, *each_of(getattr(value, name) for name in names)]
+        others = {} if is_key else _other_attributes(value, names)
+        return ["attributes", record, tagged(others)] if others else record
     if isinstance(value, dict):
         pairs = [each_of(pair) for pair in value.items()]
-        return ["dict", *(sorted(pairs, key=json.dumps) if sorts_keys else pairs)]
+        return ["dict", *(sorted(pairs, key=json.dumps) if is_key else pairs)]
     if kind in (list, tuple):
         return [kind.__name__, *each_of(value)]
     if kind in (set, frozenset):
@@ -119,6 +124,10 @@ def _untagged(described: Any) -> Any:
             return kind(_untagged(value))
         case ["record", name, names, *values]:
             return _record(_class_of(name), names, [*map(_untagged, values)])
+        case ["attributes", ["record", *_] as fields, others]:
+            record = _untagged(fields)
+            vars(record).update(_untagged(others))
+            return record
         case ["dict", *pairs]:
             return {_untagged(key): _untagged(value) for key, value in pairs}
         case ["datetime" | "time" as tag, text, zone, fold]:
@@ -138,6 +147,16 @@ def _fields_of(kind: type) -> list[str] | None:
     if issubclass(kind, tuple) and hasattr(kind, "_fields"):
         return list(kind._fields)
     return [each.name for each in dataclasses.fields(kind)] if dataclasses.is_dataclass(kind) else None
+
+
+def _other_attributes(record: Any, fields: list[str]) -> dict[str, Any]:
+    """The attributes that are not fields, like those that `__post_init__` sets."""
+    return {
+        name: value
+        for name, value in getattr(record, "__dict__", {}).items()
+        if name not in (*fields, "__orig_class__")
+        and not isinstance(getattr(type(record), name, None), cached_property)
+    }
 
 
 def _record(kind: type, names: list[str], values: list[Any]) -> Any:

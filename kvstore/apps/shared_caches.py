@@ -220,7 +220,7 @@ class SharedCache(_Shared):
         def put(value: bytes) -> None:
             if self._outage.may_fill():
                 # The caller gets the loaded value even if caching it fails.
-                with suppress(KvError), self._outage.asking() as timeout:
+                with self._outage.filling() as timeout:
                     self._kv._call(self._entries.put(key, value, ttl, if_absent=True), timeout)
 
         return self._loads.load_and_put(self._load_key(key), lambda: self.get(key), loaded, put)
@@ -363,7 +363,7 @@ class AsyncSharedCache(_Shared):
         async def put(value: bytes) -> None:
             if self._outage.may_fill():
                 # The caller gets the loaded value even if caching it fails.
-                with suppress(KvError), self._outage.asking() as timeout:
+                with self._outage.filling() as timeout:
                     await self._kv._call(self._entries.put(key, value, ttl, if_absent=True), timeout)
 
         return await self._loads.load_and_put_async(self._load_key(key), lambda: self.get(key), loaded, put)

@@ -124,3 +124,10 @@ async def test_the_same_for_asyncio(cluster, kv, replicated):
         assert (await now(object()), await pages.get_many(["a", "b"])) == (first, {"a": b"1"})
         await pages.clear()
         assert (await pages.get_many(["a"]), await pages.forget(now, None)) == ({}, False)
+
+
+@pytest.mark.parametrize("replicated", [False, True])
+def test_a_result_that_is_too_large_is_returned_and_logged_once(kv, caplog, replicated):
+    large = SharedCache(kv, "pages", replicated=replicated).cached(lambda: "x" * 3_000_000)
+    assert len(large()) == len(large()) == 3_000_000
+    assert caplog.text.count("the cache pages cannot keep a value") == 1

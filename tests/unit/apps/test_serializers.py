@@ -80,3 +80,26 @@ def test_only_loaded_classes_with_the_same_fields_are_built(described):
     with pytest.raises(Outdated):
         loads(serializers.TYPED + json.dumps(described).encode())
     assert "this" not in sys.modules
+
+
+def test_named_tuples_and_text_enums_keep_their_types_only_inside_a_dataclass():
+    value = [Point(1, 2), Size.LARGE]
+    assert repr(loads(dumps(value))) == "[[1, 2], 'large']"
+    assert repr(loads(dumps(Box(value))).content) == repr(value)
+
+
+def test_a_dataclass_keeps_what_post_init_set():
+    @dataclass
+    class Price:
+        net: Decimal
+
+        def __post_init__(self):
+            self.gross = self.net * 2
+
+    price = Price(Decimal(2))
+    assert vars(loads(dumps(price))) == vars(price)
+    for other, message in ((1j, "a complex cannot"), (price, "contains itself")):
+        price.other = other
+        with pytest.raises(TypeError, match=message):
+            dumps(price)
+    assert key_of("f", (price,), {}) == key_of("f", (Price(Decimal(2)),), {})
