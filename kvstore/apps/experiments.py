@@ -12,6 +12,7 @@ from contextlib import suppress
 from copy import copy
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, TypeVar, get_args
+from uuid import UUID
 
 from kvstore.apps.document_copy import DocumentCopy
 from kvstore.apps.exposures import Exposure as Exposure
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 
 E = TypeVar("E", threading.Event, asyncio.Event)
 OnOutage = Literal["raise", "default"]
+User = str | int | UUID | None
 
 FIRST_S: Final = 5.0
 """How long the first call waits for the experiments."""
@@ -139,11 +141,11 @@ class _Evaluations:
     _copy: _Copy[Any]
     _reporter: Reporter
 
-    def variant(self, experiment: str, /, user: str | None = None, **attributes: Any) -> Variant:
+    def variant(self, experiment: str, /, user: User = None, **attributes: Any) -> Variant:
         """Return the user's variant of the experiment. The same `user` always gets the same variant.
 
         Raises Unavailable if no experiments could be read yet, unless `on_outage` is "default"."""
-        _check_user(user)
+        user = _name_of(user)
         if overrides and (variant := overridden(experiment)) is not None:
             return _private_copy(variant)
         if not self._has_experiments(has_default=False):
@@ -157,13 +159,15 @@ class _Evaluations:
         return _private_copy(variant)
 
     def is_enabled(
-        self, flag: str, /, user: str | None = None, *, default: bool = False, **attributes: Any
+        self, flag: str, /, user: User = None, *, default: bool = False, **attributes: Any
     ) -> bool:
         """Return whether the flag is on for this user, or for these attributes without a user.
 
         Returns `default` if there is no such flag, if no flags could be read yet, if the flag needs a user
         and got none, or if its value is not true or false."""
-        _check_user(user)
+        user = _name_of(user)
+        if isinstance(attributes.get("attributes"), dict):
+            raise TypeError('attributes are keyword arguments: write plan="pro" or **attributes')
         if overrides and (variant := overridden(flag)) is not None:
             return _switch_of(flag, variant, default)
         if not self._has_experiments(has_default=True):
@@ -325,11 +329,14 @@ class AsyncExperiments(_Evaluations):
         return self._copy.is_current
 
 
-def _check_user(user: str | None) -> None:
+def _name_of(user: User) -> str | None:
     if user is not None and not isinstance(user, str):
-        raise TypeError(f"user must be text, not {type(user).__name__}")
+        if isinstance(user, bool) or not isinstance(user, int | UUID):
+            raise TypeError(f"user must be text, an integer or a UUID, not {type(user).__name__}")
+        return str(user)
     if user == "":
         raise InvalidArgument("user must not be empty: all without a name would get the same variant")
+    return user
 
 
 def _limit_of(timeout: Duration | None, is_brief: bool) -> float | None:

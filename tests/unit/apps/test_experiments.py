@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
+from uuid import UUID
 
 import pytest
 
@@ -86,7 +87,7 @@ def test_without_a_store_it_says_so(cluster):
         Experiments(kv).ready(timeout=0.1)
 
 
-@pytest.mark.parametrize(("user", "error"), [("", InvalidArgument), (7, TypeError)])
+@pytest.mark.parametrize(("user", "error"), [("", InvalidArgument), (7.5, TypeError)])
 def test_values_that_are_no_user(kv, user, error):
     with Experiments(kv) as experiments, pytest.raises(error, match="^user must"):
         experiments.variant("button", user=user)
@@ -256,3 +257,15 @@ def test_nodes_that_hang_delay_only_the_first_call_and_are_followed_later(cluste
         finally:
             is_back.set()
         until(lambda: flags.is_enabled("f"))
+
+
+def test_integers_and_uuids_are_users_by_their_text(kv):
+    write(kv, "co", {"enabled": True, "traffic": 0, "force": {"on": [7, str(UUID(int=1))]}})
+    with Experiments(kv) as flags:
+        flags.ready()
+        assert [flags.is_enabled("co", each) for each in (7, UUID(int=1), 0)] == [True, True, False]
+        assert flags.variant("co", 7).reason == "forced"
+        with pytest.raises(TypeError, match="not bool"):
+            flags.is_enabled("co", True)
+        with pytest.raises(TypeError, match="attributes are keyword arguments"):
+            flags.is_enabled("co", 7, attributes={"plan": "pro"})

@@ -1,4 +1,7 @@
 import asyncio
+import inspect
+
+import pytest
 
 from kvstore.apps import AsyncExperiments, Experiments, override_flags
 from kvstore.client import AsyncClient, Client
@@ -22,3 +25,21 @@ async def test_overrides_hold_in_other_threads_and_before_ready():
     async with AsyncClient("127.0.0.1:1") as kv:
         with override_flags({"a": True}):
             assert await asyncio.to_thread(AsyncExperiments(kv).is_enabled, "a")
+
+
+async def test_it_decorates_plain_and_async_functions_and_refuses_a_class():
+    async with AsyncClient("127.0.0.1:1") as kv:
+        flags, override = AsyncExperiments(kv), override_flags({"a": True})
+
+        @override
+        async def look(turns):
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            return flags.is_enabled("a", 7)
+
+        assert inspect.iscoroutinefunction(look)
+        assert await asyncio.gather(look(1), look(3)) == [True, True]
+        assert override(lambda: flags.is_enabled("a"))()
+        assert not flags.is_enabled("a")
+    with pytest.raises(TypeError, match="cannot decorate a class"):
+        override(dict)

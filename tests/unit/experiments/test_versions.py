@@ -16,6 +16,8 @@ def test_the_spelling_makes_no_difference(text):
     assert version_of(text) == version_of("2.1.0")
 
 
-@pytest.mark.parametrize("given", [2.1, 2, None, "", "latest", "2..1", "2.1-", "2.1\n", "٢", "9" * 5000])
+@pytest.mark.parametrize(
+    "given", [2.1, 2, None, "", "latest", "2.11.0.dev1", "2..1", "2.1-", "2.1\n", "٢", "9" * 5000]
+)
 def test_what_is_no_version(given):
     assert version_of(given) is None
