@@ -79,7 +79,7 @@ def test_the_example_of_the_page_passes(tmp_path):
     (example,) = blocks_of((ROOT / "docs/pytest.md").read_text())
     options = ("-p", "pytest_asyncio.plugin", "-o", "asyncio_default_fixture_loop_scope=function")
     output, _ = start_pytest(tmp_path, example.text, *options, "-W", "error").communicate()
-    assert " 5 passed in " in output, output
+    assert " 7 passed in " in output, output
 
 
 @pytest.mark.slow
