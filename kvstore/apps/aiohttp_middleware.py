@@ -8,6 +8,7 @@ from typing import Final
 from aiohttp import web
 
 from kvstore.apps.async_limiter import AsyncLimiter
+from kvstore.apps.limit_responses import set_fields, status_of
 from kvstore.apps.middleware import Requests, refusal
 from kvstore.apps.request_limiter import CostOf, LocalLimit, NameOf, Origin, RequestLimiter, awaited
 from kvstore.apps.verdict import Verdict
@@ -53,8 +54,9 @@ def limit_aiohttp(
         if response is None:
             headers, body = refusal(verdict)
             return web.Response(status=verdict.status, headers=headers, body=body)
-        for name, value in verdict.headers.items():
-            response.headers.setdefault(name, value)
+        if (status := status_of(response.status, verdict)) != response.status:
+            response.set_status(status)
+        set_fields(response.headers, verdict)
         return response
 
     @web.middleware
@@ -68,9 +70,11 @@ def limit_aiohttp(
         verdict = await limits.admit_async(
             request, Origin(canonical(endpoint), request.remote, forwarded_for)
         )
+        fields = request.setdefault(_FIELDS, {})  # shared by all limits of the application
         if not verdict.allowed:
+            fields.clear()
             return await refuse(request, verdict)
-        fields = request[_FIELDS] = verdict.headers
+        set_fields(fields, verdict)
         try:
             response = await handler(request)
         except web.HTTPException as answer:

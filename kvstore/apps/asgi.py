@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable, MutableMapping
 from typing import Any
 
 from kvstore.apps.async_limiter import AsyncLimiter
+from kvstore.apps.limit_responses import status_of, with_fields
 from kvstore.apps.middleware import endpoint_of, refusal
 from kvstore.apps.request_limiter import CostOf, LocalLimit, NameOf, Origin, RequestLimiter, awaited
 from kvstore.apps.verdict import Verdict
@@ -59,9 +60,8 @@ class LimitASGI:
         if scope["type"] not in ("http", "websocket"):
             return await self._app(scope, receive, send)
         verdict = await self._limits.admit_async(scope, origin_of(scope, self._root_path))
-        fields = _lines(verdict.headers)
         if verdict.allowed:
-            return await self._app(scope, receive, _adding(fields, send) if fields else send)
+            return await self._app(scope, receive, _adding(verdict, send) if verdict.judged else send)
         kind = "http.response"
         if scope["type"] == "websocket":
             await receive()  # the `websocket.connect` message
@@ -69,10 +69,12 @@ class LimitASGI:
                 return await send({"type": "websocket.close", "code": POLICY_VIOLATION})
             kind = "websocket.http.response"
         if (own := await awaited(self._limits.own_refusal(scope, verdict))) is not None:
-            await own(scope, receive, _adding(fields, send, only_missing=True))
+            await own(scope, receive, _adding(verdict, send))
             return None
         headers, body = refusal(verdict)
-        await send({"type": f"{kind}.start", "status": verdict.status, "headers": _lines(headers)})
+        await send(
+            {"type": f"{kind}.start", "status": verdict.status, "headers": _lines(_lower(headers).items())}
+        )
         await send({"type": f"{kind}.body", "body": body})
 
 
@@ -83,16 +85,23 @@ def origin_of(scope: Scope, root_path: str = "") -> Origin:
     return Origin(endpoint, peer[0] if peer else None, forwarded_for.decode("latin-1"))
 
 
-def _adding(fields: list[tuple[bytes, bytes]], send: Send, *, only_missing: bool = False) -> Send:
+def _adding(verdict: Verdict, send: Send) -> Send:
     async def send_with_fields(message: Message) -> None:
         if message["type"] in ("http.response.start", "websocket.accept", "websocket.http.response.start"):
-            headers = list(message.get("headers", ()))
-            present = {name.lower() for name, _ in headers} if only_missing else ()
-            message["headers"] = [*headers, *(each for each in fields if each[0] not in present)]
+            own = [
+                (str(name, "latin-1"), str(value, "latin-1")) for name, value in message.get("headers", ())
+            ]
+            message["headers"] = _lines(with_fields(own, _lower(verdict.headers), verdict))
+            if not verdict.allowed and "status" in message:
+                message["status"] = status_of(message["status"], verdict)
         await send(message)
 
     return send_with_fields
 
 
-def _lines(headers: dict[str, str]) -> list[tuple[bytes, bytes]]:
-    return [(name.lower().encode(), value.encode()) for name, value in headers.items()]
+def _lower(headers: dict[str, str]) -> dict[str, str]:
+    return {name.lower(): value for name, value in headers.items()}
+
+
+def _lines(headers: Iterable[tuple[str, str]]) -> list[tuple[bytes, bytes]]:
+    return [(name.encode("latin-1"), value.encode("latin-1")) for name, value in headers]

@@ -32,6 +32,7 @@ from kvstore.client.clock import claim_s
 from kvstore.client.exchange import Event
 from kvstore.client.plan import ApiCall, Plan
 from kvstore.errors import KvError
+from kvstore.limiter.matching import Rule
 from kvstore.reserved import LIMITS
 
 if TYPE_CHECKING:
@@ -189,6 +190,10 @@ class AsyncLimiter:
         if self._limits.is_low:
             self._prefetch_soon(kind)
         return verdict
+
+    def _rules(self) -> list[Rule]:
+        """Return the policies that this process knows."""
+        return list(self._policies.documents.values())
 
     async def _ask(self, kind: RequestKind, cost: int, limit_s: float) -> Verdict:
         if not self._limits.contact.may_ask(asyncio.get_running_loop().time()):

@@ -29,6 +29,7 @@ from kvstore.client.clock import claim_s
 from kvstore.client.exchange import Event
 from kvstore.client.plan import ApiCall, Plan
 from kvstore.errors import KvError
+from kvstore.limiter.matching import Rule
 from kvstore.reserved import LIMITS
 
 if TYPE_CHECKING:
@@ -107,6 +108,10 @@ class BlockingLimiter:
         """Like `check`, but wait until the request is admitted. See `AsyncLimiter.acquire`."""
         check = partial(self.check, user=user, key=key, ip=ip, endpoint=endpoint, tier=tier, cost=cost)
         return self._queues.acquire((user, key, ip, endpoint, tier), check, timeout)
+
+    def _rules(self) -> list[Rule]:
+        """Return the policies that this process knows."""
+        return list(self._policies.documents.values())
 
     def _ask(self, kind: RequestKind, cost: int, limit_s: float) -> Verdict:
         with self._lock:

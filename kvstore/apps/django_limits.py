@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from functools import wraps
 from itertools import dropwhile
-from typing import Any, TypeVar, Unpack, cast
+from typing import Any, Final, TypeVar, Unpack, cast
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
 from django.conf import settings
@@ -15,11 +15,17 @@ from django.http import HttpRequest, HttpResponse
 from django.utils.module_loading import import_string
 
 from kvstore.apps.blocking_limiter import BlockingLimiter
+from kvstore.apps.limit_responses import set_fields, status_of
 from kvstore.apps.middleware import endpoint_of, refusal
 from kvstore.apps.request_limiter import LocalLimit, Options, Origin, RequestLimiter
 from kvstore.apps.verdict import Verdict
 
 V = TypeVar("V", bound=Callable[..., Any])
+
+_WAS_ANONYMOUS: Final = "_kvstore_was_anonymous"
+_REST_ADVICE: Final = (
+    "REST framework authenticates later, so put method_decorator(limit_django(...)) on the view's methods"
+)
 
 
 def limit_django(limiter: BlockingLimiter | LocalLimit, **options: Unpack[Options]) -> Callable[[V], V]:
@@ -32,23 +38,30 @@ def limit_django(limiter: BlockingLimiter | LocalLimit, **options: Unpack[Option
 
     def refuse(request: HttpRequest, verdict: Verdict) -> Any:
         if (own := limits.own_refusal(request, verdict)) is not None:
+            own.status_code = status_of(own.status_code, verdict)
             return own
         headers, body = refusal(verdict)
         return HttpResponse(body, status=verdict.status, headers=headers)
+
+    def finish(request: HttpRequest, response: Any, verdict: Verdict) -> Any:
+        if _is_authenticated_late(request, response):
+            limits.warn_if_needed({"user"}, _origin_of(request), _REST_ADVICE)
+        set_fields(response.headers, verdict)
+        return response
 
     def decorate(view: V) -> V:
         def limited(request: HttpRequest, *arguments: Any, **named: Any) -> Any:
             verdict = limits.admit(request, _origin_of(request))
             response = view(request, *arguments, **named) if verdict.allowed else refuse(request, verdict)
-            return _with_fields(response, verdict)
+            return finish(request, response, verdict)
 
         async def limited_async(request: HttpRequest, *arguments: Any, **named: Any) -> Any:
             verdict = await sync_to_async(limits.check)(request, _origin_of(request))
             if not verdict.allowed:
-                return _with_fields(await sync_to_async(refuse)(request, verdict), verdict)
+                return finish(request, await sync_to_async(refuse)(request, verdict), verdict)
             if verdict.delay:
                 await asyncio.sleep(verdict.delay)
-            return _with_fields(await view(request, *arguments, **named), verdict)
+            return finish(request, await view(request, *arguments, **named), verdict)
 
         return cast(V, wraps(view)(limited_async if iscoroutinefunction(view) else limited))
 
@@ -86,7 +99,10 @@ class LimitDjango:
 
 def _logged_in_user(request: HttpRequest) -> Any:
     user = getattr(request, "user", None)
-    return user.get_username() if user is not None and user.is_authenticated else None
+    if user is not None and user.is_authenticated:
+        return user.get_username()
+    setattr(request, _WAS_ANONYMOUS, True)
+    return None
 
 
 def _origin_of(request: HttpRequest) -> Origin:
@@ -94,7 +110,9 @@ def _origin_of(request: HttpRequest) -> Origin:
     return Origin(endpoint, request.META.get("REMOTE_ADDR"), request.META.get("HTTP_X_FORWARDED_FOR", ""))
 
 
-def _with_fields(response: Any, verdict: Verdict) -> Any:
-    for name, value in verdict.headers.items():
-        response.setdefault(name, value)
-    return response
+def _is_authenticated_late(request: HttpRequest, response: Any) -> bool:
+    """Whether REST framework has authenticated a request that was anonymous when it was checked."""
+    if not (hasattr(request, _WAS_ANONYMOUS) and "auth" in vars(request)):
+        return False
+    inner = (getattr(response, "renderer_context", None) or {}).get("request")
+    return getattr(inner, "successful_authenticator", None) is not None

@@ -1,7 +1,7 @@
 """Rate limits as a FastAPI dependency, which sees the user that other dependencies have authenticated."""
 
 from collections.abc import Awaitable, Callable, Iterable
-from inspect import Parameter, signature
+from inspect import Parameter, Signature, signature
 from typing import Any
 
 from fastapi import Depends, HTTPException, Response, params
@@ -9,6 +9,7 @@ from fastapi.requests import HTTPConnection
 
 from kvstore.apps.asgi import origin_of
 from kvstore.apps.async_limiter import AsyncLimiter
+from kvstore.apps.limit_responses import set_fields
 from kvstore.apps.request_limiter import LocalLimit, RequestLimiter
 from kvstore.apps.verdict import Verdict
 
@@ -23,6 +24,23 @@ class LimitExceeded(HTTPException):
         self.verdict = verdict
 
 
+class _Dependency(params.Depends):
+    """Works with and without `Depends`. As the default of a parameter, a plain function would be ignored."""
+
+    __hash__ = object.__hash__
+
+    def __init__(self, function: Callable[..., Awaitable[Verdict]], parameters: list[Parameter]) -> None:
+        super().__init__(self)
+        self._function = function
+        self.__signature__ = Signature(parameters)  # FastAPI finds the dependencies of a function here
+
+    def __eq__(self, other: object) -> bool:
+        return self is other
+
+    async def __call__(self, **arguments: Any) -> Verdict:
+        return await self._function(**arguments)
+
+
 def limit_fastapi(
     limiter: AsyncLimiter | LocalLimit,
     *,
@@ -32,7 +50,7 @@ def limit_fastapi(
     cost: Dependency | int = None,
     trusted_proxies: Iterable[str] = (),
     skip: Iterable[str] = (),
-) -> Callable[..., Awaitable[Verdict]]:
+) -> Any:
     """Return a dependency for a route, a router or an application, whose value is the verdict.
 
         @app.get("/report", dependencies=[Depends(limit_fastapi(limiter, user=current_user))])
@@ -51,10 +69,9 @@ def limit_fastapi(
             raise HTTPException(verdict.status, verdict.problem()["detail"], verdict.headers)
         if not verdict.allowed:
             raise LimitExceeded(verdict)
-        response.headers.update(verdict.headers)
+        set_fields(response.headers, verdict)
         return verdict
 
-    # FastAPI finds the dependencies of a function in its signature.
     *fixed, _known = signature(limited).parameters.values()
     dependencies = [
         Parameter(
@@ -63,8 +80,7 @@ def limit_fastapi(
         for name, each in given.items()
         if isinstance(each, params.Depends) or (callable(each) and not _takes_request(each))
     ]
-    limited.__signature__ = signature(limited).replace(parameters=[*fixed, *dependencies])  # type: ignore[attr-defined]
-    return limited
+    return _Dependency(limited, [*fixed, *dependencies])
 
 
 def _takes_request(function: Callable[..., Any]) -> bool:

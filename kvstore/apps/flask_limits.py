@@ -9,8 +9,10 @@ from typing import Any, TypeVar, Unpack, cast
 from flask import Response, after_this_request, current_app, request
 
 from kvstore.apps.blocking_limiter import BlockingLimiter
+from kvstore.apps.limit_responses import set_fields, status_of
 from kvstore.apps.middleware import refusal
 from kvstore.apps.request_limiter import LocalLimit, Options, RequestLimiter
+from kvstore.apps.verdict import Verdict
 from kvstore.apps.wsgi import origin_of
 
 V = TypeVar("V", bound=Callable[..., Any])
@@ -23,27 +25,44 @@ def limit_flask(limiter: BlockingLimiter | LocalLimit, **options: Unpack[Options
         @limit_flask(Limiter(kv), user=lambda request: g.user)
         def report(): ...
 
-    The options are those of `RequestLimiter`. `on_refused` returns whatever a view may return."""
+    The options are those of `RequestLimiter`. `user` defaults to the user of Flask-Login, if the
+    application has it. `on_refused` returns whatever a view may return."""
+    has_user = "user" in options
+    options.setdefault("user", _logged_in_user)
     limits = RequestLimiter(limiter, is_async=False, **options)
+
+    def refuse(verdict: Verdict) -> Any:
+        if (own := limits.own_refusal(request, verdict)) is None:
+            headers, body = refusal(verdict)
+            return Response(body, verdict.status, headers)
+        response = current_app.make_response(own)
+        response.status_code = status_of(response.status_code, verdict)
+        set_fields(response.headers, verdict)
+        return response
 
     def decorate(view: V) -> V:
         @wraps(view)
         def limited(*arguments: Any, **named: Any) -> Any:
-            verdict = limits.admit(request, origin_of(request.environ))
+            origin = origin_of(request.environ)
+            verdict = limits.admit(request, origin)
+            if not has_user and not hasattr(current_app, "login_manager"):
+                limits.warn_if_needed({"user"}, origin)
 
             @after_this_request
             def add_fields(response: Response) -> Response:
-                for name, value in verdict.headers.items():
-                    response.headers.setdefault(name, value)
+                set_fields(response.headers, verdict)
                 return response
 
-            if verdict.allowed:
-                return current_app.ensure_sync(view)(*arguments, **named)
-            if (own := limits.own_refusal(request, verdict)) is not None:
-                return own
-            headers, body = refusal(verdict)
-            return Response(body, verdict.status, headers)
+            return current_app.ensure_sync(view)(*arguments, **named) if verdict.allowed else refuse(verdict)
 
         return cast(V, limited)
 
     return decorate
+
+
+def _logged_in_user(request: object) -> Any:
+    if not hasattr(current_app, "login_manager"):
+        return None
+    from flask_login import current_user  # late, because it is optional
+
+    return current_user.get_id()

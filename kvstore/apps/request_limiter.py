@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Set
 from inspect import isawaitable, iscoroutinefunction
 from typing import Any, Final, NamedTuple, TypedDict, TypeVar
 from uuid import UUID
@@ -27,6 +28,8 @@ LocalLimit = Limiter | str
 """A limiter of this process, or its rate, like "100/minute"."""
 
 _FREE: Final = Verdict(True)
+
+log = logging.getLogger(__name__)
 
 
 class Options(TypedDict, total=False):
@@ -94,6 +97,8 @@ class RequestLimiter:
                 raise TypeError(f"{name} must be a function of the request, not {type(function).__name__}")
             if not is_async and iscoroutinefunction(function):
                 raise TypeError(f"{name} is an `async def`, which is not awaited here: use a plain `def`")
+        self._not_given = {"user", "tier", "key"} - self._functions.keys()
+        self._warned_of: set[str] = set()
         self._on_refused = on_refused
         self._requests = Requests(trusted_proxies, skip)
 
@@ -113,6 +118,7 @@ class RequestLimiter:
             verdict = self._ask(facts)
         except (Unavailable, CostTooHigh) as error:
             return _verdict_of(error)
+        self.warn_if_needed(self._not_given, origin)
         assert isinstance(verdict, Verdict), "the limiter is not an async one"
         return verdict
 
@@ -128,9 +134,22 @@ class RequestLimiter:
             verdict: Verdict = await awaited(self._ask(self._facts(found, origin)))
         except (Unavailable, CostTooHigh) as error:
             return _verdict_of(error)
+        self.warn_if_needed(self._not_given, origin)
         if verdict.allowed and verdict.delay:
             await asyncio.sleep(verdict.delay)
         return verdict
+
+    def warn_if_needed(self, unknown: Set[str], origin: Origin, advice: str = "") -> None:
+        """Log once for each of the `unknown` identities, like "user", that a policy of the endpoint needs."""
+        if isinstance(self._limiter, Limiter) or not (unknown := unknown - self._warned_of):
+            return
+        for rule in self._limiter._rules():
+            needed = rule.identities & unknown
+            if needed and rule.covers_endpoint(caller(endpoint=origin.endpoint)):
+                for name in needed - self._warned_of:
+                    self._warned_of.add(name)
+                    message = "the policy %s needs the %s of a request, which is not known here: %s"
+                    log.warning(message, rule.name, name, advice or f"pass a function as `{name}`")
 
     def own_refusal(self, request: object, verdict: Verdict) -> Any:
         """What `on_refused` returns. None means the usual response, which an outage always gets."""

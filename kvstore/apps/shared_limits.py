@@ -7,6 +7,7 @@ shadow policy only reports what it would have rejected.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Mapping
 from functools import lru_cache
@@ -54,6 +55,8 @@ _IDENTITIES: Final = ("user", "key", "ip", "endpoint", "tier")
 
 K = TypeVar("K")
 V = TypeVar("V")
+
+log = logging.getLogger(__name__)
 
 
 class Recent(Generic[K, V]):
@@ -162,6 +165,7 @@ class SharedLimits:
         )
         self._policies = policies
         self._without_policies = without_policies
+        self._has_warned = False
         self._is_followed = False
         """Whether changes of the policies are arriving."""
         self._clock_s = clock_s
@@ -296,6 +300,7 @@ class SharedLimits:
 
     def settle(self, kind: RequestKind, cost: int, answer: Mapping[str, Any]) -> Verdict:
         """Convert the cluster's response to a verdict."""
+        self._has_warned = False
         verdicts = tuple(self._policy_verdicts(kind, cost, answer))
         is_allowed = bool(answer["allowed"])
         verdict = Verdict(
@@ -346,9 +351,10 @@ class SharedLimits:
     def decide_in_outage(self, kind: RequestKind, cost: int) -> Verdict:
         """Return the verdict that the policies' `on_outage` settings give. Raises Unavailable if the policies
         have never been read, and the caller has not said what to do without them."""
-        if not self._policies.was_read and self._without_policies != "open":
-            if self._without_policies is None:
-                raise Unavailable("no node has answered yet, and the policies are not known")
+        if not self._policies.was_read and self._without_policies is None:
+            raise Unavailable("no node has answered yet, and the policies are not known")
+        self._warn_of_outage()
+        if not self._policies.was_read and self._without_policies == "closed":
             return _CLOSED
         for name, _, limit, *_ in kind.matches:
             if not limit.rate:  # a block needs no counter, so it holds whatever `on_outage` says
@@ -363,6 +369,17 @@ class SharedLimits:
             return verdict
         names = tuple(each.policy for each in kind.shadows if self._would_refuse(each, cost))
         return msgspec.structs.replace(verdict, would_refuse=names)
+
+    def _warn_of_outage(self) -> None:
+        """Warn once, until the cluster has given a verdict again."""
+        if self._has_warned:
+            return
+        self._has_warned = True
+        if self._policies.was_read:
+            result = "each policy follows its on_outage"
+        else:
+            result = f"all requests are {'admitted' if self._without_policies == 'open' else 'rejected'}"
+        log.warning("rate limits cannot be checked, so %s until the store answers", result)
 
     def _would_refuse(self, shadow: Match, cost: int) -> bool:
         """Charge a shadow policy in an outage, and return whether it would have rejected the request."""

@@ -7,6 +7,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
 from kvstore.apps.blocking_limiter import BlockingLimiter
+from kvstore.apps.limit_responses import status_of, with_fields
 from kvstore.apps.middleware import endpoint_of, refusal
 from kvstore.apps.request_limiter import CostOf, LocalLimit, NameOf, Origin, RequestLimiter
 from kvstore.apps.verdict import Verdict
@@ -54,13 +55,13 @@ class LimitWSGI:
         )
         if app is None:
             headers, body = refusal(verdict)
-            start_response(f"{verdict.status} {HTTPStatus(verdict.status).phrase}", list(headers.items()))
+            start_response(_status_line(verdict.status), list(headers.items()))
             return [body]
 
         def start_with_fields(status: str, headers: list[tuple[str, str]], *error: Any) -> Any:
-            present = () if verdict.allowed else {name.lower() for name, _ in headers}
-            fields = [each for each in verdict.headers.items() if each[0].lower() not in present]
-            return start_response(status, [*headers, *fields], *error)
+            if not verdict.allowed and (code := status_of(int(status[:3]), verdict)) != int(status[:3]):
+                status = _status_line(code)
+            return start_response(status, with_fields(headers, verdict.headers, verdict), *error)
 
         return app(environ, start_with_fields)
 
@@ -70,6 +71,10 @@ def origin_of(environ: WSGIEnvironment) -> Origin:
     # Flask routes `login` as `/login`, and SCRIPT_NAME can end in the middle of a segment.
     endpoint = endpoint_of(environ["REQUEST_METHOD"], f"{root}/{path.removeprefix('/')}", root)
     return Origin(endpoint, environ.get("REMOTE_ADDR"), environ.get("HTTP_X_FORWARDED_FOR", ""))
+
+
+def _status_line(status: int) -> str:
+    return f"{status} {HTTPStatus(status).phrase}"
 
 
 def _text(value: str) -> str:

@@ -45,6 +45,11 @@ class Rule:
             selector: None if rate is None else by_rate[rate] for selector, rate in policy.rates.items()
         }
         self._networks = _by_prefix(self._limits)
+        self.identities = frozenset({*policy.by, *(each.partition(":")[0] for each in policy.rates)})
+        """What the policy counts by or chooses a rate by, like "user" and "tier"."""
+
+    def covers_endpoint(self, caller: Caller) -> bool:
+        return not self._patterns or any(map(self._covering, (caller.endpoint, caller.full_endpoint)))
 
     def match(self, caller: Caller) -> Match | None:
         """Return the caller's subject and limit. Return None if no pattern covers the endpoint, if the caller

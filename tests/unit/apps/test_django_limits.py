@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+from tests.support.live_cluster import LiveCluster
+
 PROJECT = """
 import asyncio
 import django
@@ -41,7 +43,7 @@ async def awaited(request):
     return HttpResponse("hello")
 
 def refuse(request, verdict):
-    return HttpResponse(f"not now, {request.user}", status=429)
+    return HttpResponse(f"not now, {request.user}")
 
 limiter = Limiter("1/hour")
 urlpatterns = [
@@ -80,3 +82,67 @@ def test_logged_in_users_are_counted_apart_under_wsgi_and_asgi(tmp_path):
     )
     assert done.returncode == 0, done.stderr
     assert "must come after AuthenticationMiddleware" in done.stdout
+
+
+REST_PROJECT = """
+import sys
+import django
+from django.conf import settings
+
+settings.configure(
+    ALLOWED_HOSTS=["*"],
+    ROOT_URLCONF=__name__,
+    INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes"],
+)
+django.setup()
+
+from django.contrib.auth.models import User
+from django.test import Client as Browser
+from django.urls import path
+from django.utils.decorators import method_decorator
+from rest_framework.authentication import BaseAuthentication
+from rest_framework.decorators import api_view, authentication_classes
+from rest_framework.response import Response
+from rest_framework.views import APIView
+from kvstore.apps import Limiter, limit_django
+from kvstore.client import Client
+
+class Token(BaseAuthentication):
+    def authenticate(self, request):
+        return User(username=request.GET["token"]), None
+
+limited = limit_django(Limiter(Client(*sys.argv[1:])))
+
+class Plain(APIView):
+    authentication_classes = [Token]
+
+    def get(self, request):
+        return Response("hello")
+
+class Limited(Plain):
+    get = method_decorator(limited)(Plain.get)
+
+@api_view()
+@authentication_classes([Token])
+@limited
+def function(request):
+    return Response("hello")
+
+urlpatterns = [
+    path("method", Limited.as_view()), path("function", function), path("around", limited(Plain.as_view()))
+]
+for target, last in (("/method", 429), ("/function", 429), ("/around", 200)):
+    print(target, file=sys.stderr)
+    answers = [Browser().get(target, {"token": target + user}) for user in "aba"]
+    assert [each.status_code for each in answers] == [200, 200, last], target
+"""
+
+
+@pytest.mark.slow
+def test_rest_frameworks_user_is_counted_inside_its_view_and_missed_with_a_warning_outside():
+    with LiveCluster(1) as cluster:
+        cluster.put_policy("api", {"by": "user", "rate": "1/hour"})
+        command = [sys.executable, "-c", REST_PROJECT, *cluster.endpoints]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert [each.count("method_decorator") for each in done.stderr.split("/around")] == [0, 1]

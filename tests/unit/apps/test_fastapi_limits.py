@@ -4,7 +4,7 @@ import pytest
 from fastapi import Depends, FastAPI, Header
 from fastapi.responses import PlainTextResponse
 
-from kvstore.apps import AsyncLimiter, LimitExceeded, limit_fastapi
+from kvstore.apps import AsyncLimiter, LimitASGI, LimitExceeded, limit_fastapi
 from kvstore.client import AsyncClient
 from tests.support.live_cluster import LiveCluster
 
@@ -59,3 +59,31 @@ async def test_tiers_and_costs_reach_the_clusters_policies_and_a_handler_makes_t
             answers = [await get(app, user) for user in ("bob", "bob", "ann", "ann")]
     assert [status for status, _, _ in answers] == [200, 200, 200, 429]
     assert answers[-1][2] == b"api"
+
+
+async def test_it_also_limits_without_depends():
+    app, limited = FastAPI(), limit_fastapi("1/hour", user=current_user)
+    app.get("/x")(lambda verdict=limited: verdict.policy)
+    answers = [await get(app, user) for user in ("ann", "bob", "ann")]
+    assert ([status for status, _, _ in answers], answers[0][2]) == ([200, 200, 429], b'"local"')
+
+
+@pytest.mark.parametrize("rates", [(2, 50, 60), (50, 2, 60), (50, 60, 2)])
+async def test_stacked_limits_report_the_tightest(rates):
+    first, *others = (f"{each}/hour" for each in rates)
+    app = FastAPI(dependencies=[Depends(limit_fastapi(each)) for each in others])
+    app.get("/x")(lambda: "hello")
+    limited = LimitASGI(app, first)
+    answers = [await get(limited, "ann") for _ in range(3)]
+    assert [headers[b"ratelimit-policy"] for _, headers, _ in answers] == [b'"local";q=2;w=3600'] * 3
+
+
+async def test_a_policy_by_user_without_a_user_is_logged_once(caplog):
+    with LiveCluster(1) as cluster:
+        cluster.put_policy("api", {"by": "user", "rate": "3/hour"})
+        async with AsyncClient(*cluster.endpoints) as kv, AsyncLimiter(kv) as limiter:
+            app = app_with(limit_fastapi(limiter))
+            while not limiter.has_policies:
+                await get(app, "ann")
+            await get(app, "ann")
+    assert caplog.text.count("api needs the user") == 1

@@ -1,8 +1,13 @@
 """The decorator for Flask views."""
 
 import flask
+import flask_login
+import pytest
 
-from kvstore.apps import limit_flask
+from kvstore.apps import Limiter, LimitWSGI, limit_flask
+from kvstore.client import Client
+from tests.support.live_cluster import LiveCluster
+from tests.support.processes import until
 
 
 def client_of(view, **options):
@@ -30,3 +35,47 @@ def test_errors_of_the_view_and_an_own_refusal_carry_the_headers():
     missing, refused = client.get("/x"), client.get("/x")
     assert (missing.status_code, "RateLimit" in missing.headers) == (404, True)
     assert (refused.status_code, refused.json, "Retry-After" in refused.headers) == (429, {"at": "/x"}, True)
+
+
+def test_an_own_refusal_without_a_status_is_a_429():
+    client = client_of(lambda name: name, on_refused=lambda request, verdict: {"error": "slow"})
+    assert [client.get("/x").status_code for _ in range(2)] == [200, 429]
+
+
+def test_the_user_of_flask_login_is_the_default():
+    class User(flask_login.UserMixin):
+        def __init__(self, name):
+            self.id = name
+
+    app = flask.Flask(__name__)
+    flask_login.LoginManager(app).request_loader(
+        lambda request: User(request.args["u"]) if request.args else None
+    )
+    app.get("/")(limit_flask("1/hour")(lambda: "hello"))
+    answers = [app.test_client().get(target) for target in ("/?u=ann", "/?u=bob", "/", "/?u=ann")]
+    assert [each.status_code for each in answers] == [200, 200, 200, 429]
+
+
+def test_what_a_policy_of_the_endpoint_needs_and_cannot_get_is_logged_once(caplog):
+    with LiveCluster(1) as cluster, Client(*cluster.endpoints) as kv:
+        policy = {"by": "user", "endpoints": ["/a"], "rate": "1/hour", "rates": {"tier:gold": 9}}
+        cluster.put_policy("api", policy)
+        limiter, app = Limiter(kv), flask.Flask(__name__)
+        until(lambda: limiter.check() and limiter._rules())
+        app.get("/<name>")(limit_flask(limiter)(lambda name: name))
+        app.test_client().get("/b")
+        assert "needs" not in caplog.text
+        for _ in range(2):
+            app.test_client().get("/a")
+    assert [caplog.text.count(f"api needs the {each}") for each in ("user", "tier", "key")] == [1, 1, 0]
+
+
+@pytest.mark.parametrize("rates", [(2, 50, 60), (50, 2, 60), (50, 60, 2)])
+def test_stacked_limits_report_the_tightest(rates):
+    first, second, third = (f"{each}/hour" for each in rates)
+    app = flask.Flask(__name__)
+    app.get("/")(limit_flask(second)(limit_flask(third)(lambda: "hello")))
+    app.wsgi_app = LimitWSGI(app.wsgi_app, first)
+    answers = [app.test_client().get("/") for _ in range(3)]
+    assert [each.headers.getlist("RateLimit-Policy") for each in answers] == [['"local";q=2;w=3600']] * 3
+    assert answers[0].headers.getlist("RateLimit") == ['"local";r=1;t=3600']

@@ -37,6 +37,9 @@ class Counter(BlockingLimiter):
         policy = parse_policy({"by": "endpoint", "rate": "9/hour", "endpoints": list(patterns)})
         self.rule, self.counted = Rule("p", policy, 1), []
 
+    def _rules(self):
+        return [self.rule]
+
     def check(self, **who):
         if match := self.rule.match(caller(**who)):
             self.counted.append(match.subject.removeprefix("endpoint:"))
@@ -44,7 +47,7 @@ class Counter(BlockingLimiter):
 
 
 class AsyncCounter(AsyncLimiter):
-    __init__ = Counter.__init__
+    __init__, _rules = Counter.__init__, Counter._rules
 
     async def check(self, **who):
         return Counter.check(self, **who)

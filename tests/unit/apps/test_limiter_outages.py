@@ -121,3 +121,15 @@ def test_a_cluster_that_still_boots_is_an_outage_for_a_limiter_with_a_fallback(c
 def test_another_choice_is_refused():
     with Client("127.0.0.1:1") as kv, pytest.raises(InvalidArgument, match="without_policies must be"):
         Limiter(kv, without_policies="local")
+
+
+def test_each_outage_is_logged_once(cluster, process, caplog):
+    cluster.put_policy("api", {"by": "user", "rate": "900/hour", "on_outage": "open"})
+    with process(without_policies="open") as check:
+        for count in (1, 2):
+            cluster.before = lambda seen: problem(503, "unavailable")
+            assert all(check(user="ann", timeout=0.05).allowed for _ in range(2))
+            assert caplog.text.count("rate limits cannot be checked") == count
+            cluster.before = lambda seen: None
+            until(lambda: check(user="ann").policy == "api")
+    assert "all requests are admitted" in caplog.text

@@ -31,6 +31,9 @@ class LocalLimiter(BlockingLimiter):
         self.error = None
         self.delay = 0.0
 
+    def _rules(self):
+        return []
+
     def check(self, **who):
         self.asked.append(who)
         if self.error is not None:
@@ -41,7 +44,7 @@ class LocalLimiter(BlockingLimiter):
 
 
 class AsyncLocalLimiter(AsyncLimiter):
-    __init__ = LocalLimiter.__init__
+    __init__, _rules = LocalLimiter.__init__, LocalLimiter._rules
 
     async def check(self, **who):
         return LocalLimiter.check(self, **who)
@@ -354,3 +357,31 @@ def test_wsgi_refuses_an_async_user_before_the_first_request():
 def test_text_is_no_list():
     with pytest.raises(TypeError, match="skip must be a list"):
         Requests([], "/livez")
+
+
+@pytest.mark.parametrize(("status", "sent"), [(200, 429), (303, 303)])
+@pytest.mark.parametrize(
+    ("call", "response"),
+    [
+        (call_asgi, lambda status: PlainTextResponse("no", status)),
+        (call_wsgi, lambda status: flask.Response("no", status)),
+        (call_aiohttp, lambda status: web.Response(text="no", status=status)),
+    ],
+)
+async def test_an_own_refusal_is_never_a_200(call, response, status, sent):
+    limiter = Limiter("1/hour")
+    for expected in (200, sent):
+        answer = await call(limiter, "/x", "10.0.0.1", [], on_refused=lambda *_: response(status))
+        assert answer[0] == expected
+
+
+@pytest.mark.parametrize("rates", [("2/hour", "50/hour"), ("50/hour", "2/hour")])
+async def test_two_limits_of_an_aiohttp_application_report_the_tighter(rates):
+    async def handler(request):
+        return web.Response()
+
+    app = limit_aiohttp(limit_aiohttp(web.Application(), rates[0]), rates[1])
+    app.router.add_get("/", handler)
+    async with TestClient(TestServer(app)) as client:
+        answers = [await client.get("/") for _ in range(3)]
+    assert [each.headers.getall("RateLimit-Policy") for each in answers] == [['"local";q=2;w=3600']] * 3
