@@ -64,6 +64,43 @@ def test_the_parts_of_a_request_are_taken_for_each_other_without_their_index() -
         assert left_after_parts() != {100 - 40}
 
 
+def test_a_shadow_policy_whose_shard_is_down_fails_no_check_and_a_retry_counts_once() -> None:
+    script = Script(shards=2)
+    script.start()
+    script.lead(N1, 0, 1)
+    for name, policy in {"api": {"by": "user"}, "tried": {"by": "ip", "shadow": True}}.items():
+        document = json.dumps(policy | {"rate": "9/hour"}).encode()
+        assert script.ask(N1, "PUT", f"/v1/limits/policies/{name}", document, JSON).status == 200
+    script.run(1.0)
+    shard_of = script.process(N1).node.router.shard_of
+    user = next(f"u{n}" for n in range(99) if shard_of(b"user:u%d" % n) == 0)
+    ip = next(f"10.0.0.{n}" for n in range(99) if shard_of(b"ip:10.0.0.%d" % n) == 1)
+    body = json.dumps({"user": user, "ip": ip}).encode()
+
+    def check(number: int, attempt: int = 1) -> tuple[int, list[int]]:
+        """What remains of the enforced policy, and of the shadow policy if it was reported."""
+        identity = {"KV-Session": f"s{number}", "KV-Sequence": "1", "KV-Attempt": str(attempt)}
+        reply = script.ask(N2, "POST", "/v1/limits/check", body, JSON | identity)
+        answer = json.loads(reply.body)
+        assert (reply.status, answer.get("allowed")) == (200, True), answer
+        return answer["limits"][0]["remaining"], [each["remaining"] for each in answer.get("shadow", ())]
+
+    assert check(1) == (8, [8])
+    script.network.sift = lambda source, target, message: (
+        None if isinstance(message, peer.RaftMessages) and message.shard == 1 else message
+    )
+    assert check(2) == (7, [])  # the leader appends the charge, but cannot commit it
+    script.run(5.0)
+    assert check(3) == (6, [])
+    script.mend()
+    script.run(5.0)
+    for attempt in (2, 3):
+        for number in (1, 2, 3):
+            check(number, attempt)
+    assert check(4) == (5, [5])
+    script.check()
+
+
 def left_after_parts() -> set[int]:
     """The remaining budgets of 8 subjects after 40 checks each. The leader dies midway."""
     script = Script()
