@@ -77,13 +77,28 @@ def not_cached(function: Any) -> TypeError:
 def key_of(name: str, args: tuple[Any, ...], keywords: dict[str, Any]) -> str:
     """Return the key of a call's result in a shared cache. It is the same in every process."""
     try:
-        key = name + json.dumps([args, keywords], sort_keys=True, separators=(",", ":"), default=_typed)
+        key = name + _json(_with_typed_keys([args, keywords]))
     except TypeError as error:
         raise TypeError(
             f"arguments of {name.partition('#')[0]} must be what JSON knows, dates or dataclasses: {error}; "
             "cached(key=...) chooses the arguments that count"
         ) from None
     return key if len(key) <= KEY_CHARS_MAX else hashlib.sha256(key.encode()).hexdigest()
+
+
+def _json(value: Any) -> str:
+    return json.dumps(value, sort_keys=True, separators=(",", ":"), default=_typed)
+
+
+def _with_typed_keys(value: Any) -> Any:
+    """Replace each dict whose keys are not all text, because JSON would turn `{1: 2}` into `{"1": 2}`."""
+    if isinstance(value, list | tuple):
+        return [_with_typed_keys(each) for each in value]
+    if not isinstance(value, dict):
+        return value
+    if all(isinstance(key, str) for key in value):
+        return {key: _with_typed_keys(each) for key, each in value.items()}
+    return {"\0": {_json(key): _with_typed_keys(each) for key, each in value.items()}}
 
 
 def _typed(argument: Any) -> dict[str, Any]:

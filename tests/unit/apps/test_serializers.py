@@ -103,3 +103,10 @@ def test_a_dataclass_keeps_what_post_init_set():
         with pytest.raises(TypeError, match=message):
             dumps(price)
     assert key_of("f", (price,), {}) == key_of("f", (Price(Decimal(2)),), {})
+
+
+def test_the_keys_of_a_dict_in_the_arguments_differ_by_type():
+    dicts = [{1: 2}, {"1": 2}, {None: 2}, {"null": 2}, {1: 2, "1": 2}, {date(2025, 1, 2): 2}]
+    assert len({key_of("f", (), {"a": [each]}) for each in dicts}) == len(dicts)
+    assert key_of("f", ({1: 1, 2: 2},), {}) == key_of("f", ({2: 2, 1: 1},), {})
+    assert key_of("f", ({"b": (1,), "a": Point(1, 2)},), {}) == 'f[[{"a":[1,2],"b":[1]}],{}]'
