@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections.abc import Mapping
@@ -30,6 +31,8 @@ BYTES_MAX_LEAST: Final = 1 << 20
 HELD_S_MAX: Final = 1.0
 """If the counters' lock stays held this long after a fork, it is assumed that a thread of the parent held
 it."""
+
+log = logging.getLogger(__name__)
 
 
 class _Guard(forks.PerProcess):
@@ -77,6 +80,8 @@ class Limiter:
             return super().__new__(cls)
         from kvstore.apps.blocking_limiter import BlockingLimiter  # late, because it imports the client
 
+        if bytes_max != BYTES_MAX:
+            log.warning("bytes_max has no effect on Limiter(kv): the nodes' limits.policy_bytes_max applies")
         return BlockingLimiter(limit, **options)
 
     def __init__(self, limit: str | Mapping[str, Any], *, bytes_max: int = BYTES_MAX) -> None:

@@ -133,3 +133,9 @@ def test_each_outage_is_logged_once(cluster, process, caplog):
             cluster.before = lambda seen: None
             until(lambda: check(user="ann").policy == "api")
     assert "all requests are admitted" in caplog.text
+
+
+def test_bytes_max_for_the_clusters_limiter_is_logged(caplog):
+    with Client("127.0.0.1:1") as kv:
+        Limiter(kv, bytes_max=1 << 20)
+    assert "bytes_max has no effect" in caplog.text
