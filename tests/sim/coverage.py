@@ -30,6 +30,7 @@ FAKES: dict[str, tuple[str, ...]] = {
         "kvstore.http.refusals",
         "kvstore.http.server",
         "kvstore.http.stream",
+        "kvstore.http.upgrade",
     ),
     "tests.sim.cluster.Process (process: signals, memory, metrics' export, watchdog thread)": (
         "kvstore.server.main",

@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import threading
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -307,7 +308,9 @@ def test_a_person_hears_what_is_waited_for(
     monkeypatch.setattr(waiting, "INTERVAL_S", 0.02)
     with Client(*cluster.endpoints) as kv, kv.lock("jobs") as held, kv.elect("svc", "me"):
         waited = run("lock", "jobs", "--wait", "0.2s", "--", "true")
-        assert waited.stderr.count(f"waiting for lock jobs: held with fence {held.fence}") == 1
+        assert f"waiting for lock jobs: held with fence {held.fence}" in waited.stderr
+        # The length of the queue changes when the waiter enters or leaves it. Only a change is printed.
+        assert all(first != second for first, second in pairwise(waited.stderr.splitlines()))
         assert "waiting for leadership of svc: held" in run("elect", "svc", "x", "--wait", "0.2s").stderr
         assert "waiting" not in run("lock", "jobs", "--wait", "0.2s", "-q", "--", "true").stderr
 
