@@ -110,7 +110,10 @@ class Coalescer(forks.PerProcess):
             self._answered(shared, shard)
 
     def _answered(self, shared: InFlight[_TimedGroup], shard: int) -> None:
-        loop = asyncio.get_running_loop()
+        try:
+            loop = asyncio.get_running_loop()
+        except RuntimeError:
+            return  # The loop has stopped, and the garbage collector is closing the unfinished task.
         group = self._lanes.answered(shared, shard, loop.time())
         if group is not None:
             # Send the group two loop iterations from now. The callers that this response wakes run in the
