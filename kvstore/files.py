@@ -147,9 +147,9 @@ def explained(error: OSError) -> str:
 
 
 def read_atomic(files: Files, path: str) -> bytes:
-    """Read a file of `write_atomic`, and make it durable first. A writer killed right after its rename leaves
-    the new name in the page cache only, and later writes must not depend on content that a power cut can
-    undo."""
+    """Sync the directory, then read a file that `write_atomic` wrote. If the writer was killed right after
+    its rename, the rename is only in the page cache. Later writes must not depend on content that a power cut
+    can undo."""
     files.sync_dir(parent(path))
     return files.read(path)
 

@@ -20,7 +20,8 @@ class AnswerBudget:
 
 
 class AnswerBytes:
-    """The part of the budget that one answer holds. The port calls `hold(0)` when it has sent the answer."""
+    """The part of the budget that one answer holds. The code that sends the answer calls `hold(0)` afterwards
+    to release it."""
 
     __slots__ = ("_budget", "count")
 

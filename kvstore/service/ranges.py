@@ -89,8 +89,8 @@ class Ranges:
         identity: commands.RequestIdentity | None,
         deadline: float,
     ) -> RangeDeleted:
-        """Delete the ranges in one shard. An op deletes a limited number of keys, so `ops` are repeated until
-        none are left."""
+        """Delete the ranges in one shard. Each op deletes a limited number of keys, so `ops` are sent again
+        until the ranges are empty, at most `_DELETE_PASSES_MAX` times."""
         deleted, replayed = 0, True
         for number in range(_DELETE_PASSES_MAX):
             if identity is not None:

@@ -40,7 +40,8 @@ def apply_expire(batch: WriteBatch, op: Expire) -> Result:
     limit = min(op.limit, EXPIRED_MAX)
     due: list[bytes] = []
     following: int | None = None
-    # Start at the cached bound: the engine would have to step over every deleted deadline before it.
+    # No deadline is stored before the cached key `batch.deadlines.start`, so scan from there. An earlier
+    # start would make the engine step over the tombstones of deleted deadlines.
     for record_key, _ in batch.scan(batch.deadlines.start, keys.DEADLINE_END):
         due_ms = deadlines.parts(record_key)[0]
         if due_ms > batch.clock_ms or len(due) == limit:
