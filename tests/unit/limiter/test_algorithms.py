@@ -133,7 +133,12 @@ def test_a_state_may_go_when_it_ends_and_not_before(limit, arrivals):
     for gap, cost in arrivals:
         now_ms += gap
         verdict, state = evaluate(state, now_ms, limit, cost)
-        if state is not None:
+        if state is None:
+            continue
+        if cost > limit.capacity and end_ms(state) <= now_ms:
+            # A sliding counter refuses a cost that can never pass with a full period, even if nothing counts.
+            assert 0 <= verdict.reset_ms <= limit.period_ms
+        else:
             assert max(now_ms, end_ms(state)) == now_ms + verdict.reset_ms
     if state is None:
         return
