@@ -31,6 +31,7 @@
     │   ├── RateLimited         429 rate-limited          `violated-policies`, and when to retry
     │   ├── HeadersTooLarge     431 headers-too-large
     │   ├── Unsupported         501 unsupported           in the API, but not in this release
+    │   ├── ShardSealed         503 shard-sealed          between nodes only: the shard has split
     │   ├── Unavailable         503 unavailable
     │   │   ├── NoLeader        503 no-leader             retryable, `retry_after`
     │   │   └── NotReady        503 not-ready
@@ -201,6 +202,13 @@ class NoLeader(Unavailable):
 
 class NotReady(Unavailable):
     code, title = "not-ready", "Node is not ready"
+
+
+class ShardSealed(NotApplied):
+    """The shard has split, and the node must send the call to its children. Field `sealed`: the number of
+    sealed shards. Callers of the API never get this error."""
+
+    code, http_status, title, retryable = "shard-sealed", 503, "Shard has split", True
 
 
 class ReadTimeout(NotApplied):

@@ -1,6 +1,6 @@
 """Maps keys to shards by their hash, and shards to nodes by a consistent-hash ring.
 
-The two mappings are independent. Key to shard (`hashing`) is fixed at the first boot. Shard to nodes
+The two mappings are independent. Key to shard (`hashing`) changes only when a shard splits. Shard to nodes
 (`planner`) follows the membership and is only a plan: a shard's committed Raft configuration decides where
 its replicas really are. All functions are pure and give the same answer on every node.
 """

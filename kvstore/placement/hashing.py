@@ -1,14 +1,22 @@
 """Maps a key to its hash token and its shard.
 
-Each shard owns an equal, contiguous range of the 64-bit hash tokens. The shard number is thus the token's
-leading bits, and a range can later be split without moving keys of other shards.
+Each shard owns a contiguous range of the 64-bit hash tokens. The `n` founding shards have equal ranges. A
+split seals shard `s` and gives the halves of its range to its children, `2s + n` and `2s + n + 1`. So an id
+means the same range forever.
+
+Shards are sealed in the order of their ids, so two numbers describe the whole map. `s + n` is the shard's
+number in a binary heap: a one, followed by the leading bits of the shard's tokens.
 """
+
+from __future__ import annotations
 
 from mmh3 import mmh3_x64_128_utupledigest
 
 from kvstore.types import META_SHARD, ShardId, Token
 
 TOKEN_BITS = 64
+SHARDS_MAX = 4096
+"""The most data shards that a cluster can have at one time."""
 
 
 def hash_tag(key: bytes) -> bytes:
@@ -34,34 +42,81 @@ def token_of_name(name: str) -> Token:
 
 
 class ShardMap:
-    """The data shards and their hash token ranges. `count` is a power of two and never changes."""
+    """The data shards and their hash token ranges, after the first `sealed` shards have been split.
+    Immutable.
 
-    __slots__ = ("_shift", "count", "shards")
+    The methods about one shard accept any id, also that of a sealed shard or of a future child."""
 
-    def __init__(self, count: int) -> None:
-        assert 0 < count < META_SHARD, "shard numbers stay below the meta shard's"
-        assert count & (count - 1) == 0, "a power of two"
-        self.count = count
-        self.shards: tuple[ShardId, ...] = tuple(ShardId(number) for number in range(count))
-        """The data shards in the order of their hash token ranges."""
-        self._shift = TOKEN_BITS - (count.bit_length() - 1)
+    __slots__ = ("_shift", "bits", "count", "founding", "sealed", "shards")
+
+    def __init__(self, founding: int, sealed: int = 0) -> None:
+        assert founding > 0, "there is a shard"
+        assert founding & (founding - 1) == 0, "a power of two"
+        assert founding <= founding + sealed <= SHARDS_MAX, "shard ids stay below the meta shard's"
+        self.founding = founding
+        self.sealed = sealed
+        self.count = founding + sealed
+        """The number of living shards: those that are not sealed."""
+        self.bits = (self.count - 1).bit_length()
+        """The number of leading bits that tell all living shards apart."""
+        self._shift = TOKEN_BITS - self.bits
+        living = map(ShardId, range(sealed, sealed + self.count))
+        self.shards: tuple[ShardId, ...] = tuple(sorted(living, key=self.start_of))
+        """The living shards in the order of their hash token ranges."""
 
     def shard_of(self, key: bytes) -> ShardId:
         tag = hash_tag(key) if b"{" in key else key
-        return mmh3_x64_128_utupledigest(tag)[0] >> self._shift  # type: ignore[return-value]
+        token: Token = mmh3_x64_128_utupledigest(tag)[0]  # type: ignore[assignment]
+        return self.shard_of_token(token) if self.sealed else token >> self._shift  # type: ignore[return-value]
 
     def shard_of_token(self, token: Token) -> ShardId:
-        return ShardId(token >> self._shift)
+        number = token >> self._shift | 1 << self.bits
+        if number >= 2 * self.count:
+            number >>= 1
+        return ShardId(number - self.founding)
+
+    def is_sealed(self, shard: ShardId) -> bool:
+        return shard < self.sealed
+
+    def children_of(self, shard: ShardId) -> tuple[ShardId, ShardId]:
+        """Return the shards for the low and the high half of the range."""
+        low = 2 * shard + self.founding
+        return ShardId(low), ShardId(low + 1)
+
+    def parent_of(self, shard: ShardId) -> ShardId | None:
+        """Return None for a founding shard and for the meta shard."""
+        return ShardId((shard - self.founding) // 2) if self.founding <= shard < META_SHARD else None
+
+    def founder_of(self, shard: ShardId) -> ShardId:
+        """Return the founding shard whose range contains that of `shard`."""
+        parent = self.parent_of(shard)
+        return shard if parent is None else self.founder_of(parent)
+
+    def descendants_of(self, shard: ShardId) -> tuple[ShardId, ...]:
+        """Return the living shards that cover a sealed shard's range, in order. Any other shard is its
+        own."""
+        if not self.is_sealed(shard):
+            return (shard,)
+        low, high = self.children_of(shard)
+        return self.descendants_of(low) + self.descendants_of(high)
+
+    def heir_of(self, shard: ShardId) -> ShardId:
+        """Return the first of `descendants_of`. It keeps the records that belong to no key."""
+        return self.shard_of_token(self.start_of(shard)) if self.is_sealed(shard) else shard
+
+    def bits_of(self, shard: ShardId) -> int:
+        """Return the number of leading bits that all of a data shard's hash tokens share."""
+        assert shard != META_SHARD, "the meta shard owns no keys"
+        return (shard + self.founding).bit_length() - 1
 
     def start_of(self, shard: ShardId) -> Token:
         """Return the shard's first hash token. The meta shard has no range and uses the hash of its name."""
         if shard == META_SHARD:
             return token_of_name("meta")
-        assert 0 <= shard < self.count, "one of this map's shards"
-        return Token(shard << self._shift)
+        bits = self.bits_of(shard)
+        return Token((shard + self.founding - (1 << bits)) << (TOKEN_BITS - bits))
 
     def range_of(self, shard: ShardId) -> tuple[str, str]:
         """Return the shard's first and last hash token, both inclusive, as 16 hex digits."""
-        start = self.start_of(shard)
-        assert shard != META_SHARD, "the meta shard owns no keys"
-        return f"{start:016x}", f"{start + (1 << self._shift) - 1:016x}"
+        start, width = self.start_of(shard), 1 << (TOKEN_BITS - self.bits_of(shard))
+        return f"{start:016x}", f"{start + width - 1:016x}"

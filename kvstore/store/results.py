@@ -24,6 +24,7 @@ from kvstore.errors import (
     OutcomeUnknown,
     OutOfRange,
     Overloaded,
+    ShardSealed,
     TooLarge,
     TxnConflict,
 )
@@ -51,6 +52,8 @@ READS_TOO_LARGE: Final = 12
 CLOSED: Final = 13
 """The shard is being restored or, if True follows, recovered from a lost majority. An op of a restore or
 recovery gets this code when the shard is not closed for that restore or recovery."""
+SEALED: Final = 14
+"""The shard has split, and no op was applied. Sessions do not store this result."""
 QUEUE_FULL: Final = 20
 """Followed by the length of the lock's queue."""
 
@@ -129,6 +132,7 @@ _ERRORS: Final[dict[int, Callable[..., KvError]]] = {
         f"the reads of one shard have more than {size} bytes", limit="txn_read_bytes_max", max=size
     ),
     CLOSED: lambda is_recovery=False: NotReady(_RECOVERING if is_recovery else _RESTORING, retry_after=5),
+    SEALED: lambda: ShardSealed("the shard has split"),
     QUEUE_FULL: lambda count: Overloaded(f"the queue has {count} entries and takes no more", retry_after=1),
 }
 """Each function takes the fields that follow the code."""

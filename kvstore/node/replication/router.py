@@ -48,7 +48,9 @@ class Router:
         self._transport = transport
         self._now = host.runtime.now
         self.shard_map = shard_map
-        self.shard_of: Callable[[bytes], ShardId] = shard_map.shard_of
+        """The newest map that this node knows. A request plans with one map, and keeps it."""
+        self.on_split: list[Callable[[], None]] = []
+        """Called after `shard_map` has been replaced."""
         self.desired_nodes: Mapping[ShardId, tuple[NodeId, ...]] = {}
         """The nodes that should hold each shard. They are asked when the leader is unknown."""
         self._leaders = KnownLeaders(host)
@@ -74,7 +76,17 @@ class Router:
         assert op_code not in self._shortcuts, f"op {op_code} has a shortcut already"
         self._shortcuts[op_code] = shortcut
 
+    def learn_sealed(self, sealed: int) -> None:
+        """Note that the seals of the first `sealed` shards are committed."""
+        if sealed > self.shard_map.sealed:
+            self.shard_map = ShardMap(self.shard_map.founding, sealed)
+            for callback in list(self.on_split):
+                callback()
+
     # ---- reads and writes ------------------------------------------------------------------------
+
+    def shard_of(self, key: bytes) -> ShardId:
+        return self.shard_map.shard_of(key)
 
     def shards(self) -> Sequence[ShardId]:
         """The data shards, in the order of their hash tokens."""
