@@ -8,7 +8,7 @@ from math import ceil
 
 from kvstore.node.meta.cluster_map import MEMBER, ClusterMap
 from kvstore.node.replication.replica import Replica
-from kvstore.placement import Member, Placement, ShardMap, plan_placement
+from kvstore.placement import Member, Placement, plan_placement
 from kvstore.placement.planner import LOAD_FACTOR_MAX
 from kvstore.placement.shares import fair_shares
 from kvstore.types import NodeId, ShardId, node_of
@@ -58,7 +58,7 @@ def _of_plan(cluster: SimCluster, cluster_map: ClusterMap, desired: Placement) -
         yield f"members are {sorted(running)}, and {sorted(cluster.machines)} run"
     settings = cluster_map.settings
     plan = plan_placement(
-        ShardMap(cluster.config.shards),
+        cluster.shard_map,
         members,
         replication=settings.replication,
         virtual_nodes=settings.virtual_nodes,

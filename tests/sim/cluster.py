@@ -10,6 +10,7 @@ from base64 import b64decode
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import cache
+from itertools import count
 from random import Random
 
 import msgspec
@@ -29,7 +30,7 @@ from kvstore.node.peers.handshake import Addresses
 from kvstore.node.repair import offline
 from kvstore.node.replication.replica import Replica
 from kvstore.node.telemetry.raft_trace import Observe
-from kvstore.placement import ShardMap
+from kvstore.placement.hashing import TOKEN_BITS, ShardMap, token_of
 from kvstore.runtime.protocols import Lane
 from kvstore.server.assembly import build_api
 from kvstore.service.cluster_control import ClusterControl
@@ -258,6 +259,7 @@ class SimCluster:
         self.joining: dict[NodeId, Machine] = {}
         """Machines that have not been admitted yet."""
         self.processes: dict[NodeId, Process] = {}
+        self._shard_map = ShardMap(shards)
         self.last_active: Process | None = None
         """The process whose code ran in the current event."""
         self.on_exit: Callable[[Process, BaseException], None] = lambda process, error: None
@@ -352,6 +354,7 @@ class SimCluster:
         threads had come, and which unsynced data survives."""
         self.world.note(f"{name} {'loses power' if power_loss else 'is killed'}")
         process = self.processes.pop(name)
+        self._learn_shards(process)
         process.runtime.is_alive = False
         process.node.host.stop()
         self.network.leave(name)
@@ -427,8 +430,26 @@ class SimCluster:
 
     # ---- looking inside --------------------------------------------------------------------------
 
+    @property
+    def shard_map(self) -> ShardMap:
+        """The newest shard map that any node has known so far."""
+        for process in self.processes.values():
+            self._learn_shards(process)
+        return self._shard_map
+
+    def _learn_shards(self, process: Process) -> None:
+        if process.node.shard_map.sealed > self._shard_map.sealed:
+            self._shard_map = process.node.shard_map
+
     def shard_of(self, key: str) -> ShardId:
-        return ShardMap(self.config.shards).shard_of(key.encode())
+        return self.shard_map.shard_of(key.encode())
+
+    def key_in(self, shard: int, prefix: str = "k") -> str:
+        """The first key `prefix` + number in the range of a shard, which may be sealed or not yet born."""
+        shard_map = self.shard_map
+        start = shard_map.start_of(ShardId(shard))
+        tokens = range(start, start + (1 << TOKEN_BITS - shard_map.bits_of(ShardId(shard))))
+        return next(key for number in count() if token_of((key := f"{prefix}{number}").encode()) in tokens)
 
     def leader_of(self, shard: ShardId) -> Process | None:
         leaders = [
@@ -439,7 +460,7 @@ class SimCluster:
         return max(leaders, key=lambda process: process.node.host.replicas[shard].core.term, default=None)
 
     def has_all_leaders(self) -> bool:
-        return all(self.leader_of(shard) is not None for shard in range(self.config.shards))  # type: ignore[arg-type]
+        return all(self.leader_of(shard) is not None for shard in self.shard_map.shards)
 
     def state_hashes(self) -> dict[ShardId, dict[NodeId, tuple[int, int]]]:
         """(applied, hash) of every replica."""

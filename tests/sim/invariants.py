@@ -85,7 +85,7 @@ class ClusterInvariants:
             self._views[key] = check(core, self._views.get(key))
             self._histories[replica.shard] = check_cluster([core], self._histories.get(replica.shard))
             self._check_hash(replica.shard, replica.machine.applied, replica.machine.state_hash)
-            self.membership.look(replica)
+            self.membership.look(process, replica)
             self.pace.look(replica)
 
     def _check_hash(self, shard: ShardId, applied: int, state_hash: int) -> None:

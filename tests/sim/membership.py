@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from kvstore.node.repair.quarantine import QuarantinedReplica
 from kvstore.node.replication.replica import Replica
 from kvstore.raft.invariants import InvariantViolated
 from kvstore.raft.messages import CONFIGURATION, Configuration
 from kvstore.raft.quorum import majority
-from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, node_of
+from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, node_of, replica_id
+from kvstore.wal import Key
 
 if TYPE_CHECKING:
     from tests.sim.cluster import Process, SimCluster
@@ -27,11 +29,19 @@ class Membership:
         self._voted: set[tuple[ShardId, ReplicaId]] = set()
         self._durable: dict[tuple[ShardId, ReplicaId], LogIndex] = {}
         """The highest commit index that each replica has had on disk."""
+        self._changed_at: dict[ShardId, float] = {}
+        """When each shard's newest configuration was first seen."""
+        self._believed_at: dict[int, float] = {}
+        """For each replication factor: when it was last seen in a node's cluster map."""
+        self._held: set[tuple[ShardId, NodeId]] = set()
+        """The nodes that have had a replica of a shard, also a quarantined one."""
+        self._ended: set[tuple[ShardId, ReplicaId]] = set()
 
-    def look(self, replica: Replica) -> None:
+    def look(self, process: Process, replica: Replica) -> None:
         """Check the configuration of a replica. Raises InvariantViolated."""
         machine, core = replica.machine, replica.core
         key = replica.shard, replica.me
+        self._believed_at[process.node.cluster_map.settings.replication] = self._cluster.world.now
         self._durable[key] = max(core.durable_commit, self._durable.get(key, LogIndex(0)))
         if machine.applied != core.applied_index or machine.applied == 0:
             return  # the tablet of a snapshot is in place before its record is synced
@@ -54,11 +64,12 @@ class Membership:
         if index <= before_index or configuration == before:
             return
         self._newest[shard] = index, configuration
+        since, self._changed_at[shard] = self._changed_at.get(shard, 0.0), self._cluster.world.now
         for member in {*before.members()} - {*configuration.members()}:
             self._left[shard, member] = _index_of_change(replica), configuration
         self._check_newcomers(shard, before_index, before, configuration)
         gone = {*before.voters} - {*configuration.members()}
-        wanted = min(len(before.voters), self._cluster.config.replication)
+        wanted = min(len(before.voters), *(factor for factor, at in self._believed_at.items() if at >= since))
         if gone and len(configuration.voters) < wanted:
             raise InvariantViolated(f"{min(gone)} has left shard {shard}, and nobody votes in its place")
 
@@ -77,17 +88,49 @@ class Membership:
                 raise InvariantViolated(f"{voter} votes in shard {shard} without the log from before it")
 
     def watch(self, process: Process, failures: list[str]) -> None:
-        """Check each replica at the moment when the process removes it."""
-        remove = process.node.host.remove
+        """Check each replica at the moments when the process adds and removes it."""
+        remove, quarantine = process.node.host.remove, process.node.quarantine
+        keep, on_tombstone = quarantine._keep, process.node.hosting._destroyed
+
+        def added(replica: Replica) -> None:
+            self._held.add((replica.shard, process.name))
+            if (replica.shard, replica.me) in self._ended:
+                failures.append(f"{replica.me} of shard {replica.shard} was destroyed, and is made again")
+
+        def kept(key: Key, copy: QuarantinedReplica) -> None:
+            self._held.add((key[0], process.name))
+            keep(key, copy)
+
+        def destroyed(key: Key) -> None:
+            self._ended.add((key[0], replica_id(process.name, key[1])))
+            on_tombstone(key)
 
         def removed(replica: Replica) -> None:
+            is_sealed = self._cluster.shard_map.is_sealed(replica.shard)
             failure = self._ending(replica)
+            if failure is not None and is_sealed:
+                failure = self._retiring(replica)
             if failure is not None and failure not in failures:
                 failures.append(failure)
             self._cluster.states["replica left its node"] += 1
             remove(replica)
 
+        process.before_add.append(added)
+        quarantine._keep = kept  # type: ignore[method-assign]
+        process.node.hosting._destroyed = destroyed  # type: ignore[method-assign]
         process.node.host.remove = removed  # type: ignore[method-assign]
+
+    def _retiring(self, replica: Replica) -> str | None:
+        """Describe why it is too early to destroy a sealed shard's replica, if so: a voter of a child may
+        still need the parent to get the seal."""
+        for child in self._cluster.shard_map.children_of(replica.shard):
+            if child not in self._newest:
+                return f"{replica.me} of shard {replica.shard} ends before shard {child} is born"
+            # Only a voter with the parent's id can be born; any other gets a snapshot from the child.
+            for voter in {*self._newest[child][1].voters}.intersection(self._newest[replica.shard][1].voters):
+                if (child, node_of(voter)) not in self._held:
+                    return f"{replica.me} of shard {replica.shard} ends before {voter} has shard {child}"
+        return None
 
     def _ending(self, replica: Replica) -> str | None:
         """Describe why it is unsafe to destroy the replica, if so: a majority must have its removal on

@@ -62,7 +62,10 @@ class Pace:
             self._check_gain(shard, machine.applied, machine.clock_ms / 1000 - quickest_s)
 
     def _check_gain(self, shard: ShardId, index: LogIndex, gain: float) -> None:
-        least = self._least_gains[shard] = min(gain, self._least_gains.get(shard, gain))
+        # A child continues its parent's clock.
+        parent = self._cluster.shard_map.parent_of(shard)
+        earlier = self._least_gains.get(shard, self._least_gains.get(parent, gain))
+        least = self._least_gains[shard] = min(gain, earlier)
         # A node whose clock has jumped may lead at any later time.
         jumped_s = sum(seconds for _at, seconds in self._cluster.clock_jumps)
         if gain > least + jumped_s + SLACK_S:

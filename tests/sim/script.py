@@ -24,6 +24,7 @@ from kvstore.types import NodeId, ShardId
 from kvstore.wire import peer
 from tests.sim.cluster import Process, SimCluster
 from tests.sim.invariants import ClusterInvariants
+from tests.sim.splits import request_change, unfinished_splits
 from tests.sim.world import World
 from tests.support.sim_files import Crashed
 
@@ -31,6 +32,7 @@ N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
 SHARD = ShardId(0)
 
 STOP_S = 0.5
+SPLIT_S = 60.0
 
 Edit = Callable[[Config], Config]
 
@@ -214,6 +216,29 @@ class Script:
 
     def _is_settled(self, name: NodeId, shard: int) -> bool:
         return self.leader(shard) == name and self.replica(name, shard).core.has_committed_in_term
+
+    # ---- splits and replication ------------------------------------------------------------------
+
+    def split(self, shards: int, via: NodeId = N1) -> None:
+        """Split until there are `shards` shards, and wait until all parents are gone."""
+        self.set_cluster(via, shards=shards)
+        self.wait_for_splits(shards)
+
+    def set_cluster(self, via: NodeId = N1, **change: object) -> None:
+        """`kvctl cluster set`, with `shards`, `replication` or `force`. Returns once it is accepted."""
+        pending = Pending()
+        request_change(self.cluster, via, change, pending.settle)
+        self.run_until(lambda: pending.is_done, 7.0, f"{change} is answered")
+        assert 200 <= pending.status < 300, pending.response
+
+    def wait_for_seal(self, shard: int = 0, limit_s: float = SPLIT_S) -> None:
+        """Run until the event in which the first node learns that the shard is sealed."""
+        self.run_until(lambda: self.cluster.shard_map.sealed > shard, limit_s, f"shard {shard} is sealed")
+
+    def wait_for_splits(self, shards: int, limit_s: float = SPLIT_S) -> None:
+        """Run until there are `shards` shards with leaders, and the running nodes hold no parent."""
+        self.world.run_while(lambda: bool(unfinished_splits(self.cluster, shards)), limit_s, 0.02)
+        assert not (unfinished := unfinished_splits(self.cluster, shards)), unfinished
 
     # ---- the network -----------------------------------------------------------------------------
 
