@@ -124,6 +124,7 @@ LEVELS: Final = (
     # Level 2 also introduces some fields of documents. `DocumentKind.levels_needed` lists them.
     Level(
         release="0.3.0",
+        messages=(peer.ShardsSealed,),
         ops=commands.parts_of_level(2),
         queries=queries.names_of_level(2),
         reserved=tuple(prefix for prefix, reservation in RESERVED.items() if reservation.level == 2),

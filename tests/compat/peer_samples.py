@@ -118,6 +118,7 @@ SAMPLES: list[peer.PeerMessage] = [
         ),
         750,
     ),
+    peer.ShardsSealed(5),
 ]
 
 _by_kind = {type(sample): sample for sample in SAMPLES}
@@ -137,6 +138,8 @@ GROWN: list[peer.PeerMessage] = [
         troubles=(("disk_space", "nearly full"),),
         fetches=(peer.SnapshotFetch(SHARD, 70_000, 1 << 20, 900),),
         reached=(N1,),
+        sealed=5,
+        ready_to_seal=(SHARD,),
     ),
     replace(_by_kind[BootState], supported=2, accepted=replace(PROPOSAL, level=1)),
     peer.RaftMessages(

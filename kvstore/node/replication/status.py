@@ -57,6 +57,7 @@ class Status:
         min_level: Callable[[], int],
         fetches: Callable[[], tuple[SnapshotFetch, ...]],
         reached: Callable[[], tuple[NodeId, ...]],
+        sealed: Callable[[], int],
         on_leader: Callable[[ShardId, NodeId], None],
         on_min_level: Callable[[int, Callable[[], None]], None],
     ) -> None:
@@ -67,6 +68,7 @@ class Status:
         self._min_level = min_level
         self._fetches = fetches
         self.reached = reached
+        self._sealed = sealed
         self._on_leader = on_leader
         self._on_min_level = on_min_level
         self._asked: dict[int, Callable[[NodeId, StatusReply], None]] = {}
@@ -88,6 +90,8 @@ class Status:
             self._troubles(),
             self._fetches(),
             self.reached(),
+            self._sealed(),
+            tuple(shard for shard, each in self._host.replicas.items() if each.is_ready_to_seal),
         )
 
     def ask_all(self, min_level: int = 0) -> Promise[dict[NodeId, StatusReply]]:

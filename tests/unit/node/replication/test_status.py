@@ -19,6 +19,7 @@ def status_of(node: HostedNode, *, is_hosting: bool) -> Status:
         min_level=int,
         fetches=tuple,
         reached=tuple,
+        sealed=lambda: 0,
         on_leader=ignore,
         on_min_level=ignore,
     )
