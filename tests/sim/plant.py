@@ -15,16 +15,19 @@ class Mutation(NamedTuple):
     """Returns the context manager within which the bug is active."""
     shows_in_growth: bool = False
     """The bug shows only when nodes are removed, so it is hunted with `growth.py`."""
+    shown_by: str = ""
+    """`FILE::NAME` of a test without arguments that fails with the bug, for a schedule that seeds rarely
+    reach."""
 
 
 MUTATIONS: dict[str, Mutation] = {}
 
 
 def planted(
-    pitfall: int, claim: str, *, shows_in_growth: bool = False
+    pitfall: int, claim: str, *, shows_in_growth: bool = False, shown_by: str = ""
 ) -> Callable[[Callable[[], Iterator[None]]], None]:
     def register(plant: Callable[[], Iterator[None]]) -> None:
         name = plant.__name__
-        MUTATIONS[name] = Mutation(name, pitfall, claim, contextmanager(plant), shows_in_growth)
+        MUTATIONS[name] = Mutation(name, pitfall, claim, contextmanager(plant), shows_in_growth, shown_by)
 
     return register

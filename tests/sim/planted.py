@@ -4,19 +4,22 @@ For each mutation of `mutations.py` it reports two seeds. One is the first with 
 unexplained exit, a broken invariant, a non-linearizable history, or differing replicas. The other is the
 first with a failure visible from outside, in client histories and replica states alone. Invariant checks do
 not influence a run, so one run yields both; `--no-invariants` turns them off. No seed is skipped. Exit 1 if a
-mutation survives.
+mutation survives. A mutation that names a staged test is tried with that test first, unless `--only-seeds`.
 """
 
 from __future__ import annotations
 
 import argparse
 import logging
+import pkgutil
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from functools import partial
 from typing import Any, NamedTuple
+
+import pytest
 
 from tests.sim import growth
 from tests.sim.__main__ import run_seed
@@ -36,10 +39,11 @@ SEEN_FROM_OUTSIDE = (
     "a snapshot shows half a transfer",
     "half a transfer is left",
 )
+STAGED = 0
 
 
 class Finding(NamedTuple):
-    """Seeds are None where the mutation survived."""
+    """Seeds are None where the mutation survived. `seed` is `STAGED` if its staged test found it."""
 
     seed: int | None
     outside_seed: int | None
@@ -81,9 +85,29 @@ def hunt(
     return found
 
 
-def _hunt_named(name: str, **how: Any) -> tuple[str, Finding]:
+def staged_test_of(mutation: Mutation) -> Callable[[], None]:
+    path, _, name = mutation.shown_by.partition("::")
+    return pkgutil.resolve_name(f"{path.removesuffix('.py').replace('/', '.')}:{name}")
+
+
+def stage(mutation: Mutation) -> Finding | None:
+    """Run the mutation's staged test with the bug planted. None if there is no such test, or if it passes."""
+    if not mutation.shown_by:
+        return None
+    test, started = staged_test_of(mutation), time.process_time()
+    with mutation.plant():
+        try:
+            test()
+        except (Exception, pytest.fail.Exception) as error:  # noqa: BLE001 - the sign names the error
+            sign = f"{type(error).__name__}: {error}".splitlines()[0]
+            return Finding(STAGED, None, sign, "", 0, time.process_time() - started)
+    return None
+
+
+def _hunt_named(name: str, *, only_seeds: bool, **how: Any) -> tuple[str, Finding]:
     logging.disable(logging.CRITICAL)
-    return name, hunt(MUTATIONS[name], **how)
+    mutation = MUTATIONS[name]
+    return name, (None if only_seeds else stage(mutation)) or hunt(mutation, **how)
 
 
 def _findings(
@@ -105,6 +129,7 @@ def main() -> int:
     parser.add_argument(
         "--quick", action="store_true", help="do not go on for the first seed seen from outside"
     )
+    parser.add_argument("--only-seeds", action="store_true", help="do not run the staged tests")
     parser.add_argument("--jobs", type=int, default=1, help="processes, each with a mutation (default 1)")
     parser.add_argument(
         "--limit-s",
@@ -117,9 +142,10 @@ def main() -> int:
     names = options.names.split(",") if options.names else list(MUTATIONS)
     first, _, last = options.seeds.partition("-")
     survived = outside = 0
-    print(f"{'mutation':40} pitfall  seed outside  last   cpu s  first sign", flush=True)
+    print(f"{'mutation':40} pitfall   seed outside  last   cpu s  first sign", flush=True)
     search = partial(
         _hunt_named,
+        only_seeds=options.only_seeds,
         seeds=range(int(first), int(last or first) + 1),
         check_invariants=not options.no_invariants,
         wants_outside=not options.quick,
@@ -129,8 +155,9 @@ def main() -> int:
         mutation = MUTATIONS[name]
         survived += found.seed is None
         outside += found.outside_seed is not None
+        seed = "staged" if found.seed == STAGED else found.seed or "-"
         print(
-            f"{name:40} {mutation.pitfall:>7} {found.seed or '-':>5} {found.outside_seed or '-':>7} "
+            f"{name:40} {mutation.pitfall or '-':>7} {seed:>6} {found.outside_seed or '-':>7} "
             f"{found.last_seed:>5} {found.cpu_s:>7.1f}  {found.sign[:110]}",
             flush=True,
         )

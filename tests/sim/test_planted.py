@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterator
 
 import pytest
 
 from tests.sim.mutations import MUTATIONS
-from tests.sim.planted import hunt
+from tests.sim.planted import hunt, stage, staged_test_of
 from tests.sim.scenario import SHORT_FAULT_PHASE_S
 
 SOON = (
@@ -43,13 +44,15 @@ def test_every_pitfall_has_a_planted_bug() -> None:
 def test_what_a_planted_bug_patches_is_there(name: str) -> None:
     with MUTATIONS[name].plant():
         pass
+    if MUTATIONS[name].shown_by:
+        assert not inspect.signature(staged_test_of(MUTATIONS[name])).parameters
 
 
 @pytest.mark.sim_long
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("name", MUTATIONS)
 def test_planted_bug_is_found_within_200_seeds(name: str) -> None:
-    assert hunt(MUTATIONS[name], SEEDS).seed is not None
+    assert (stage(MUTATIONS[name]) or hunt(MUTATIONS[name], SEEDS)).seed is not None
 
 
 @pytest.mark.sim_long
