@@ -30,7 +30,7 @@ for _module in (
     *("kv.mvcc", "kv.queries", "txn.apply", "expiry"),
     *("leases.apply", "leases.ends", "leases.queries", "locks.queue", "locks.queries"),
     *("counters.apply", "counters.queries", "restore.apply", "restore.queries"),
-    *("majority_loss.apply", "majority_loss.queries"),
+    *("majority_loss.apply", "majority_loss.queries", "splits.apply"),
 ):
     import_module(f"{__name__}.{_module}")
 

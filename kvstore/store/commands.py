@@ -38,6 +38,7 @@ from kvstore.store.kv.ops import (
 )
 from kvstore.store.ops import OPS, Op, Packed, Runs, checked
 from kvstore.store.request_identity import PRINCIPAL_BYTES_MAX, RequestIdentity, check_identity
+from kvstore.store.splits.ops import SEAL
 from kvstore.store.txn.ops import GET, Get, transaction_of
 
 # Re-exported, so that code which only builds commands needs no other import.
@@ -184,5 +185,7 @@ def check(command: bytes) -> list[Packed]:
         if op[0] not in OPS:
             raise InvalidArgument(f"unknown op {op[0]}")
         checked(op, OPS[op[0]].shape)
+        if op[0] == SEAL and (parts[0] is not None or len(parts) > 2):
+            raise InvalidArgument("a seal must be the only op of a command without an identity")
     ops: list[Packed] = parts[1:]
     return ops

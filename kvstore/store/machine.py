@@ -12,17 +12,20 @@ Apply depends only on the entry and the replicated state; it reads no clock and 
 fails returns a result. A full disk raises `DiskFull`, and the same entries may be applied again. Any other
 failure is `Fatal` (`Corrupt` for a damaged tablet) and the replica must stop. Nothing is written in either
 case.
+
+Once the shard is sealed for a split, every op gets SEALED and queries raise `ShardSealed`. The machine then
+reports no background work: no deadline, ended lease, open transaction or limits to propose.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
 
-from kvstore.errors import Corrupt, DiskFailed, DiskFull, Fatal
+from kvstore.errors import Corrupt, DiskFailed, DiskFull, Fatal, ShardSealed
 from kvstore.raft import membership
 from kvstore.raft.messages import CONFIGURATION, NORMAL, Configuration, Entry, SnapshotMeta
 from kvstore.store import answer_size, commands, queries
@@ -33,13 +36,13 @@ from kvstore.store.engine.head_cache import HeadCache, HeadCacheBudget
 from kvstore.store.engine.interface import Engine, Engines
 from kvstore.store.format import keys, records
 from kvstore.store.format.bounds import StoreLimits
-from kvstore.store.format.records import Meta
+from kvstore.store.format.records import Meta, SealRecord
 from kvstore.store.kv import mvcc
 from kvstore.store.kv.compaction import Compaction
 from kvstore.store.leases.apply import EndedCount
 from kvstore.store.ops import Packed
 from kvstore.store.restore.apply import SETTLING, Restoring
-from kvstore.store.results import CommandResult
+from kvstore.store.results import SEALED, CommandResult
 from kvstore.store.sessions import Sessions
 from kvstore.store.txn.intents import Intents
 from kvstore.store.write_batch import WriteBatch
@@ -53,6 +56,7 @@ indexes have some hashes to compare."""
 _decode = msgspec.msgpack.Decoder().decode
 _decode_shell = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _decode_configuration = msgspec.msgpack.Decoder(Configuration).decode
+_decode_seal = msgspec.msgpack.Decoder(SealRecord).decode
 _DEFAULT_LIMITS = StoreLimits()
 _NOTHING: dict[bytes, bytes | None] = {}
 
@@ -77,11 +81,15 @@ class Machine:
         self._ends = EndedCount(engine)
         self._restoring = Restoring(engine)
         self._failure: str | None = None
-        meta, members, stored_limits = engine.get_many([keys.META, keys.CONFIGURATION, keys.LIMITS])
+        meta, members, stored_limits, seal = engine.get_many(
+            [keys.META, keys.CONFIGURATION, keys.LIMITS, keys.SEAL]
+        )
         self.is_empty = meta is None
         self._meta = Meta() if meta is None else Meta.unpack(meta)
         self.configuration = Configuration() if members is None else _decode_configuration(members)
         self.limits = StoreLimits() if stored_limits is None else records.unpack_limits(stored_limits)
+        self.seal = None if seal is None else _decode_seal(seal)
+        """None until the shard is sealed. It never changes afterwards."""
         self.durable_applied = LogIndex(self._meta.applied)
         """The log may be cut up to and including this index. Only flushes advance it."""
         self._hashes: deque[tuple[LogIndex, int]] = deque(maxlen=HASHES_KEPT)
@@ -90,6 +98,13 @@ class Machine:
         self.keeps_written = False
         self.written: dict[bytes, bytes | None] = {}
         """If `keeps_written` is set, the records that the last apply wrote. They wake waiting reads."""
+        self.on_write: Callable[[Mapping[bytes, bytes | None]], None] | None = None
+        """Called at the end of each apply with the records that it wrote, and None for those it deleted."""
+
+    @property
+    def engine(self) -> Engine:
+        """Only for reading."""
+        return self._engine
 
     @property
     def applied(self) -> LogIndex:
@@ -115,7 +130,7 @@ class Machine:
     @property
     def next_deadline_ms(self) -> int | None:
         """A lower bound of the first deadline; None if there is no deadline."""
-        return self._deadlines.next_ms
+        return self._deadlines.next_ms if self.seal is None else None
 
     @property
     def is_closed(self) -> bool:
@@ -129,7 +144,7 @@ class Machine:
     @property
     def has_lease_ends(self) -> bool:
         """Whether any lease that this shard stored has ended and may still have keys to delete."""
-        return self._ends.open_count > 0
+        return self._ends.open_count > 0 and self.seal is None
 
     @property
     def key_count(self) -> int:
@@ -166,7 +181,6 @@ class Machine:
         if not entries:
             return []
         self._check_order(entries)
-        configuration = self.configuration
         try:
             heads = self._heads
             # A cold head cache is filled first, which needs all commands decoded. Otherwise each command is
@@ -177,6 +191,7 @@ class Machine:
                 heads.fetch(mvcc.heads_of(payloads))
             caches = (self._deadlines, self.intents, self._sessions, self._restoring, self._ends)
             batch = WriteBatch(self._engine, self._meta, self.limits, heads.young, *caches, heads.find)
+            batch.configuration, batch.seal = self.configuration, self.seal
             results, hashes = [], []
             for entry, payload in zip(entries, payloads, strict=True):
                 batch.term = entry.term
@@ -184,7 +199,7 @@ class Machine:
                 if payload is not None:
                     answers = self._apply_commands(batch, payload, wants_results=wants_results)
                 elif entry.kind == CONFIGURATION:
-                    configuration = _decode_configuration(entry.payload)
+                    batch.configuration = _decode_configuration(entry.payload)
                     batch.writes[keys.CONFIGURATION] = entry.payload
                 batch.finish_entry(entry.index, entry.term)
                 results.append(answers)
@@ -198,13 +213,15 @@ class Machine:
             raise
         self._meta = meta
         self._hashes += hashes
-        self.configuration = configuration
+        self.configuration, self.seal = batch.configuration, batch.seal
         self.limits = batch.limits
         self.is_empty = False
         self.written_count += len(batch.pending)
         self.written = batch.pending if self.keeps_written else _NOTHING
         heads.settle(len(batch.pending), batch.large_heads)
         self._sessions.trim()
+        if self.on_write is not None:
+            self.on_write(batch.pending)
         return results
 
     def _check_order(self, entries: Sequence[Entry]) -> None:
@@ -238,10 +255,15 @@ class Machine:
     ) -> list[CommandResult]:
         """The elements of `payload` are either all decoded or all `msgspec.Raw`."""
         parts = iter(payload) if type(payload[0]) is int else map(_decode, payload)
-        batch.clock_ms = max(batch.clock_ms, next(parts))
+        clock_ms = next(parts)
+        if batch.seal is None:
+            batch.clock_ms = max(batch.clock_ms, clock_ms)
         answers: list[CommandResult] = []
         intents, restoring = self.intents, self._restoring
         for command in parts:
+            if batch.seal is not None:
+                answers.append(CommandResult(False, [[SEALED]] * (len(command) - 1)))
+                continue
             if restoring.is_closed and restoring.refuses(command[1:]):
                 answers.append(CommandResult(False, [restoring.refusal()] * (len(command) - 1)))
                 continue
@@ -255,17 +277,21 @@ class Machine:
                 answers.append(CommandResult(False, apply_ops(batch, command)))
             else:
                 run_ops(batch, command, NOWHERE)
-        self._compaction.step(batch, batch.close_changes())
-        self._sessions.expire(batch)
+        logged = batch.close_changes()
+        if batch.seal is None:
+            self._compaction.step(batch, logged)
+            self._sessions.expire(batch)
         return answers
 
     def query(self, query: list[Any]) -> Any:
         """Answers a query from the applied state. The newest versions of keys are read through the head
         cache.
 
-        Raises: Compacted, RevisionInFuture, InvalidArgument, NotReady; Fatal or Corrupt if the tablet fails.
-        """
+        Raises: Compacted, RevisionInFuture, InvalidArgument, NotReady, ShardSealed; Fatal or Corrupt if the
+        tablet fails."""
         name = query[0]
+        if self.seal is not None and not queries.unpack(query).RUNS_SEALED:
+            raise ShardSealed("the shard has split")
         self._restoring.check_query(name)
         if name == "wait" or (name == "get" and (len(query) == 2 or query[2] is None)):
             head = self._heads.get(b"h" + query[1])
@@ -278,6 +304,8 @@ class Machine:
     def check_size(self, command: bytes, ops: Sequence[Packed]) -> None:
         """Raises TooLarge if the command would read too many bytes of values (see `answer_size`). The leader
         calls this before it proposes the command."""
+        if self.seal is not None:
+            return
         if b"prev" in command:
             answer_size.check_prev(self._heads.get_all, ops)
         if len(ops) >= answer_size.SAMPLE_EVERY:
@@ -289,7 +317,7 @@ class Machine:
 
         The caller must have confirmed that it is the leader. `now_ms` is its shard clock."""
         identity, ops = commands.decode(command)
-        if identity is not None and self._sessions.may_know(identity):
+        if self.seal is not None or (identity is not None and self._sessions.may_know(identity)):
             return None
         results = counters.refusals(self._heads.get, ops, now_ms, is_identified=identity is not None)
         return None if results is None else CommandResult(False, results)
@@ -297,7 +325,7 @@ class Machine:
     def limits_to_propose(self) -> bytes | None:
         """Returns a command that sets the shard's limits to this node's configuration, or None if they are
         equal. The leader proposes it after applying the first entry of its term."""
-        if self.limits == self._wanted_limits:
+        if self.limits == self._wanted_limits or self.seal is not None:
             return None
         return commands.encode(None, [commands.set_limits(self._wanted_limits)])
 

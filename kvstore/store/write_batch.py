@@ -16,12 +16,20 @@ from typing import TYPE_CHECKING, Any, Final
 
 import google_crc32c
 
+from kvstore.raft.messages import Configuration
 from kvstore.store.deadlines import Deadlines, deadline_key
 from kvstore.store.engine.head_cache import RECORD_BYTES_MAX
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.format.bounds import StoreLimits
-from kvstore.store.format.records import CHANGE_FIELDS, INLINE_BYTES_MAX, SAME_REVISION, Logged, Meta
+from kvstore.store.format.records import (
+    CHANGE_FIELDS,
+    INLINE_BYTES_MAX,
+    SAME_REVISION,
+    Logged,
+    Meta,
+    SealRecord,
+)
 
 # Imported only for type checking, because these modules import this one.
 if TYPE_CHECKING:
@@ -32,6 +40,7 @@ if TYPE_CHECKING:
 
 _COUNTERS: Final = struct.Struct(">8Q")
 _REMOVED: Final = b"\x00removed"
+_NO_MEMBERS: Final = Configuration()
 _extend = google_crc32c.extend
 
 
@@ -63,6 +72,9 @@ class WriteBatch:
         """Set when an op returns REFUSED, which sessions must not store."""
         self.term = 0
         """The term of the current entry."""
+        self.configuration = _NO_MEMBERS
+        """The Raft configuration at the current entry."""
+        self.seal: SealRecord | None = None
         self.revision = meta.revision
         self.clock_ms = meta.clock_ms
         self.compacted = meta.compacted

@@ -17,9 +17,10 @@ from kvstore.store.leases import ops as lease_commands
 from kvstore.store.locks import ops as lock_commands
 from kvstore.store.majority_loss import ops as recovery_commands
 from kvstore.store.restore import ops as backup_commands
+from kvstore.store.splits.ops import Seal
 from kvstore.store.txn import ops as txn_commands
 from tests.support.sim_files import SimFiles
-from tests.support.tablets import Tablet
+from tests.support.tablets import VOTERS, Tablet
 
 GOLDEN = Path(__file__).with_name("op_bytes.txt")
 CLAIM, OTHER = b"c" * 16, b"d" * 16
@@ -108,6 +109,7 @@ OPS = {
     "own": lease_commands.Own([b"near", b"anns", b"none"], b"bob"),
     "pin": backup_commands.PinHistory(None, 120_000),
     "pin-compacted": backup_commands.PinHistory(1, 120_000),
+    "seal-pinned": Seal(VOTERS.voters),
 }
 
 

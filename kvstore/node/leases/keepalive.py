@@ -30,6 +30,7 @@ from kvstore.store.format import keys
 from kvstore.store.kv.ops import PutOptions, attached, lease_of
 from kvstore.store.leases.apply import is_worth_renewing
 from kvstore.store.leases.ops import (
+    HOME_PREFIX,
     Attach,
     Ended,
     EndedGeneration,
@@ -45,8 +46,6 @@ from kvstore.types import ShardId
 
 log = logging.getLogger(__name__)
 
-HOME_PREFIX: Final = b"_leases/"
-"""Prefixed to a lease id to find its home shard. No key with this prefix is stored."""
 HORIZON_MS: Final = 10_000
 ATTACHMENTS_MAX: Final = 20
 """The maximum number of tries of a put with a lease. A put that is refused for an outdated deadline or

@@ -182,6 +182,23 @@ def counter_key(group: bytes, subject: bytes) -> bytes:
     return keys.counters_of(group) + subject
 
 
+def home_of_counter(name: bytes) -> bytes:
+    """Returns the key in whose shard a counter is stored. `name` is the counter's record key without its
+    first byte.
+
+    The subject of a policy has parts that are separated by NUL, and the first is the home. In the group
+    without a name, the limit's name comes first and the rest is the home."""
+    end = 1 + name[0]
+    first, _, rest = name[end:].partition(b"\0")
+    return rest if name[1:end] in (b"", taken_of(b"")) else first
+
+
+def room_taken_by(record_key: bytes, record: bytes) -> tuple[bytes, int]:
+    """Returns a counter's group, and the bytes that the counter adds to the group's size."""
+    end = 2 + record_key[1]
+    return record_key[2:end], reserved_bytes(len(record_key) - end, record[_DUE_BYTES:])
+
+
 def state_in(record: bytes | None) -> bytes | None:
     return None if record is None else record[_DUE_BYTES:]
 

@@ -9,6 +9,7 @@ A tablet is the database of one replica. A lease id gets a new generation number
 | `ml` | the replicated limits (`bounds.StoreLimits`) |
 | `mr` | the state of a restore or recovery (`restore/apply.py`) |
 | `mh` | the revisions that backups have pinned (`kv/compaction.py`) |
+| `ms` | the shard is sealed (`records.SealRecord`) |
 | `h` key | the key's head: its newest version (`records.pack_head`) |
 | `c` first revision | the changes of one entry, with the replaced versions (`records.pack_change`) |
 | `o` revision, key | a replaced version that is too large for its change record |
@@ -21,6 +22,8 @@ A tablet is the database of one replica. A lease id gets a new generation number
 | `p`, `f`, `mp` | transactions, and their pause for a backup (`txn/intents.py`) |
 | `a`, `b` | rate limit counters (`counters/apply.py`) |
 | `l`, `k`, `n` | leases, their keys and their tombstones (`leases/apply.py`) |
+
+Every kind needs a rule in `splits/halves.py`, which says where its records go when the shard splits.
 
 Numbers are 8 bytes big-endian, so that they sort. The version markers of a key sort newest first. An escaped
 key has each 0x00 replaced by 0x00 0xff and ends with 0x00 0x00. This preserves the order of keys, and keeps
@@ -37,6 +40,7 @@ LIMITS: Final = b"ml"
 PINS: Final = b"mh"
 PAUSE: Final = b"mp"
 RESTORE: Final = b"mr"
+SEAL: Final = b"ms"
 
 HEAD: Final = b"h"
 HEAD_END: Final = b"i"
@@ -52,6 +56,10 @@ DEADLINE: Final = b"d"
 DEADLINE_END: Final = b"e"
 EXPIRY: Final = b"e"
 EXPIRY_END: Final = b"f"
+QUEUE: Final = b"q"
+CLAIM: Final = b"u"
+COUNTER: Final = b"a"
+COUNTER_ROOM: Final = b"b"
 
 TXN: Final = b"p"
 TXN_END: Final = b"q"
@@ -59,6 +67,7 @@ FINISHED: Final = b"f"
 FINISHED_END: Final = b"g"
 LEASE: Final = b"l\x00"
 LEASE_END: Final = b"l\x01"
+LEASE_SHARD: Final = b"l\x01"
 LEASE_GENERATION: Final = b"l\x02"
 ENDED_GENERATION: Final = b"l\x03"
 ENDED_GENERATION_END: Final = b"l\x04"
@@ -71,6 +80,11 @@ itself. A tablet does not know its own shard number."""
 
 REVISION_MAX: Final = (1 << 63) - 1
 _ALL_ONES: Final = (1 << 64) - 1
+
+
+def kind_of(record_key: bytes) -> bytes:
+    """The kinds that begin with `l` or `m` have a second byte, except `m` itself."""
+    return record_key[: 2 if record_key[0] in b"lm" else 1]
 
 
 def number(value: int) -> bytes:
@@ -145,11 +159,11 @@ def queue_subject_parts(subject: bytes) -> tuple[bytes, bytes]:
 
 def queue(name: bytes) -> bytes:
     """The key of the summary record of a lock's queue. It is also the prefix of the queue's entries."""
-    return b"q" + queue_subject(name, b"")
+    return QUEUE + queue_subject(name, b"")
 
 
 def claim_record(name: bytes, claim: bytes) -> bytes:
-    return b"u" + queue_subject(name, claim)
+    return CLAIM + queue_subject(name, claim)
 
 
 def counters_of(group: bytes) -> bytes:
@@ -158,7 +172,7 @@ def counters_of(group: bytes) -> bytes:
 
 
 def counter_room(group: bytes) -> bytes:
-    return b"b" + group
+    return COUNTER_ROOM + group
 
 
 def lease(lease_id: bytes) -> bytes:
@@ -167,7 +181,7 @@ def lease(lease_id: bytes) -> bytes:
 
 def lease_shards_of(generation: int) -> bytes:
     """The prefix of the registrations of shards for one generation of a lease."""
-    return b"l\x01" + number(generation)
+    return LEASE_SHARD + number(generation)
 
 
 def lease_shard(generation: int, shard: int) -> bytes:

@@ -14,8 +14,10 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from kvstore.errors import Corrupt, Fatal
+from kvstore.raft.messages import Configuration
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.store.results import OK
+from kvstore.types import ClockMs, ReplicaId, Term
 
 FORMAT: Final = 1
 
@@ -33,6 +35,8 @@ CHANGE_EXPIRE: Final = 2
 CHANGE_KIND: Final = 0x0F
 SAME_REVISION: Final = 0x10
 """Flags a change that has the same revision as the previous change, as in a range delete."""
+BLANK_KEY: Final = b""
+"""The key of a change that only holds a place: a split gave its real key to the other child."""
 
 INLINE_BYTES_MAX: Final = 1024
 """A replaced record up to this size is stored inside the change record. Larger ones are stored separately."""
@@ -121,8 +125,14 @@ def unpack_change_head(record: bytes) -> ChangeHead:
     return ChangeHead(*_decode(record[4 : 4 + int.from_bytes(record[:4], "big")]))
 
 
+def unpack_flat_changes(record: bytes) -> list[Any]:
+    """Returns the `changes` of `pack_change`."""
+    flat: list[Any] = _decode(record[4 + int.from_bytes(record[:4], "big") :])
+    return flat
+
+
 def unpack_changes(first_revision: int, record: bytes) -> list[Change]:
-    flat = _decode(record[4 + int.from_bytes(record[:4], "big") :])
+    flat = unpack_flat_changes(record)
     changes = []
     revision = first_revision - 1
     for at in range(0, len(flat), CHANGE_FIELDS):
@@ -134,7 +144,7 @@ def unpack_changes(first_revision: int, record: bytes) -> list[Change]:
 
 
 def find_change(first_revision: int, record: bytes, revision: int, key: bytes) -> Change | None:
-    flat = _decode(record[4 + int.from_bytes(record[:4], "big") :])
+    flat = unpack_flat_changes(record)
     at = first_revision - 1
     for position in range(0, len(flat), CHANGE_FIELDS):
         if not flat[position + 2] & SAME_REVISION:
@@ -183,6 +193,19 @@ class Meta(NamedTuple):
         if len(record) != _META.size or record[0] != FORMAT:
             raise Corrupt(f"meta record of {len(record)} bytes, expected {_META.size}")
         return cls(*_META.unpack(record)[1:])
+
+
+class SealRecord(msgspec.Struct, frozen=True, array_like=True):
+    """The configuration, term and shard clock of the entry that sealed a shard. Its children start with
+    them."""
+
+    configuration: Configuration
+    term: Term
+    clock_ms: ClockMs
+
+    @property
+    def voters(self) -> tuple[ReplicaId, ...]:
+        return self.configuration.voters
 
 
 _SESSION: Final = struct.Struct(">QQQQ")

@@ -2,6 +2,9 @@
 
 A slice ends at the first boundary between revisions after it has examined `limit` changes or collected
 `bytes` of values. So all changes of one op arrive together.
+
+The log of a shard that was made by a split has blanks, with an empty key, for the changes of the other child.
+They are never returned, but they count among the changes of their revision.
 """
 
 from __future__ import annotations
@@ -83,12 +86,16 @@ def _log(engine: Engine, from_revision: int) -> Iterator[Change]:
 
 
 def _chosen(changes: list[Change], options: ChangeOptions) -> list[int]:
-    """The positions of the changes that match the options `keys` and `prefixes`."""
+    """The positions of the changes that match the options `keys` and `prefixes`. Blanks never match."""
     if "keys" not in options and "prefixes" not in options:
-        return list(range(len(changes)))
+        return [at for at, change in enumerate(changes) if change.key]
     exact = frozenset(options.get("keys") or ())
     prefixes = tuple(options.get("prefixes") or ())
-    return [at for at, change in enumerate(changes) if change.key in exact or change.key.startswith(prefixes)]
+    return [
+        at
+        for at, (_, key, _, _, _) in enumerate(changes)
+        if (key in exact or key.startswith(prefixes)) and key
+    ]
 
 
 def _neighbours(changes: list[Change]) -> list[tuple[int, int]]:

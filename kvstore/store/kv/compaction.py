@@ -56,7 +56,7 @@ class Compaction:
     def step(self, batch: WriteBatch, logged: Logged | None) -> None:
         """Deletes history beyond the limits. `logged` is the change record of the current entry."""
         if self._pins is None or keys.PINS in batch.writes:
-            self._pins = _pins_in_force(batch)
+            self._pins = pins_in_force(batch)
         budget = CHANGES_PER_ENTRY
         if logged is not None:
             key, first_revision, clock_ms, last_revision, count, others = logged
@@ -100,7 +100,7 @@ class Compaction:
         return len(self._oldest) >= 2
 
 
-def _pins_in_force(batch: WriteBatch) -> Pins:
+def pins_in_force(batch: WriteBatch) -> Pins:
     record = batch.get(keys.PINS)
     pins = {} if record is None else _decode_pins(record)
     return {revision: until_ms for revision, until_ms in pins.items() if batch.clock_ms < until_ms}
@@ -108,7 +108,7 @@ def _pins_in_force(batch: WriteBatch) -> Pins:
 
 def pin(batch: WriteBatch, revision: int, length_ms: int) -> None:
     """Keeps `revision` readable for at least `length_ms`."""
-    pins = _pins_in_force(batch)
+    pins = pins_in_force(batch)
     pins[revision] = max(pins.get(revision, 0), batch.clock_ms + length_ms)
     if len(pins) > PINS_MAX:
         # A pin also keeps all later revisions, so the two highest pins can be merged into the lower.

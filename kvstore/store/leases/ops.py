@@ -24,6 +24,8 @@ GRANT_TO: Final = 13
 OWN: Final = 14
 
 OWNER_BYTES_MAX: Final = 255
+HOME_PREFIX: Final = b"_leases/"
+"""Prefixed to a lease id to find its home shard. No key with this prefix is stored."""
 
 LeaseId = Annotated[bytes, Meta(min_length=1, max_length=LEASE_ID_BYTES_MAX)]
 Owner = Annotated[bytes, Meta(min_length=1, max_length=OWNER_BYTES_MAX)]

@@ -135,6 +135,8 @@ class Intents:
                 self._lock(txid, record)
         for _, packed in self._engine.scan(keys.FINISHED, keys.FINISHED_END):
             self._settle(_decode_group(packed))
+        if self._engine.get(keys.SEAL) is not None:
+            self.pending.clear()
         paused = self._engine.get(keys.PAUSE)
         self.pause = PauseRecord() if paused is None else _decode_pause(paused)
 
@@ -203,6 +205,12 @@ class Intents:
     def set_pause(self, batch: WriteBatch, pause_id: bytes, until_ms: int) -> None:
         self.pause = PauseRecord(pause_id, until_ms)
         batch.writes[keys.PAUSE] = _encode(self.pause)
+
+    def hand_over(self, batch: WriteBatch) -> None:
+        """Call when the shard is sealed. Ends its pause, and leaves its committed transactions for the child
+        that inherits their records to finish."""
+        self.set_pause(batch, self.pause.id, 0)
+        self.pending.clear()
 
     def hold(self, batch: WriteBatch, txid: bytes, record: Prepared) -> None:
         """Locks the transaction's keys and stores its record. The caller must have checked `is_blocked`."""

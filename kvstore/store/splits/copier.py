@@ -1,0 +1,164 @@
+"""Fills the tablets of a shard's two children while the shard still serves.
+
+A tablet is the database of one replica. A cursor passes once over the parent's records, a slice at a time.
+What an apply writes behind the cursor is copied at once. The children's totals are kept up to date with every
+write, so little is left to do when the parent is sealed.
+
+The children depend only on the sealed tablet: not on when the copy began, or on how it was sliced.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+import google_crc32c
+
+from kvstore.errors import DiskFull, Fatal
+from kvstore.placement.hashing import ShardMap
+from kvstore.raft import membership
+from kvstore.raft.messages import SnapshotMeta
+from kvstore.store.counters.apply import room_taken_by
+from kvstore.store.engine.interface import Engine
+from kvstore.store.format import keys
+from kvstore.store.format.records import Meta
+from kvstore.store.machine import Machine
+from kvstore.store.splits.halves import Halves, Writes
+from kvstore.types import LogIndex, ShardId
+
+SLICE_RECORDS_MAX: Final = 400
+SLICE_BYTES_MAX: Final = 64 << 10
+"""A slice ends with the record that reaches either bound. It then takes one or two milliseconds."""
+FIRST_INDEX: Final = LogIndex(1)
+"""A child starts as if from a snapshot at this index. At index 0, its leader would take the empty log for the
+whole history, and send a new replica no snapshot."""
+
+_END: Final = b"\xff"
+"""Sorts after the key of every record."""
+_crc, _extend = google_crc32c.value, google_crc32c.extend
+
+
+class Copier:
+    """Copies the tablet of `shard` into the empty engines of its low and its high child.
+
+    Call `step` until `is_whole`, and `finish` once the parent is sealed. The caller owns the two engines, and
+    must call `stop` or `finish` before it closes them or the parent. It may flush them at any time.
+
+    `step` and `finish` raise DiskFull or Fatal if the copy has failed, also if that happened during an apply.
+    The engines are then useless. The parent is never affected."""
+
+    def __init__(
+        self, parent: Machine, shard_map: ShardMap, shard: ShardId, low: Engine, high: Engine
+    ) -> None:
+        assert parent.on_write is None, "a tablet has one copier at a time"
+        self._parent = parent
+        self._halves = Halves(parent.engine, shard_map, shard)
+        self._children = (_Child(low), _Child(high))
+        self._cursor = b""
+        """The records with lower keys have been copied."""
+        self.failure: DiskFull | Fatal | None = None
+        self.copied_count = 0
+        """The number of records that the cursor has passed."""
+        parent.on_write = self._follow
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether the children have everything that the parent has applied."""
+        return self._cursor == _END and self.failure is None
+
+    def step(self, records_max: int = SLICE_RECORDS_MAX) -> None:
+        """Copies the next slice, if there is one."""
+        self._check()
+        pairs: list[tuple[bytes, bytes]] = []
+        following, byte_count = _END, 0
+        for pair in self._parent.engine.scan(self._cursor, _END):
+            if len(pairs) >= records_max or byte_count >= SLICE_BYTES_MAX:
+                following = pair[0]
+                break
+            pairs.append(pair)
+            byte_count += len(pair[1])
+        self._copy(pairs)
+        self._check()
+        self._cursor = following
+        self.copied_count += len(pairs)
+
+    def finish(self) -> SnapshotMeta:
+        """Completes the children of a sealed parent, and returns the position at which both start. Its work
+        does not grow with the number of keys. The children are durable only after their next flush."""
+        self._check()
+        seal, packed = self._parent.seal, self._parent.engine.get(keys.META)
+        assert self.is_whole, "the cursor has not reached the end"
+        assert seal is not None, "the parent is not sealed"
+        assert packed is not None, "a sealed tablet has no meta record"
+        self.stop()
+        meta = Meta.unpack(packed)._replace(applied=FIRST_INDEX, applied_term=seal.term)
+        for child in self._children:
+            child.finish(meta, membership.encode(seal.configuration))
+        return SnapshotMeta(FIRST_INDEX, seal.term, seal.configuration)
+
+    def stop(self) -> None:
+        """Stops following the parent. May be called repeatedly."""
+        if self._parent.on_write == self._follow:
+            self._parent.on_write = None
+
+    def _check(self) -> None:
+        if self.failure is not None:
+            raise self.failure
+        assert self._parent.on_write == self._follow, "the copier was stopped"
+
+    def _follow(self, writes: Mapping[bytes, bytes | None]) -> None:
+        # Registrations are copied with their lease, so the children may have some that are ahead of the
+        # cursor.
+        cursor = self._cursor
+        self._copy(sorted(pair for pair in writes.items() if pair[0] < cursor or _is_registration(pair[0])))
+
+    def _copy(self, pairs: Iterable[tuple[bytes, bytes | None]]) -> None:
+        try:
+            for child, writes in zip(self._children, self._halves.divide(pairs), strict=True):
+                child.write(writes)
+        except (DiskFull, Fatal) as error:
+            self.failure = error
+            self.stop()
+
+
+def _is_registration(record_key: bytes) -> bool:
+    return record_key.startswith(keys.LEASE_SHARD)
+
+
+class _Child:
+    """The tablet of one child, and the totals over its records."""
+
+    def __init__(self, engine: Engine) -> None:
+        assert next(engine.scan(b"", _END), None) is None, "a child's tablet is not empty"
+        self._engine = engine
+        self._key_count = 0
+        self._crc_sum = 0
+        self._room_taken: Counter[bytes] = Counter()
+        """The bytes that the rate limit counters of each group occupy."""
+
+    def write(self, writes: Writes) -> None:
+        if writes:
+            self._add(-1, zip(writes, self._engine.get_many(list(writes)), strict=True))
+            self._add(1, writes.items())
+            self._engine.write(writes)
+
+    def _add(self, sign: int, pairs: Iterable[tuple[bytes, bytes | None]]) -> None:
+        crc_sum = key_count = 0
+        for key, value in pairs:
+            if value is not None:
+                crc_sum += _extend(_crc(key), value)
+                kind = key[:1]
+                if kind == keys.HEAD:
+                    key_count += 1
+                elif kind == keys.COUNTER:
+                    group, byte_count = room_taken_by(key, value)
+                    self._room_taken[group] += sign * byte_count
+        self._crc_sum += sign * crc_sum
+        self._key_count += sign * key_count
+
+    def finish(self, meta: Meta, configuration: bytes) -> None:
+        taken = self._room_taken
+        self.write({keys.counter_room(group): keys.number(taken[group]) for group in taken if taken[group]})
+        meta = meta._replace(key_count=self._key_count, state_hash=self._crc_sum % (1 << 32))
+        self._engine.write({keys.META: meta.pack(), keys.CONFIGURATION: configuration})
