@@ -11,6 +11,7 @@ prefix are ignored, and so are the variables that Kubernetes sets for a Service.
 
 from kvstore.config.addresses import split_address
 from kvstore.config.agreement import agreed_facts, as_text, config_hash
+from kvstore.config.auto_shards import AUTO, shards_for
 from kvstore.config.errors import ConfigError
 from kvstore.config.reading import ENVIRONMENT_PREFIX, parse_config
 from kvstore.config.settings import (
@@ -29,6 +30,7 @@ from kvstore.config.settings import (
 from kvstore.config.writing import as_tree, as_yaml
 
 __all__ = [
+    "AUTO",
     "ENVIRONMENT_PREFIX",
     "SECTIONS",
     "Config",
@@ -48,5 +50,6 @@ __all__ = [
     "config_hash",
     "describe_settings",
     "parse_config",
+    "shards_for",
     "split_address",
 ]

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from kvstore.config.settings import SINGLE_VALUES, Config
+from kvstore.config.settings import Config
 
 
 def agreed_facts(config: Config) -> dict[str, Any]:
@@ -14,7 +14,7 @@ def agreed_facts(config: Config) -> dict[str, Any]:
     and every setting on which a replicated decision or a guarantee to another node depends.
 
     Addresses are left out, because each node announces its own and they may change."""
-    facts: dict[str, Any] = {name: getattr(config, name) for name in SINGLE_VALUES}
+    facts = config.single_values()
     for node in sorted(config.nodes, key=lambda each: each.id):
         facts[f"nodes.{node.id}"] = {"host": node.host, "zone": node.zone, "weight": node.weight}
     facts["timeouts.election_ms_min"] = config.timeouts.election_ms_min

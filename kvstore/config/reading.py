@@ -8,6 +8,7 @@ import msgspec
 
 from kvstore.config import conversion
 from kvstore.config.addresses import split_address
+from kvstore.config.auto_shards import AUTO, shards_for
 from kvstore.config.checks import contradictions
 from kvstore.config.errors import ConfigError
 from kvstore.config.settings import SECTIONS, SINGLE_VALUES, Config, describe_settings
@@ -51,10 +52,17 @@ def parse_config(
     sections = (*SECTIONS, "tls")
     tree = {name: value for name, value in tree.items() if name not in sections or value is not None}
     variables, unused = _apply_environment(tree, environment or {}, file)
+    word = tree.pop("shards") if isinstance(tree.get("shards"), str) else None
     config: Config = conversion.convert(tree, Config, file)
     config = _with_default_hosts(
         msgspec.structs.replace(config, file=file, variables=variables, unused=unused)
     )
+    if word == AUTO:
+        shards = shards_for(len(config.nodes), config.replication)
+        config = msgspec.structs.replace(config, shards=shards, has_auto_shards=True)
+    elif word is not None:
+        problem = f"expected a power of two or {AUTO}, found {shown(word)}{config.origin('shards')}"
+        raise ConfigError(file, "shards", problem)
     for path, problem in contradictions(config, is_founded=is_founded):
         raise ConfigError(file, path, problem + config.origin(path))
     return config
@@ -89,7 +97,8 @@ def _apply_environment(
         section, _, key = name.partition("_")
         if path := _SETTABLE.get(name):
             hints = get_type_hints(SECTIONS.get(section, Config), include_extras=True)
-            value = conversion.convert_scalar(text, hints[path.rpartition(".")[2]], source, "", is_text=True)
+            wanted = str if path == "shards" and text.isalpha() else hints[path.rpartition(".")[2]]
+            value = conversion.convert_scalar(text, wanted, source, "", is_text=True)
             conversion.override(tree, path, value, file)
             variables[path] = variable
         elif section in SECTIONS:

@@ -6,6 +6,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
+from kvstore.config.auto_shards import AUTO
 from kvstore.config.conversion import SettingsGroup
 from kvstore.config.errors import ConfigError
 from kvstore.types import META_SHARD, NodeId
@@ -218,12 +219,12 @@ class Tls(SettingsGroup, frozen=True):
 
 
 class Config(SettingsGroup, frozen=True):
-    NOT_IN_FILE = ("file", "variables", "unused")
+    NOT_IN_FILE = ("has_auto_shards", "file", "variables", "unused")
 
     cluster: Name
     nodes: tuple[NodeConfig, ...]
-    replication: Annotated[int, Meta(ge=1, le=9), "replicas per shard, odd"] = 3
-    shards: Annotated[int, Meta(ge=1, le=4096), "power of two, fixed at the first boot"] = 16
+    replication: Annotated[int, Meta(ge=1, le=9), "replicas per shard at the first boot, odd"] = 3
+    shards: Annotated[int, Meta(ge=1, le=4096), "shards at the first boot, a power of two"] = 16
     virtual_nodes: Annotated[int, Meta(ge=1, le=4096), "points on the ring per unit of weight"] = 64
     limits: Limits = Limits()
     timeouts: Timeouts = Timeouts()
@@ -233,12 +234,19 @@ class Config(SettingsGroup, frozen=True):
     snapshot: Snapshot = Snapshot()
     placement: PlacementSettings = PlacementSettings()
     tls: Tls = Tls()
+    has_auto_shards: bool = False
+    """The file says `shards: auto`. The field `shards` then holds the founding number."""
     file: str = "cluster.yaml"
     """The name of the configuration file, for messages."""
     variables: dict[str, str] = {}
     """The environment variable that set a value, by the path of the value."""
     unused: tuple[str, ...] = ()
     """Warnings about environment variables that look like settings but have no effect."""
+
+    def single_values(self) -> dict[str, Any]:
+        """The settings outside of any section, as a file states them."""
+        values = {name: getattr(self, name) for name in SINGLE_VALUES}
+        return values | {"shards": AUTO} if self.has_auto_shards else values
 
     def origin(self, path: str) -> str:
         """Return " (set by VARIABLE)" if an environment variable set the value at `path`, else an empty

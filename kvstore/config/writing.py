@@ -7,12 +7,12 @@ from typing import Any
 import msgspec
 import yaml
 
-from kvstore.config.settings import SECTIONS, SINGLE_VALUES, Config, Tls
+from kvstore.config.settings import SECTIONS, Config, Tls
 
 
 def as_tree(config: Config) -> dict[str, Any]:
     """The top-level values, and every other setting that differs from its default. `nodes` is left out."""
-    tree: dict[str, Any] = {name: getattr(config, name) for name in SINGLE_VALUES}
+    tree = config.single_values()
     for name, struct in SECTIONS.items():
         values, defaults = msgspec.structs.asdict(getattr(config, name)), struct()
         if changed := {key: value for key, value in values.items() if value != getattr(defaults, key)}:

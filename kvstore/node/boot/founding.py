@@ -1,7 +1,7 @@
-"""Reconciles cluster.yaml with the settings that were fixed when the cluster was founded.
+"""Reconciles cluster.yaml with the settings with which the cluster was founded.
 
 The number of shards, the replication and the founders come from the founding proposal, which every member
-stores, and override the file. A different number of shards is refused, because it would misroute keys.
+stores, and override the file. Later changes of shards and replication are records of the meta shard.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import msgspec
 from msgspec.structs import replace
 
-from kvstore.config import Config, NodeConfig
+from kvstore.config import AUTO, Config, NodeConfig, config_hash
 from kvstore.node.boot.identity import DirectoryIdentity, DirectoryRefused
 from kvstore.types import META_SHARD, NodeId
 from kvstore.wire.boot_messages import Proposal
@@ -21,24 +21,27 @@ def in_force(config: Config, identity: DirectoryIdentity) -> tuple[Config, list[
     """Return the effective configuration, and a warning for each setting in the file that is overridden.
 
     Raises:
-        DirectoryRefused: the file has a different number of shards, or lacks a founder with unknown address.
+        DirectoryRefused: the file lacks a founder whose address is unknown.
     """
     proposal = identity.accepted
     if not identity.is_member or proposal is None:
         return config, []
-    shards = sum(plan.shard != META_SHARD for plan in proposal.plan)
-    if config.shards != shards:
-        raise DirectoryRefused(
-            f"{config.file}: shards: expected {shards}, found {config.shards}{config.origin('shards')}: the "
-            f"cluster was founded with {shards}, which can never change"
-        )
     effective = replace(
         config,
+        shards=sum(plan.shard != META_SHARD for plan in proposal.plan),
+        has_auto_shards=_was_founded_with_auto(config, identity, proposal),
         replication=max(len(plan.voters) for plan in proposal.plan),
         virtual_nodes=int(identity.founded.get("virtual_nodes", config.virtual_nodes)),
         nodes=tuple(_members(config, identity, proposal)),
     )
     return effective, list(_ignored_settings(config, effective))
+
+
+def _was_founded_with_auto(config: Config, identity: DirectoryIdentity, proposal: Proposal) -> bool:
+    if identity.founded:
+        return identity.founded.get("shards") == AUTO
+    # The founding settings are not saved yet, but the proposal has their hash.
+    return config.has_auto_shards and config_hash(config) == proposal.config_hash
 
 
 def _members(config: Config, identity: DirectoryIdentity, proposal: Proposal) -> Iterator[NodeConfig]:
@@ -59,12 +62,13 @@ def _members(config: Config, identity: DirectoryIdentity, proposal: Proposal) ->
 
 
 def _ignored_settings(config: Config, effective: Config) -> Iterator[str]:
-    for name in ("replication", "virtual_nodes"):
-        written, in_use = getattr(config, name), getattr(effective, name)
-        if written != in_use:
+    founded = effective.single_values()
+    for name, written in config.single_values().items():
+        if written != founded[name]:
+            advice = f"; `kvctl cluster set --{name}` changes it" if name in ("shards", "replication") else ""
             yield (
                 f"{config.file}: {name}: {written}{config.origin(name)} has no effect: the cluster was "
-                f"founded with {in_use}"
+                f"founded with {founded[name]}{advice}"
             )
 
 

@@ -59,9 +59,10 @@ _decode = msgspec.msgpack.Decoder(Welcome).decode
 def welcome(
     config: Config, identity: DirectoryIdentity, addresses: Addresses, cluster_map: ClusterMap
 ) -> bytes:
-    """Encode the `Welcome` for a new member. `config` is the answering member's own cluster.yaml."""
+    """Encode the `Welcome` for a new member. `config` is the answering member's effective configuration,
+    which has the founding shards and replication. The present ones are in `cluster_map`."""
     assert identity.accepted is not None, "a member knows its plan"
-    settings = as_tree(config) | msgspec.structs.asdict(cluster_map.settings)
+    settings = as_tree(config)
     others = [node for node in cluster_map.running() if cluster_map.nodes[node].state != DEAD]
     settings["nodes"] = [_seed(node, cluster_map, addresses) for node in others]
     return _encode(

@@ -193,7 +193,7 @@ def test_a_misspelt_variable_that_nobody_else_would_set_is_warned_of() -> None:
 @pytest.mark.parametrize(
     ("variable", "value", "message"),
     [
-        ("KVSTORE_SHARDS", "many", "expected an integer, found 'many'"),
+        ("KVSTORE_REPLICATION", "many", "expected an integer, found 'many'"),
         ("KVSTORE_TIMEOUTS_REQUEST_S", "0", "expected a number > 0.0, found '0'"),
         ("KVSTORE_TIMEOUTS_REQUEST_S", "inf", "expected a"),
         ("KVSTORE_LIMITS_KEY_BYTES", "1", "no such setting 'key_bytes': did you mean 'key_bytes_max'?"),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from kvstore.config import Config, agreed_facts, as_text, parse_config
+from kvstore.config import Config, agreed_facts, as_text, config_hash, parse_config
 from kvstore.node.boot.founding import in_force
 from kvstore.node.boot.identity import VERSION, DirectoryIdentity, DirectoryRefused
 from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId
@@ -60,11 +60,24 @@ def test_before_the_founding_the_file_alone_counts() -> None:
 
 
 @pytest.mark.parametrize("identity", [IDENTITY, OF_THE_FIRST_RELEASE])
-def test_another_number_of_shards_is_refused_by_name(identity: DirectoryIdentity) -> None:
-    with pytest.raises(DirectoryRefused, match=r"^cluster\.yaml: shards: expected 2, found 4: "):
-        in_force(config("shards: 2", "shards: 4"), identity)
-    with pytest.raises(DirectoryRefused, match=r"expected 2, found 8 \(set by KVSTORE_SHARDS\)"):
-        in_force(config(KVSTORE_SHARDS="8"), identity)
+@pytest.mark.parametrize("shards", ["8", "auto"])
+def test_other_shards_are_warned_of_and_not_used(identity: DirectoryIdentity, shards: str) -> None:
+    held, [warning] = in_force(config(KVSTORE_SHARDS=shards), identity)
+    assert (held.shards, held.has_auto_shards) == (2, False)
+    assert warning == (
+        f"cluster.yaml: shards: {shards} (set by KVSTORE_SHARDS) has no effect: the cluster was founded "
+        "with 2; `kvctl cluster set --shards` changes it"
+    )
+
+
+def test_a_cluster_founded_with_auto_keeps_it_and_its_first_number_of_shards() -> None:
+    auto = config("shards: 2", "shards: auto")
+    saved = replace(IDENTITY, founded=as_text(agreed_facts(auto)))
+    unsaved = replace(IDENTITY, founded={}, accepted=replace(PROPOSAL, config_hash=config_hash(auto)))
+    assert in_force(auto, saved) == in_force(auto, unsaved) == (replace(auto, shards=2), [])
+    held, [warning] = in_force(config(), saved)
+    assert held.has_auto_shards
+    assert "shards: 2 has no effect: the cluster was founded with auto" in warning
 
 
 @pytest.mark.parametrize(
