@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -29,7 +30,8 @@ class Principal(msgspec.Struct, frozen=True):
     empty."""
 
 
-class GatewayCall(msgspec.Struct, eq=False):
+@dataclass(slots=True, eq=False)  # not a Struct, whose attributes are slower to assign
+class GatewayCall:
     """One request to the gateway. Each step reads the fields that earlier steps set, and fills in its own."""
 
     request: Request

@@ -22,7 +22,7 @@ from typing import Any, Final
 LIFETIME_S: Final = 60
 LEEWAY_S: Final = 5
 """Allowed difference between the clocks of the gateway and the service."""
-_as_json = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
+as_json = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
 
 
 class NoPassport(ValueError):
@@ -49,7 +49,17 @@ def sign(claims: Mapping[str, Any], keys: Mapping[str, bytes], now_s: float) -> 
     key_id, secret = next(iter(keys.items()))
     issued_s = int(now_s)
     complete = {**claims, "iat": issued_s, "exp": issued_s + LIFETIME_S, "kid": key_id}
-    content = _encoded(_as_json(complete).encode())
+    content = _encoded(as_json(complete).encode())
+    return f"{content}.{_signature(content, secret)}"
+
+
+def sign_request(claims: str, request_id: str, keys: Mapping[str, bytes], now_s: float) -> str:
+    """Like `sign` with the further claim `req`, but faster. `claims` is a JSON object that is not empty."""
+    key_id, secret = next(iter(keys.items()))
+    times = f'"iat":{int(now_s)},"exp":{int(now_s) + LIFETIME_S}'
+    content = _encoded(
+        f'{claims[:-1]},"req":{as_json(request_id)},{times},"kid":{as_json(key_id)}}}'.encode()
+    )
     return f"{content}.{_signature(content, secret)}"
 
 

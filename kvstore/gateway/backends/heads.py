@@ -7,7 +7,9 @@ lines and control characters, some of which aiohttp's parser accepts.
 from __future__ import annotations
 
 import re
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from kvstore.errors import InvalidArgument
 
@@ -32,7 +34,7 @@ _KINDS: Final[dict[bytes, bytes]] = {}
 _KINDS_MAX: Final = 1000
 
 
-class AnswerHead(NamedTuple):
+class AnswerHead(msgspec.Struct, frozen=True, gc=False):
     code: int
     end: int
     """The offset just after the head, in the parsed bytes."""

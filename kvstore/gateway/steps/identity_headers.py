@@ -6,7 +6,7 @@ import json
 from base64 import b64encode
 from collections.abc import Callable, Mapping
 from functools import lru_cache
-from typing import Any, Final
+from typing import Final
 from urllib.parse import quote
 
 from multidict import istr
@@ -53,21 +53,19 @@ class IdentityHeaders:
         )
         call.fields = f"{passed}{call.fields}X-Proxy-State: {state}\r\n"
         if self._keys:
-            call.fields += f"X-Passport: {passport.sign(_claims(call), self._keys, self._wall_s())}\r\n"
+            signed = passport.sign_request(_claims(call.principal), call.id, self._keys, self._wall_s())
+            call.fields += f"X-Passport: {signed}\r\n"
 
 
-def _claims(call: GatewayCall) -> dict[str, Any]:
-    principal = call.principal
+@lru_cache(4096)
+def _claims(principal: Principal | None) -> str:
+    """The claims that all passports of a caller have in common, as JSON."""
     if principal is None:
-        return {"sub": "", "auth": "none", "req": call.id}
-    claims = {"sub": principal.subject, "auth": principal.kind, "req": call.id}
-    if principal.claims:
-        claims |= json.loads(principal.claims)
+        return passport.as_json({"sub": "", "auth": "none"})
+    claims = {"sub": principal.subject, "auth": principal.kind, **json.loads(principal.claims or "{}")}
     optional = ("scope", principal.scope), ("tier", principal.tier), ("country", principal.country)
-    for name, value in (*optional, ("iss", principal.issuer)):
-        if value:
-            claims[name] = value
-    return claims
+    claims |= {name: value for name, value in (*optional, ("iss", principal.issuer)) if value}
+    return passport.as_json(claims)
 
 
 @lru_cache(4096)

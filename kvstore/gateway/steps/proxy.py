@@ -8,6 +8,8 @@ from email.utils import formatdate
 from functools import lru_cache
 from typing import Final
 
+from msgspec.structs import replace
+
 from kvstore.errors import InvalidArgument, KvError
 from kvstore.gateway import headers
 from kvstore.gateway.backends.backend import Backend
@@ -72,14 +74,13 @@ class Proxy:
 class _Relay:
     """Relays one call, with retries. `done` resolves once a response has been forwarded."""
 
-    _tunnel: Tunnel | None = None
-
     def __init__(self, call: GatewayCall, proxy: Proxy) -> None:
         self._call = call
         self._proxy = proxy
         self._tried: tuple[Target, ...] = ()
         self._connection: BackendConnection | None = None
         self._stream: BodyStream | None = None
+        self._tunnel: Tunnel | None = None
         self._is_chunked = False
         self._head: AnswerHead | None = None
         self._is_reported = False
@@ -294,12 +295,12 @@ class _Relay:
         rewriting = self._proxy.rewriting
         if rewriting is None:
             return head
-        return head._replace(lines=rewriting.response_lines(head.lines, self._call, self._target))
+        return replace(head, lines=rewriting.response_lines(head.lines, self._call, self._target))
 
     def on_answer(self, head: AnswerHead, piece: bytes, is_last: bool) -> None:
         call, proxy = self._call, self._proxy
         if b"//" in head.lines:
-            head = head._replace(lines=proxy.backend.links.made_relative(head.lines, call.scheme))
+            head = replace(head, lines=proxy.backend.links.made_relative(head.lines, call.scheme))
         if proxy.rewriting is not None:
             head = self._rewritten(head)
         self._head = head
