@@ -311,7 +311,8 @@ class _Execution(Generic[T]):
         if self.call.on_identity is not None:
             self.call.on_identity(self.ticket)
         if self.call.uses_leader_epoch:
-            self.since = self.leader_epoch if self.shard is None else self.routes.leader_epoch_of(self.shard)
+            known = 0 if self.shard is None else self.routes.leader_epoch_of(self.shard)
+            self.since = self.leader_epoch or known
         elif self.shard is not None:
             self.since = self.routes.clock_of(self.shard, self.now)
         if self.since is not None and self.call.other_keys:
@@ -468,7 +469,8 @@ class _Execution(Generic[T]):
         raise _Again(0.0)
 
     def on_wrong_route(self, error: WrongRoute) -> None:
-        """Adopt the route from a 421 response. The next attempt may go to the same node."""
+        """Adopt the route from a 421 response. The next attempt may go to the same node. A response without a
+        route means that shards have been split."""
         self.wrong_route_count += 1
         shard, leader, address = (error.fields.get(name, "") for name in ("shard", "leader", "address"))
         try:
@@ -479,6 +481,8 @@ class _Execution(Generic[T]):
     def learn_from(self, headers: Mapping[str, str]) -> None:
         shard, clock = headers.get("kv-shard", ""), headers.get("kv-clock", "")
         self.has_new_clock = shard.isascii() and shard.isdigit() and clock.isascii() and clock.isdigit()
+        if self.has_new_clock and self.shard is not None and not self.routes.has_shard(int(shard)):
+            self.routes.invalidate()
         if self.has_new_clock and self.call.uses_leader_epoch:
             self.leader_epoch = int(clock)
             self.routes.learn_leader_epoch(int(shard), self.leader_epoch)

@@ -93,6 +93,7 @@ class Routes:
         self._nodes: dict[str, str] = {}
         self._shards: list[Shard] = []
         self._starts: list[int] = []
+        self._ids: set[int] = set()
         self._leaders: dict[int, str] = {}
         self._clocks: dict[int, tuple[int, float]] = {}
         self._leader_epochs: dict[int, int] = {}
@@ -126,6 +127,9 @@ class Routes:
         if not self._starts:
             return None
         return self._shards[bisect_right(self._starts, self._token_of(key)) - 1].id
+
+    def has_shard(self, shard: int) -> bool:
+        return shard in self._ids
 
     @cached_property
     def _token_of(self) -> Callable[[bytes], int]:
@@ -171,8 +175,9 @@ class Routes:
     # Updates.
 
     def invalidate(self) -> None:
-        """Have the routes fetched again before the next attempt."""
-        self._is_stale = True
+        """Have the routes fetched again. Until then requests carry no epoch, so that nodes serve them instead
+        of refusing them."""
+        self.epoch, self._is_stale = None, True
 
     def note_failure(self, address: str, now: float) -> None:
         """Record that a node did not answer. It is tried last for a while, longer after each failure."""
@@ -222,6 +227,7 @@ class Routes:
         if not shards or shards[0].start != 0:
             raise Garbled("routes: no shard owns the first token")
         self._shards, self._starts = shards, [shard.start for shard in shards]
+        self._ids = {shard.id for shard in shards}
         self._nodes = nodes
         self._leaders = {shard.id: shard.leader for shard in shards if shard.leader is not None}
         self._addresses = tuple(dict.fromkeys([*nodes.values(), *self._seeds]))

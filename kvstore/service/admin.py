@@ -12,6 +12,7 @@ from kvstore.access.caller import joiner_name
 from kvstore.access.grants import ADMIN
 from kvstore.errors import NotFound
 from kvstore.node.meta.audit import audit
+from kvstore.placement import ShardMap
 from kvstore.service.backend import Backend
 from kvstore.service.cluster_control import ClusterControl
 from kvstore.service.cluster_state import (
@@ -92,20 +93,30 @@ class Admin:
         for row in await self._view.shard_rows():
             if row.id == shard:
                 return row
+        self._check_living(shard)
         raise NotFound(f"this node has no information about shard {shard}")
 
     async def transfer(self, context: Context, shard: ShardId, to: NodeId) -> Transferred:
         authorize_shard(self._backend, context, shard)
+        self._check_living(shard)
         await self._control.transfer(shard, to, context.deadline)
         return Transferred(shard, to, self._view.leader_of(shard))
 
     async def move(self, context: Context, shard: ShardId, source: NodeId, target: NodeId) -> MoveRow:
         authorize_shard(self._backend, context, shard)
+        self._check_living(shard)
         return await self._control.move(shard, source, target, context.deadline)
 
     async def rebuild(self, context: Context, shard: ShardId, node: NodeId) -> RebuildRow:
         authorize_shard(self._backend, context, shard)
+        self._check_living(shard)
         return await self._control.rebuild(shard, node, context.deadline)
+
+    def _check_living(self, shard: ShardId) -> None:
+        shard_map = self._backend.router.shard_map
+        if shard_map.is_sealed(shard):
+            low, high = shard_map.children_of(shard)
+            raise NotFound(f"shard {shard} was split into {low} and {high}; {_living(shard_map)}")
 
 
 def authorize_shard(backend: Backend, context: Context, shard: ShardId) -> None:
@@ -116,9 +127,14 @@ def authorize_shard(backend: Backend, context: Context, shard: ShardId) -> None:
 
 
 def check_shard(backend: Backend, shard: ShardId) -> None:
-    shards = backend.router.shards()
-    if shard != META_SHARD and shard not in shards:
-        raise NotFound(f"there is no shard '{shard}'; shards are 0 to {len(shards) - 1}")
+    """Raise NotFound unless the shard is living or sealed."""
+    shard_map = backend.router.shard_map
+    if shard != META_SHARD and not 0 <= shard < shard_map.sealed + shard_map.count:
+        raise NotFound(f"there is no shard '{shard}'; {_living(shard_map)}")
+
+
+def _living(shard_map: ShardMap) -> str:
+    return f"shards are {min(shard_map.shards)} to {max(shard_map.shards)}"
 
 
 def audit_change(context: Context, event: str, **facts: Any) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import msgspec
@@ -24,6 +24,7 @@ from kvstore.service.answer_budget import AnswerBudget
 from kvstore.service.context import Context, Done
 from kvstore.service.guard import Guard
 from kvstore.service.node_view import NodeView
+from kvstore.service.route_epoch import predates
 from kvstore.store import commands
 from kvstore.store.kv.ops import lease_of
 from kvstore.store.results import REFUSED, CommandResult, require_ok
@@ -79,6 +80,8 @@ class Backend:
         epoch, wants_redirect = context.epoch, context.wants_redirect
         if epoch is None and not wants_redirect:
             return
+        if self.router.shard_map.sealed:
+            self.check_routes(context, (shard,))
         view = self.view
         leader = view.leader_of(shard)
         if leader is None or leader == view.me:
@@ -89,6 +92,15 @@ class Backend:
         if epoch is not None and epoch != current:
             detail = f"shard {shard} is led by {leader}, and the routes are at epoch {current}"
             raise WrongRoute(detail, shard=shard, leader=leader, address=address, epoch=current)
+
+    def check_routes(self, context: Context, shards: Iterable[ShardId]) -> None:
+        """Refuse a caller whose routing table lacks one of `shards`, even if this node leads it. The error
+        names no leader, because clients fetch a new table only then.
+
+        Raises: WrongRoute."""
+        epoch, shard_map = context.epoch, self.router.shard_map
+        if epoch is not None and any(predates(epoch, shard, shard_map) for shard in shards):
+            raise WrongRoute("shards have been split: fetch /v1/routes again", epoch=self.view.epoch())
 
     async def record_body_hash(self, identity: commands.RequestIdentity, deadline: float) -> None:
         """Detect that an idempotency key is reused with another body.

@@ -110,6 +110,7 @@ class RouteRow(msgspec.Struct, frozen=True):
     start: str
     end: str
     leader: NodeId | None
+    """Where to send requests. For a shard that a split has made, this is a guess while no leader is known."""
     replicas: list[NodeId]
     clock_ms: int | None = None
 

@@ -128,6 +128,7 @@ class Monitoring:
         context.caller.read(key)
         shard = context.shard = self._backend.router.shard_of(key)
         routes = self._view.routes()
-        row = next(row for row in routes.shards if row.id == shard)
+        hint = next(row for row in routes.shards if row.id == shard)
+        row = msgspec.structs.replace(hint, leader=self._view.leader_of(shard))
         addresses = {node.id: node.client for node in routes.nodes}
         return KeyLocation(hash_tag(key), token_of(key), row, routes.epoch, addresses)

@@ -14,6 +14,7 @@ from kvstore.node.meta.cluster_map import (
 from kvstore.node.moves.progress import Move, moves_of
 from kvstore.node.node import Node
 from kvstore.node.replication.status import newest_leaders
+from kvstore.runtime.promises import sleep
 from kvstore.runtime.protocols import Transport
 from kvstore.service.cluster_state import (
     ClusterRow,
@@ -26,11 +27,13 @@ from kvstore.service.cluster_state import (
     ShardRow,
     Trouble,
 )
+from kvstore.service.route_epoch import epoch_of
 from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, node_of
 from kvstore.wire.peer import LedShard, SnapshotFetch, StatusReply
 
 DOWN: Final = "down"
 """The state that is shown for a member that does not answer."""
+BIRTH_POLL_S: Final = 0.05
 
 
 class NodeView:
@@ -45,9 +48,10 @@ class NodeView:
     # ---- routes ----------------------------------------------------------------------------------
 
     def epoch(self) -> int:
-        """The version of the routing table. It grows with every election that this node learns of, and with
-        every change in the meta shard, such as a new node or a new desired placement."""
-        return self._map.revision + sum(replica.core.term for replica in self._host.replicas.values())
+        """The version of the routing table. It grows with every split and election that this node learns of,
+        and with every change in the meta shard, such as a new node or a new desired placement."""
+        terms = sum(replica.core.term for replica in self._host.replicas.values())
+        return epoch_of(self._node.shard_map, self._map.revision + terms)
 
     def feature_level(self) -> int:
         return self._node.features.level
@@ -75,7 +79,7 @@ class NodeView:
             start, end = self._node.shard_map.range_of(shard)
             replica = self._host.replicas.get(shard)
             clock_ms = None if replica is None else replica.known_clock_ms
-            rows.append(RouteRow(shard, start, end, self.leader_of(shard), self.nodes_of(shard), clock_ms))
+            rows.append(RouteRow(shard, start, end, self._route_of(shard), self.nodes_of(shard), clock_ms))
         nodes = [
             RouteNode(
                 node,
@@ -85,6 +89,14 @@ class NodeView:
             for node in self._map.running()
         ]
         return Routes(self.epoch(), rows, nodes)
+
+    def _route_of(self, shard: ShardId) -> NodeId | None:
+        """The leader. Clients fetch routes right after a split, before the new shards have leaders, and keep
+        them for a minute. Without a node to ask they would send no epoch, and not learn of the next split."""
+        leader = self.leader_of(shard)
+        if leader is None and self._node.shard_map.parent_of(shard) is not None:
+            return next(filter(self.is_up, self.nodes_of(shard)), None)
+        return leader
 
     # ---- nodes and shards ------------------------------------------------------------------------
 
@@ -100,8 +112,23 @@ class NodeView:
             and self._host.runtime.now() - heard_at < silence_s
         )
 
+    async def _statuses(self) -> dict[NodeId, StatusReply]:
+        """Ask all nodes. If a shard has just been split, wait for the first election of its children as
+        requests do, so that a split does not look like an outage."""
+        runtime = self._host.runtime
+        deadline = runtime.now() + self._config.timeouts.election_ms_min / 1000
+        while True:
+            statuses = await self._node.status.ask_all()
+            led, shard_map = newest_leaders(statuses), self._node.shard_map
+            is_electing = any(
+                each not in led and shard_map.parent_of(each) in led for each in shard_map.shards
+            )
+            if not is_electing or runtime.now() >= deadline:
+                return statuses
+            await sleep(runtime, BIRTH_POLL_S)
+
     async def nodes(self) -> list[NodeRow]:
-        statuses = await self._node.status.ask_all()
+        statuses = await self._statuses()
         led = newest_leaders(statuses).values()
         return [self._node_row(node, statuses, led) for node in self._map.present()]
 
@@ -125,11 +152,13 @@ class NodeView:
             _troubles_of(node, statuses),
             DOWN if record.state == MEMBER and not is_up else record.state,
             replica_count(node, led),
-            sum(node_of(shard.leader) == node for shard in led),
+            sum(
+                node_of(each.leader) == node for each in led if not self._node.shard_map.is_sealed(each.shard)
+            ),
         )
 
     async def cluster(self) -> ClusterRow:
-        statuses = await self._node.status.ask_all()
+        statuses = await self._statuses()
         led = newest_leaders(statuses)
         leaderless = [shard for shard in self._node.shard_map.shards if shard not in led]
         names = self._map.running()
@@ -148,7 +177,7 @@ class NodeView:
             node_of(meta.leader) if meta else None,
             health,
             leaderless,
-            self._config.shards,
+            self._node.shard_map.count,
             len(names),
             down,
             self._map.settings.replication,
@@ -165,7 +194,7 @@ class NodeView:
 
     async def shard_rows(self) -> list[ShardRow]:
         """All shards, with the meta shard last."""
-        statuses = await self._node.status.ask_all()
+        statuses = await self._statuses()
         led = newest_leaders(statuses)
         shards = (*self._node.shard_map.shards, META_SHARD)
         return [self._shard_row(shard, led.get(shard), statuses) for shard in shards]
@@ -177,13 +206,13 @@ class NodeView:
         if led is None:
             followers = [ReplicaRow(node, "follower") for node in self.nodes_of(shard)]
             return ShardRow(shard, start, end, self.leader_of(shard), 0, followers)
-        matches = dict(led.matches)
+        matches, parent = dict(led.matches), self._node.shard_map.parent_of(shard)
         rows = []
         for replica in (*led.voters, *led.learners):
             role = "follower"
             if replica == led.leader:
                 role = "leader"
-            elif _is_quarantined(shard, replica, led, statuses.get(node_of(replica))):
+            elif _is_quarantined(parent, replica, led, statuses.get(node_of(replica))):
                 role = "quarantined"
             elif replica in led.learners:
                 role = "learner"
@@ -209,7 +238,7 @@ class NodeView:
         return {
             "node": self.me,
             "engine": self._config.storage.engine,
-            "shards": self._config.shards,
+            "shards": self._node.shard_map.count,
             "replication": self._map.settings.replication,
         }
 
@@ -223,12 +252,17 @@ def _troubles_of(node: NodeId, statuses: dict[NodeId, StatusReply]) -> list[Trou
     return [] if status is None else [Trouble(node, name, detail) for name, detail in status.troubles]
 
 
-def _is_quarantined(shard: ShardId, replica: ReplicaId, led: LedShard, status: StatusReply | None) -> bool:
-    """Whether the replica's node reports it as damaged, or lacks it although it is a voter."""
+def _is_quarantined(
+    parent: ShardId | None, replica: ReplicaId, led: LedShard, status: StatusReply | None
+) -> bool:
+    """Whether the replica's node reports it as damaged, or lacks it although it is a voter. A node that has
+    the shard's parent instead is still about to split it."""
     if status is None:
         return False
-    is_missing = status.hosted is not None and (shard, replica) not in status.hosted
-    return (shard, replica) in status.damaged or (is_missing and replica in led.voters)
+    is_missing = status.hosted is not None and {(led.shard, replica), (parent, replica)}.isdisjoint(
+        status.hosted
+    )
+    return (led.shard, replica) in status.damaged or (is_missing and replica in led.voters)
 
 
 def _fetched(shard: ShardId, status: StatusReply | None) -> SnapshotFetch | None:

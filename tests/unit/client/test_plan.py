@@ -139,6 +139,20 @@ def test_a_wrong_route_without_a_leader_fetches_the_routes_anew() -> None:
     assert script.send.request.target == "/v1/routes"
 
 
+def test_after_a_split_requests_carry_no_epoch_until_routes_may_be_fetched() -> None:
+    script = put(known_core())
+    script.problem(421, "wrong-route", after_s=0.01)
+    assert (script.send.request.method, "KV-Epoch" in script.header) == ("PUT", False)
+
+
+def test_an_answer_of_an_unknown_shard_fetches_the_routes_anew() -> None:
+    core = known_core()
+    put(core).reply(200, WRITTEN, kv_shard="3", kv_clock="5")
+    assert not core.routes.is_fetch_due(1.0)
+    put(core).reply(200, WRITTEN, kv_shard="4", kv_clock="5")
+    assert core.routes.is_fetch_due(1.0)
+
+
 def test_stale_reads_are_spread_over_all_replicas() -> None:
     core = known_core()
     asked = set()
