@@ -205,10 +205,12 @@ class NotReady(Unavailable):
 
 
 class ShardSealed(NotApplied):
-    """The shard has split, and the node must send the call to its children. Field `sealed`: the number of
-    sealed shards. Callers of the API never get this error."""
+    """The shard has split, and the node must send the call to its children. Callers of the API never get this
+    error."""
 
     code, http_status, title, retryable = "shard-sealed", 503, "Shard has split", True
+    is_doubtful = False
+    """Only the last copy of the call was refused: an earlier one may have been applied before the split."""
 
 
 class ReadTimeout(NotApplied):

@@ -5,8 +5,8 @@ The two mappings are independent. Key to shard (`hashing`) changes only when a s
 its replicas really are. All functions are pure and give the same answer on every node.
 """
 
-from kvstore.placement.hashing import ShardMap, hash_tag, token_of
+from kvstore.placement.hashing import SHARDS_MAX, ShardMap, hash_tag, token_of
 from kvstore.placement.planner import Placement, plan_placement
 from kvstore.placement.ring import Member, Ring
 
-__all__ = ["Member", "Placement", "Ring", "ShardMap", "hash_tag", "plan_placement", "token_of"]
+__all__ = ["SHARDS_MAX", "Member", "Placement", "Ring", "ShardMap", "hash_tag", "plan_placement", "token_of"]

@@ -110,7 +110,7 @@ class Backend:
         idempotency key itself, which every retry reaches.
 
         Raises: IdempotencyMismatch, or the error of the write."""
-        carrier = msgspec.structs.replace(identity, first_index=_BODY_HASH_INDEX)
+        carrier = msgspec.structs.replace(identity, indexes=_BODY_HASH_INDEX)
         # This op deletes nothing: the range holds only the empty key, which cannot exist.
         command = commands.encode(carrier, (commands.delete_range(b"", b"\x00"),))
         answer = await self.router.write(self.router.shard_of(identity.session), command, True, deadline)

@@ -229,7 +229,7 @@ class _Run:
         """Send the first `count` ops of the part."""
         identity = self.identity
         if identity is not None and part.first_index:
-            identity = msgspec.structs.replace(identity, first_index=part.first_index)
+            identity = msgspec.structs.replace(identity, indexes=part.first_index)
         done = partial(self.on_written, part, count)
         self.backend.write_then(part.shard, part.members[:count], identity, self.deadline, done)
 

@@ -89,7 +89,7 @@ class BulkPuts:
         """
         identity = self._identity
         if identity is not None and first:
-            identity = msgspec.structs.replace(identity, first_index=first)
+            identity = msgspec.structs.replace(identity, indexes=first)
         command = commands.encode(identity, self._parts[shard][1][first : first + count])
         done = partial(self._on_written, shard, first, count)
         self._router.write_then(shard, command, identity is not None, self._deadline, done)

@@ -94,7 +94,7 @@ class Ranges:
         deleted, replayed = 0, True
         for number in range(_DELETE_PASSES_MAX):
             if identity is not None:
-                identity = msgspec.structs.replace(identity, first_index=number * len(ops))
+                identity = msgspec.structs.replace(identity, indexes=number * len(ops))
             command = commands.encode(identity, ops)
             try:
                 answer = await self._backend.router.write(shard, command, identity is not None, deadline)

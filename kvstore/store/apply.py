@@ -39,9 +39,10 @@ def apply_once(batch: WriteBatch, command: list[Any]) -> CommandResult:
         sessions.open(batch, session)
     batch.has_refused = False
     results = apply_ops(batch, ops)
-    runs = [[identity.first_index, results]]
-    if batch.has_refused:
-        runs = runs_of(_final(dict(enumerate(results, identity.first_index))))
+    runs = [[identity.indexes, results]]
+    if batch.has_refused or type(identity.indexes) is list:
+        by_index = dict(zip(identity.indexes_of(len(ops)), results, strict=True))
+        runs = runs_of(_final(by_index) if batch.has_refused else by_index)
     if runs:
         sessions.keep(batch, session, identity.sequence, identity.body_hash, runs)
     sessions.settle(batch, session, identity.acked_below, identity.sequence)
@@ -53,7 +54,7 @@ def _resume(
 ) -> CommandResult:
     """Handles a retry of a request that was applied in part or completely."""
     sessions, intents = batch.sessions, batch.intents
-    indexes = range(identity.first_index, identity.first_index + len(ops))
+    indexes = identity.indexes_of(len(ops))
     missing = {index: op for index, op in zip(indexes, ops, strict=True) if index not in earlier.results}
     fresh: dict[int, Result] = {}
     if earlier.is_stale:

@@ -167,7 +167,7 @@ def check(command: bytes) -> list[Packed]:
     if not isinstance(parts, list) or not parts:
         raise InvalidArgument("command is not a list with an identity")
     if parts[0] is not None:
-        check_identity(parts[0])
+        check_identity(parts[0], len(parts) - 1)
     elif len(parts) == 1:
         raise InvalidArgument("command has neither identity nor ops")
     for op in parts[1:]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from itertools import pairwise
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -20,8 +22,9 @@ class RequestIdentity(msgspec.Struct, frozen=True, array_like=True):
 
     session: Annotated[bytes, Meta(min_length=1, max_length=SESSION_BYTES_MAX)]
     sequence: Count
-    first_index: Count = 0
-    """The index of the command's first op among the request's ops for this shard."""
+    indexes: Count | list[Count] = 0
+    """The indexes of the command's ops among the request's ops for their founding shard: only the first
+    if they are consecutive. Only the children of a split shard are sent a list (feature level 2)."""
     acked_below: Count = 0
     """The client has the results of all lower sequences, so the shard may delete them."""
     since_ms: Count | None = None
@@ -32,6 +35,16 @@ class RequestIdentity(msgspec.Struct, frozen=True, array_like=True):
     principal: Annotated[bytes, Meta(max_length=PRINCIPAL_BYTES_MAX)] = b""
     """The user, or the client's address if there is no user. The stored results count against its share of
     the session storage."""
+
+    def numbered(self, indexes: Sequence[int]) -> RequestIdentity:
+        """Returns the identity for a command whose ops have these indexes, which must ascend."""
+        first = indexes[0]
+        packed = first if indexes[-1] - first == len(indexes) - 1 else list(indexes)
+        return self if packed == self.indexes else msgspec.structs.replace(self, indexes=packed)
+
+    def indexes_of(self, op_count: int) -> Sequence[int]:
+        indexes = self.indexes
+        return range(indexes, indexes + op_count) if isinstance(indexes, int) else indexes
 
 
 class TxnIdentity(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -56,8 +69,10 @@ class TxnIdentity(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
         )
 
 
-def check_identity(parts: Any) -> None:
+def check_identity(parts: Any, op_count: int) -> None:
     try:
-        msgspec.convert(parts, RequestIdentity, builtin_types=(bytes,))
+        indexes = msgspec.convert(parts, RequestIdentity, builtin_types=(bytes,)).indexes
     except msgspec.ValidationError as error:
         raise InvalidArgument(f"identity: {error}") from None
+    if isinstance(indexes, list) and (len(indexes) != op_count or any(a >= b for a, b in pairwise(indexes))):
+        raise InvalidArgument(f"identity: expected {op_count} ascending indexes, one for each op")

@@ -83,6 +83,11 @@ class CommandResult(msgspec.Struct, frozen=True, array_like=True):
     """All ops had been applied by an earlier try, and nothing was executed this time."""
     results: list[Result]
 
+    @property
+    def is_sealed(self) -> bool:
+        """Whether the shard has split, and refused the whole command."""
+        return bool(self.results) and self.results[0][0] == SEALED
+
 
 def is_txn_result(result: Result) -> bool:
     """False if `result` is the success of an op other than a transaction. That happens when a client reuses a

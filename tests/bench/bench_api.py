@@ -34,6 +34,7 @@ class NullRouter:
     def __init__(self, shard_count: int) -> None:
         self.shard_map = ShardMap(shard_count)
         self.shard_of = self.shard_map.shard_of
+        self.on_split: list[Any] = []
         self._one = CommandResult(False, [[0, 7, 1, True, None]])
         self._many: dict[bytes, Any] = {}
 
@@ -45,7 +46,14 @@ class NullRouter:
         return self.shard_map.shards
 
     def write_then(
-        self, shard: ShardId, command: bytes, identified: bool, deadline: float, done: Done
+        self,
+        shard: ShardId,
+        command: bytes,
+        identified: bool,
+        deadline: float,
+        done: Done,
+        *_: Any,
+        **__: Any,
     ) -> None:
         if len(command) < 200:
             done(Answer(shard, self._one, 5), None)

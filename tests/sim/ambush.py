@@ -103,10 +103,10 @@ class Ambush:
                 for message in messages:
                     self._look(replica.shard, message)
 
-        def written(shard: ShardId, command: bytes, *more: Any) -> Any:
+        def written(shard: ShardId, command: bytes, *more: Any, **flags: Any) -> Any:
             if self.trap is not None and self.trap.moment in TXN_MOMENTS:
                 self._look_at_command(process.name, shard, command)
-            return write(shard, command, *more)
+            return write(shard, command, *more, **flags)
 
         def sent(node: NodeId, message: Any) -> None:
             send_control(node, message)

@@ -51,6 +51,8 @@ from kvstore.store.engine.memory import MemoryEngines
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.machine import Machine
 from kvstore.store.ops import OPS
+from kvstore.store.splits.copier import Copier
+from kvstore.store.splits.ops import Seal
 from kvstore.store.txn import ops as txn_commands
 from kvstore.types import META_SHARD, LogIndex, NodeId, ReplicaId, ShardId, Term
 from kvstore.wire.admin_bodies import NewNode, Recover
@@ -73,7 +75,10 @@ class InstantRouter:
 
     def __init__(self, shard_count: int, limits: StoreLimits | None = None) -> None:
         self.shard_map = ShardMap(shard_count)
-        self.shard_of = self.shard_map.shard_of
+        self.on_split: list[Callable[[], None]] = []
+        self.splits_unanswered = 0
+        """If set, the next repeatable write is applied and its answer is lost. The shards then split until
+        there are this many, and the write is resent."""
         self.clock_ms = 1_000
         self.knows_clocks = True
         self.machines: dict[ShardId, Machine] = {}
@@ -86,12 +91,15 @@ class InstantRouter:
         """Waiting reads, in order of arrival; `end_waits` answers them."""
         self.terms = dict.fromkeys(self.shard_map.shards, Term(1))
         """For each shard, the term in which this node leads it."""
-        engines = MemoryEngines(SimFiles())
+        engines = self._engines = MemoryEngines(SimFiles())
         for shard in (*self.shard_map.shards, META_SHARD):
             machine = self.machines[shard] = Machine(engines.open(f"shard-{shard}"))
             machine.bootstrap(Configuration((ReplicaId("n1/1"),)))
             if limits is not None:
                 self._apply(shard, commands.encode(None, [commands.set_limits(limits)]))
+
+    def shard_of(self, key: bytes) -> ShardId:
+        return self.shard_map.shard_of(key)
 
     def shards(self) -> Sequence[ShardId]:
         return self.shard_map.shards
@@ -111,73 +119,134 @@ class InstantRouter:
     def on_unlogged(self, kind: type, handler: Any) -> None:
         """Does nothing: no other node forwards calls to this router."""
 
+    def local(self, shard: ShardId) -> None:
+        """There is no local replica, so feeds read through the router."""
+
+    # ---- splits ----------------------------------------------------------------------------------
+
+    def split(self, count: int, *, is_known: bool = True) -> None:
+        """Split shards until there are `count`. Without `is_known`, this node learns of each seal only when a
+        call meets it."""
+        founding = self.shard_map.founding
+        for shard in map(ShardId, range(count - founding)):
+            parent = self.machines[shard]
+            if parent.seal is None:
+                self._apply(shard, commands.encode(None, [Seal(parent.configuration.voters)]))
+                assert parent.seal is not None, f"shard {shard} refuses the seal"
+                children = self.shard_map.children_of(shard)
+                engines = [self._engines.open(f"shard-{child}") for child in children]
+                copier = Copier(parent, self.shard_map, shard, *engines)
+                while not copier.is_whole:
+                    copier.step()
+                copier.finish()
+                for child, engine in zip(children, engines, strict=True):
+                    self.machines[child], self.terms[child] = Machine(engine), Term(self.terms[shard] + 1)
+        if is_known:
+            self.learn_sealed(count - founding)
+        for call in list(self.waiting):
+            if call in self.waiting:
+                self._serve_wait(call)
+
+    def learn_sealed(self, sealed: int) -> None:
+        if sealed > self.shard_map.sealed:
+            self.shard_map = ShardMap(self.shard_map.founding, sealed)
+            for callback in list(self.on_split):
+                callback()
+
+    def _reaches_shard(self, call: Call) -> bool:
+        """Follow the call's key past all seals. False if the call has failed instead."""
+        while not call.is_direct and self.machines[call.shard].seal is not None:
+            self.learn_sealed(call.shard + 1)
+            if not call.follow_split(self.shard_map):
+                return False
+        return True
+
+    # ---- calls -----------------------------------------------------------------------------------
+
     def dispatch(self, call: Call) -> None:
         """Supports only calls that have a shortcut."""
         shortcut = call.shortcut
         assert shortcut is not None
+        if call.is_doubtful:
+            call.payload = shortcut.for_resend(call.payload)
         if not call.is_unlogged:
             self._try_shortcut(call, shortcut)
             return
         self.calls.append(("memory", call.shard, call.payload))
         self.deadlines.append(call.deadline)
-        replica: Any = SimpleNamespace(shard=call.shard, led_term=self.terms[call.shard], me="n1/1")
 
         def answer() -> ReadAnswer:
+            replica: Any = SimpleNamespace(shard=call.shard, led_term=self.terms[call.shard], me="n1/1")
             value = shortcut.answer(replica, call.payload, self.clock_ms)
             # Encode and decode the value, as a peer link would.
             value = msgspec.msgpack.decode(msgspec.msgpack.encode(value))
             return ReadAnswer(call.shard, value, self.clock_ms)
 
-        def done(answer: Any, error: BaseException | None) -> None:
-            if error is None:
-                call.finish(answer)
-            else:
-                call.fail(error)
-
-        self._run(call.shard, answer, done)
+        self._run(call, answer)
 
     def write_then(
-        self, shard: ShardId, command: bytes, identified: bool, deadline: float, done: Done
+        self,
+        shard: ShardId,
+        command: bytes,
+        identified: bool,
+        deadline: float,
+        done: Done,
+        key: Any = None,
+        **flags: bool,
     ) -> None:
+        self._write(Call(shard, command, deadline, done, key, identified=identified, **flags))
+
+    def _write(self, call: Call) -> None:
+        command = call.payload
         try:
             commands.check(command)
         except KvError as error:
             # Fail the test instead of answering: a real leader validates only commands from other nodes.
             raise AssertionError(f"the API has let a malformed command through: {error}") from error
         identity, ops = commands.decode(command)
-        assert identified == (identity is not None or all(map(_is_repeatable, ops)))
-        self.calls.append(("write", shard, commands.decode(command)))
-        self.deadlines.append(deadline)
-        self._run(shard, lambda: self._apply(shard, command), done)
+        assert call.identified == (identity is not None or all(map(_is_repeatable, ops)))
+        if identity is not None and call.shard < self.shard_map.founding:
+            assert isinstance(identity.indexes, int), (
+                "a founding shard may be on a node of an earlier release"
+            )
+        self.calls.append(("write", call.shard, commands.decode(command)))
+        self.deadlines.append(call.deadline)
+        self._run(call, lambda: self._apply(call.shard, command))
 
     def _try_shortcut(self, call: Call, shortcut: Shortcut) -> None:
-        shard, done = call.shard, call.done
-        assert done is not None
-        replica: Any = SimpleNamespace(machine=self.machines[shard])
+        replica: Any = SimpleNamespace(machine=self.machines[call.shard])
         result = shortcut.answer(replica, call.payload, self.clock_ms)
         if result is None:
-            self.write_then(shard, call.payload, call.identified, call.deadline, done)
+            self._write(call)
         else:
-            self._run(shard, lambda: Answer(shard, result, self.clock_ms), done)
+            self._run(call, lambda: Answer(call.shard, result, self.clock_ms))
 
     def _apply(self, shard: ShardId, command: bytes) -> Answer:
         machine = self.machines[shard]
         index = LogIndex(machine.applied + 1)
         entry = Entry(index, Term(1), NORMAL, commands.payload(self.clock_ms, [command]))
         result = machine.apply([entry])[0][0]
-        for call in [call for call in self.waiting if call.shard == shard]:
+        for call in [call for call in self.waiting if call.shard == shard and machine.seal is None]:
             # Answering an earlier call may have caused a write that already answered this call.
             if call in self.waiting:
                 self._serve_wait(call)
         return Answer(shard, result, machine.clock_ms)
 
     def wait_then(
-        self, shard: ShardId, query: Sequence[object], wait_until: float, deadline: float, done: Done
+        self,
+        shard: ShardId,
+        query: Sequence[object],
+        wait_until: float,
+        deadline: float,
+        done: Done,
+        key: bytes | None = None,
     ) -> Call | None:
         assert wait_until <= deadline
         self.calls.append(("wait", shard, query))
         self.deadlines.append(deadline)
-        call = Call(shard, list(query), deadline, done, consistency="linearizable", wait_until=wait_until)
+        call = Call(
+            shard, list(query), deadline, done, key, consistency="linearizable", wait_until=wait_until
+        )
         self.waiting.append(call)
         self._serve_wait(call)
         return call
@@ -186,10 +255,12 @@ class InstantRouter:
         if call in self.waiting:
             self.waiting.remove(call)
 
-    def local(self, shard: ShardId) -> None:
-        """There is no local replica, so feeds read through the router."""
-
     def _serve_wait(self, call: Call, *, is_over: bool = False) -> None:
+        if self.machines[call.shard].seal is not None:
+            self.waiting.remove(call)
+            if not self._reaches_shard(call):
+                return
+            self.waiting.append(call)
         try:
             if call.shard in self.fail:
                 raise self.fail[call.shard]
@@ -214,39 +285,56 @@ class InstantRouter:
         deadline: float,
         done: Done,
         max_staleness_s: float | None = None,
+        key: Any = None,
+        **flags: bool,
     ) -> None:
         self.calls.append((consistency, shard, query))
         self.deadlines.append(deadline)
         # Encode and decode as a peer link would, to check that the query and its answer are serializable.
-        packed = msgpack.packb(list(query))
-        travelled = msgpack.unpackb(packed)
-        self._run(shard, lambda: self._read(shard, travelled, consistency), done)
+        travelled = msgpack.unpackb(msgpack.packb(list(query)))
+        call = Call(shard, travelled, deadline, done, key, consistency=consistency, **flags)
+        self._run(call, lambda: self._read(call.shard, travelled, consistency))
 
     def _read(self, shard: ShardId, query: list[Any], consistency: str) -> ReadAnswer:
         value = msgpack.unpackb(msgpack.packb(self.machines[shard].query(query)), strict_map_key=False)
         staleness_s = self.staleness_s if consistency == "stale" else None
         return ReadAnswer(shard, value, int(self.machines[shard].clock_ms), staleness_s)
 
-    def _run(self, shard: ShardId, work: Callable[[], Any], done: Done) -> None:
+    def _run(self, call: Call, work: Callable[[], Any]) -> None:
         def go() -> None:
-            if shard in self.fail:
-                done(None, self.fail[shard])
+            if self.splits_unanswered and call.is_write and call.identified:
+                count, self.splits_unanswered = self.splits_unanswered, 0
+                work()
+                call.is_doubtful = True
+                self.split(count, is_known=False)
+            if not self._reaches_shard(call):
+                return
+            if call.shard in self.fail:
+                call.fail(self.fail[call.shard])
                 return
             try:
                 answer = work()
             except KvError as error:
-                done(None, error)
+                call.fail(error)
                 return
-            done(answer, None)
+            call.finish(answer)
 
         if self.held is None:
             go()
         else:
             self.held.append(go)
 
-    def write(self, shard: ShardId, command: bytes, identified: bool, deadline: float) -> Promise[Answer]:
+    def write(
+        self,
+        shard: ShardId,
+        command: bytes,
+        identified: bool,
+        deadline: float,
+        key: Any = None,
+        **flags: bool,
+    ) -> Promise[Answer]:
         promise: Promise[Answer] = Promise()
-        self.write_then(shard, command, identified, deadline, _settling(promise))
+        self.write_then(shard, command, identified, deadline, promise.settle, key, **flags)
         return promise
 
     def read(
@@ -256,20 +344,12 @@ class InstantRouter:
         consistency: str,
         deadline: float,
         max_staleness_s: float | None = None,
+        key: Any = None,
+        **flags: bool,
     ) -> Promise[ReadAnswer]:
         promise: Promise[ReadAnswer] = Promise()
-        self.read_then(shard, query, consistency, deadline, _settling(promise), max_staleness_s)
+        self.read_then(shard, query, consistency, deadline, promise.settle, max_staleness_s, key, **flags)
         return promise
-
-
-def _settling(promise: Promise[Any]) -> Done:
-    def done(answer: Any, error: BaseException | None) -> None:
-        if error is None:
-            promise.resolve(answer)
-        else:
-            promise.fail(error)
-
-    return done
 
 
 class StubCluster:
@@ -294,6 +374,10 @@ class StubCluster:
         self.level = SUPPORTED
         self.recoveries: list[Recover] = []
 
+    def on_split(self, shard_map: ShardMap) -> None:
+        self.shard_map = shard_map
+        self.leaders = {shard: self.leaders.get(shard, self.me) for shard in shard_map.shards}
+
     def epoch(self) -> int:
         return self.current_epoch
 
@@ -301,7 +385,7 @@ class StubCluster:
         return self.level
 
     def leader_of(self, shard: ShardId) -> NodeId | None:
-        return self.leaders[shard]
+        return self.leaders.get(shard)
 
     def client_address(self, node: NodeId) -> str | None:
         return self.addresses.get(node)
@@ -542,6 +626,7 @@ class ApiNode:
     def __init__(self, shard_count: int = 4, store: StoreLimits | None = None, **sections: Any) -> None:
         self.router = InstantRouter(shard_count, store)
         self.view = StubCluster(self.router.shard_map)
+        self.router.on_split.append(lambda: self.view.on_split(self.router.shard_map))
         self.runtime = StubRuntime()
         config = config_of(**sections)
         self.watches = Watches(

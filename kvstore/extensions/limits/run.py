@@ -274,7 +274,7 @@ class Run:
         if first and identity is not None:
             # Continue the numbering of the ops across chunks. The shard detects duplicates by each op's
             # number, so a retry is recognised even if it is chunked differently.
-            identity = msgspec.structs.replace(identity, first_index=identity.first_index + first)
+            identity = msgspec.structs.replace(identity, indexes=identity.indexes + first)
         command, identified = commands.encode(identity, ops), identity is not None
         call = Call(shard, command, self._deadline, on_charged, identified=identified, shortcut=REFUSE)
         self._backend.router.dispatch(call)

@@ -165,7 +165,7 @@ class RateLimits:
             op = ops.GiveBack(min(asked.unused, RATE_MAX), asked.at_ms, counters)
             # Shards detect duplicates by identity and op number. The refund is op 1, and the take below is op
             # 0.
-            identity = identity and msgspec.structs.replace(identity, first_index=1)
+            identity = identity and msgspec.structs.replace(identity, indexes=1)
             run.refund(self._backend, counter.shard, op, identity)
         if bound is None or not asked.wanted:
             return None
@@ -210,7 +210,7 @@ class RateLimits:
         if any(check.shadows for check in checks):
             # Number the shadow ops after the real ones, or a shard would take them for duplicates. A shard
             # got at most one real op per check.
-            identity = identity and msgspec.structs.replace(identity, first_index=len(checks))
+            identity = identity and msgspec.structs.replace(identity, indexes=len(checks))
             charge = partial(Run.charge, room_bytes=self._room_bytes)
             await self._try_shadows(outcomes, charge, deadline, identity)
             for outcome in outcomes:

@@ -14,7 +14,15 @@ from typing import Any
 import msgpack
 import msgspec
 
-from kvstore.errors import BY_CODE, InvalidArgument, KvError, OutcomeUnknown, Unavailable, WrongRoute
+from kvstore.errors import (
+    BY_CODE,
+    InvalidArgument,
+    KvError,
+    OutcomeUnknown,
+    ShardSealed,
+    Unavailable,
+    WrongRoute,
+)
 from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, Stage
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.leaders import KnownLeaders
@@ -22,7 +30,7 @@ from kvstore.node.replication.shard_clocks import ShardClocks
 from kvstore.runtime.protocols import Lane, Transport
 from kvstore.store import queries
 from kvstore.store.results import CommandResult
-from kvstore.types import NodeId
+from kvstore.types import META_SHARD, NodeId, ShardId
 from kvstore.wire import peer
 
 REMEMBERED_FORWARDS = 8192
@@ -56,6 +64,8 @@ _encode = msgspec.msgpack.Encoder().encode
 
 class Forward(msgspec.Struct):
     call: Call
+    shard: ShardId
+    """The call's shard when it was sent. Another copy of a resent write may have moved on to a child."""
     node: NodeId
     due: float
     """The time at which the request or its reply counts as lost."""
@@ -65,7 +75,7 @@ class Forward(msgspec.Struct):
 class Forwarder:
     """Sends calls to other nodes and waits for the replies. A call that must be retried is passed to
     `dispatch`, which routes it again at once, or to `park`, which keeps it until the next tick or change of
-    leader."""
+    leader. `hear_sealed` gets the number of sealed shards that a reply reveals."""
 
     def __init__(
         self,
@@ -75,6 +85,7 @@ class Forwarder:
         leaders: KnownLeaders,
         dispatch: Callable[[Call], None],
         park: Callable[[Call], None],
+        hear_sealed: Callable[[object], None],
     ) -> None:
         self._host = host
         self._clocks = clocks
@@ -82,6 +93,7 @@ class Forwarder:
         self._leaders = leaders
         self._dispatch = dispatch
         self._park = park
+        self._hear_sealed = hear_sealed
         self._now = host.runtime.now
         self._forwards: dict[int, Forward] = {}
         self._last_id = host.runtime.rng.getrandbits(48)
@@ -107,12 +119,12 @@ class Forwarder:
         else:
             query = msgpack.packb(call.payload)
             message = peer.ForwardRead(number, call.shard, query, call.consistency or "", timeout_ms)
-        self._forwards[number] = Forward(call, node, due, doubt_at)
+        self._forwards[number] = Forward(call, call.shard, node, due, doubt_at)
         self._host.post(node, Lane.APPEND, message)
 
     def _on_reply(self, node: NodeId, reply: peer.ForwardReply) -> None:
         forward = self._forwards.pop(reply.id, None)
-        if forward is None:
+        if forward is None or forward.shard != forward.call.shard:
             return
         call = forward.call
         if reply.error is None:
@@ -124,6 +136,9 @@ class Forwarder:
             self._leaders.on_not_leader(call.shard, forward.node)
             self._leaders.set_hint(call.shard, reply.fields.get("leader"))
             self._park(call)
+            self._hear_sealed(reply.fields.get("sealed"))
+        elif reply.error == ShardSealed.code and not call.is_direct and call.shard != META_SHARD:
+            self._on_sealed(call)
         else:
             fields = dict(reply.fields)
             detail = str(fields.pop("detail", ""))
@@ -141,13 +156,35 @@ class Forwarder:
             raise peer.PeerProtocolError(f"malformed answer: {error}") from error
         self._clocks.hear(call.shard, reply.clock_ms)
         if isinstance(reply, WriteReply):
-            call.finish(Answer(call.shard, reply.result, reply.clock_ms))
+            if reply.result.is_sealed and not call.is_direct:
+                self._on_sealed(call)
+            else:
+                call.finish(Answer(call.shard, reply.result, reply.clock_ms))
             return
         has_time = call.wait_until is not None and self._now() < call.wait_until - WAIT_SLACK_S
         if has_time and call.done is not None and not queries.waiting(list(call.payload)).is_met(reply.value):
             self._dispatch(call)
         else:
             call.finish(ReadAnswer(call.shard, reply.value, reply.clock_ms, reply.staleness_s))
+
+    def _on_sealed(self, call: Call) -> None:
+        # Shards are sealed in the order of their ids.
+        self._hear_sealed(call.shard + 1)
+        if call.done is not None:
+            self._dispatch(call)
+
+    def give_up(self, parent: ShardId) -> list[Call]:
+        """Stop waiting for a shard that has split, and return its reads. Writes go on waiting, because only
+        their reply tells whether they were applied. Those that can be resent wait only until `doubt_at`."""
+        reads = []
+        for number, forward in list(self._forwards.items()):
+            if forward.shard != parent or forward.call.is_direct:
+                continue
+            if forward.call.is_write:
+                forward.due = min(forward.due, forward.doubt_at)
+            else:
+                reads.append(self._forwards.pop(number).call)
+        return reads
 
     def sweep(self, now: float) -> None:
         """Expire, resend or fail the calls whose reply is no longer expected."""
@@ -176,7 +213,10 @@ class Forwarder:
 
 
 class ForwardReceiver:
-    """Turns forwarded requests into calls, passes them to `accept`, and sends their answers back."""
+    """Turns forwarded requests into calls, passes them to `accept`, and sends their answers back.
+
+    Writes and linearizable reads become direct calls, because only the sender knows whether it means to reach
+    a sealed shard. The replica's own answer tells it of the seal."""
 
     def __init__(self, host: Host, accept: Callable[[Call], None]) -> None:
         self._host = host
@@ -209,6 +249,7 @@ class ForwardReceiver:
         call = Call(
             write.shard, write.command, deadline, done, identified=write.identified, is_forwarded=True
         )
+        call.is_direct = True
         self._accept(call)
 
     def _is_first(self, node: NodeId, number: int) -> bool:
@@ -222,6 +263,7 @@ class ForwardReceiver:
     def _on_read(self, node: NodeId, read: peer.ForwardRead) -> None:
         call = self._read_call(node, read, read.consistency)
         if call is not None:
+            call.is_direct = read.consistency == "linearizable"
             self._accept(call)
 
     def _on_wait(self, node: NodeId, wait: peer.ForwardWait) -> None:

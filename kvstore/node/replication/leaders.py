@@ -48,6 +48,13 @@ class KnownLeaders:
         else:
             self._hints.pop(shard, None)
 
+    def inherit(self, parent: ShardId, children: tuple[ShardId, ShardId]) -> None:
+        """Expect the leader of a shard that has split to lead its children: its replicas campaign first."""
+        node = self.leader_node(parent)
+        if node is not None:
+            for child in children:
+                self._hints.setdefault(child, node)
+
     def drop_hint(self, shard: ShardId, node: NodeId) -> None:
         if self._hints.get(shard) == node:
             del self._hints[shard]

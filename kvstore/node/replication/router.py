@@ -3,6 +3,9 @@
 Writes go to the shard's leader. If that is another node, they are forwarded, at most one hop. A linearizable
 read is served by the local replica once it has a read index, and is forwarded if there is no local replica. A
 call whose shard has no known leader is parked until there is one or its deadline passes.
+
+A shard that has split is *sealed*. A call that meets the seal comes back to `dispatch` once `shard_map` shows
+it. From there it follows its key to a child, or fails with ShardSealed if it was given no key (`parts.py`).
 """
 
 from __future__ import annotations
@@ -26,12 +29,12 @@ from kvstore.node.replication.read_indexes import ReadIndexes
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.shard_clocks import ShardClocks
 from kvstore.node.replication.waves import Waves
-from kvstore.placement import ShardMap
+from kvstore.placement import SHARDS_MAX, ShardMap
 from kvstore.runtime.promises import Promise
 from kvstore.runtime.protocols import Transport
 from kvstore.store import commands
 from kvstore.store.ops import Packed
-from kvstore.types import NodeId, ShardId, Term
+from kvstore.types import NodeId, ShardId, Term, Token
 
 
 class Router:
@@ -60,7 +63,9 @@ class Router:
         """Calls that wait until their shard has a reachable leader."""
         self._waves = Waves(host, self.dispatch)
         self.read_indexes = ReadIndexes(host, transport, self._leaders)
-        self._forwarder = Forwarder(host, clocks, transport, self._leaders, self.dispatch, self._park)
+        self._forwarder = Forwarder(
+            host, clocks, transport, self._leaders, self.dispatch, self._park, self._hear_sealed
+        )
         self._receiver = ForwardReceiver(host, self._accept_forwarded)
         self.on_unlogged = self._receiver.on_unlogged
         self._waits: dict[Call, None] = {}
@@ -78,10 +83,28 @@ class Router:
 
     def learn_sealed(self, sealed: int) -> None:
         """Note that the seals of the first `sealed` shards are committed."""
-        if sealed > self.shard_map.sealed:
-            self.shard_map = ShardMap(self.shard_map.founding, sealed)
-            for callback in list(self.on_split):
-                callback()
+        parents = [ShardId(shard) for shard in range(self.shard_map.sealed, sealed)]
+        if not parents:
+            return
+        shard_map = self.shard_map = ShardMap(self.shard_map.founding, sealed)
+        for parent in parents:
+            self._leaders.inherit(parent, shard_map.children_of(parent))
+        for callback in list(self.on_split):
+            callback()
+        for parent in parents:
+            self._take_back(parent)
+
+    def _hear_sealed(self, sealed: object) -> None:
+        """Like `learn_sealed`, for a field of another node's reply, which may be absent or malformed."""
+        if isinstance(sealed, int) and self.shard_map.founding + sealed <= SHARDS_MAX:
+            self.learn_sealed(sealed)
+
+    def _take_back(self, parent: ShardId) -> None:
+        """Route the calls that wait for a sealed shard again. Its replica here may never see the seal."""
+        replica = self._host.replicas.get(parent)
+        calls = [] if replica is None else replica.take_reads()
+        for call in (*calls, *self._parked.pop(parent, ()), *self._forwarder.give_up(parent)):
+            self._expire_or(call, self._now(), self.dispatch)
 
     # ---- reads and writes ------------------------------------------------------------------------
 
@@ -93,10 +116,22 @@ class Router:
         return self.shard_map.shards
 
     def write_then(
-        self, shard: ShardId, command: bytes, identified: bool, deadline: float, done: Done
+        self,
+        shard: ShardId,
+        command: bytes,
+        identified: bool,
+        deadline: float,
+        done: Done,
+        key: bytes | Token | None = None,
+        *,
+        is_doubtful: bool = False,
+        is_direct: bool = False,
     ) -> None:
-        """Commit a command, then call `done(Answer, None)` or `done(None, KvError)` exactly once."""
-        self._waves.admit(Call(shard, command, deadline, done, identified=identified))
+        """Commit a command, then call `done(Answer, None)` or `done(None, KvError)` exactly once. `Call`
+        explains the other arguments."""
+        call = Call(shard, command, deadline, done, key, identified=identified)
+        call.is_doubtful, call.is_direct = is_doubtful, is_direct
+        self._waves.admit(call)
 
     def read_then(
         self,
@@ -106,16 +141,33 @@ class Router:
         deadline: float,
         done: Done,
         max_staleness_s: float | None = None,
+        key: bytes | Token | None = None,
+        *,
+        is_direct: bool = False,
     ) -> None:
         """Run a query and call `done` with a `ReadAnswer`. `consistency` is linearizable, lease or stale."""
-        call = Call(shard, query, deadline, done, consistency=consistency)
+        call = Call(shard, query, deadline, done, key, consistency=consistency)
+        call.is_direct = is_direct
         if consistency == "stale" and self._serve_stale(call, max_staleness_s):
             return
         self.dispatch(call)
 
-    def write(self, shard: ShardId, command: bytes, identified: bool, deadline: float) -> Promise[Answer]:
+    def write(
+        self,
+        shard: ShardId,
+        command: bytes,
+        identified: bool,
+        deadline: float,
+        key: bytes | Token | None = None,
+        *,
+        is_doubtful: bool = False,
+        is_direct: bool = False,
+    ) -> Promise[Answer]:
         promise: Promise[Answer] = Promise()
-        self.write_then(shard, command, identified, deadline, promise.settle)
+        done = promise.settle
+        self.write_then(
+            shard, command, identified, deadline, done, key, is_doubtful=is_doubtful, is_direct=is_direct
+        )
         return promise
 
     def read(
@@ -125,18 +177,29 @@ class Router:
         consistency: str,
         deadline: float,
         max_staleness_s: float | None = None,
+        key: bytes | Token | None = None,
+        *,
+        is_direct: bool = False,
     ) -> Promise[ReadAnswer]:
         promise: Promise[ReadAnswer] = Promise()
-        self.read_then(shard, query, consistency, deadline, promise.settle, max_staleness_s)
+        self.read_then(
+            shard, query, consistency, deadline, promise.settle, max_staleness_s, key, is_direct=is_direct
+        )
         return promise
 
     def wait_then(
-        self, shard: ShardId, query: Sequence[object], wait_until: float, deadline: float, done: Done
+        self,
+        shard: ShardId,
+        query: Sequence[object],
+        wait_until: float,
+        deadline: float,
+        done: Done,
+        key: bytes | None = None,
     ) -> Call | None:
         """Start a waiting read (long poll): a linearizable read that is answered once its result meets the
         condition in the query, or else at `wait_until`. Returns the call, for `cancel`, or None if too many
         reads are waiting."""
-        call = Call(shard, query, deadline, done, consistency="linearizable", wait_until=wait_until)
+        call = Call(shard, query, deadline, done, key, consistency="linearizable", wait_until=wait_until)
         return call if self._admit_wait(call) else None
 
     def _admit_wait(self, call: Call) -> bool:
@@ -194,10 +257,12 @@ class Router:
         return None if replica is None else replica.led_term
 
     def leads_paused_shard(self) -> bool:
-        """Whether a backup has paused new transactions on a shard that this node leads."""
+        """Whether new transactions are paused on a living shard that this node leads."""
         now = self._now()
         return any(
-            replica.led_term is not None and replica.machine.intents.is_paused(replica.stamp_ms(now))
+            replica.led_term is not None
+            and not self.shard_map.is_sealed(replica.shard)
+            and replica.machine.intents.is_paused(replica.stamp_ms(now))
             for replica in self._host.replicas.values()
         )
 
@@ -213,13 +278,19 @@ class Router:
 
     def dispatch(self, call: Call) -> None:
         """Pass the call to the local replica, forward it, or park it."""
+        if call.shard < self.shard_map.sealed and not (call.is_direct or call.follow_split(self.shard_map)):
+            return
         if call.is_doubtful and call.shortcut is not None:
             call.payload = call.shortcut.for_resend(call.payload)
         replica = self._host.replicas.get(call.shard)
         if replica is not None and replica.led_term is not None:
             self._at_leader(replica, call)
         elif call.is_forwarded:
-            call.fail(WrongRoute("this node does not lead the shard", leader=self.leader_node(call.shard)))
+            refusal = WrongRoute("this node does not lead the shard", leader=self.leader_node(call.shard))
+            if self.shard_map.is_sealed(call.shard):
+                # The shard's replicas may all be gone, so that no leader is left to tell the sender.
+                refusal.fields["sealed"] = self.shard_map.sealed
+            call.fail(refusal)
         elif (
             not call.is_write
             and not call.is_unlogged
@@ -236,10 +307,12 @@ class Router:
         if replica.rests_since is not None:
             self._host.resting.wake(replica)
         if call.is_unlogged:
-            if replica.holds_lease(self._now()):
+            has_lease = replica.holds_lease(self._now())
+            # The lease is not enough: a committed seal lets the children serve before it is applied here.
+            if has_lease and replica.has_applied_all:
                 replica.serve(call)
             else:
-                replica.reads.wants_lease = True
+                replica.reads.wants_lease |= not has_lease
                 replica.reads.new.append(call)
                 self._host.mark_dirty(replica)
         elif call.is_write:
@@ -289,6 +362,7 @@ class Router:
         probe = Call(
             call.shard, call.payload, call.deadline, lambda answer, error: outcome.append((answer, error))
         )
+        probe.is_direct = True
         replica.serve(probe)
         if not replica.holds_lease(self._now()):
             call.done = done
@@ -311,7 +385,7 @@ class Router:
     def _serve_stale(self, call: Call, max_staleness_s: float | None) -> bool:
         self._host.catch_up(call.shard)
         replica = self.local(call.shard)
-        if replica is None:
+        if replica is None or (self.shard_map.is_sealed(call.shard) and not call.is_direct):
             return False
         self._host.resting.wake(replica)
         if replica.has_applied_all and replica.holds_lease(self._now()):

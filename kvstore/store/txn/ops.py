@@ -154,7 +154,7 @@ class Prepare(BaseOp, frozen=True, tag=PREPARE):
     def problem(self) -> str | None:
         if self.identity is not None:
             session, sequence, *rest = astuple(self.identity)
-            check_identity([session, sequence, 0, *rest])
+            check_identity([session, sequence, 0, *rest], 1)
         return _parts_problem(self)
 
 

@@ -45,7 +45,7 @@ def test_the_mark_has_an_index_that_no_op_of_a_request_can_have() -> None:
     _request(node, "/v1/batch", {"op": "put", "key": "a", "value": "v"})
     [(shard, identity)] = _marks(node)
     assert shard == node.router.shard_of(identity.session)
-    assert identity.first_index == 1 << 40
+    assert identity.indexes == 1 << 40
     assert identity.body_hash
 
 
