@@ -24,7 +24,9 @@ async def scan_all(
     on_page: Callable[[list[Any]], Any] | None = None,
 ) -> tuple[list[Any], int]:
     """Returns the packed `Row`s as of one revision, and that revision. `deadline` is called for each page.
-    `on_page` is awaited with the rows of each page and may modify them. Raises: KvError."""
+    `on_page` is awaited with the rows of each page and may modify them.
+
+    Raises: KvError; ShardSealed if the shard is split before the last page."""
     rows: list[Any] = []
     options: dict[str, Any] = {"bytes": PAGE_BYTES, "limit": PAGE_KEYS}
     while True:

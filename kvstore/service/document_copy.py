@@ -13,20 +13,20 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from kvstore.errors import InvalidArgument, KvError, NotReady
+from kvstore.errors import InvalidArgument, KvError, NotReady, ShardSealed
 from kvstore.node.replication.router import Router
 from kvstore.node.scans import scan_all
 from kvstore.node.watch import Interest, Watches
 from kvstore.node.watch.events import Event
 from kvstore.node.watch.watcher import Subscription
 from kvstore.reserved import prefix_end
-from kvstore.runtime.promises import Promise, sleep
+from kvstore.runtime.promises import Promise, gather, sleep, spawn
 from kvstore.runtime.protocols import Runtime
 from kvstore.runtime.turns import Slices, Turns, detach
 from kvstore.service.document_kind import DocumentKind
@@ -76,9 +76,9 @@ class DocumentCopy(Generic[T]):
         self._is_loading = False
         self._is_started = False
         self._was_listed = False
-        self._incomplete = set(router.shards())
+        self._incomplete: set[ShardId] = set()
         """The shards whose documents are not all listed and loaded yet."""
-        self._unlisted = set(router.shards())
+        self._unlisted: set[ShardId] = set()
         self._deleted: dict[bytes, int] = {}
         """The revision of each delete made through this node, kept until the feed reports that delete. It
         stops an older put, arriving late, from bringing the document back."""
@@ -90,10 +90,10 @@ class DocumentCopy(Generic[T]):
     @property
     def is_complete(self) -> bool:
         """Whether the documents of all shards are loaded, and all feeds have recently been up to date."""
-        if self._incomplete:
+        if self._incomplete or not self._is_started:
             return False
         now, feeds = self._runtime.now(), self._watches.feeds
-        if now >= self._fresh_until and all(feeds[shard].is_fresh for shard in self._router.shards()):
+        if now >= self._fresh_until and all(feed.is_fresh for feed in feeds.values()):
             self._fresh_until = now + FRESH_FOR_S
         return now < self._fresh_until
 
@@ -113,8 +113,7 @@ class DocumentCopy(Generic[T]):
     async def _start_and_wait(self, is_done: Callable[[], bool], deadline: float) -> None:
         if not self._is_started:
             self._is_started = True
-            for shard in self._router.shards():
-                detach(self._list_and_follow(shard))
+            self._start_listing(self._router.shard_map.shards)
         if not await self._wait(is_done, deadline):
             raise NotReady("this node does not have all documents yet: try again", retry_after=1)
 
@@ -135,17 +134,30 @@ class DocumentCopy(Generic[T]):
 
     # ---- following the shards --------------------------------------------------------------------
 
+    def _start_listing(self, shards: Sequence[ShardId]) -> None:
+        self._incomplete.update(shards)
+        self._unlisted.update(shards)
+        for shard in shards:
+            detach(self._list_and_follow(shard))
+
     async def _list_and_follow(self, shard: ShardId) -> None:
         prefix = self.kind.prefix
         while True:
             try:
-                found, revision = await self.read_shard(shard, lambda: self._runtime.now() + READ_S)
+                found, revision = await self._read_shard(shard, lambda: self._runtime.now() + READ_S)
                 break
+            except ShardSealed:
+                self._incomplete.discard(shard)
+                self._unlisted.discard(shard)
+                self._start_listing(self._router.shard_map.descendants_of(shard))
+                return
             except KvError as error:
                 log.info("documents below %s in shard %d: %s", prefix.decode(), shard, error)
                 await sleep(self._runtime, RETRY_S)
+        # The shard may have been split since it answered.
+        living = self._router.shard_map.descendants_of(shard)
         for name in [name for name in self.stored if name not in found]:
-            if self._router.shard_of(prefix + name) == shard:
+            if self._router.shard_of(prefix + name) in living:
                 self._remove(name, revision)
         for name, document in found.items():
             self.put(name, document)
@@ -158,7 +170,20 @@ class DocumentCopy(Generic[T]):
         if not self._incomplete:
             self._wake()
 
-    async def read_shard(
+    async def read_shards(self, shards: Sequence[ShardId], deadline: float) -> dict[bytes, Document]:
+        """Read all documents of these shards, or of their descendants if they are split. Raises: KvError."""
+
+        async def read(shard: ShardId) -> dict[bytes, Document]:
+            try:
+                found, _ = await self._read_shard(shard, lambda: deadline)
+            except ShardSealed:
+                return await self.read_shards(self._router.shard_map.descendants_of(shard), deadline)
+            return found
+
+        parts = await gather([spawn(read(shard)) for shard in shards])
+        return {name: document for part in parts for name, document in part.items()}
+
+    async def _read_shard(
         self, shard: ShardId, deadline: Callable[[], float]
     ) -> tuple[dict[bytes, Document], int]:
         """Read all documents of a shard as of one revision, and return that revision too. Raises: KvError."""
@@ -191,10 +216,7 @@ class DocumentCopy(Generic[T]):
     def compacted(self, subscription: Subscription, oldest: int) -> None:
         """List a shard's documents again, because the changes that this node missed have been compacted."""
         self._watches.unfollow(subscription)
-        shard = subscription.feed.shard
-        self._incomplete.add(shard)
-        self._unlisted.add(shard)
-        detach(self._list_and_follow(shard))
+        self._start_listing([subscription.feed.shard])
 
     # ---- changing the copy -----------------------------------------------------------------------
 

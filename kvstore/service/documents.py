@@ -16,7 +16,6 @@ from kvstore.access.grants import ADMIN, printable
 from kvstore.documents import check_name, depth_of
 from kvstore.errors import InvalidArgument, KvError, NotFound, TooLarge
 from kvstore.node.features import SUPPORTED
-from kvstore.runtime.promises import gather, spawn
 from kvstore.runtime.turns import Slices
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
@@ -84,11 +83,11 @@ class Documents(Generic[T]):
         context.caller.use(self.kind.grant)
         self.check_level()
         deadline = context.deadline
-        # Fill the in-memory copy first. `read_shard` then reuses its values instead of holding a second set
+        # Fill the in-memory copy first. `read_shards` then reuses its values instead of holding a second set
         # for each listing.
         await self.copy.until_listed(deadline)
-        reads = [spawn(self.copy.read_shard(shard, lambda: deadline)) for shard in self._router.shards()]
-        return dict(sorted(each for found, _ in await gather(reads) for each in found.items()))
+        found = await self.copy.read_shards(self._router.shard_map.shards, deadline)
+        return dict(sorted(found.items()))
 
     async def put(
         self, context: Context, name: bytes, body: bytes, media_type: str = ""

@@ -1,26 +1,32 @@
 """Reads a key range from all shards: as ordered pages, or as a count.
 
 The first read of each shard fixes its revision. A cursor carries the revisions of all shards, so that every
-page of a scan shows the same state.
+page of a scan shows the same state. If a shard is split meanwhile, its children continue from the same key
+and at the same revision, because they have its history.
 """
 
 from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from itertools import chain
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from kvstore.errors import Compacted, InvalidArgument
+from kvstore.errors import InvalidArgument, ShardSealed
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.node.watch import positions
+from kvstore.node.watch.lineage import collapse, inherit, spread
 from kvstore.reserved import prefix_end
 from kvstore.runtime.promises import Promise, gather, spawn
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.key_ops import ttl_ms
+from kvstore.service.revisions import locate_in_shards
 from kvstore.store.kv.queries import CountPage, Row, ScanPage
 from kvstore.types import ShardId
 from kvstore.wire import api
@@ -52,7 +58,7 @@ class KeyRange(msgspec.Struct, frozen=True):
 
 class Cursor(msgspec.Struct, frozen=True):
     """The point at which a scan continues: the first key beyond `after`. `revisions` has the revision at
-    which each shard is read."""
+    which each range of hash tokens is read (`node/watch/lineage.py`)."""
 
     keys: KeyRange
     after: bytes
@@ -65,16 +71,12 @@ class Cursor(msgspec.Struct, frozen=True):
         )
 
     @staticmethod
-    def unsealed(text: str, shard_count: int) -> Cursor:
-        """Decode a cursor that `sealed` returned.
-
-        Raises: InvalidArgument if `text` is no cursor; Compacted if it is for another number of shards."""
+    def unsealed(text: str) -> Cursor:
+        """Decode a cursor that `sealed` returned. Raises: InvalidArgument if `text` is no cursor."""
         match api.unseal("cursor", text):
             case [bytes(start), bytes() | None as end, bool(descending), bytes(after), [*revisions]]:
                 is_range = end is None or start < end
                 if is_range and all(type(each) is int and 0 <= each <= api.INT64_MAX for each in revisions):
-                    if len(revisions) != shard_count:
-                        raise Compacted("the cursor is for another number of shards: it predates a restore")
                     return Cursor(KeyRange(start, end, descending), after, tuple(revisions))
         raise InvalidArgument("the cursor is not one this service gave out", parameter="cursor")
 
@@ -87,17 +89,24 @@ class Freshness(NamedTuple):
 class _ShardProgress:
     """How far one shard has been read."""
 
-    __slots__ = ("after", "count", "has_more", "revision", "rows", "shard")
+    __slots__ = ("after", "has_more", "revision", "rows", "shard")
 
     def __init__(self, shard: ShardId, revision: int | None, after: bytes | None) -> None:
         self.shard = shard
         self.revision = revision
         self.after = after
         self.has_more = True
-        self.count = 0
-        """Keys counted so far; only for `Count`."""
         self.rows: list[Row] = []
         """Rows that `Scan` has fetched but not merged yet, reversed so that `pop` gives the next one."""
+
+    def continued_in(self, child: ShardId) -> _ShardProgress:
+        assert not self.rows, "a shard is read again only when its rows are used up"
+        part = _ShardProgress(child, self.revision, self.after)
+        part.has_more = self.has_more
+        return part
+
+
+_Work = Callable[[_ShardProgress], Awaitable[None]]
 
 
 class _RangeReader:
@@ -109,11 +118,8 @@ class _RangeReader:
         freshness: Freshness,
         hidden: tuple[bytes, ...],
     ) -> None:
-        shards = backend.router.shards()
-        revisions: Sequence[int | None] = [None] * len(shards)
-        self._after = None
-        if isinstance(start, Cursor):
-            revisions, self._after = start.revisions, start.after
+        self._cursor = start if isinstance(start, Cursor) else None
+        self._after = start.after if isinstance(start, Cursor) else None
         self.keys = start.keys if isinstance(start, Cursor) else start
         self._backend = backend
         self._context = context
@@ -121,14 +127,43 @@ class _RangeReader:
         self._freshness = freshness
         self._hidden = hidden
         """Prefixes of the keys that the caller must not see."""
-        self._parts = [_ShardProgress(*each, self._after) for each in zip(shards, revisions, strict=True)]
+        self._parts: list[_ShardProgress] = []
+        """The shards in hash token order. A sealed one is replaced only when it must be read again."""
 
     def revisions(self) -> tuple[int, ...]:
-        return tuple(part.revision or 0 for part in self._parts)
+        revisions, shards = [part.revision or 0 for part in self._parts], (part.shard for part in self._parts)
+        return tuple(spread(revisions, self._backend.router.shard_map, shards))
 
     def position(self) -> str:
         """Return the position from which a watch sees exactly the changes made after this snapshot."""
         return positions.seal_all([positions.behind(revision) for revision in self.revisions()])
+
+    async def _choose_shards(self) -> None:
+        """Raises: Compacted, if the cursor is from a cluster with other shards."""
+        router = self._backend.router
+        revisions: Mapping[ShardId, int | None] = dict.fromkeys(router.shard_map.shards)
+        if self._cursor is not None:
+            locate = partial(collapse, self._cursor.revisions, what="cursor")
+            revisions = await locate_in_shards(router, attrgetter("shards"), locate, self._deadline)
+        self._parts = [_ShardProgress(shard, revision, self._after) for shard, revision in revisions.items()]
+
+    async def _in_each(self, parts: list[_ShardProgress], work: _Work) -> list[_ShardProgress]:
+        """Run `work` on the parts at the same time. A part that turns out to be sealed is replaced by its
+        children, and `work` runs on these. Returns the parts in which it has finished."""
+
+        async def run(part: _ShardProgress) -> list[_ShardProgress]:
+            try:
+                await work(part)
+            except ShardSealed:
+                children = [
+                    part.continued_in(each) for each in self._backend.router.shard_map.children_of(part.shard)
+                ]
+                index = self._parts.index(part)
+                self._parts[index : index + 1] = children
+                return await self._in_each(children, work)
+            return [part]
+
+        return list(chain.from_iterable(await gather([spawn(run(part)) for part in parts])))
 
     def _query(
         self, name: str, part: _ShardProgress, end: bytes | None, **options: Any
@@ -160,6 +195,8 @@ class Scan(_RangeReader):
 
     async def page(self, limit: int | None = None) -> list[Row]:
         """Return the next rows in key order, within the configured size of a page."""
+        if not self._parts:
+            await self._choose_shards()
         limits, count = self._backend.limits, len(self._parts)
         items_max, bytes_max = (
             min(limit or limits.scan_page_items, limits.scan_page_items),
@@ -169,7 +206,8 @@ class Scan(_RangeReader):
         mean = items_max // count
         share = min(items_max, mean + 2 * math.isqrt(mean) + _SLACK_ITEMS)
         share_bytes = min(bytes_max, 2 * bytes_max // count + _SLACK_BYTES)
-        await self._refill(self._parts, share, share_bytes)
+        refill = partial(self._refill, items_max=share, bytes_max=share_bytes)
+        await self._in_each([part for part in self._parts if part.has_more and not part.rows], refill)
         found: list[Row] = []
         is_descending = self.keys.is_descending
         heap = [_Head(part, is_descending) for part in self._parts if part.rows]
@@ -180,12 +218,13 @@ class Scan(_RangeReader):
             row = part.rows.pop()
             found.append(row)
             size += len(row.key) + len(row.value or b"")
-            if not part.rows:
-                await self._refill([part], share, share_bytes)
             if part.rows:
                 heapq.heapreplace(heap, _Head(part, is_descending))
-            else:
-                heapq.heappop(heap)
+                continue
+            heapq.heappop(heap)
+            for refilled in await self._in_each([part], refill) if part.has_more else ():
+                if refilled.rows:
+                    heapq.heappush(heap, _Head(refilled, is_descending))
         if found:
             self._after = found[-1].key
         self.has_more = any(part.rows or part.has_more for part in self._parts)
@@ -206,17 +245,19 @@ class Scan(_RangeReader):
         return Cursor(self.keys, self._after, self.revisions())
 
     def ttl_ms(self, row: Row) -> int | None:
-        return ttl_ms(row.deadline_ms, self._clocks[self._backend.router.shard_of(row.key)])
+        shard_map = self._backend.router.shard_map
+        [clock_ms] = inherit(self._clocks, shard_map, [shard_map.shard_of(row.key)]).values()
+        return ttl_ms(row.deadline_ms, clock_ms)
 
     def held_bytes(self, page: list[Row]) -> int:
         """Return the size of the values in `page`, plus those that were fetched ahead."""
         lists = (page, *(part.rows for part in self._parts))
         return sum(len(row.value or b"") for rows in lists for row in rows)
 
-    async def _refill(self, parts: list[_ShardProgress], items_max: int, bytes_max: int) -> None:
+    async def _refill(self, part: _ShardProgress, items_max: int, bytes_max: int) -> None:
         # This loops because all rows of a fetched page may be hidden.
-        while parts := [part for part in parts if not part.rows and part.has_more]:
-            await gather([spawn(self._fetch(part, items_max, bytes_max)) for part in parts])
+        while part.has_more and not part.rows:
+            await self._fetch(part, items_max, bytes_max)
 
     async def _fetch(self, part: _ShardProgress, items_max: int, bytes_max: int) -> None:
         answer = await self._query(
@@ -263,9 +304,14 @@ class _Head:
 class Count(_RangeReader):
     """Counts in all shards at the same time, in steps that are too short to delay other requests."""
 
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._total = 0
+
     async def run_until(self, stop_at: float = math.inf) -> Cursor | None:
         """Count for at least one step, and until `stop_at`. Returns where to continue, or None at the end."""
-        await gather([spawn(self._run(part, stop_at)) for part in self._parts])
+        await self._choose_shards()
+        await self._in_each(list(self._parts), partial(self._run, stop_at=stop_at))
         unfinished = [part.after for part in self._parts if part.has_more]
         if not unfinished:
             return None
@@ -273,33 +319,37 @@ class Count(_RangeReader):
         # subtract what they counted beyond that key.
         cut = min(after for after in unfinished if after is not None)
         ahead = [part for part in self._parts if not part.has_more or part.after != cut]
-        await gather([spawn(self._subtract_beyond(part, cut)) for part in ahead])
+        await self._in_each(ahead, partial(self._subtract_beyond, cut=cut))
         return Cursor(self.keys, cut, self.revisions())
 
     def total(self) -> int:
-        return sum(part.count for part in self._parts)
+        return self._total
 
     async def _run(self, part: _ShardProgress, stop_at: float) -> None:
         while part.has_more:
-            await self._step(part, self.keys.end)
+            count = await self._step(part, self.keys.end)
+            self._total += count
             if self._backend.runtime.now() >= stop_at:
                 return
 
     async def _subtract_beyond(self, part: _ShardProgress, cut: bytes) -> None:
         beyond = _ShardProgress(part.shard, part.revision, cut)
         end = part.after + b"\x00" if part.has_more and part.after is not None else self.keys.end
+        # Subtract only at the end: if the shard is split on the way, its children count again from `cut`.
+        count = 0
         while beyond.has_more:
-            await self._step(beyond, end)
-        part.count -= beyond.count
+            count += await self._step(beyond, end)
+        self._total -= count
 
-    async def _step(self, part: _ShardProgress, end: bytes | None) -> None:
+    async def _step(self, part: _ShardProgress, end: bytes | None) -> int:
+        """Count the next keys of a shard, and return their number."""
         hidden, until = self._next_hidden(part, end)
         page = CountPage(*(await self._query("count", part, until, limit=_COUNT_STEP)).value)
         part.has_more, part.revision, part.after = page.has_more, page.revision, page.last_key or part.after
-        part.count += page.count
         if hidden is not None and not part.has_more:
             part.after = self._last_key_with(hidden)
             part.has_more = end is None or part.after < end
+        return page.count
 
     def _next_hidden(self, part: _ShardProgress, end: bytes | None) -> tuple[bytes | None, bytes | None]:
         """Return the next hidden prefix, if there is one before `end`, and the key at which this step

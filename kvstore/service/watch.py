@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import chain
 from typing import Final, NamedTuple
 
@@ -10,14 +11,13 @@ from kvstore.access.caller import Caller
 from kvstore.errors import Compacted, InvalidArgument, KvError, RevisionInFuture, TooLarge
 from kvstore.node.watch import Interest, positions
 from kvstore.node.watch.events import Encoding, Stream
-from kvstore.node.watch.positions import At
+from kvstore.node.watch.lineage import inherit
+from kvstore.node.watch.positions import At, Position
 from kvstore.node.watch.watcher import Watcher
-from kvstore.placement import hash_tag
 from kvstore.reserved import prefix_end
-from kvstore.runtime.promises import gather
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
-from kvstore.store.kv.queries import Revisions
+from kvstore.service.revisions import locate_in_shards, read_revisions
 from kvstore.types import ShardId
 
 KEYS_MAX: Final = 1000
@@ -25,7 +25,6 @@ KEYS_MAX: Final = 1000
 
 class WatchPlan(NamedTuple):
     interest: Interest
-    shards: list[ShardId]
     starts: dict[ShardId, At] | None
     """The position at which to resume in each shard. None starts the watch after each shard's newest
     revision."""
@@ -44,28 +43,28 @@ class Watching:
         """Check a watch of `keys`, or of `prefix` if there are no keys. `position` is where it resumes."""
         interest = self._interest_in(keys) if keys else Interest(None, prefix)
         _authorize(context.caller, interest)
-        shards = self._shards_of(interest)
-        if len(shards) == 1:
+        if len(shards := interest.shards(self._router.shard_map)) == 1:
             context.shard = shards[0]
-        try:
-            starts = None if position is None else positions.unseal(position, self._router.shards(), shards)
-        except positions.OtherShard as error:
-            # The position is for another shard, possibly because a restore has moved the key. If it is older
-            # than this shard's history, report compaction, so that the caller lists the keys again.
-            [revisions] = await self._revisions(context, shards[:1])
-            if positions.revision_of(error.at) < revisions.compacted:
-                raise Compacted("the position is for another shard; it may predate a restore") from None
-            raise
+        resume = None if position is None else positions.unseal(position)
+        # Keys in different shards make a watch of all shards. But if a split has separated them, the watch
+        # has a narrow position, and stays narrow.
+        if interest.keys is not None and not isinstance(resume, dict):
+            is_wide = len(interest.keys) > 1 or self._router.shard_map.count == 1
+            interest = Interest(None, keys=interest.keys, is_wide=is_wide)
+        starts = None if resume is None else await self._locate(context, interest, resume)
         self._watches.check_room()
-        return WatchPlan(interest, shards, starts)
+        return WatchPlan(interest, starts)
 
     async def open(
         self, context: Context, plan: WatchPlan, encoding: Encoding, open_stream: Callable[[], Stream]
     ) -> Watcher:
         """Start the watch. `open_stream` is called once nothing can refuse it any more."""
-        found = await self._revisions(context, plan.shards)
-        newest = {shard: revisions.newest for shard, revisions in zip(plan.shards, found, strict=True)}
-        starts = plan.starts or {shard: positions.behind(revision) for shard, revision in newest.items()}
+        found = await read_revisions(self._router, plan.interest.shards, context.deadline)
+        newest = {shard: revisions.newest for shard, revisions in found.items()}
+        if plan.starts is None:
+            starts = {shard: positions.behind(revision) for shard, revision in newest.items()}
+        else:
+            starts = inherit(plan.starts, self._router.shard_map, newest)
         for shard, at in starts.items():
             if at > positions.behind(newest[shard]):
                 detail = f"the position is ahead of shard {shard}, which is at revision {newest[shard]}"
@@ -90,21 +89,19 @@ class Watching:
             by_shard.setdefault(self._router.shard_of(key), []).append(key)
         return Interest(keys[0]) if len(keys) == 1 else Interest(None, keys=by_shard)
 
-    def _shards_of(self, interest: Interest) -> list[ShardId]:
-        """Return the shards to watch: one if it holds all the keys, and otherwise all shards, because a
-        watch's position cannot describe any other subset."""
-        if interest.keys is not None and len(interest.keys) == 1:
-            return list(interest.keys)
-        if interest.key is not None:
-            return [self._router.shard_of(interest.key)]
-        if hash_tag(interest.prefix) != interest.prefix:
-            return [self._router.shard_of(interest.prefix)]
-        return list(self._router.shards())
-
-    async def _revisions(self, context: Context, shards: list[ShardId]) -> list[Revisions]:
-        deadline = context.deadline
-        reads = [self._router.read(shard, ("revision",), "linearizable", deadline) for shard in shards]
-        return [Revisions(*answer.value) for answer in await gather(reads)]
+    async def _locate(self, context: Context, interest: Interest, position: Position) -> dict[ShardId, At]:
+        router, deadline = self._router, context.deadline
+        try:
+            return await locate_in_shards(
+                router, interest.shards, partial(positions.locate, position), deadline
+            )
+        except positions.OtherShard as error:
+            # The position is for other shards, possibly because a restore has moved the keys. If it is older
+            # than the history here, report compaction, so that the caller lists the keys again.
+            found = await read_revisions(router, interest.shards, deadline)
+            if any(positions.revision_of(error.at) < each.compacted for each in found.values()):
+                raise Compacted("the position is for another shard; it may predate a restore") from None
+            raise
 
     def _authorize_open_watches(self) -> None:
         """After users or roles have changed, end the watches whose callers have lost access."""

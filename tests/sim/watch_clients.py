@@ -14,7 +14,7 @@ from urllib.parse import parse_qs
 
 from kvstore.errors import Corrupt, KvError
 from kvstore.http.messages import Request, Response
-from kvstore.node.watch.positions import At, before, revision_of, unseal
+from kvstore.node.watch.positions import At, before, locate, revision_of, unseal
 from kvstore.types import ShardId
 from tests.sim.caller import Caller, parse
 from tests.sim.cluster import Process, SimCluster
@@ -253,7 +253,7 @@ class WatchClient(Caller):
         if kind == "start":
             if self._position is None:
                 self._move_to(position)
-            elif unseal(position, self._shards, self._looks_at) != self._positions():
+            elif locate(unseal(position), self.cluster.shard_map, self._looks_at) != self._positions():
                 self.wrong.append(f"asked to go on from {self._position}, it began at {position}")
         elif kind == "compacted":
             self.cluster.states["watch told of compaction"] += 1
@@ -270,7 +270,7 @@ class WatchClient(Caller):
 
     def _positions(self) -> dict[ShardId, At]:
         assert self._position is not None
-        return unseal(self._position, self._shards, self._looks_at)
+        return locate(unseal(self._position), self.cluster.shard_map, self._looks_at)
 
     def _move_to(self, position: str) -> None:
         self._position = position
@@ -278,7 +278,7 @@ class WatchClient(Caller):
 
     def _note_gaps(self, position: str) -> None:
         for shard, at in self._positions().items():
-            goes_on = unseal(position, self._shards, self._looks_at)[shard]
+            goes_on = locate(unseal(position), self.cluster.shard_map, self._looks_at)[shard]
             if goes_on > at:
                 self._gaps.setdefault(shard, []).append((at, goes_on))
 

@@ -84,6 +84,10 @@ class Feed:
         """Whether this node has recently heard from the shard, so that the feed is not far behind."""
         return self._source.is_fresh
 
+    @property
+    def heard_at(self) -> float:
+        return self._source.heard_at
+
     def close(self) -> None:
         self.is_closed = True
         self._source.close()

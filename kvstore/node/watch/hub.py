@@ -1,6 +1,8 @@
 """Manages all watches of a node: opens and limits them, and sends their progress notices.
 
-All watches of a shard share one *feed*, which reads that shard's change log (`feed.py`).
+All watches of a shard share one *feed*, which reads that shard's change log (`feed.py`). When a shard
+is split, each subscription to its feed continues at the same position in the feeds of the children. These
+have the parent's history too, so it does not matter how much of it was delivered before.
 """
 
 from __future__ import annotations
@@ -14,7 +16,8 @@ from kvstore.node.replication.router import Router
 from kvstore.node.watch.events import Encoding, Event, Stream
 from kvstore.node.watch.feed import Feed
 from kvstore.node.watch.interests import Interest
-from kvstore.node.watch.positions import At, behind, seal_all, seal_one
+from kvstore.node.watch.lineage import inherit, spread
+from kvstore.node.watch.positions import At, behind, revision_of, seal_all, seal_some
 from kvstore.node.watch.source import ChangeSource
 from kvstore.node.watch.watcher import Listener, Subscription, Watcher
 from kvstore.runtime.protocols import Runtime
@@ -52,7 +55,12 @@ class Watches:
         self.paused_count = 0
         self.compacted_count = 0
         self._router = router
-        self._shards = router.shards
+        self.shard_map = router.shard_map
+        """The map that the feeds and subscriptions follow. It lags the router's by one turn of the loop at
+        most, because the router may learn of a split in the middle of a feed's read."""
+        router.on_split.append(lambda: runtime.call_soon(self._follow_splits))
+        self._internal: dict[Subscription, None] = {}
+        """The subscriptions that `follow` has made."""
         self._on_applied = on_applied
         self._replays: dict[Feed, None] = {}
         self._is_replaying = False
@@ -82,39 +90,35 @@ class Watches:
         stream: Stream,
         hidden: tuple[bytes, ...] = (),
     ) -> Watcher:
-        """Open a watch. `starts` has the start position in one shard, or in all shards in hash token order.
-        `newest` has a revision that each of these shards has reached. Keys under `hidden` are left out."""
-        shards = self._shards()
-        watcher = Watcher(self, interest, encoding, stream, is_single=len(starts) < len(shards))
+        """Open a watch. `starts` has the start position in each of `interest.shards`, by the router's
+        present map. `newest` has a revision that each of these shards has reached. Keys under `hidden` are
+        left out."""
+        self._follow_splits()
+        watcher = Watcher(self, interest.regrouped(self.shard_map), encoding, stream)
         watcher.hidden = hidden
         self.watchers[watcher] = None
         # Use the bucket that is served last, so the first progress notice is due after a full period.
         watcher.bucket = (self._bucket - 1) % BUCKETS
         self._buckets[watcher.bucket][watcher] = None
         for shard, at in starts.items():
-            feed = self._feed(shard, newest[shard])
-            self._on_applied[shard] = feed.wake
-            watcher.add(feed, at)
+            self._subscribe(watcher, self._feed(shard, newest[shard]), at)
         watcher.begin()
         self._tick_on()
         return watcher
 
-    def follow(self, listener: Listener, shard: ShardId, revision: int) -> Subscription:
+    def follow(self, listener: Listener, shard: ShardId, revision: int) -> None:
         """Subscribe an internal listener to the changes after `revision`, which the shard must have reached.
-        Delivery may be delayed until the next tick, so that applying entries does no extra work."""
-        feed = self._feed(shard, revision)
-        feed.background_count += 1
-        subscription = Subscription(listener, feed, behind(revision))
-        feed.user_count += 1
-        listener.not_live_count += 1
-        feed.join(subscription)
+        The shard may be sealed. Delivery may be delayed until the next tick, so that applying entries does no
+        extra work."""
+        self._follow_splits()
+        for living in self.shard_map.descendants_of(shard):
+            self._subscribe_internal(listener, self._feed(living, revision), behind(revision))
         self._tick_on()
-        return subscription
 
     def unfollow(self, subscription: Subscription) -> None:
-        subscription.feed.leave(subscription)
-        subscription.feed.user_count -= 1
+        subscription.close()
         subscription.feed.background_count -= 1
+        del self._internal[subscription]
 
     def forget(self, watcher: Watcher) -> None:
         """Unregister a watch that has been closed."""
@@ -128,14 +132,62 @@ class Watches:
         for watcher in list(self.watchers):
             watcher.fail(Unavailable("this node is stopping: resume at another", retry_after=0))
 
-    def _feed(self, shard: ShardId, newest: int) -> Feed:
+    def _subscribe(self, watcher: Watcher, feed: Feed, at: At) -> Subscription:
+        self._on_applied[feed.shard] = feed.wake
+        subscription = watcher.subscriptions[feed.shard] = Subscription(watcher, feed, at)
+        return subscription
+
+    def _subscribe_internal(self, listener: Listener, feed: Feed, at: At) -> None:
+        subscription = Subscription(listener, feed, at)
+        self._internal[subscription] = None
+        feed.background_count += 1
+        feed.join(subscription)
+
+    def _feed(self, shard: ShardId, newest: int, heard_at: float | None = None) -> Feed:
         feed = self.feeds.get(shard)
         if feed is None:
-            source = ChangeSource(shard, self._router, self.runtime)
+            source = ChangeSource(shard, self._router, self.runtime, heard_at)
             here = source.newest()
             feed = Feed(shard, behind(newest if here is None else here), source, self)
             self.feeds[shard] = feed
         return feed
+
+    # ---- splits ----------------------------------------------------------------------------------
+
+    def _follow_splits(self) -> None:
+        """Move all subscriptions from the feeds of sealed shards to those of their living descendants."""
+        if self.shard_map is self._router.shard_map:
+            return
+        shard_map = self.shard_map = self._router.shard_map
+        sealed = {shard: feed for shard, feed in self.feeds.items() if shard_map.is_sealed(shard)}
+        for watcher in self.watchers:
+            if not sealed.keys().isdisjoint(watcher.subscriptions):
+                self._move_to_descendants(watcher)
+        for parent in [each for each in self._internal if each.feed.shard in sealed]:
+            self.unfollow(parent)
+            for shard in shard_map.descendants_of(parent.feed.shard):
+                self._subscribe_internal(parent.watcher, self._feed_after(parent.feed, shard), parent.at)
+        for feed in sealed.values():
+            self._drop(feed)
+
+    def _move_to_descendants(self, watcher: Watcher) -> None:
+        shard_map = self.shard_map
+        before, watcher.subscriptions = watcher.subscriptions, {}
+        # A subscription is indexed by the keys of its shard, so it must leave before they are regrouped.
+        for shard in filter(shard_map.is_sealed, before):
+            before[shard].close()
+        watcher.interest = watcher.interest.regrouped(shard_map)
+        for shard, old in inherit(before, shard_map, watcher.interest.shards(shard_map)).items():
+            if shard in before:
+                watcher.subscriptions[shard] = old
+                continue
+            subscription = self._subscribe(watcher, self._feed_after(old.feed, shard), old.at)
+            if not watcher.is_paused:
+                subscription.feed.join(subscription)
+
+    def _feed_after(self, parent: Feed, shard: ShardId) -> Feed:
+        """Return the feed of a descendant. A new one is as fresh as its parent was."""
+        return self._feed(shard, revision_of(parent.live.at) - 1, parent.heard_at)
 
     # ---- delivery --------------------------------------------------------------------------------
 
@@ -163,12 +215,11 @@ class Watches:
         line = event.encoded.get((encoding, is_single))
         if line is None:
             if is_single:
-                position = seal_one(event.shard, event.after)
+                position = seal_some({event.shard: event.after})
             else:
-                feeds, shards = self.feeds, self._shards()
-                position = seal_all(
-                    [event.after if each == event.shard else feeds[each].live.at for each in shards]
-                )
+                feeds, shards = self.feeds, self.shard_map.shards
+                ats = [event.after if each == event.shard else feeds[each].live.at for each in shards]
+                position = seal_all(spread(ats, self.shard_map, shards))
             line = event.encoded[encoding, is_single] = encoding.change(event, position)
         return line
 
@@ -236,11 +287,8 @@ class Watches:
         encoding = watcher.encoding
         if watcher.not_live_count:
             return encoding.notice("progress", watcher.position())
-        if watcher.is_single:
-            [shard] = watcher.subscriptions
-            name: Any = (encoding, shard)
-        else:
-            name = encoding
+        is_narrow = len(watcher.subscriptions) < self.shard_map.count
+        name = (encoding, *watcher.subscriptions) if is_narrow else encoding
         line = lines.get(name)
         if line is None:
             line = lines[name] = encoding.notice("progress", watcher.position())

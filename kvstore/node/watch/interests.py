@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from kvstore.placement import ShardMap, hash_tag
 from kvstore.types import ShardId
 
 if TYPE_CHECKING:
@@ -22,6 +24,25 @@ class Interest(msgspec.Struct, frozen=True):
     key: bytes | None
     prefix: bytes = b""
     keys: dict[ShardId, list[bytes]] | None = None
+    is_wide: bool = False
+    """Follow also the shards that hold none of `keys`, so that the watch's positions serve any other
+    watch."""
+
+    def shards(self, shard_map: ShardMap) -> Sequence[ShardId]:
+        """Return the living shards to follow, in hash token order."""
+        if self.key is not None:
+            return [shard_map.shard_of(self.key)]
+        if self.keys is not None and not self.is_wide:
+            return sorted(_regrouped(self.keys, shard_map), key=shard_map.start_of)
+        if hash_tag(self.prefix) != self.prefix:
+            return [shard_map.shard_of(self.prefix)]
+        return shard_map.shards
+
+    def regrouped(self, shard_map: ShardMap) -> Interest:
+        """Return this interest with its `keys` grouped by the shards of a newer map."""
+        if self.keys is None:
+            return self
+        return msgspec.structs.replace(self, keys=_regrouped(self.keys, shard_map))
 
 
 class Interests:
@@ -87,6 +108,14 @@ class Interests:
             options["keys"] = sorted(self._exact)
             options["prefixes"] = sorted(prefixes)
         return options
+
+
+def _regrouped(by_shard: dict[ShardId, list[bytes]], shard_map: ShardMap) -> dict[ShardId, list[bytes]]:
+    living = {shard: keys for shard, keys in by_shard.items() if not shard_map.is_sealed(shard)}
+    for shard in filter(shard_map.is_sealed, by_shard):
+        for key in by_shard[shard]:
+            living.setdefault(shard_map.shard_of(key), []).append(key)
+    return living
 
 
 def _exact_keys(subscription: Subscription) -> list[bytes] | None:

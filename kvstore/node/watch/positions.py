@@ -1,9 +1,12 @@
 """Positions of a watch, within one shard and across all shards.
 
 Within a shard, an `At` identifies the next change: its revision and its ordinal in that revision, packed into
-one sortable integer. Clients get positions as opaque strings, which cover either one shard or all shards in
-hash token order. Each shard is encoded as `r`, the last revision received completely, or as `[r, n]` if n
-changes of the next revision were received too. So a resume within a revision repeats and loses nothing.
+one sortable integer. It is encoded as `r`, the last revision received completely, or as `[r, n]` if n changes
+of the next revision were received too. So a resume within a revision repeats and loses nothing.
+
+Clients get positions as opaque strings. A position is either a list that covers all hash tokens
+(`lineage.py`), or it is *narrow* and names some shards by their ids. The children of a split shard keep its
+revisions and ordinals, so an `At` of the parent is valid in both.
 """
 
 from __future__ import annotations
@@ -11,18 +14,21 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from kvstore.errors import Compacted, InvalidArgument
+from kvstore.errors import InvalidArgument
+from kvstore.node.watch.lineage import UnknownShards, collapse, inherit
+from kvstore.placement import ShardMap
 from kvstore.types import ShardId
 from kvstore.wire import api
 
 At = int
+Position = list[At] | dict[ShardId, At]
 ORDINAL_BITS: Final = 24
 """Bits for the ordinal of a change within its revision. No op can make that many changes."""
 _ORDINAL_MAX: Final = (1 << ORDINAL_BITS) - 1
 
 
 class OtherShard(InvalidArgument):
-    """A single-shard position was used for a different shard. Either the watched key differs, or the data was
+    """A narrow position was used for different shards. Either the watched keys differ, or the data was
     restored into a cluster with a different number of shards."""
 
     def __init__(self, at: At) -> None:
@@ -48,38 +54,41 @@ def revision_of(at: At) -> int:
 
 
 def seal_all(ats: Sequence[At]) -> str:
-    """Encode a position for all shards. `ats` must be in hash token order."""
+    """Encode a position for all shards. `ats` is a list as `spread` returns it."""
     return api.seal("pos", [_packed(at) for at in ats])
 
 
-def seal_one(shard: ShardId, at: At) -> str:
-    return api.seal("pos", [{shard: _packed(at)}])
+def seal_some(ats: Mapping[ShardId, At]) -> str:
+    """Encode a narrow position."""
+    return api.seal("pos", [{shard: _packed(at) for shard, at in ats.items()}])
 
 
-def unseal(text: str, shards: Sequence[ShardId], wanted: Sequence[ShardId]) -> dict[ShardId, At]:
-    """Decode a position into the point at which to resume in each of the `wanted` shards.
+def unseal(text: str) -> Position:
+    """Raises: InvalidArgument, if `text` is malformed."""
+    match api.unseal("pos", text):
+        case [dict(named)]:
+            return {shard: _unpacked(packed) for shard, packed in named.items()}
+        case entries:
+            return [_unpacked(packed) for packed in entries]
 
-    Raises: InvalidArgument, if `text` is malformed or does not cover all wanted shards; Compacted, if it
-    predates a restore into a different number of shards."""
-    content = api.unseal("pos", text)
-    named: Mapping[Any, Any]
-    if len(content) == 1 and isinstance(content[0], dict):
-        named = content[0]
-    elif len(content) == len(shards):
-        named = dict(zip(shards, content, strict=True))
-    else:
-        raise Compacted("the position predates a restore: it has a different number of shards")
-    if not set(shards).issuperset(named):
-        raise Compacted("the position predates a restore: its shard does not exist")
-    if len(named) == len(wanted) == 1 and wanted[0] not in named:
-        raise OtherShard(_unpacked(*named.values()))
-    missing = [shard for shard in wanted if shard not in named]
-    if missing:
-        raise InvalidArgument(
-            "the position is that of a narrower watch: it does not say where to go on in all shards",
-            parameter="from",
-        )
-    return {shard: _unpacked(named[shard]) for shard in wanted}
+
+def locate(position: Position, shard_map: ShardMap, wanted: Sequence[ShardId]) -> dict[ShardId, At]:
+    """Return the point at which to resume in each of the `wanted` shards.
+
+    Raises: UnknownShards; InvalidArgument, if the position does not cover all wanted shards."""
+    if isinstance(position, list):
+        return collapse(position, shard_map, wanted, "position")
+    starts = inherit(position, shard_map, wanted)
+    if len(starts) == len(wanted):
+        return starts
+    if any(shard not in range(shard_map.sealed + shard_map.count) for shard in position):
+        raise UnknownShards("the position predates a restore: its shard does not exist")
+    if len(position) > 1 or len(position) == len(wanted):
+        raise OtherShard(max(position.values()))
+    raise InvalidArgument(
+        "the position is that of a narrower watch: it does not say where to go on in all shards",
+        parameter="from",
+    )
 
 
 def _packed(at: At) -> int | list[int]:

@@ -21,20 +21,27 @@ Arrived = Callable[[list[Any] | None, BaseException | None], None]
 
 
 class ChangeSource:
-    def __init__(self, shard: ShardId, router: Router, runtime: Runtime) -> None:
+    def __init__(
+        self, shard: ShardId, router: Router, runtime: Runtime, heard_at: float | None = None
+    ) -> None:
+        """`heard_at` is when this node last heard from the shard or its parent. By default it is now."""
         self.shard = shard
         self._router = router
         self._now = runtime.now
-        self._heard_at = runtime.now()
+        self._heard_at = runtime.now() if heard_at is None else heard_at
         self._waiting: Call | None = None
 
     @property
     def is_fresh(self) -> bool:
+        return self._now() - self.heard_at < FRESH_S
+
+    @property
+    def heard_at(self) -> float:
         replica = self._router.local(self.shard)
-        heard_at = self._heard_at if replica is None else replica.heard_at
+        if replica is None:
+            return self._heard_at
         # A local leader counts as fresh, because it steps down soon after losing its quorum.
-        is_led_here = replica is not None and replica.led_term is not None
-        return is_led_here or self._now() - heard_at < FRESH_S
+        return self._now() if replica.led_term is not None else max(replica.heard_at, self._heard_at)
 
     def newest(self) -> int | None:
         """Return the local replica's revision, or None if this node has no replica of the shard."""

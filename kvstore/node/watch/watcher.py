@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Protocol
 from kvstore.errors import KvError
 from kvstore.node.watch.events import Encoding, Event, Stream
 from kvstore.node.watch.interests import Interest
-from kvstore.node.watch.positions import At, before, seal_all, seal_one
+from kvstore.node.watch.lineage import spread
+from kvstore.node.watch.positions import At, before, seal_all, seal_some
 from kvstore.types import ShardId
 
 if TYPE_CHECKING:
@@ -49,6 +50,8 @@ class Subscription:
         self.is_live = False
         self.cursor: LogCursor | None = None
         """The cursor that this subscription follows, or None while it is paused or waits for a replay."""
+        feed.user_count += 1
+        watcher.not_live_count += 1
 
     @property
     def position(self) -> At:
@@ -76,6 +79,12 @@ class Subscription:
                 self.is_live = False
                 self.watcher.not_live_count += 1
 
+    def close(self) -> None:
+        """Leave the feed for good. `at` stays the position to resume at."""
+        self.feed.leave(self)
+        self.feed.user_count -= 1
+        self.watcher.not_live_count -= 1
+
 
 class Watcher:
     __slots__ = (
@@ -88,21 +97,16 @@ class Watcher:
         "interest",
         "is_closed",
         "is_paused",
-        "is_single",
         "not_live_count",
         "stream",
         "subscriptions",
     )
 
-    def __init__(
-        self, watches: Watches, interest: Interest, encoding: Encoding, stream: Stream, is_single: bool
-    ) -> None:
+    def __init__(self, watches: Watches, interest: Interest, encoding: Encoding, stream: Stream) -> None:
         self._watches = watches
         self.interest = interest
         self.encoding = encoding
         self.stream = stream
-        self.is_single = is_single
-        """The watch covers only one shard, and so do its positions."""
         self.subscriptions: dict[ShardId, Subscription] = {}
         """The subscription in each watched shard, in hash token order."""
         self.not_live_count = 0
@@ -119,11 +123,6 @@ class Watcher:
     def wants_prev(self) -> bool:
         return self.encoding.wants_prev
 
-    def add(self, feed: Feed, at: At) -> None:
-        self.subscriptions[feed.shard] = Subscription(self, feed, at)
-        feed.user_count += 1
-        self.not_live_count += 1
-
     def begin(self) -> None:
         """Send the `start` notice with the initial position, and join the feeds."""
         self._write(self.encoding.notice("start", self.position()))
@@ -136,10 +135,13 @@ class Watcher:
         """Encode an event and queue it for the next `flush`."""
         if self.hidden and event.key.startswith(self.hidden):
             return
-        if self.not_live_count and not self.is_single:
-            line = self.encoding.change(event, self.position())
+        count, shard_count = len(self.subscriptions), self._watches.shard_map.count
+        if count == shard_count and not self.not_live_count:
+            line = self._watches.shared_line(self.encoding, event, is_single=False)
+        elif count == 1 < shard_count:
+            line = self._watches.shared_line(self.encoding, event, is_single=True)
         else:
-            line = self._watches.shared_line(self.encoding, event, self.is_single)
+            line = self.encoding.change(event, self.position())
         self._batch.append(line)
         self._watches.touched[self] = None
 
@@ -149,10 +151,10 @@ class Watcher:
             self._write(batch[0] if len(batch) == 1 else b"".join(batch))
 
     def position(self) -> str:
-        if self.is_single:
-            [(shard, subscription)] = self.subscriptions.items()
-            return seal_one(shard, subscription.position)
-        return seal_all([subscription.position for subscription in self.subscriptions.values()])
+        subscriptions, shard_map = self.subscriptions, self._watches.shard_map
+        if len(subscriptions) < shard_map.count:
+            return seal_some({shard: each.position for shard, each in subscriptions.items()})
+        return seal_all(spread([each.position for each in subscriptions.values()], shard_map, subscriptions))
 
     def send_progress(self, line: bytes) -> None:
         self.flush()
@@ -221,6 +223,5 @@ class Watcher:
             return
         self.is_closed = True
         for subscription in self.subscriptions.values():
-            subscription.feed.leave(subscription)
-            subscription.feed.user_count -= 1
+            subscription.close()
         self._watches.forget(self)

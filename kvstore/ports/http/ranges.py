@@ -114,7 +114,7 @@ def _start_of(exchange: Exchange, is_count: bool) -> KeyRange | Cursor:
     text = api.text_of(query, "cursor")
     if text is None or (is_count and not text):
         return keys
-    cursor = Cursor.unsealed(text, len(exchange.service.backend.router.shards()))
+    cursor = Cursor.unsealed(text)
     if cursor.keys != keys and any(name in query for name in ("prefix", "start", "end", "order")):
         raise InvalidArgument("the cursor belongs to a scan of another range", parameter="cursor")
     if is_count and cursor.keys.is_descending:

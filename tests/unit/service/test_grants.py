@@ -63,7 +63,7 @@ def acknowledge(service: Service, context: Any) -> None:
 
 
 def open_watch(service: Service, context: Any) -> Any:
-    plan = WatchPlan(Interest(KEY), [service.backend.router.shard_of(KEY)], None)
+    plan = WatchPlan(Interest(KEY), None)
     return service.watches.open(context, plan, STYLES[False, False], lambda: ListStream(b""))
 
 

@@ -13,7 +13,7 @@ from kvstore.node.watch.positions import behind, unseal
 from kvstore.node.watch.watcher import Watcher
 from kvstore.ports.http.watch_lines import STYLES
 from kvstore.store import StoreLimits, commands
-from kvstore.types import NodeId, ShardId
+from kvstore.types import NodeId
 from kvstore.wire import peer
 from tests.support.host_group import N1, N2, N3, SHARD, HostGroup
 
@@ -239,10 +239,10 @@ def test_a_position_is_never_behind_what_was_delivered(group: HostGroup) -> None
     group.write(N1, commands.delete_range(b"", None)).wait()
     group.run(0.1)
     for line in reader.lines[1:3]:
-        assert unseal(line["pos"], [SHARD], [SHARD]) == {SHARD: behind(line["revision"])}
+        assert unseal(line["pos"]) == [behind(line["revision"])]
     first, last = reader.lines[3:]
-    assert unseal(last["pos"], [SHARD], [SHARD]) == {SHARD: behind(3)}
-    assert behind(2) < unseal(first["pos"], [SHARD], [SHARD])[SHARD] < behind(3)
+    assert unseal(last["pos"]) == [behind(3)]
+    assert behind(2) < unseal(first["pos"])[0] < behind(3)
 
 
 def test_watches_that_close_leave_no_feed(group: HostGroup) -> None:
@@ -384,4 +384,4 @@ def test_every_reader_sees_the_history_of_what_it_watches(seed: int) -> None:
         ]
         assert reader.events == wanted
         assert watcher.not_live_count == 0
-        assert unseal(watcher.position(), [SHARD], [SHARD]) == {ShardId(0): behind(machine.revision)}
+        assert unseal(watcher.position()) == [behind(machine.revision)]

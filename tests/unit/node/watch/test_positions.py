@@ -10,10 +10,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.errors import Compacted, InvalidArgument
-from kvstore.node.watch.positions import before, behind, revision_of, seal_all, seal_one, unseal
+from kvstore.node.watch.positions import before, behind, locate, revision_of, seal_all, seal_some, unseal
+from kvstore.placement import ShardMap
 from kvstore.types import ShardId
 from kvstore.wire import api
 
+MAP = ShardMap(4)
 SHARDS = [ShardId(number) for number in range(4)]
 ats = st.one_of(
     st.integers(0, 1 << 40).map(behind),
@@ -21,17 +23,21 @@ ats = st.one_of(
 )
 
 
+def read(text, shard_map, wanted):
+    return locate(unseal(text), shard_map, wanted)
+
+
 @settings(max_examples=60, deadline=None)
 @given(st.lists(ats, min_size=4, max_size=4))
 def test_a_position_over_all_shards_is_read_as_it_was_written(stands: list[int]) -> None:
-    assert unseal(seal_all(stands), SHARDS, SHARDS) == dict(zip(SHARDS, stands, strict=True))
-    assert unseal(seal_all(stands), SHARDS, SHARDS[2:3]) == {SHARDS[2]: stands[2]}
+    assert read(seal_all(stands), MAP, SHARDS) == dict(zip(SHARDS, stands, strict=True))
+    assert read(seal_all(stands), MAP, SHARDS[2:3]) == {SHARDS[2]: stands[2]}
 
 
 @settings(max_examples=60, deadline=None)
 @given(ats)
 def test_a_position_in_one_shard_is_read_as_it_was_written(at: int) -> None:
-    assert unseal(seal_one(SHARDS[3], at), SHARDS, [SHARDS[3]]) == {SHARDS[3]: at}
+    assert read(seal_some({SHARDS[3]: at}), MAP, [SHARDS[3]]) == {SHARDS[3]: at}
 
 
 def test_positions_sort_as_changes_do() -> None:
@@ -42,10 +48,10 @@ def test_positions_sort_as_changes_do() -> None:
 
 
 def test_a_position_in_one_shard_does_not_do_for_others() -> None:
-    sealed = seal_one(SHARDS[1], behind(4))
+    sealed = seal_some({SHARDS[1]: behind(4)})
     for wanted in (SHARDS, SHARDS[:1]):
         with pytest.raises(InvalidArgument, match="narrower"):
-            unseal(sealed, SHARDS, wanted)
+            read(sealed, MAP, wanted)
 
 
 @pytest.mark.parametrize(
@@ -54,22 +60,22 @@ def test_a_position_in_one_shard_does_not_do_for_others() -> None:
 )
 def test_what_was_sealed_but_is_no_position_is_refused(content: list[Any]) -> None:
     with pytest.raises(InvalidArgument):
-        unseal(api.seal("pos", content), SHARDS, SHARDS)
+        read(api.seal("pos", content), MAP, SHARDS)
 
 
 def test_a_position_of_a_store_with_other_shards_is_compacted() -> None:
     """The position is from the store whose backup was restored into this store."""
-    for sealed in (seal_all([behind(1), behind(2)]), seal_one(ShardId(99), behind(4))):
+    for sealed in (seal_all([behind(1), behind(2)]), seal_some({ShardId(99): behind(4)})):
         with pytest.raises(Compacted):
-            unseal(sealed, SHARDS, SHARDS[:1])
+            read(sealed, MAP, SHARDS[:1])
 
 
 def test_other_sealed_strings_are_no_positions() -> None:
     with pytest.raises(InvalidArgument):
-        unseal(api.seal("cursor", [1, 2, 3, 4]), SHARDS, SHARDS)
+        read(api.seal("cursor", [1, 2, 3, 4]), MAP, SHARDS)
 
 
 def test_the_form_of_a_scans_position_stays() -> None:
     """Clients keep positions over upgrades."""
     assert seal_all([behind(1), behind(2)]) == api.seal("pos", [1, 2])
-    assert seal_one(ShardId(3), before(6, 2)) == api.seal("pos", [{3: [5, 2]}])
+    assert seal_some({ShardId(3): before(6, 2)}) == api.seal("pos", [{3: [5, 2]}])

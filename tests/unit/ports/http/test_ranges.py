@@ -443,7 +443,7 @@ def test_cursor_survives_its_journey(
     if end is not None and end <= start:
         end = None
     cursor = Cursor(KeyRange(start, end, descending), after, tuple(revisions))
-    assert Cursor.unsealed(cursor.sealed(), 4) == cursor
+    assert Cursor.unsealed(cursor.sealed()) == cursor
 
 
 @settings(max_examples=30, deadline=None)

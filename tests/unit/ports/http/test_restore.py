@@ -9,7 +9,7 @@ import pytest
 from kvstore.access import directory
 from kvstore.access.directory import ON, Directory, User
 from kvstore.errors import NoLeader
-from kvstore.node.watch.positions import behind, seal_one
+from kvstore.node.watch.positions import behind, seal_some
 from tests.support.api_node import ApiNode, Reply
 
 REVISION = 1 << 50
@@ -142,7 +142,7 @@ def test_the_position_of_a_key_that_was_in_another_shard_is_compacted() -> None:
     node.put("a")
     other = next(key for key in "bcdefgh" if node.router.shard_of(key.encode()) != node.router.shard_of(b"a"))
     node.ask("DELETE", "/v1/kv/a")
-    position = seal_one(node.router.shard_of(b"a"), behind(1))
+    position = seal_some({node.router.shard_of(b"a"): behind(1)})
     node.problem(node.ask("GET", f"/v1/watch?key={other}&from={position}"), 400, "invalid-argument")
     done(node, "end", filled(node))
     node.problem(node.ask("GET", f"/v1/watch?key={other}&from={position}"), 410, "compacted")
