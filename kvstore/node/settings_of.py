@@ -37,6 +37,9 @@ def wal_settings(config: Config) -> WalSettings:
 QUIET_HEARTBEATS = 5
 """The per-node heartbeats for idle shards are sent at half the rate of `timeouts.heartbeat_ms`, but at least
 this many times per election timeout."""
+DISTANT_HEARTBEATS = 3
+"""Nodes that share no shard exchange this many heartbeats per `timeouts.election_ms_max`, which is the
+silence after which a node is shown as down."""
 
 
 def host_settings(config: Config) -> HostSettings:
@@ -45,9 +48,12 @@ def host_settings(config: Config) -> HostSettings:
     # nearly over, so subtract two ticks, and then 10 % for clock drift.
     surely_ms = (timeouts.election_ms_min - 2 * timeouts.tick_ms) * 9 // 10
     rare_ms = min(2 * timeouts.heartbeat_ms, timeouts.election_ms_min // QUIET_HEARTBEATS)
+    heartbeat_ticks = max(1, max(timeouts.heartbeat_ms, rare_ms) // timeouts.tick_ms)
+    distant_ticks = timeouts.election_ms_max // DISTANT_HEARTBEATS // timeouts.tick_ms
     return HostSettings(
         tick_s=timeouts.tick_ms / 1000,
-        heartbeat_ticks=max(1, max(timeouts.heartbeat_ms, rare_ms) // timeouts.tick_ms),
+        heartbeat_ticks=heartbeat_ticks,
+        distant_heartbeats=max(1, distant_ticks // heartbeat_ticks),
         lease_s=min(timeouts.lease_ms, surely_ms) / 1000,
         inline_sync_s=config.storage.inline_sync_ms / 1000,
         disk_stalled_s=timeouts.election_ms_max / 1000,

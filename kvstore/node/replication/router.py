@@ -205,7 +205,7 @@ class Router:
     def _admit_wait(self, call: Call) -> bool:
         # The reads that serve watches are exempt from the limit: each node has at most one per shard, and
         # many watches depend on it.
-        if len(self._waits) >= self.waits_max and call.payload[0] != "changes":
+        if len(self._waits) >= self.waits_max and call.payload[0] not in ("changes", "wanted_changes"):
             detail = f"{len(self._waits)} reads wait on this node already"
             call.fail(Overloaded(detail, limit="waiting_reads_max", retry_after=1))
             return False
@@ -265,6 +265,10 @@ class Router:
             and replica.machine.intents.is_paused(replica.stamp_ms(now))
             for replica in self._host.replicas.values()
         )
+
+    def may_ask(self, query: str) -> bool:
+        """Whether the cluster's feature level allows the query of this name."""
+        return query not in self._host.features.queries
 
     def clock_of(self, shard: ShardId) -> int | None:
         """An estimate of the shard's clock (`shard_clocks.py`) in ms, for deadlines. None if it is

@@ -30,6 +30,9 @@ SLICE_CHANGES: Final = 250
 SLICE_BYTES: Final = 256 << 10
 """Size limits of one read. They also bound how far a watch can overfill its stream's buffer."""
 RETRY_S: Final = 0.2
+SETTLED_S: Final = 1.0
+"""A long poll skips the changes of other keys only if no subscription has joined for this long. A new
+subscription cancels such a poll, and the other node keeps a cancelled poll until its time is over."""
 
 
 class LogCursor:
@@ -64,6 +67,7 @@ class Feed:
         self._behind: dict[Subscription, None] = {}
         """Subscriptions that wait for the next replay."""
         self._is_waking = False
+        self._joined_at = 0.0
         self.user_count = 0
         """The number of open subscriptions, including paused ones."""
         self.background_count = 0
@@ -96,6 +100,9 @@ class Feed:
 
     def join(self, subscription: Subscription) -> None:
         if subscription.at >= self.live.at:
+            self._joined_at = self._watches.runtime.now()
+            if self._source.stop_skipping():
+                self.live.asked = None
             subscription.follow(self.live)
             if subscription.at == self.live.at:
                 subscription.become_live()
@@ -132,7 +139,8 @@ class Feed:
 
     def _read(self, cursor: LogCursor, arrived: Arrived, *, wait: bool) -> None:
         cursor.asked = cursor.options()
-        self._source.read(revision_of(cursor.at), cursor.asked, arrived, wait=wait)
+        skip = not self._ahead and self._watches.runtime.now() >= self._joined_at + SETTLED_S
+        self._source.read(revision_of(cursor.at), cursor.asked, arrived, wait=wait, skip=skip)
 
     def _live_arrived(self, answer: list[Any] | None, error: BaseException | None) -> None:
         live = self.live

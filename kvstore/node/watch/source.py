@@ -30,6 +30,7 @@ class ChangeSource:
         self._now = runtime.now
         self._heard_at = runtime.now() if heard_at is None else heard_at
         self._waiting: Call | None = None
+        self._is_skipping = False
 
     @property
     def is_fresh(self) -> bool:
@@ -48,9 +49,12 @@ class ChangeSource:
         replica = self._router.local(self.shard)
         return None if replica is None else replica.machine.revision
 
-    def read(self, revision: int, options: dict[str, Any], arrived: Arrived, *, wait: bool) -> None:
+    def read(
+        self, revision: int, options: dict[str, Any], arrived: Arrived, *, wait: bool, skip: bool = False
+    ) -> None:
         """Read a page of changes starting at `revision`. A local replica answers at once, with None if it has
-        no such changes yet. A remote read answers later, and with `wait` it is a long poll."""
+        no such changes yet. A remote read answers later, and with `wait` it is a long poll. That ends
+        with any change, or with `skip` only with a change of a key that the options name."""
         query = ["changes", revision, options]
         replica = self._router.local(self.shard)
         if replica is not None:
@@ -62,6 +66,9 @@ class ChangeSource:
         now = self._now()
         done = _unpacked(lambda answer, error: self._heard(answer, error, arrived))
         if wait:
+            self._is_skipping = skip and "keys" in options and self._router.may_ask("wanted_changes")
+            if self._is_skipping:
+                query[0] = "wanted_changes"
             self._waiting = self._router.wait_then(
                 self.shard, query, now + WAIT_S, now + WAIT_S + ANSWER_S, done
             )
@@ -72,6 +79,13 @@ class ChangeSource:
         if error is None:
             self._heard_at = self._now()
         arrived(answer, error)
+
+    def stop_skipping(self) -> bool:
+        """Cancel a long poll that was started with `skip`. Returns False if none is in progress."""
+        if not self._is_skipping or self._waiting is None or self._waiting.done is None:
+            return False
+        self._router.cancel(self._waiting)
+        return True
 
     def close(self) -> None:
         if self._waiting is not None:

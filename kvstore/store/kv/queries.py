@@ -249,3 +249,18 @@ class Changes(WaitingQuery, frozen=True, tag="changes"):
 
     def is_met(self, answer: Packed) -> bool:
         return ChangePage(*answer).next_revision > self.from_revision
+
+
+@since_level(2)
+class WantedChanges(Changes, frozen=True, tag="wanted_changes"):
+    """Like `Changes`, but goes on waiting while only keys change that the options do not name. The replica
+    skips those changes without reading them (`node/replication/read_waiters.py`)."""
+
+    def topics(self) -> tuple[bytes, ...]:
+        return (keys.SEAL, *(keys.HEAD + key for key in self.options.get("keys") or ()))
+
+    def topic_prefixes(self) -> tuple[bytes, ...]:
+        return tuple(keys.HEAD + prefix for prefix in self.options.get("prefixes") or ())
+
+    def problem(self) -> str | None:
+        return None if "keys" in self.options or "prefixes" in self.options else "it names no keys"

@@ -41,32 +41,32 @@ class TestParkedReads:
 
     def test_an_answer_that_is_news_is_not_parked(self) -> None:
         parked = ReadWaiters()
-        assert not parked.park(self.call(b"a"), [b"v", 3, 3, 1, None, None, None])
+        assert not parked.park(self.call(b"a"), [b"v", 3, 3, 1, None, None, None], 3)
         assert not parked
 
     def test_only_a_call_that_waits_for_a_written_record_is_taken(self) -> None:
         parked = ReadWaiters()
         a, b = self.call(b"a"), self.call(b"b")
-        assert parked.park(a, None)
-        assert parked.park(b, None)
-        assert parked.written({b"hb": b"", b"m": b""}) == [b]
+        assert parked.park(a, None, 3)
+        assert parked.park(b, None, 3)
+        assert parked.written({b"hb": b"", b"m": b""}, 3) == [b]
         assert list(parked) == [a]
-        assert parked.written({b"hb": b""}) == []
+        assert parked.written({b"hb": b""}, 3) == []
 
     def test_calls_that_waited_long_enough_are_taken_in_order(self) -> None:
         parked = ReadWaiters()
         late, early = self.call(b"a", 2.0), self.call(b"b", 1.0)
         for call in (late, early):
-            parked.park(call, None)
-        assert parked.over(0.5) == []
-        assert parked.over(1.0) == [early]
-        assert parked.over(9.0) == [late]
+            parked.park(call, None, 3)
+        assert parked.over(0.5, 3) == []
+        assert parked.over(1.0, 3) == [early]
+        assert parked.over(9.0, 3) == [late]
 
     def test_calls_that_were_answered_long_ago_leave_nothing_behind(self) -> None:
         parked = ReadWaiters()
         for number in range(1000):
-            parked.park(self.call(b"a", float(number)), None)
-            parked.written({b"ha": b""})
+            parked.park(self.call(b"a", float(number)), None, 3)
+            parked.written({b"ha": b""}, 3)
         assert len(parked._ends) < 100
         assert not parked._by_topic
 
