@@ -180,6 +180,9 @@ class Snapshot(SettingsGroup, frozen=True):
     keep_s: Annotated[Seconds, "seconds an unused snapshot is kept for its receiver"] = 120.0
 
 
+REPLICATION_MAX = 9
+
+
 class PlacementSettings(SettingsGroup, frozen=True):
     """Settings of the balancer, which runs on the leader of the meta shard."""
 
@@ -223,7 +226,9 @@ class Config(SettingsGroup, frozen=True):
 
     cluster: Name
     nodes: tuple[NodeConfig, ...]
-    replication: Annotated[int, Meta(ge=1, le=9), "replicas per shard at the first boot, odd"] = 3
+    replication: Annotated[
+        int, Meta(ge=1, le=REPLICATION_MAX), "replicas per shard at the first boot, odd"
+    ] = 3
     shards: Annotated[int, Meta(ge=1, le=4096), "shards at the first boot, a power of two"] = 16
     virtual_nodes: Annotated[int, Meta(ge=1, le=4096), "points on the ring per unit of weight"] = 64
     limits: Limits = Limits()

@@ -26,6 +26,8 @@ NODE_PREFIX: Final = b"node/"
 PLACEMENT_PREFIX: Final = b"wish/"
 SETTINGS_KEY: Final = b"settings"
 """Meta shard keys of nodes, desired placements and the settings behind them (`meta/cluster_map.py`)."""
+SPLITS_KEY: Final = b"shards"
+"""The meta shard key that says how many shards are wanted, and how far their splits are."""
 ACCESS_KEY: Final = b"access"
 """The meta shard key of users, roles, tokens and whether authentication is on (`meta/access.py`)."""
 
@@ -127,6 +129,7 @@ LEVELS: Final = (
         messages=(peer.ShardsSealed,),
         ops=commands.parts_of_level(2),
         queries=queries.names_of_level(2),
+        meta_keys=(SPLITS_KEY,),
         reserved=tuple(prefix for prefix, reservation in RESERVED.items() if reservation.level == 2),
     ),
 )
@@ -173,6 +176,11 @@ class Features:
     def may_move(self) -> bool:
         """Whether the level allows moving replicas between nodes."""
         return PLACEMENT_PREFIX not in self.meta_keys
+
+    @property
+    def may_split(self) -> bool:
+        """Whether the level allows changing the number of shards and of replicas."""
+        return SPLITS_KEY not in self.meta_keys
 
     def check_command(self, command: bytes, *, is_meta: bool = False) -> None:
         """Raises Unsupported if the command uses a feature above the current level."""

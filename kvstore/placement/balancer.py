@@ -1,12 +1,12 @@
 """Derives the next replica moves and leadership transfers from the plan (`planner.plan_placement`).
 
-A step replaces one of a shard's desired nodes. The shard's leader carries the step out, and the shard gets no
-further step until its members match the desired nodes. These are pure functions of one observation, so any
-node can continue where another has stopped.
+A step replaces, adds or drops one of a shard's desired nodes. The shard's leader carries the step out, and
+the shard gets no further step until its members match the desired nodes. These are pure functions of one
+observation, so any node can continue where another has stopped.
 """
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterator, Mapping, Sequence, Set
 from fractions import Fraction
 
 import msgspec
@@ -28,6 +28,15 @@ class ObservedShard(msgspec.Struct, frozen=True):
     learners: tuple[NodeId, ...]
     live: frozenset[NodeId]
     """The voters whose node answers and whose replica is neither missing nor quarantined."""
+    ready: frozenset[NodeId] = frozenset()
+    """The live voters that have copied their replica for a split."""
+    byte_count: int = 0
+    """The size of the leader's tablet."""
+
+    @property
+    def lost(self) -> list[NodeId]:
+        """The voters that are not live, sorted."""
+        return sorted({*self.voters} - self.live)
 
 
 class Observation(msgspec.Struct, frozen=True):
@@ -54,60 +63,85 @@ class BalancerSteps(msgspec.Struct, frozen=True):
 def starting_map(observed: Observation) -> Placement:
     """Return the placement to plan from: normally each shard's desired nodes.
 
-    If a shard is moving to a node that is itself leaving or removed, use its current voters instead. That
-    cancels the move."""
-    staying_nodes = {member.node for member in observed.members if not member.is_leaving}
+    If a shard's step cannot finish, use its current voters instead. That cancels the step."""
+    staying_nodes = _staying(observed)
     start = {}
     for shard, desired in sorted(observed.desired.items()):
         group = observed.groups.get(shard)
-        voters = () if group is None else group.voters
         start[shard] = desired
-        if len(voters) == len(desired) and not staying_nodes.issuperset({*desired} - {*voters}):
-            staying = (node for node in desired if node in voters)
-            start[shard] = *staying, *(voter for voter in voters if voter not in desired)
+        if group is not None and _is_stuck(desired, group, staying_nodes):
+            staying = (node for node in desired if node in group.voters)
+            start[shard] = *staying, *(voter for voter in group.voters if voter not in desired)
     return start
 
 
-def next_steps(observed: Observation, plan: Placement, *, replication: int, moves_max: int) -> BalancerSteps:
-    """Choose the replicas to move now. Shards with the fewest live voters go first."""
-    start = starting_map(observed)
+def _is_stuck(desired: Sequence[NodeId], group: ObservedShard, staying: Set[NodeId]) -> bool:
+    """Whether the shard is moving to a node that is itself leaving or removed, or is dropping a voter that
+    has become necessary for a live majority."""
+    if {*desired} < {*group.voters}:
+        return 2 * len(group.live.intersection(desired)) <= len(desired)
+    return not staying >= {*desired} - {*group.voters}
+
+
+def next_steps(
+    observed: Observation,
+    plan: Placement,
+    *,
+    replication: int,
+    moves_max: int,
+    held: Container[ShardId] = (),
+) -> BalancerSteps:
+    """Choose the replicas to move, add or drop now. Repairs go first, and among them the shards with the
+    fewest live voters. A *repair* takes a replica off a leaving node or changes the number of replicas; any
+    other move only improves the balance. The shards in `held` get only repairs."""
+    start, staying = starting_map(observed), _staying(observed)
+    hosts = {each.node: each.host for each in observed.members}
     under_way = to_come = 0
     waiting = [
         *_without_successor(observed.members, plan, replication),
         *_too_few(observed.members, plan, replication),
     ]
-    ready: list[tuple[int, ShardId, tuple[NodeId, ...]]] = []
+    ready: list[tuple[bool, int, ShardId, tuple[NodeId, ...]]] = []
     for shard, desired in start.items():
-        group, name = observed.groups.get(shard), _name(shard)
-        coming = [node for node in plan[shard] if node not in desired]
-        to_come += len(coming)
+        group, name, planned = observed.groups.get(shard), shard_name(shard), plan[shard]
+        is_repair = len(desired) != len(planned) or not staying.union(planned).issuperset(desired)
+        coming = [node for node in planned if node not in desired and (is_repair or shard not in held)]
+        surplus = max(0, len(desired) - len(planned))
+        to_come += len(coming) + surplus
+        changed = None
         if group is None:
-            if coming:
+            if coming or surplus:
                 waiting.append(f"{name} has no leader")
-        elif desired == observed.desired[shard] and _is_moving(desired, group):
+            continue
+        if desired == observed.desired[shard] and _is_moving(desired, group):
             absent = sorted(observed.silent.intersection(desired).difference(group.voters))
             if absent:
                 waiting.append(f"{name} cannot move to {', '.join(absent)}, which does not answer")
             else:
                 under_way += 1
+        elif surplus:
+            changed = _without_one(desired, planned, group, staying)
         elif coming:
-            lost = sorted({*group.voters} - group.live)
             able = [node for node in coming if node not in observed.silent]
-            leaving = [node for node in desired if node not in plan[shard]]
-            if lost and not set(lost).intersection(leaving):
-                waiting.append(f"{name} lacks its replica on {', '.join(lost)}")
+            leaving = [node for node in desired if node not in planned]
+            sources = [node for node in leaving if node in group.lost]
+            is_short = len(desired) < len(planned)
+            if group.lost and not sources and not is_short:
+                waiting.append(f"{name} lacks its replica on {', '.join(group.lost)}")
             elif not able:
                 waiting.append(f"{name} cannot move to {', '.join(coming)}, which does not answer")
             else:
-                sources = [node for node in leaving if node in lost] or leaving
-                changed = _exchange(
-                    desired, sources, able, {each.node: each.host for each in observed.members}
-                )
-                ready.append((len(group.live), shard, _led_by(plan[shard][0], changed)))
+                if not sources and not is_short:
+                    sources = [node for node in leaving if node not in staying] or leaving
+                changed = _exchange(desired, sources, able, hosts)
+        if changed is not None:
+            ready.append((not is_repair, len(group.live), shard, _led_by(planned[0], changed)))
         elif desired != observed.desired[shard]:
-            ready.append((len(group.live), shard, desired))
+            ready.append((False, len(group.live), shard, desired))
     chosen = sorted(ready)[: max(0, moves_max - under_way)]
-    return BalancerSteps({shard: desired for _, shard, desired in chosen}, under_way, to_come, tuple(waiting))
+    return BalancerSteps(
+        {shard: desired for *_, shard, desired in chosen}, under_way, to_come, tuple(waiting)
+    )
 
 
 def next_transfer(
@@ -165,6 +199,21 @@ def _exchange(
     return max(options, key=lambda each: len({hosts.get(node, node) for node in each}))
 
 
+def _without_one(
+    desired: tuple[NodeId, ...], planned: Sequence[NodeId], group: ObservedShard, staying: Set[NodeId]
+) -> tuple[NodeId, ...]:
+    """Drop one node. A voter that is not live goes first, even if the plan keeps it: otherwise the remaining
+    voters could lack a live majority."""
+    dropped = min(
+        desired, key=lambda node: (node in group.live, node in planned, node in staying, node == group.leader)
+    )
+    return tuple(node for node in desired if node != dropped)
+
+
+def _staying(observed: Observation) -> frozenset[NodeId]:
+    return frozenset(member.node for member in observed.members if not member.is_leaving)
+
+
 def _led_by(leader: NodeId, desired: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
     return tuple(sorted(desired, key=lambda node: node != leader))
 
@@ -188,5 +237,5 @@ def _too_few(members: Sequence[Member], plan: Placement, replication: int) -> It
         yield f"{short} shards have fewer than {replication} replicas, with only {nodes} left: add a node"
 
 
-def _name(shard: ShardId) -> str:
+def shard_name(shard: ShardId) -> str:
     return "the meta shard" if shard == META_SHARD else f"shard {shard}"

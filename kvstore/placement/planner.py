@@ -12,6 +12,10 @@ The rules, strongest first:
 5. A shard's replicas are in different zones, and on different machines where rule 2 does not apply.
 6. Remaining ties are broken by the order of the nodes on the ring, starting at the shard's hash token.
 
+If a shard has more replicas than `replication`, it keeps those that are spread best over machines and zones,
+and among them those on the emptiest nodes. Shards count alike whatever the width of their ranges, because all
+are equally wide again when a round of splits ends.
+
 A move required by rules 1 to 3 also improves the spread over zones if it can, but a bad spread alone causes
 no move. A leaving node gets no new replicas, and keeps a replica only if no other node can accept it.
 """
@@ -54,8 +58,7 @@ def plan_placement(
     if not staying:
         return {shard: tuple(present.get(shard, ())) for shard in (*shard_map.shards, META_SHARD)}
     draft = _Draft(shard_map, staying, replication, virtual_nodes, is_change=bool(present))
-    for shard in draft.holders:
-        draft.keep(shard, present.get(shard, ()))
+    draft.keep(present)
     draft.fill()
     draft.redirect()
     draft.lift()
@@ -113,10 +116,20 @@ class _Draft:
         for node, site in self.sites.items():
             self.vacancies.add(site, self._fill_level(node))
 
-    def keep(self, shard: ShardId, nodes: Sequence[NodeId]) -> None:
-        for node in nodes:
-            if node in self.sites and len(self.holders[shard]) < self.count and self.allows(shard, node):
-                self._add(shard, node)
+    def keep(self, present: Mapping[ShardId, Sequence[NodeId]]) -> None:
+        """Keep the existing replicas that rules 1 and 2 allow. The shards that have too many choose last,
+        when the load from the others is known."""
+        staying = {
+            shard: [node for node in present.get(shard, ()) if node in self.sites] for shard in self.holders
+        }
+        for shard, nodes in sorted(staying.items(), key=lambda each: len(each[1]) > self.count):
+            while len(self.holders[shard]) < self.count:
+                allowed = [node for node in nodes if self.allows(shard, node)]
+                if not allowed:
+                    break
+                if len(nodes) > self.count:
+                    allowed.sort(key=lambda node: (self._crowding(shard, node, None), self._fullness(node)))
+                self._add(shard, allowed[0])
 
     def fill(self) -> None:
         """Assign the missing replicas of every shard. When changing a placement, save enough of these

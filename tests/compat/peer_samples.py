@@ -140,6 +140,8 @@ GROWN: list[peer.PeerMessage] = [
         reached=(N1,),
         sealed=5,
         ready_to_seal=(SHARD,),
+        sizes=((SHARD, 1 << 20),),
+        seal_refusal=(SHARD, "the end of a backup"),
     ),
     replace(_by_kind[BootState], supported=2, accepted=replace(PROPOSAL, level=1)),
     peer.RaftMessages(

@@ -1,15 +1,19 @@
-"""The balancer: spreads replicas and leaders over the nodes. It is active on the leader of the meta shard.
+"""The balancer: spreads replicas and leaders over the nodes, and splits shards. It is active on the leader of
+the meta shard.
 
 Each check collects the status of all nodes, computes a plan (`kvstore.placement`) and changes the desired
-placement of a few shards. A new leader of the meta shard continues from the records and Raft configurations.
-Only the timers for silent nodes and lost replicas restart, so a leader change can delay a replacement.
+placement of a few shards. Repairs come first, then splits, then the moves that only improve the balance.
+
+A new leader of the meta shard continues from the records and Raft configurations. Only the timers restart, so
+a leader change can delay a replacement or an automatic split.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
+from itertools import takewhile
 from typing import Final
 
 from kvstore.config.settings import PlacementSettings
@@ -24,21 +28,25 @@ from kvstore.node.meta.cluster_map import (
     encode,
     placement_key,
 )
+from kvstore.node.meta.observation import lost_voters, observe
 from kvstore.node.meta.records import MetaRecords
+from kvstore.node.meta.splitter import Splitter
 from kvstore.node.replication.host import Host
+from kvstore.node.replication.router import Router
 from kvstore.node.replication.status import Status, newest_leaders
-from kvstore.placement import Member, Placement, ShardMap, plan_placement
+from kvstore.placement import Member, Placement, ShardMap, plan_placement, splits
+from kvstore.placement.auto import MEMBER_S_MIN, auto_shards
 from kvstore.placement.balancer import (
     BalancerSteps,
     Observation,
-    ObservedShard,
     is_moving,
     next_steps,
     next_transfer,
     starting_map,
 )
 from kvstore.runtime.promises import Promise, spawn
-from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, Term, node_of
+from kvstore.runtime.protocols import Timer
+from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, Term
 from kvstore.wire.peer import LedShard, StatusReply
 
 log = logging.getLogger(__name__)
@@ -62,29 +70,32 @@ class Balancer:
         host: Host,
         status: Status,
         records: MetaRecords,
-        shard_map: ShardMap,
-        desired: Callable[[], Mapping[ShardId, tuple[NodeId, ...]]],
+        router: Router,
+        splitter: Splitter,
         hand_over: Callable[[ShardId, NodeId], None],
         rebuild: Callable[[NodeId, ShardId, ReplicaId], Promise[ReplicaId]],
         settings: PlacementSettings,
     ) -> None:
-        """`desired` returns each shard's desired nodes, or its initial nodes if it was never moved. `rebuild`
-        asks a shard's leader to replace a lost replica by a new one on the same node."""
+        """`rebuild` asks a shard's leader to replace a lost replica by a new one on the same node."""
         self._map = cluster_map
         self._host = host
         self._status = status
         self._records = records
-        self._shard_map = shard_map
-        self._homes = desired
+        self._router = router
+        self._splitter = splitter
         self._hand_over = hand_over
         self._rebuild = rebuild
         self._settings = settings
+        self._timer: Timer | None = None
+        """Starts the next check. None while a check runs."""
+        self._goals = self._present_goals()
         self._reset()
 
     def _reset(self) -> None:
         self._term: Term | None = None
         """The term in which this node leads the meta shard, or None if it is not the leader."""
         self._silent_s: dict[NodeId, float] = {}
+        self._member_s: dict[NodeId, float] = {}
         self._lost_s: dict[tuple[ShardId, ReplicaId], float] = {}
         self._observed_at = self._host.runtime.now()
         self._handed_over: dict[ShardId, float] = {}
@@ -92,9 +103,13 @@ class Balancer:
         """The last observed leader of each shard, kept because a shard has no leader during a transfer."""
         self._planned: tuple[_Inputs, Placement] | None = None
         self._steps = BalancerSteps({}, 0, 0, ())
+        self._splits_seen = self._map.splits, self._observed_at
+        """The record of the splits, and since when it has been unchanged."""
+        self._splitter.refusal = None
 
     def start(self) -> None:
-        self._host.runtime.call_later(CHECK_S, self._check)
+        self._map.on_change.append(self._on_map)
+        self._check_in(CHECK_S)
 
     def waits_for(self) -> str:
         """Describe for operators what blocks moves. Empty unless this node leads the meta shard."""
@@ -102,7 +117,21 @@ class Balancer:
         more = f"; {len(waiting) - WAITING_SHOWN} more" if len(waiting) > WAITING_SHOWN else ""
         return "; ".join(waiting[:WAITING_SHOWN]) + more
 
+    def _present_goals(self) -> tuple[int, int, bool]:
+        return self._map.settings.replication, self._map.splits.wanted, self._map.splits.is_auto
+
+    def _on_map(self) -> None:
+        """Begin at once when an operator has changed the number of shards or replicas."""
+        before, self._goals = self._goals, self._present_goals()
+        if self._goals != before and self._timer is not None:
+            self._timer.cancel()
+            self._check_in(0.0)
+
+    def _check_in(self, delay_s: float) -> None:
+        self._timer = self._host.runtime.call_later(delay_s, self._check)
+
     def _check(self) -> None:
+        self._timer = None
         if self._host.is_stopped:
             return
         meta = self._host.replicas.get(META_SHARD)
@@ -110,28 +139,44 @@ class Balancer:
         if term != self._term:
             self._reset()
             self._term = term
-        if term is None or not self._host.features.may_move or not self._settings.moves_max:
-            self._host.runtime.call_later(CHECK_S, self._check)
+        has_work = self._settings.moves_max or self._map.splits.is_auto or self._is_splitting()
+        if term is None or not self._host.features.may_move or not has_work:
+            self._check_in(CHECK_S)
         else:
             spawn(self._balance(term)).on_done(self._checked)
 
     def _checked(self, done: Promise[bool]) -> None:
         if done.error is not None and not isinstance(done.error, KvError):
             raise done.error
-        is_busy = done.error is not None or done.result()
-        self._host.runtime.call_later(CHECK_S if is_busy else IDLE_CHECK_S, self._check)
+        is_busy = done.error is not None or done.result() or self._is_splitting()
+        self._check_in(CHECK_S if is_busy else IDLE_CHECK_S)
 
     async def _balance(self, term: Term) -> bool:
         """Take the next steps, and return whether more may soon follow.
 
         Raises: KvError; the next check tries again."""
-        observed = self._observe(await self._status.ask_all())
-        desired_placements = dict(self._map.desired_placements)
-        plan = await self._plan(observed)
+        statuses = await self._status.ask_all()
+        if not self._leads(term) or not self._is_map_current():
+            return True
+        self._router.learn_sealed(max(status.sealed for status in statuses.values()))
+        shard_map, led = self._router.shard_map, newest_leaders(statuses)
+        observed = self._observe(led, statuses)
+        auto_shards = self._auto_shards(shard_map, observed)
+        is_busy = False
+        if self._settings.moves_max:
+            is_busy = await self._move(term, shard_map, observed, auto_shards)
+        if self._leads(term) and self._host.features.may_split:
+            await self._split(shard_map, observed, led, auto_shards)
+        return is_busy
+
+    async def _move(self, term: Term, shard_map: ShardMap, observed: Observation, auto_shards: int) -> bool:
+        desired_placements, replication = dict(self._map.desired_placements), self._map.settings.replication
+        held = self._held(shard_map, observed, auto_shards)
+        plan = await self._plan(shard_map, observed)
         if not self._leads(term):
             return False
         steps = next_steps(
-            observed, plan, replication=self._map.settings.replication, moves_max=self._settings.moves_max
+            observed, plan, replication=replication, moves_max=self._settings.moves_max, held=held
         )
         self._log_steps(steps)
         for shard, desired in steps.desired.items():
@@ -140,38 +185,81 @@ class Balancer:
             await self._records.replace(placement_key(shard), wanted, deadline)
             if not self._leads(term):
                 return False
-        has_handed_over = self._spread_leaders(observed, plan)
+        has_handed_over = self._spread_leaders(observed, plan, held)
         await self._rebuild_lost(observed, steps)
         return bool(steps.under_way or steps.to_come or steps.desired or has_handed_over or self._lost_s)
+
+    async def _split(
+        self, shard_map: ShardMap, observed: Observation, led: Mapping[ShardId, LedShard], auto_shards: int
+    ) -> None:
+        """Splits get the part of `moves_max` that the moves leave. With moves turned off, one shard splits at
+        a time."""
+        steps = self._steps
+        splits_max = max(1, self._settings.moves_max) - steps.under_way - len(steps.desired)
+        retired = splits.to_retire(self._map.splits, shard_map, observed)
+        await self._splitter.advance(retired, auto_shards, splits_max)
+        ready = splits.to_seal(self._map.splits, shard_map, observed)
+        await self._splitter.seal(list(takewhile(lambda shard: shard not in steps.desired, ready)), led)
 
     def _leads(self, term: Term) -> bool:
         meta = self._host.replicas.get(META_SHARD)
         return meta is not None and meta.led_term == term
 
+    def _is_map_current(self) -> bool:
+        """On the leader: whether the cluster map has all committed records. With an outdated replication, the
+        balancer would drop replicas that are wanted."""
+        meta = self._host.replicas[META_SHARD]
+        return meta.has_applied_all and self._map.revision >= meta.machine.revision
+
+    def _is_splitting(self) -> bool:
+        return splits.is_splitting(self._map.splits, self._router.shard_map)
+
     # ---- observing -------------------------------------------------------------------------------
 
-    def _observe(self, statuses: Mapping[NodeId, StatusReply]) -> Observation:
+    def _observe(
+        self, led: Mapping[ShardId, LedShard], statuses: Mapping[NodeId, StatusReply]
+    ) -> Observation:
         now, settings = self._host.runtime.now(), self._settings
         passed_s, self._observed_at = min(now - self._observed_at, GAP_S), now
-        members, silent = [], set()
         # A member counts as silent only if no answering node reaches it: the problem may be our own link.
         present = statuses.keys() | {node for status in statuses.values() for node in status.reached}
-        for node, record in sorted(self._map.nodes.items()):
-            if record.state not in (MEMBER, DRAINING, DEAD):
-                continue
-            silent_s = 0.0 if node in present else self._silent_s.get(node, 0.0) + passed_s
-            self._silent_s[node] = silent_s
-            if silent_s >= settings.down_s:
-                silent.add(node)
-            is_leaving = record.state != MEMBER or silent_s >= settings.replace_s
-            members.append(Member(node, record.host, record.zone, record.weight, is_leaving))
-        led = newest_leaders(statuses)
-        lost = {(shard, voter) for shard in led for voter in _lost(led[shard], statuses)}
+        states = {node: record.state for node, record in self._map.nodes.items()}
+        absent = [node for node in states if states[node] in (MEMBER, DRAINING, DEAD) and node not in present]
+        self._silent_s = {node: self._silent_s.get(node, 0.0) + passed_s for node in absent}
+        silent = {node for node in absent if self._silent_s[node] >= settings.down_s}
+        to_replace = {node for node in absent if self._silent_s[node] >= settings.replace_s}
+        observed = observe(self._map, self._router, led, statuses, silent, to_replace)
+        staying = [member.node for member in observed.members if not member.is_leaving]
+        self._member_s = {node: self._member_s.get(node, -passed_s) + passed_s for node in staying}
+        lost = [(shard, voter) for shard in observed.groups for voter in lost_voters(led[shard], statuses)]
         self._lost_s = {each: self._lost_s.get(each, -passed_s) + passed_s for each in lost}
-        groups = {shard: _group(each, statuses) for shard, each in led.items()}
-        return Observation(tuple(members), frozenset(silent), dict(self._homes()), groups)
+        return observed
 
-    async def _plan(self, observed: Observation) -> Placement:
+    def _auto_shards(self, shard_map: ShardMap, observed: Observation) -> int:
+        """Return the number of shards that the policy `auto` wants, or 0 if the policy is off."""
+        if not self._map.splits.is_auto:
+            return 0
+        sizes = [group.byte_count for shard, group in observed.groups.items() if shard != META_SHARD]
+        if len(sizes) < shard_map.count or self._is_splitting():
+            sizes = []
+        node_count = sum(member_s >= MEMBER_S_MIN for member_s in self._member_s.values())
+        replication = self._map.settings.replication
+        # No node counts in a new leader's first minute, but the cluster has enough for its replicas.
+        return auto_shards(max(node_count, replication), replication, sizes)
+
+    def _held(self, shard_map: ShardMap, observed: Observation, auto_shards: int) -> Collection[ShardId]:
+        """Return the shards that move only for repairs. While shards split, these are all, because the counts
+        of replicas are about to change. But if the splits have stalled, for example on a full disk, the other
+        shards move again."""
+        now, record = self._host.runtime.now(), self._map.splits
+        if record != self._splits_seen[0] or not self._is_splitting():
+            self._splits_seen = record, now
+        if not self._is_splitting() and auto_shards <= shard_map.count:
+            return ()
+        has_stalled = now - self._splits_seen[1] >= self._settings.replace_s
+        return splits.under_way(record, shard_map) if has_stalled else observed.desired.keys()
+
+    async def _plan(self, shard_map: ShardMap, observed: Observation) -> Placement:
         settings = self._map.settings
         inputs = (observed.members, starting_map(observed), settings.replication, settings.virtual_nodes)
         if self._planned is not None and self._planned[0] == inputs:
@@ -187,7 +275,7 @@ class Balancer:
 
         work = partial(
             plan_placement,
-            self._shard_map,
+            shard_map,
             members,
             replication=replication,
             virtual_nodes=virtual_nodes,
@@ -221,7 +309,7 @@ class Balancer:
             if reason not in before.waiting:
                 log.warning("%s", reason)
 
-    def _spread_leaders(self, observed: Observation, plan: Placement) -> bool:
+    def _spread_leaders(self, observed: Observation, plan: Placement, held: Collection[ShardId]) -> bool:
         now, rest_s = self._host.runtime.now(), self._settings.transfer_s
         self._handed_over = {shard: at for shard, at in self._handed_over.items() if now - at < rest_s}
         for shard, group in observed.groups.items():
@@ -229,8 +317,9 @@ class Balancer:
             if before != group.leader and before in group.live:
                 # The old leader is alive, so an operator may have asked for this transfer: do not undo it.
                 self._handed_over.setdefault(shard, now)
-        self._last_leaders |= {shard: group.leader for shard, group in observed.groups.items()}
-        transfer = next_transfer(observed, plan, self._handed_over)
+        known = self._last_leaders | {shard: group.leader for shard, group in observed.groups.items()}
+        self._last_leaders = {shard: node for shard, node in known.items() if shard in observed.desired}
+        transfer = next_transfer(observed, plan, {*self._handed_over, *held})
         if transfer is None:
             return False
         shard, target = transfer
@@ -238,29 +327,6 @@ class Balancer:
         log.info("shard=%d leadership is transferred to %s to balance the leaders", shard, target)
         self._hand_over(shard, target)
         return True
-
-
-def _group(led: LedShard, statuses: Mapping[NodeId, StatusReply]) -> ObservedShard:
-    def is_live(voter: ReplicaId) -> bool:
-        status = statuses.get(node_of(voter))
-        return status is not None and (led.shard, voter) in (status.hosted or ())
-
-    return ObservedShard(
-        node_of(led.leader),
-        tuple(dict.fromkeys(map(node_of, led.voters))),
-        tuple(map(node_of, led.learners)),
-        frozenset(node_of(voter) for voter in led.voters if is_live(voter)),
-    )
-
-
-def _lost(led: LedShard, statuses: Mapping[NodeId, StatusReply]) -> list[ReplicaId]:
-    """Return the voters whose node answers but reports that the replica is not in service."""
-    hosted = {node: status.hosted for node, status in statuses.items()}
-    return [
-        voter
-        for voter in led.voters
-        if (own := hosted.get(node_of(voter))) is not None and (led.shard, voter) not in own
-    ]
 
 
 def _new_record(

@@ -6,6 +6,7 @@
 | `node/ID` | a `NodeRecord` as JSON |
 | `wish/SHARD` | a `DesiredPlacement` as JSON; the shard in decimal |
 | `settings` | `ClusterSettings` as JSON |
+| `shards` | `Splits` as JSON; missing until the number of shards is set, or is `auto` |
 | `access` | users, roles and tokens: an `access.Directory` as JSON |
 
 A node without a record may still be a member: founders write theirs after the first boot. The record of a
@@ -23,7 +24,16 @@ from msgspec.structs import replace
 
 from kvstore.config import Config
 from kvstore.node.boot.identity import DirectoryIdentity
-from kvstore.node.features import ACCESS_KEY, LEVEL_KEY, NODE_PREFIX, PLACEMENT_PREFIX, SETTINGS_KEY
+from kvstore.node.features import (
+    ACCESS_KEY,
+    LEVEL_KEY,
+    NODE_PREFIX,
+    PLACEMENT_PREFIX,
+    SETTINGS_KEY,
+    SPLITS_KEY,
+)
+from kvstore.placement import ShardMap
+from kvstore.placement.splits import Splits
 from kvstore.types import NodeId, ShardId
 
 IN_BACKUPS: Final[tuple[bytes, ...]] = (ACCESS_KEY,)
@@ -81,10 +91,12 @@ class ClusterSettings(msgspec.Struct, frozen=True):
     virtual_nodes: int
 
 
-encode: Callable[[NodeRecord | DesiredPlacement | ClusterSettings], bytes] = msgspec.json.Encoder().encode
+_Record = NodeRecord | DesiredPlacement | ClusterSettings | Splits
+encode: Callable[[_Record], bytes] = msgspec.json.Encoder().encode
 decode_node = msgspec.json.Decoder(NodeRecord).decode
 decode_placement = msgspec.json.Decoder(DesiredPlacement).decode
-_decode_settings = msgspec.json.Decoder(ClusterSettings).decode
+decode_settings = msgspec.json.Decoder(ClusterSettings).decode
+decode_splits = msgspec.json.Decoder(Splits).decode
 
 
 def node_key(node: NodeId) -> bytes:
@@ -133,6 +145,7 @@ class ClusterMap:
         """Every node that was ever in the cluster, including removed nodes."""
         self.desired_placements: dict[ShardId, DesiredPlacement] = {}
         self.settings = settings
+        self.splits = Splits()
         self.level = 0
         """The cluster's current feature level."""
         self.access = b""
@@ -156,15 +169,27 @@ class ClusterMap:
         """Return the nodes whose removal is in progress."""
         return [node for node in self.present() if self.nodes[node].is_leaving]
 
+    def desired_nodes(self, shard: ShardId, shard_map: ShardMap) -> tuple[NodeId, ...] | None:
+        """Return the shard's desired placement. A shard without one has its parent's. None means that the
+        shard is still where its founding shard was placed."""
+        placement, parent = self.desired_placements.get(shard), shard_map.parent_of(shard)
+        if placement is not None:
+            return placement.nodes
+        return None if parent is None else self.desired_nodes(parent, shard_map)
+
     def take(self, rows: Iterable[tuple[bytes, bytes | None]], revision: int) -> None:
         """Apply records of the meta shard as of `revision`. A value of None is a deletion."""
-        before = dict(self.nodes), dict(self.desired_placements), self.settings, self.level, self.access
+        before = self._state()
         for key, value in rows:
             self._take(key, value)
         self.revision = revision
-        if before != (self.nodes, self.desired_placements, self.settings, self.level, self.access):
+        if before != self._state():
             for callback in list(self.on_change):
                 callback()
+
+    def _state(self) -> tuple[object, ...]:
+        placements = dict(self.desired_placements)
+        return dict(self.nodes), placements, self.settings, self.splits, self.level, self.access
 
     def _take(self, key: bytes, value: bytes | None) -> None:
         if key.startswith(PLACEMENT_PREFIX):
@@ -178,7 +203,9 @@ class ClusterMap:
         elif key.startswith(NODE_PREFIX):
             self.nodes[NodeId(key.removeprefix(NODE_PREFIX).decode())] = decode_node(value)
         elif key == SETTINGS_KEY:
-            self.settings = _decode_settings(value)
+            self.settings = decode_settings(value)
+        elif key == SPLITS_KEY:
+            self.splits = decode_splits(value)
         elif key == LEVEL_KEY:
             self.level = int(value)
         elif key == ACCESS_KEY:
@@ -187,8 +214,10 @@ class ClusterMap:
     def rows(self) -> list[tuple[bytes, bytes]]:
         """Return the records from which `take` can rebuild this copy."""
         access = [(ACCESS_KEY, self.access)] if self.access else []
+        splits = [(SPLITS_KEY, encode(self.splits))] if self.splits != Splits() else []
         return [
             *access,
+            *splits,
             *((node_key(node), encode(record)) for node, record in sorted(self.nodes.items())),
             *(
                 (placement_key(shard), encode(placement))

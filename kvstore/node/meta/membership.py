@@ -6,6 +6,7 @@ node as removed once no shard's configuration includes it.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -38,7 +39,8 @@ ELECTION_POLL_S: Final = 0.1
 
 
 class Membership:
-    """Changes node records in the meta shard. `shards` lists all shards, including the meta shard."""
+    """Changes node records in the meta shard. `shards` returns the living shards, including the meta
+    shard."""
 
     def __init__(
         self,
@@ -47,7 +49,7 @@ class Membership:
         status: Status,
         runtime: Runtime,
         features: Features,
-        shards: tuple[ShardId, ...],
+        shards: Callable[[], Sequence[ShardId]],
     ) -> None:
         self._map = cluster_map
         self._records = records
@@ -126,7 +128,7 @@ class Membership:
         statuses = await self._after_elections(deadline)
         if node in statuses:
             raise NodeRefused(f"{node} answers, so it can be drained: remove it without declaring it dead")
-        if lost := lost_without(node, self._shards, statuses):
+        if lost := lost_without(node, self._shards(), statuses):
             more = f"; {len(lost) - LOST_SHOWN} more" if len(lost) > LOST_SHOWN else ""
             raise NodeRefused(f"{'; '.join(lost[:LOST_SHOWN])}{more}: start the other nodes first")
         await self._change(node, DEAD, deadline, is_leaving=True)
@@ -136,7 +138,7 @@ class Membership:
         until = (self._runtime.now() + deadline) / 2
         while True:
             statuses = await self._status.ask_all()
-            if newest_leaders(statuses).keys() >= {*self._shards} or self._runtime.now() >= until:
+            if newest_leaders(statuses).keys() >= {*self._shards()} or self._runtime.now() >= until:
                 return statuses
             await sleep(self._runtime, ELECTION_POLL_S)
 

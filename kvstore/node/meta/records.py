@@ -6,11 +6,11 @@ The feature level decides which records may be written (`node/features.py`).
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 
 from kvstore.errors import KvError
-from kvstore.node.features import LEVEL_KEY, SETTINGS_KEY
-from kvstore.node.meta.cluster_map import ClusterSettings, NodeRecord, encode, merge_announcement, node_key
+from kvstore.node.features import LEVEL_KEY
+from kvstore.node.meta.cluster_map import NodeRecord, merge_announcement, node_key
 from kvstore.node.replication.router import Router
 from kvstore.runtime.promises import gather, spawn
 from kvstore.runtime.protocols import Runtime
@@ -32,7 +32,7 @@ class MetaRecords:
     def __init__(self, router: Router, runtime: Runtime) -> None:
         self._router = router
         self._runtime = runtime
-        self._announced: tuple[NodeId, NodeRecord, ClusterSettings, int] | None = None
+        self._announced: tuple[NodeId, NodeRecord, Mapping[bytes, bytes], int] | None = None
 
     async def replace(
         self, key: bytes, wanted: Callable[[bytes | None], bytes | None], deadline: float
@@ -42,8 +42,7 @@ class MetaRecords:
 
         Raises: KvError, if the shard does not answer. The outcome of the write may then be unknown."""
         while True:
-            found = (await self._router.read(META_SHARD, ["get", key, None], "linearizable", deadline)).value
-            item = None if found is None else Item(*found)
+            item = await self._item(key, deadline)
             revision = 0 if item is None else item.revision
             value = wanted(None if item is None else item.value)
             if value is None:
@@ -52,6 +51,23 @@ class MetaRecords:
             answer = await self._router.write(META_SHARD, commands.encode(None, [put]), False, deadline)
             if answer.result.results[0][0] == OK:
                 return PutResult(*answer.result.results[0]).revision
+
+    async def get(self, key: bytes, deadline: float) -> bytes | None:
+        """Return the current value, which the cluster map may not have yet. Raises: KvError."""
+        item = await self._item(key, deadline)
+        return None if item is None else item.value
+
+    async def create(self, key: bytes, value: bytes, deadline: float) -> None:
+        """Write `value` unless the key exists. Raises: as `replace`."""
+        await self.replace(key, lambda stored: value if stored is None else None, deadline)
+
+    async def delete(self, key: bytes, deadline: float) -> None:
+        """Raises: as `replace`."""
+        await self._router.write(META_SHARD, commands.encode(None, [commands.delete(key)]), False, deadline)
+
+    async def _item(self, key: bytes, deadline: float) -> Item | None:
+        found = (await self._router.read(META_SHARD, ["get", key, None], "linearizable", deadline)).value
+        return None if found is None else Item(*found)
 
     async def raise_level(self, level: int, deadline: float) -> None:
         """Raise the stored feature level to at least `level`. Raises: as `replace`."""
@@ -74,11 +90,11 @@ class MetaRecords:
         answers = await gather(reads)
         return sorted(Row(*row).key for answer in answers for row in ScanPage(*answer.value).rows)[:limit]
 
-    def announce(self, node: NodeId, record: NodeRecord, settings: ClusterSettings, level: int) -> None:
-        """Update this node's record, and write the founding feature level and settings if they are missing.
-        Retries until it succeeds."""
-        if self._announced != (node, record, settings, level):
-            self._announced = node, record, settings, level
+    def announce(self, node: NodeId, record: NodeRecord, founding: Mapping[bytes, bytes], level: int) -> None:
+        """Update this node's record, and write the feature level and the records in `founding` if they are
+        missing. Retries until it succeeds."""
+        if self._announced != (node, record, founding, level):
+            self._announced = node, record, founding, level
             self._try_to_announce()
 
     def _try_to_announce(self) -> None:
@@ -86,12 +102,11 @@ class MetaRecords:
         assert announced is not None, "there is something to announce"
 
         async def write() -> None:
-            node, record, settings, level = announced
+            node, record, founding, level = announced
             deadline = self._runtime.now() + WRITE_S
             await self.raise_level(level, deadline)
-            await self.replace(
-                SETTINGS_KEY, lambda stored: encode(settings) if stored is None else None, deadline
-            )
+            for key, value in founding.items():
+                await self.create(key, value, deadline)
             await self.replace(node_key(node), lambda stored: merge_announcement(stored, record), deadline)
 
         def done(error: BaseException | None) -> None:

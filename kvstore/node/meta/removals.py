@@ -6,7 +6,7 @@ This check runs on the leader of the meta shard. The replicas are moved away by 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -68,8 +68,9 @@ class Removals:
         host: Host,
         status: Status,
         records: MetaRecords,
-        shards: tuple[ShardId, ...],
+        shards: Callable[[], Sequence[ShardId]],
     ) -> None:
+        """`shards` returns the living shards, including the meta shard."""
         self._map = cluster_map
         self._host = host
         self._status = status
@@ -100,7 +101,7 @@ class Removals:
         """Mark the empty nodes among `going` as removed. Raises: KvError; the next check tries again."""
         statuses = await self._status.ask_all()
         for node in going:
-            if is_free(node, self._shards, statuses):
+            if is_free(node, self._shards(), statuses):
                 deadline = self._host.runtime.now() + WRITE_S
                 await self._records.replace(node_key(node), _removed, deadline)
                 log.info("node %s is removed", node)

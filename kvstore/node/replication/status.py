@@ -58,6 +58,7 @@ class Status:
         fetches: Callable[[], tuple[SnapshotFetch, ...]],
         reached: Callable[[], tuple[NodeId, ...]],
         sealed: Callable[[], int],
+        seal_refusal: Callable[[], tuple[ShardId, str] | None],
         on_leader: Callable[[ShardId, NodeId], None],
         on_min_level: Callable[[int, Callable[[], None]], None],
     ) -> None:
@@ -69,6 +70,7 @@ class Status:
         self._fetches = fetches
         self.reached = reached
         self._sealed = sealed
+        self._seal_refusal = seal_refusal
         self._on_leader = on_leader
         self._on_min_level = on_min_level
         self._asked: dict[int, Callable[[NodeId, StatusReply], None]] = {}
@@ -76,11 +78,12 @@ class Status:
         host.register({StatusRequest: self._on_request, StatusReply: self._on_reply})
 
     def mine(self, number: int = 0) -> StatusReply:
-        led = [led_shard(each) for each in self._host.replicas.values() if each.led_term is not None]
+        led = [each for each in self._host.replicas.values() if each.led_term is not None]
+        sized = led if self._host.features.may_split else []
         hosted = tuple((shard, each.me) for shard, each in self._host.replicas.items())
         return StatusReply(
             number,
-            tuple(led),
+            tuple(map(led_shard, led)),
             tuple(self._host.damaged_replicas.items()),
             hosted if self._is_hosting() else None,
             self._host.features.level,
@@ -92,6 +95,8 @@ class Status:
             self.reached(),
             self._sealed(),
             tuple(shard for shard, each in self._host.replicas.items() if each.is_ready_to_seal),
+            tuple((each.shard, each.machine.byte_count()) for each in sized),
+            self._seal_refusal(),
         )
 
     def ask_all(self, min_level: int = 0) -> Promise[dict[NodeId, StatusReply]]:

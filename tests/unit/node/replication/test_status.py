@@ -20,6 +20,7 @@ def status_of(node: HostedNode, *, is_hosting: bool) -> Status:
         fetches=tuple,
         reached=tuple,
         sealed=lambda: 0,
+        seal_refusal=lambda: None,
         on_leader=ignore,
         on_min_level=ignore,
     )

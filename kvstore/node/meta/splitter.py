@@ -1,0 +1,145 @@
+"""Carries out the balancer's steps of a split (`placement/splits.py`): it begins copies, seals, and retires.
+
+Every step may be repeated, also late and by a deposed leader of the meta shard. A shard is sealed only by its
+own log, and the record `shards` changes only by compare-and-swap.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from kvstore.errors import ShardSealed
+from kvstore.node.features import SPLITS_KEY
+from kvstore.node.meta.cluster_map import ClusterMap, DesiredPlacement, decode_splits, encode, placement_key
+from kvstore.node.meta.records import MetaRecords
+from kvstore.node.replication.router import Router
+from kvstore.placement.splits import Splits, advanced
+from kvstore.runtime.promises import sleep
+from kvstore.runtime.protocols import Runtime
+from kvstore.store import commands
+from kvstore.store.results import Result, require_ok
+from kvstore.store.splits.ops import (
+    HAS_PREPARED,
+    IS_CLOSED,
+    IS_PINNED,
+    NO_OBSTACLE,
+    OTHER_MEMBERS,
+    Seal,
+    SealResult,
+)
+from kvstore.store.txn.ops import Pause, PauseResult
+from kvstore.types import ReplicaId, ShardId
+from kvstore.wire.peer import LedShard
+
+log = logging.getLogger(__name__)
+
+WRITE_S: Final = 5.0
+PAUSE_MS: Final = 1000
+"""How long a shard refuses new transactions so that its prepared ones can finish. If some remain, as after a
+coordinator's crash, the seal is tried again later."""
+PAUSE_GAP_S: Final = 2.0
+"""The time for which transactions run freely after a pause that has not led to a seal."""
+POLL_S: Final = 0.01
+
+OBSTACLES: Final = {
+    IS_CLOSED: "the end of a restore or recovery",
+    OTHER_MEMBERS: "a change of its members",
+    IS_PINNED: "the end of a backup",
+    HAS_PREPARED: "the end of a transaction",
+}
+
+
+class Splitter:
+    """The async methods raise KvError if a shard does not answer. The balancer then tries again."""
+
+    def __init__(
+        self, cluster_map: ClusterMap, router: Router, records: MetaRecords, runtime: Runtime
+    ) -> None:
+        self._map = cluster_map
+        self._router = router
+        self._records = records
+        self._runtime = runtime
+        self._no_pause_until = 0.0
+        self.refusal: tuple[ShardId, str] | None = None
+        """The shard that has refused the latest seal, and a phrase for what that seal waits for."""
+
+    # ---- the record ------------------------------------------------------------------------------
+
+    async def advance(self, retired: Sequence[ShardId], auto_shards: int, splits_max: int) -> None:
+        """Retire the shards in `retired`, and begin copies until `splits_max` splits are under way. Under the
+        policy `auto`, raise the wanted number of shards to `auto_shards`."""
+        for shard in retired:
+            await self._pass_on_placement(shard)
+
+        def following(record: Splits) -> Splits:
+            self._router.learn_sealed(record.sealed)
+            if record.is_auto and auto_shards > max(record.wanted, self._router.shard_map.count):
+                record = replace(record, wanted=auto_shards)
+            return advanced(record, self._router.shard_map, retired[-1] + 1 if retired else 0, splits_max)
+
+        def wanted(stored: bytes | None) -> bytes | None:
+            record = self._map.splits if stored is None else decode_splits(stored)
+            changed = following(record)
+            return None if changed == record else encode(changed)
+
+        if following(self._map.splits) != self._map.splits:
+            await self._records.replace(SPLITS_KEY, wanted, self._runtime.now() + WRITE_S)
+        for shard in retired:
+            log.info("shard=%d is retired", shard)
+
+    async def _pass_on_placement(self, shard: ShardId) -> None:
+        """Give each child that has no desired placement the one that it has inherited so far. Then delete the
+        parent's."""
+        deadline = self._runtime.now() + WRITE_S
+        inherited = await self._records.get(placement_key(shard), deadline)
+        for child in self._router.shard_map.children_of(shard):
+            record = inherited or encode(DesiredPlacement(self._router.desired_nodes[child]))
+            await self._records.create(placement_key(child), record, deadline)
+        if inherited is not None:
+            await self._records.delete(placement_key(shard), deadline)
+
+    # ---- the seal --------------------------------------------------------------------------------
+
+    async def seal(self, shards: Sequence[ShardId], led: Mapping[ShardId, LedShard]) -> None:
+        """Seal the shards in order, and stop at the first that refuses. Their voters in `led` are ready."""
+        refusal = None
+        for shard in shards:
+            try:
+                obstacle = await self._seal(shard, led[shard].voters)
+            except ShardSealed:
+                continue  # by an earlier attempt
+            if obstacle != NO_OBSTACLE:
+                refusal = shard, OBSTACLES[obstacle]
+                break
+            log.info("shard=%d is sealed", shard)
+            self._router.learn_sealed(shard + 1)
+        self.refusal = refusal
+
+    async def _seal(self, shard: ShardId, voters: tuple[ReplicaId, ...]) -> int:
+        """Return the obstacle. Transactions are paused only if they are the last one."""
+        obstacle = SealResult(*await self._write(shard, Seal(voters))).obstacle
+        if obstacle != HAS_PREPARED or self._runtime.now() < self._no_pause_until:
+            return obstacle
+        pause_id, until = self._runtime.rng.randbytes(16), self._runtime.now() + PAUSE_MS / 1000
+        try:
+            if not PauseResult(*await self._write(shard, Pause(pause_id, PAUSE_MS))).is_in_force:
+                return IS_PINNED  # a backup that is beginning holds the pause
+            while obstacle == HAS_PREPARED and self._runtime.now() < until:
+                await sleep(self._runtime, POLL_S)
+                obstacle = SealResult(*await self._write(shard, Seal(voters))).obstacle
+            return obstacle
+        finally:
+            # A seal ends the pause itself. No need to wait for the answer, because the pause also expires.
+            if obstacle != NO_OBSTACLE:
+                self._no_pause_until = self._runtime.now() + PAUSE_GAP_S
+                end = commands.encode(None, (Pause(pause_id, 0),))
+                self._router.write(shard, end, True, self._runtime.now() + WRITE_S)
+
+    async def _write(self, shard: ShardId, op: Seal | Pause) -> Result:
+        command = commands.encode(None, (op,))
+        answer = await self._router.write(shard, command, True, self._runtime.now() + WRITE_S)
+        return require_ok(answer.result.results[0])
