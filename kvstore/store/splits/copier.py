@@ -27,8 +27,8 @@ from kvstore.store.machine import Machine
 from kvstore.store.splits.halves import Halves, Writes
 from kvstore.types import LogIndex, ShardId
 
-SLICE_RECORDS_MAX: Final = 400
-SLICE_BYTES_MAX: Final = 64 << 10
+SLICE_RECORDS_MAX: Final = 256
+SLICE_BYTES_MAX: Final = 32 << 10
 """A slice ends with the record that reaches either bound. It then takes one or two milliseconds."""
 FIRST_INDEX: Final = LogIndex(1)
 """A child starts as if from a snapshot at this index. At index 0, its leader would take the empty log for the
