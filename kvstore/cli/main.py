@@ -28,7 +28,7 @@ _COMMANDS = {
     "backup": ("kvstore.cli.backup.commands:backup", "Create, verify and restore backups."),
     "demo": ("kvstore.cli.demo.command:demo", "Run a temporary cluster on this machine."),
     "init": ("kvstore.cli.cluster.init:init", "Write a commented cluster.yaml."),
-    "cluster": ("kvstore.cli.cluster.commands:cluster", "Inspect, upgrade or recover the cluster."),
+    "cluster": ("kvstore.cli.cluster.commands:cluster", "Inspect, resize, upgrade or recover the cluster."),
     "node": ("kvstore.cli.cluster.node:node", "List, add, drain and remove nodes."),
     "shard": ("kvstore.cli.cluster.shard:shard", "List shards; move replicas and leaders."),
     "explain": ("kvstore.cli.cluster.commands:explain", "Show where a key is stored."),

@@ -9,6 +9,7 @@ from kvstore.node.node import Node
 from kvstore.node.peers.links import PeerLinks
 from kvstore.node.replication.replica import Replica
 from kvstore.node.telemetry.metrics import NodeMetrics
+from kvstore.placement import splits
 from kvstore.runtime.gc_pauses import GcPauses
 from kvstore.server.certificates import NodeCertificates
 from kvstore.types import node_of
@@ -53,6 +54,7 @@ def scraper(
         metrics.raft_proposals_committed.of().value = host.tally.commands_committed
         metrics.raft_proposals_failed.of().value = host.tally.commands_failed
         metrics.raft_proposals_applied.of().value = host.tally.entries_applied
+        _fill_shards(metrics, node)
         _fill_watches(metrics, node)
         metrics.forget_replicas()
         for replica in host.replicas.values():
@@ -62,6 +64,14 @@ def scraper(
         metrics.state_hash_comparisons.of().value = node.state_hashes.compared_count
 
     return fill
+
+
+def _fill_shards(metrics: NodeMetrics, node: Node) -> None:
+    shard_map, record = node.shard_map, node.cluster_map.splits
+    metrics.shards.of().value = shard_map.count
+    metrics.shards_wanted.of().value = splits.goal_of(record, shard_map)
+    metrics.shards_splitting.of().value = len(splits.under_way(record, shard_map))
+    metrics.replication.of().value = node.cluster_map.settings.replication
 
 
 def _fill_watches(metrics: NodeMetrics, node: Node) -> None:

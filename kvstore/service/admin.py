@@ -29,7 +29,7 @@ from kvstore.service.cluster_state import (
 )
 from kvstore.service.context import Context
 from kvstore.types import META_SHARD, NodeId, ShardId
-from kvstore.wire.admin_bodies import NewNode, Recover, check_fields
+from kvstore.wire.admin_bodies import NewNode, Recover, Resize, check_fields
 
 
 class Admin:
@@ -42,6 +42,15 @@ class Admin:
 
     async def cluster(self, context: Context) -> ClusterRow:
         context.caller.use(ADMIN)
+        return await self._view.cluster()
+
+    async def resize(self, context: Context, change: Resize) -> ClusterRow:
+        """Begin to change the number of shards or the replication, and return the progress."""
+        context.caller.use(ADMIN)
+        check_fields(change)
+        await self._control.resize(change, context.deadline)
+        asked = {"shards": change.shards, "replication": change.replication}
+        audit_change(context, "cluster set", **{name: to for name, to in asked.items() if to is not None})
         return await self._view.cluster()
 
     async def upgrade(self, context: Context) -> UpgradeRow:

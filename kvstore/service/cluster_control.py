@@ -38,7 +38,7 @@ from kvstore.service.cluster_state import (
 )
 from kvstore.service.node_view import NodeView, replica_count
 from kvstore.types import NodeId, ReplicaId, ShardId, incarnation_of, node_of
-from kvstore.wire.admin_bodies import NewNode, Recover
+from kvstore.wire.admin_bodies import NewNode, Recover, Resize
 from kvstore.wire.peer import LedShard, StatusReply
 
 TRANSFER_POLL_S: Final = 0.02
@@ -57,13 +57,23 @@ class ClusterControl:
         """Raise the feature level to the highest that this node supports, and return the new level."""
         return await self._node.upgrade.run(deadline)
 
+    async def resize(self, change: Resize, deadline: float) -> None:
+        """Record the new numbers. The balancer then splits shards, or adds and removes replicas."""
+        self._require_member()
+        await self._node.resizing.set(
+            deadline, shards=change.shards, replication=change.replication, force=change.force
+        )
+
+    def _require_member(self) -> None:
+        if not self._node.is_ready:
+            raise NotReady("this node is not a member of the cluster yet", retry_after=1)
+
     # ---- nodes -----------------------------------------------------------------------------------
 
     async def add_node(self, body: NewNode, deadline: float) -> AddedNodeRow:
         """Without `body.directory`, reserve the id for a node that will start later. With it, the request
         comes from that node itself: admit it."""
-        if not self._node.is_ready:
-            raise NotReady("this node is not a member of the cluster yet", retry_after=1)
+        self._require_member()
         node, membership = NodeId(body.id), self._node.membership
         command = self._join_command(node)
         if not body.directory:
@@ -188,8 +198,7 @@ class ClusterControl:
 
     async def recover(self, step: Recover, deadline: float) -> RecoveryRow:
         recovery, dead = self._node.recovery, sorted(map(NodeId, {*step.dead}))
-        if not self._node.is_ready:
-            raise NotReady("this node is not a member of the cluster yet", retry_after=1)
+        self._require_member()
         match step.step:
             case "settle":
                 torn = await recovery.settle(deadline)

@@ -155,6 +155,18 @@ class ClusterRow(msgspec.Struct, frozen=True):
     feature_levels: dict[NodeId, int | None] = {}
     """The highest level that each node's release supports; None if the node does not answer."""
     moving: list[MovingShard] = []
+    resizing: bool = False
+    """Shards are yet to be split, or a shard does not have `replication` voters."""
+    shards_wanted: int = 0
+    """The number of shards at which splitting ends."""
+    shards_auto: bool = False
+    """`shards_wanted` grows with the nodes and the data."""
+    splitting: list[ShardId] = []
+    """The shards whose split is under way."""
+    waiting: list[str] = []
+    """What the splits wait for."""
+    replication_pending: list[ShardId] = []
+    """The shards that have no leader, or another number of voters than `replication`."""
 
 
 class LostShardRow(msgspec.Struct, frozen=True):

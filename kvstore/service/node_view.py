@@ -170,6 +170,7 @@ class NodeView:
         is_closed = any(each.name == "restored" for each in troubles)
         is_degraded = down or damaged or troubles or meta is None
         health = "unavailable" if leaderless or is_closed else "degraded" if is_degraded else "ok"
+        progress = self._node.resizing.progress(statuses)
         cluster_id = self._node.boot.identity.cluster_id
         return ClusterRow(
             self._config.cluster,
@@ -190,6 +191,12 @@ class NodeView:
                 for shard in sorted(led)
                 if (moves := self._moves(led[shard], statuses))
             ],
+            resizing=not progress.is_done,
+            shards_wanted=progress.shards_wanted,
+            shards_auto=progress.is_auto,
+            splitting=progress.splitting,
+            waiting=progress.waiting,
+            replication_pending=progress.replication_pending,
         )
 
     async def shard_rows(self) -> list[ShardRow]:

@@ -29,6 +29,17 @@ class NewNode(msgspec.Struct, forbid_unknown_fields=True):
     """The hash of the token with which the announced node joins while authentication is on."""
 
 
+class Resize(msgspec.Struct, forbid_unknown_fields=True):
+    """A change of the number of shards, of the replication, or of both. A missing field stays as it is."""
+
+    shards: int | Literal["auto"] | None = None
+    """A power of two, not below the present number. With `auto`, the number grows with nodes and data."""
+    replication: int | None = None
+    """An odd number, at most that of the members."""
+    force: bool = False
+    """Allows lowering the replication to 1."""
+
+
 class Recover(msgspec.Struct, forbid_unknown_fields=True):
     """One step of recovering shards that have lost their majority: `plan` picks a surviving replica of each
     shard, `take` continues from it, `settle` decides open transactions, and `open` serves clients again."""
@@ -54,7 +65,7 @@ class Restore(msgspec.Struct, forbid_unknown_fields=True):
     """Leases, keys, or for `end` the records of the meta shard. `service/restore.py` defines the rows."""
 
 
-def check_fields(request: NewNode | Recover | Restore) -> None:
+def check_fields(request: NewNode | Resize | Recover | Restore) -> None:
     """Enforce the constraints in the annotations, which msgspec checks only when it decodes a struct."""
     try:
         msgspec.convert(msgspec.structs.asdict(request), type(request))

@@ -55,7 +55,7 @@ from kvstore.store.splits.copier import Copier
 from kvstore.store.splits.ops import Seal
 from kvstore.store.txn import ops as txn_commands
 from kvstore.types import META_SHARD, LogIndex, NodeId, ReplicaId, ShardId, Term
-from kvstore.wire.admin_bodies import NewNode, Recover
+from kvstore.wire.admin_bodies import NewNode, Recover, Resize
 from tests.support.sim_files import SimFiles
 
 REPEATABLE_TXN_OPS = {
@@ -414,6 +414,9 @@ class StubCluster:
     def remove_node(self, node: NodeId, deadline: float, *, is_dead: bool) -> Promise[int]:
         self.changes.append(("give up" if is_dead else "remove", node))
         return _known(self.moves_left)
+
+    def resize(self, change: Resize, deadline: float) -> Promise[None]:
+        return _known(None)
 
     def upgrade(self, deadline: float) -> Promise[int]:
         return _known(1)

@@ -5,22 +5,25 @@ from __future__ import annotations
 import click
 
 from kvstore.cli import output
+from kvstore.cli.cluster.resize import progress_of
 from kvstore.cli.cluster.responses import as_object, moves_of, replicas_of, shard_name, troubles_of
 from kvstore.cli.command import Command, LazyGroup, pass_settings
 from kvstore.cli.global_settings import Settings
 
 _RECOVER = ("kvstore.cli.cluster.recover:recover", "Recover shards that have lost their majority for good.")
+_SET = ("kvstore.cli.cluster.resize:set_", "Change the number of shards, or the replication.")
 
 
-@click.group(cls=LazyGroup, table={"recover": _RECOVER})
+@click.group(cls=LazyGroup, table={"recover": _RECOVER, "set": _SET})
 def cluster() -> None:
-    """Show the cluster's status, raise its feature level, or recover it."""
+    """Show the cluster's status, resize it, raise its feature level, or recover it."""
 
 
 @cluster.command("status", short_help="Show the cluster's health.")
 @pass_settings
 def status(settings: Settings) -> None:
-    """Show the cluster's name, id, health, leaderless shards and replica moves, as one node sees them.
+    """Show the cluster's name, id, health, leaderless shards, replica moves and the progress of
+    `cluster set`, as one node sees them.
 
     \b
     Examples:
@@ -38,6 +41,9 @@ def status(settings: Settings) -> None:
         ]
     if "moving" in found:
         shown["moving"] = [f"shard {shard_name(each['id'])} {moves_of(each)}" for each in found["moving"]]
+    if "resizing" in found:
+        shown["resizing"] = progress_of(found) or False
+        del shown["replication_pending"]
     color = "green" if shown.get("health") in ("ok", "healthy") else "red"
     output.facts(shown, {"health": color} if settings.has_color and output.is_terminal() else None)
 

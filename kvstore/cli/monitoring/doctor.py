@@ -31,8 +31,8 @@ _COLORS = {OK: "green", WARNING: "yellow", FAILED: "red"}
 @pass_settings
 def doctor(settings: Settings, backups: Path | None, age_s: float) -> None:
     """Observe the cluster for a second and print one line per check, with a remedy for each problem. Checks
-    nodes, leaders, whether the store is serving, replicas and their number, lag, transactions, disk space,
-    sync times, processor, open files, clocks, versions, interpreter and settings. Changes nothing.
+    nodes, leaders, whether the store is serving, replicas and their number, splits, lag, transactions, disk
+    space, sync times, processor, open files, clocks, versions, interpreter and settings. Changes nothing.
 
     Exits 7 if a check fails. Warnings do not affect the exit code.
 

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
+from kvstore.cli.cluster.resize import split_progress_of
 from kvstore.cli.cluster.responses import shard_name
 from kvstore.cli.monitoring.samples import ClusterSample, quantile
 from kvstore.tls.dates import EXPIRED, NOT_YET_VALID
@@ -156,9 +157,12 @@ def _state_hashes(_before: ClusterSample, now: ClusterSample) -> Finding:
 
 def _copies(_before: ClusterSample, now: ClusterSample) -> Finding:
     wanted = now.cluster.get("replication")
+    member_count = sum(each.get("state", "member") in ("member", "down") for each in now.nodes)
     if wanted == 1:
         found = "replication is 1: each shard has one copy, so losing a disk loses data"
-        step = "take backups; for more copies, restore one into a new cluster with replication: 3"
+        step = "kvctl cluster set --replication 3"
+        if member_count < 3:
+            step = f"take backups, or add nodes until there are three, then: {step}"
         return Finding("copies", WARNING, found, step)
     short = []
     for shard in _all_shards(now):
@@ -167,8 +171,23 @@ def _copies(_before: ClusterSample, now: ClusterSample) -> Finding:
             short.append(f"{shard_name(shard['id'])} has {count}")
     if short:
         found = f"fewer than the configured {wanted} replicas: shard {_first_few(short)}"
-        return Finding("copies", WARNING, found, "add nodes for the missing replicas: kvctl node add")
+        step = "add nodes for the missing replicas: kvctl node add"
+        if member_count >= (wanted or 0):
+            step = "they are added automatically: kvctl cluster status shows the progress"
+        return Finding("copies", WARNING, found, step)
     return Finding("copies", OK, "every shard has all of its replicas")
+
+
+def _splits(_before: ClusterSample, now: ClusterSample) -> Finding:
+    """A split is stuck if it waits for a node that cannot copy, or for a shard that has no leader."""
+    unable = [each["node"] for each in _all_troubles(now) if _name(each) in ("no_quarantine", "disk_space")]
+    culprits = {*_down(now), *unable, *(["leader"] if _leaderless(now) else [])}
+    waiting = now.cluster.get("waiting") or []
+    if stuck := [each for each in waiting if not culprits.isdisjoint(each.replace(",", "").split())]:
+        step = "start or repair what it waits for; the split then continues by itself"
+        return Finding("splits", WARNING, f"stuck: {_first_few(stuck)}", step)
+    progress = split_progress_of(now.cluster) or "no split is under way"
+    return Finding("splits", OK, "; ".join([progress, *waiting[:1]]))
 
 
 def _lag(before: ClusterSample, now: ClusterSample) -> Finding:
@@ -344,6 +363,7 @@ _CHECKS: Final[tuple[Callable[[ClusterSample, ClusterSample], Finding], ...]] = 
     _replicas,
     _state_hashes,
     _copies,
+    _splits,
     _lag,
     _transactions,
     _disk_space,

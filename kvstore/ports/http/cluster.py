@@ -9,7 +9,7 @@ from kvstore.ports.http.routes import JOIN, Parameter, Routes
 from kvstore.service.cluster_state import AddedNodeRow, ClusterRow, MovesRow, NodeRow, RecoveryRow, UpgradeRow
 from kvstore.types import NodeId
 from kvstore.wire import api
-from kvstore.wire.admin_bodies import NewNode, Recover
+from kvstore.wire.admin_bodies import NewNode, Recover, Resize
 
 
 class Nodes(TypedDict):
@@ -24,8 +24,22 @@ routes = Routes()
 
 @routes.add("GET", "/v1/cluster", answers={200: ("", ClusterRow)})
 async def cluster(exchange: Exchange) -> None:
-    """Show the health of the cluster."""
+    """Show the health of the cluster, and the progress of changes to its shards and replication."""
     exchange.reply(await exchange.service.admin.cluster(exchange))
+
+
+@routes.add(
+    "PATCH",
+    "/v1/cluster",
+    body=Resize,
+    answers={200: ("The cluster has these numbers.", ClusterRow), 202: ("Under way.", ClusterRow)},
+    errors=_ERRORS,
+)
+async def cluster_set(exchange: Exchange) -> None:
+    """Change the number of shards or the replication. The change continues in the background."""
+    change = exchange.body(Resize, 'an object with "shards", a number or "auto", or with "replication"')
+    row = await exchange.service.admin.resize(exchange, change)
+    exchange.reply(row, 202 if row.resizing else 200)
 
 
 @routes.add("POST", "/v1/cluster/upgrade", answers={200: ("Upgraded.", UpgradeRow)}, errors=(409, 503, 504))

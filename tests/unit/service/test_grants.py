@@ -24,7 +24,7 @@ from kvstore.store.kv.ops import Delete, Incr, Put
 from kvstore.store.locks.ops import VALUE_BYTES_MAX
 from kvstore.store.txn.ops import Compare
 from kvstore.types import NodeId, ShardId
-from kvstore.wire.admin_bodies import NewNode, Recover, Restore
+from kvstore.wire.admin_bodies import NewNode, Recover, Resize, Restore
 from tests.support.api_node import ApiNode, ListStream
 from tests.support.service_calls import PlainContext, operations_of, outcome, promised
 from tests.support.users import secured
@@ -116,6 +116,7 @@ CASES: dict[str, Case] = {
     "accounts.auth": Case("admin", lambda s, c: s.accounts.auth(c)),
     "accounts.set_mode": Case("admin", lambda s, c: s.accounts.set_mode(c, "off")),
     "admin.cluster": Case("admin", lambda s, c: s.admin.cluster(c)),
+    "admin.resize": Case("admin", lambda s, c: s.admin.resize(c, Resize(shards=8))),
     "admin.upgrade": Case("admin", lambda s, c: s.admin.upgrade(c)),
     "admin.recover": Case("admin", lambda s, c: s.admin.recover(c, Recover())),
     "admin.nodes": Case("admin", lambda s, c: s.admin.nodes(c)),
@@ -266,6 +267,7 @@ INVALID: dict[str, Call] = {
     "revision of a backup": lambda s, c: s.backups.keys(c, SHARD, 1 << 63, None),
     "id of a restore": lambda s, c: s.restores.run(c, Restore("begin", bytes(65))),
     "row of a restore": lambda s, c: s.restores.run(c, Restore("keys", b"id", rows=[[b""]])),
+    "number of shards": lambda s, c: s.admin.resize(c, Resize(shards="many")),
     "id of a node": lambda s, c: s.admin.add_node(c, NewNode("n/1")),
     "revision of a recovery": lambda s, c: s.admin.recover(c, Recover("take", revision=-1)),
     "name of a user": lambda s, c: s.accounts.put_user(c, "a b", [], {}),

@@ -25,6 +25,7 @@ kv_event_loop_lag_seconds 0.01
 process_open_fds 100
 process_max_fds 1000
 """
+WAITS = "the split of shard 0 waits for "
 RESERVED = {"id": "n3", "up": False, "state": "joining"}
 
 
@@ -70,6 +71,23 @@ def is_unchecked(finding: Finding) -> bool:
     return finding.found.startswith("not checked")
 
 
+def test_a_split_that_copies_is_shown_and_is_no_problem() -> None:
+    now = survey(shards=5, shards_wanted=8, splitting=[0, 1], waiting=[WAITS + "the copy on n2"])
+    assert findings(now, now)["splits"] == (
+        "splits",
+        OK,
+        f"5 of 8 shards, 2 splitting; {WAITS}the copy on n2",
+        "",
+    )
+
+
+def test_a_cluster_with_one_copy_and_three_members_is_told_the_command() -> None:
+    small = survey(replication=1)
+    assert findings(small, small)["copies"].next.startswith("take backups, or add nodes")
+    grown = small._replace(nodes=[*small.nodes, {"id": "n3", "up": True, "state": "member"}])
+    assert findings(grown, grown)["copies"].next == "kvctl cluster set --replication 3"
+
+
 def test_a_healthy_cluster_has_nothing_to_do() -> None:
     found = findings(survey(), survey())
     assert {each.state for each in found.values()} == {OK}
@@ -88,6 +106,10 @@ def test_a_healthy_cluster_has_nothing_to_do() -> None:
         ("serving", FAILED, "closed", survey(**trouble("restored"))),
         ("replicas", FAILED, "it is so", survey(**trouble("no_quarantine"))),
         ("copies", WARNING, "one copy", survey(replication=1)),
+        ("splits", WARNING, "stuck: the split of shard 0 waits for its replica on n2",
+         survey(nodes={"n2": {"up": False}}, waiting=[WAITS + "its replica on n2, which is down"])),
+        ("splits", WARNING, "stuck", survey(waiting=[WAITS + "the copy on n2"], **trouble("disk_space"))),
+        ("splits", WARNING, "stuck", survey(waiting=[WAITS + "a leader"], shards_without_leader=[0])),
         ("copies", WARNING, "shard 0 has 2", survey(replication=3)),
         ("replicas", FAILED, "0 n2", survey(role="quarantined")),
         ("replicas", WARNING, "0 n2", survey(role="learner")),

@@ -1,0 +1,79 @@
+"""`kvctl cluster set`, and the text that says how far its changes are."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from typing import Any
+
+import click
+
+from kvstore.cli import exit_codes
+from kvstore.cli.cluster.responses import as_object
+from kvstore.cli.cluster.shard_count import SHARD_COUNT
+from kvstore.cli.command import Command, pass_settings
+from kvstore.cli.failures import Failure
+from kvstore.cli.global_settings import Settings
+
+PATH = "/v1/cluster"
+POLL_S = 0.25
+_SHOWN = ("shards", "shards_wanted", "shards_auto", "replication", "resizing")
+
+
+@click.command("set", cls=Command)
+@click.option("--shards", type=SHARD_COUNT, help="A power of two, not below the present number; or auto.")
+@click.option("--replication", type=click.IntRange(1, 9), help="Copies of each shard. Odd.")
+@click.option("--force", is_flag=True, help="Allow lowering the replication to 1.")
+@click.option("--wait", is_flag=True, help="Wait until the change is complete, or for --timeout if given.")
+@pass_settings
+def set_(
+    settings: Settings, shards: int | str | None, replication: int | None, force: bool, wait: bool
+) -> None:
+    """Change the number of shards, or of the copies of each shard, while the cluster serves. The change
+    continues in the background, and `kvctl cluster status` shows its progress.
+
+    Shards are split, and never merged. With auto, their number grows with the nodes and the data.
+
+    \b
+    Examples:
+      kvctl cluster set --replication 3
+      kvctl cluster set --shards 32 --wait
+      kvctl cluster set --shards auto
+    """
+    if shards is None and replication is None:
+        raise click.UsageError("expected --shards, --replication or both")
+    if force and replication is None:
+        raise click.UsageError("--force goes with --replication")
+    timeout_s, started_s = settings.timeout_if_given(), time.monotonic()
+    with settings.client() as client:
+        change = {"shards": shards, "replication": replication, "force": force}
+        found, reported = as_object(client.fetch("PATCH", PATH, change), PATH), ""
+        while wait and found["resizing"]:
+            progress = "; ".join([progress_of(found), *found["waiting"][:1]])
+            if timeout_s is not None and time.monotonic() - started_s > timeout_s:
+                advice = "it continues in the background: kvctl cluster status"
+                raise Failure(f"not done after {timeout_s:g} s: {progress}", exit_codes.UNAVAILABLE, advice)
+            if progress != reported:
+                settings.hint(reported := progress)
+            time.sleep(POLL_S)
+            found = as_object(client.fetch("GET", PATH), PATH)
+    settings.show_on_request({name: found[name] for name in _SHOWN})
+    done = f"{found['shards']} shards, replication {found['replication']}"
+    settings.hint(f"requested: {progress_of(found)}; see kvctl cluster status" if found["resizing"] else done)
+
+
+def progress_of(cluster: Mapping[str, Any]) -> str:
+    """Describes the changes under way in an answer of `/v1/cluster`. Empty if there are none."""
+    parts = [split_progress_of(cluster)]
+    if pending := cluster.get("replication_pending"):
+        parts.append(f"{len(pending)} shard(s) not yet at replication {cluster['replication']}")
+    return "; ".join(filter(None, parts))
+
+
+def split_progress_of(cluster: Mapping[str, Any]) -> str:
+    """Like `progress_of`, but only about splits. Older releases do not send the fields."""
+    count, splitting = cluster.get("shards"), cluster.get("splitting") or []
+    wanted = cluster.get("shards_wanted", count)
+    if count == wanted and not splitting:
+        return ""
+    return f"{count} of {wanted} shards, {len(splitting)} splitting"
