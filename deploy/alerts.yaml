@@ -81,6 +81,16 @@ groups:
         annotations:
           summary: "a transaction holds keys of shard {{ $labels.shard }}: another of its shards has no majority"
 
+      - alert: KvstoreSplitStuck
+        expr: |
+          max by (job, namespace) (
+            (kv_shards < kv_shards_wanted or kv_shards_splitting > 0) and changes(kv_shards[5m]) == 0
+          )
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "no shard was split for an hour: `kvctl cluster status` says what the splits wait for"
+
       - alert: KvstoreFilesRunOut
         expr: |
           (process_open_fds{job="kvstore"} or (process_open_fds and on (job, instance) kv_disk_full))

@@ -119,6 +119,19 @@ tests:
           - {labels: '{alertname="KvstoreTransactionStuck", shard="3"}', value: 1}
           - {labels: '{alertname="KvstoreFilesRunOut"}', value: 1}
 
+  - name: splits that stand still and that go on
+    interval: 1m
+    input_series:
+      - {series: 'kv_shards{job="stuck", instance="n1"}', values: "5x70"}
+      - {series: 'kv_shards_wanted{job="stuck", instance="n1"}', values: "8x70"}
+      - {series: 'kv_shards{job="slow", instance="n1"}', values: "5x30 6x40"}
+      - {series: 'kv_shards_wanted{job="slow", instance="n1"}', values: "8x70"}
+    promql_expr_test:
+      - expr: 'count by (job) (ALERTS{alertname="KvstoreSplitStuck", alertstate="firing"})'
+        eval_time: 70m
+        exp_samples:
+          - {labels: '{job="stuck"}', value: 1}
+
   - name: certificates that end
     interval: 1m
     input_series:

@@ -1,7 +1,7 @@
 # The cluster of docker-compose.yml: three nodes that know each other by service name.
 cluster: compose
 replication: 3
-shards: 16
+shards: auto
 virtual_nodes: 64
 nodes:
   - {id: n1, client: "n1:7401", peer: "n1:7501", host: n1}

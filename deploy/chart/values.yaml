@@ -11,8 +11,8 @@ store:
   enabled: true
   replicas: 3                # pods; those above `founders` join the running cluster
   founders: 3                # pods that found the cluster together; never changes
-  replication: 3             # copies of each shard; odd, at most `founders`
-  shards: 16                 # a power of two; never changes
+  replication: 3             # copies of each shard at the founding; odd, at most `founders`
+  shards: auto               # or a power of two. Later, `kvctl cluster set` changes shards and replication
   settings:                  # the other sections of cluster.yaml
     timeouts: {drain_s: 5}   # time for Services to notice that a pod is stopping
   environment: []            # such as KVCTL_TOKEN from a Secret, which joining pods need if authentication is on

@@ -52,12 +52,56 @@ def test_its_files_are_what_the_programs_read() -> None:
     container = made["StatefulSet", "kvstore"]["spec"]["template"]["spec"]["containers"][0]
     environment = {each["name"]: each["value"] for each in container["env"] if "value" in each}
     found = parse_config(text, environment=environment)
-    assert found.warnings() == []
+    assert (found.warnings(), found.has_auto_shards) == ([], True)
     assert found.nodes[1].peer == f"kvstore-1.kvstore-nodes.{NAMESPACE}.svc:7501"
     assert found.timeouts.drain_s == 5
     assert found.tls.peer is not None
     gateway = parse(made["ConfigMap", "kvstore-gateway"]["data"]["gateway.yaml"], "gateway.yaml", {})
     assert (gateway.store, gateway.warnings()) == ((CLIENTS,), [])
+
+
+@pytest.mark.parametrize(
+    ("maps", "shards"),
+    [({"kvstore-nodes": "shards: 8"}, "8"), ({"kvstore-nodes": "shards: auto"}, "auto"),
+     ({"kube-root-ca.crt": ""}, "auto"), ({}, "16")],
+    ids=["a number", "auto", "no store yet", "nothing to see"],
+)  # fmt: skip
+def test_an_upgrade_keeps_the_shards_of_its_release(
+    tmp_path: Path, maps: dict[str, str], shards: str
+) -> None:
+    kind = {"name": "configmaps", "kind": "ConfigMap", "namespaced": True, "verbs": ["get"]}
+    answers: dict[str, object] = {
+        "/version": {"major": "1", "minor": "30", "gitVersion": "v1.30.0"},
+        "/api": {"versions": ["v1"]},
+        "/apis": {"groups": []},
+        "/api/v1": {"groupVersion": "v1", "resources": [kind]},
+    }
+    for name, text in maps.items():
+        found = {"apiVersion": "v1", "kind": "ConfigMap", "data": {"cluster.yaml": text}}
+        answers[f"/api/v1/namespaces/default/configmaps/{name}"] = found
+
+    class Kubernetes(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            answer = answers.get(self.path.partition("?")[0])
+            self.send_response(200 if answer else 404)
+            self.send_header("Content-Type", "application/json")
+            self.end_headers()
+            self.wfile.write(json.dumps(answer).encode() if answer else b"")
+
+    # Without the other templates, whose kinds this server does not know.
+    chart = shutil.copytree(
+        CHART, tmp_path / "chart", ignore=shutil.ignore_patterns("store.yaml", "*network*")
+    )
+    (tmp_path / "kubeconfig").touch(0o600)
+    with HTTPServer(("127.0.0.1", 0), Kubernetes) as server, ExitStack() as stack:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        stack.callback(server.shutdown)
+        done = helm(
+            *("template", "kvstore", str(chart), "--is-upgrade", "--dry-run=server", "--namespace=default"),
+            *("--disable-openapi-validation", f"--kubeconfig={tmp_path / 'kubeconfig'}"),
+            f"--kube-apiserver=http://127.0.0.1:{server.server_port}",
+        )
+    assert f"    shards: {shards}\n" in done.stdout, done.stderr
 
 
 def pod_of(kind: str, name: str, **values: object) -> dict:
@@ -112,6 +156,7 @@ def test_settings_of_the_gateway_that_the_chart_overrides_are_named() -> None:
         ("store.replicas=2", "expected at least the 3 founders, found 2"),
         ("store.replication=5", "expected at most the 3 founders, found 5"),
         ("gateway.enabled=true", "gateway.config: expected routes or pages"),
+        ("store.shards=many", "shards"),
         ("store.replica=3", "replica"),
         ("store.antiAffinity=no", "antiAffinity"),
     ],

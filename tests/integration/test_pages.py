@@ -9,7 +9,8 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -66,6 +67,12 @@ class Demo:
 
 @pytest.fixture(scope="module")
 def own_network() -> Iterator[tuple[str, ...]]:
+    with private_network() as within:
+        yield within
+
+
+@contextmanager
+def private_network() -> Iterator[tuple[str, ...]]:
     """A command prefix for a private network namespace, in which the ports of the pages are free."""
     if os.geteuid():
         yield ()
@@ -83,13 +90,15 @@ def own_network() -> Iterator[tuple[str, ...]]:
 
 
 @pytest.fixture(scope="module")
-def demo(own_network: tuple[str, ...], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Demo]:
+def environment(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    """The variables of a shell that finds the programs of the pages."""
     home = tmp_path_factory.mktemp("home")
     curl = shutil.which("curl")
     assert curl, "the pages use curl"
     # A stream that curl ends after the time given with -m counts as a success.
     programs = {
         "kvctl": f'exec "{sys.executable}" -m kvstore.cli "$@"',
+        "kvstored": f'exec setpriv --pdeathsig KILL "{sys.executable}" -m kvstore.node "$@"',
         "curl": f'"{curl}" "$@" || test $? -eq 28',
     }
     for name, script in programs.items():
@@ -97,12 +106,16 @@ def demo(own_network: tuple[str, ...], tmp_path_factory: pytest.TempPathFactory)
         (home / name).chmod(0o755)
     # An HTTP error status fails the command, and with it the block.
     (home / ".curlrc").write_text("silent\nshow-error\nfail-with-body\n")
-    environment = {
+    return {
         **{name: value for name, value in os.environ.items() if not name.startswith("KVCTL_")},
         "HOME": str(home),
         "PATH": f"{home}{os.pathsep}{os.environ['PATH']}",
         "PYTHONPATH": str(ROOT),
     }
+
+
+@pytest.fixture(scope="module")
+def demo(own_network: tuple[str, ...], environment: dict[str, str]) -> Iterator[Demo]:
     command = [*own_network, "kvctl", "demo", "--wait", "120s"]
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
@@ -121,6 +134,17 @@ def is_run(block: Block) -> bool:
 
 @pytest.mark.parametrize("page", PAGES)
 def test_every_block_of_the_page_does_what_the_page_says(demo: Demo, page: str, tmp_path: Path) -> None:
+    follow(page, demo, tmp_path, is_run)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for a network in which the page's ports are free")
+def test_one_node_grows_as_its_page_says(environment: dict[str, str], tmp_path: Path) -> None:
+    with private_network() as within:
+        follow("docs/growth.md", Demo((), within, environment), tmp_path, lambda block: True)
+
+
+def follow(page: str, demo: Demo, tmp_path: Path, is_run: Callable[[Block], bool]) -> None:
     sessions = {
         language: Session(command, tmp_path, demo.environment, demo.within)
         for language, command in LANGUAGES.items()

@@ -12,6 +12,24 @@
 {{ include "kvstore.name" . }}-nodes.{{ .Release.Namespace }}.svc
 {{- end }}
 
+{{- /*
+The value of `shards` in cluster.yaml. An upgrade keeps the number of a release that has one, because its older
+pods cannot read `auto`. If Helm cannot see Kubernetes, an upgrade assumes 16, the default of older charts.
+Every namespace has the ConfigMap kube-root-ca.crt.
+*/}}
+{{- define "kvstore.shards" -}}
+{{- $shards := toString .Values.store.shards }}
+{{- if and .Release.IsUpgrade (eq $shards "auto") }}
+{{- $present := lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-nodes" (include "kvstore.name" .)) }}
+{{- if $present }}
+{{- $shards = (index $present.data "cluster.yaml" | fromYaml).shards }}
+{{- else if not (lookup "v1" "ConfigMap" .Release.Namespace "kube-root-ca.crt") }}
+{{- $shards = 16 }}
+{{- end }}
+{{- end }}
+{{- $shards }}
+{{- end }}
+
 {{- define "kvstore.selector" -}}
 app.kubernetes.io/name: {{ .Chart.Name }}
 app.kubernetes.io/instance: {{ .Release.Name }}

@@ -16,7 +16,7 @@ data:
   cluster.yaml: |
     cluster: {{ include "kvstore.name" $ }}
     replication: {{ .replication }}
-    shards: {{ .shards }}
+    shards: {{ include "kvstore.shards" $ }}
     nodes:
     {{- range $number := until (int .founders) }}
     {{- $pod := printf "%s-%d" (include "kvstore.name" $) $number }}

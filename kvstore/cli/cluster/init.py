@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from kvstore.cli import exit_codes
+from kvstore.cli.cluster.shard_count import SHARD_COUNT
 from kvstore.cli.command import Command, pass_settings
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
@@ -31,7 +32,9 @@ _TLS = """
 @click.argument("file", default="cluster.yaml")
 @click.option("--name", default="demo", show_default=True, help="The cluster's name.")
 @click.option("--nodes", "node_count", type=click.IntRange(1, 99), default=3, show_default=True)
-@click.option("--shards", type=click.IntRange(1, 4096), default=16, show_default=True, help="A power of two.")
+@click.option(
+    "--shards", type=SHARD_COUNT, default="auto", show_default=True, help="A power of two, or auto."
+)
 @click.option("--replication", type=click.IntRange(1, 9), help="Odd.  [default: 3, or 1 for fewer nodes]")
 @click.option("--host", default="127.0.0.1", show_default=True, help="Address of all nodes, to be edited.")
 @click.option("-f", "--force", is_flag=True, help="Replace FILE if it exists.")
@@ -41,7 +44,7 @@ def init(
     file: str,
     name: str,
     node_count: int,
-    shards: int,
+    shards: int | str,
     replication: int | None,
     host: str,
     force: bool,
@@ -72,7 +75,7 @@ def init(
     settings.hint(f"wrote {file}; start a node: kvstored --config {file} --node n1")
 
 
-def render(*, name: str, host: str, node_count: int, shards: int, replication: int) -> str:
+def render(*, name: str, host: str, node_count: int, shards: int | str, replication: int) -> str:
     """Returns a cluster.yaml with the nodes n1, n2, … on consecutive ports from 7401 and 7501."""
     nodes = [
         {"id": f"n{number + 1}", "client": f"{host}:{CLIENT_PORT + number}",
@@ -82,13 +85,14 @@ def render(*, name: str, host: str, node_count: int, shards: int, replication: i
     return cluster_yaml(name, nodes, shards, replication) + "\n" + "\n".join(_optional()) + "\n"
 
 
-def cluster_yaml(name: str, nodes: list[dict[str, str]], shards: int, replication: int) -> str:
+def cluster_yaml(name: str, nodes: list[dict[str, str]], shards: int | str, replication: int) -> str:
     """Returns the first part of a cluster.yaml: the top-level settings and the nodes."""
     lines = [
         _line(f"cluster: {_scalar(name)}", "name; part of the cluster's identity"),
         _line(f"replication: {replication}", "replicas per shard, odd; survives the loss of fewer than half"),
-        _line(f"shards: {shards}", "power of two, fixed at the first boot"),
+        _line(f"shards: {shards}", "a power of two, or auto: more as the cluster grows"),
         _line("virtual_nodes: 64", "points on the ring per unit of weight"),
+        "# After the first boot, `kvctl cluster set` changes replication and shards.",
         "",
         "# Seeds of the first boot; after it the cluster's own state is the truth. `client` and `peer` are",
         "# the addresses by which others reach the node. No two replicas of a shard are put on one `host`,",

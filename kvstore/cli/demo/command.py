@@ -20,6 +20,7 @@ import click
 
 from kvstore.cli import exit_codes, output
 from kvstore.cli.cluster.init import CLIENT_PORT, PEER_PORT, cluster_yaml
+from kvstore.cli.cluster.shard_count import SHARD_COUNT
 from kvstore.cli.command import Command, pass_settings
 from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.global_settings import DURATION, Settings
@@ -41,7 +42,9 @@ NODE_COMMAND = (sys.executable, "-m", "kvstore.node")
 
 @click.command(cls=Command)
 @click.option("--nodes", "node_count", type=click.IntRange(1, 15), default=3, show_default=True)
-@click.option("--shards", type=click.IntRange(1, 4096), default=16, show_default=True, help="A power of two.")
+@click.option(
+    "--shards", type=SHARD_COUNT, default="auto", show_default=True, help="A power of two, or auto."
+)
 @click.option("--exec", "command", metavar="CMD", help="Run CMD in a shell against the cluster, then stop.")
 @click.option("--keep", is_flag=True, help="Keep the directory with data and logs.")
 @click.option("--wait", "ready_s", type=DURATION, default="30s", show_default=True, help="Startup timeout.")
@@ -55,7 +58,7 @@ NODE_COMMAND = (sys.executable, "-m", "kvstore.node")
 def demo(
     settings: Settings,
     node_count: int,
-    shards: int,
+    shards: int | str,
     command: str | None,
     keep: bool,
     ready_s: float,
@@ -77,8 +80,6 @@ def demo(
       kvctl demo --exec 'kvctl bench put --check "p99<50ms"'
       kvctl demo --gateway --exec 'curl -H "Authorization: Bearer $GATEWAY_TOKEN" $GATEWAY_URL/api/v1/x'
     """
-    if shards & (shards - 1):
-        raise click.UsageError("--shards must be a power of two")
     try:
         directory = Path(tempfile.mkdtemp(prefix="kvctl-demo-"))
     except OSError as error:
@@ -164,7 +165,7 @@ class _Node:
 
 
 class _Cluster:
-    def __init__(self, directory: Path, node_count: int, shards: int, is_secure: bool) -> None:
+    def __init__(self, directory: Path, node_count: int, shards: int | str, is_secure: bool) -> None:
         self._directory = directory
         self._shards = shards
         self._claim = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)

@@ -62,7 +62,8 @@ def test_the_file_is_written_once_and_replaced_only_by_force(run: Run, tmp_path:
 
 
 def test_it_can_go_to_stdout(run: Run) -> None:
-    assert parse_config(run("init", "-").stdout).cluster == "demo"
+    config = parse_config(run("init", "-").stdout)
+    assert (config.cluster, config.has_auto_shards) == ("demo", True)
 
 
 @pytest.mark.parametrize(
