@@ -228,8 +228,7 @@ class NodeView:
         return ShardRow(shard, start, end, node_of(led.leader), led.term, rows, led.applied, led.keys, moves)
 
     def _moves(self, led: LedShard, statuses: dict[NodeId, StatusReply]) -> list[Move]:
-        placement = self._map.desired_placements.get(led.shard)
-        desired = None if placement is None else placement.nodes
+        desired = self._map.desired_nodes(led.shard, self._node.shard_map)
         return moves_of(led, desired, lambda node: _fetched(led.shard, statuses.get(node)))
 
     # ---- health ----------------------------------------------------------------------------------

@@ -10,6 +10,7 @@ import sys
 import traceback
 from asyncio.subprocess import DEVNULL, PIPE
 from collections import Counter, defaultdict
+from importlib.util import find_spec
 
 from kvstore.client import AsyncClient, Client, OutcomeUnknown, Put, op
 
@@ -85,7 +86,7 @@ def blocking_cache():
 
 async def main():
     workloads = [batches, concurrent_calls, transactions, leases_and_scans, locks, commands]
-    if os.path.isdir("kvstore/apps"):
+    if find_spec("kvstore.apps"):
         workloads.append(blocking_cache())
     turns, seen, ended, is_over = Counter(), defaultdict(list), set(), False
 
