@@ -81,6 +81,19 @@ def test_a_split_that_copies_is_shown_and_is_no_problem() -> None:
     )
 
 
+@pytest.mark.parametrize(
+    ("reason", "cause"),
+    [
+        ("its replica on n2, which is down", {"nodes": {"n2": {"up": False}}}),
+        ("the copy on n2", trouble("disk_space")),
+        ("a leader", {"shards_without_leader": [0]}),
+    ],
+)
+def test_a_split_that_waits_for_something_broken_is_stuck(reason: str, cause: dict[str, Any]) -> None:
+    now = survey(waiting=[WAITS + reason], **cause)
+    assert findings(now, now)["splits"][1:3] == (WARNING, f"stuck: {WAITS}{reason}")
+
+
 def test_a_cluster_with_one_copy_and_three_members_is_told_the_command() -> None:
     small = survey(replication=1)
     assert findings(small, small)["copies"].next.startswith("take backups, or add nodes")
@@ -106,10 +119,6 @@ def test_a_healthy_cluster_has_nothing_to_do() -> None:
         ("serving", FAILED, "closed", survey(**trouble("restored"))),
         ("replicas", FAILED, "it is so", survey(**trouble("no_quarantine"))),
         ("copies", WARNING, "one copy", survey(replication=1)),
-        ("splits", WARNING, "stuck: the split of shard 0 waits for its replica on n2",
-         survey(nodes={"n2": {"up": False}}, waiting=[WAITS + "its replica on n2, which is down"])),
-        ("splits", WARNING, "stuck", survey(waiting=[WAITS + "the copy on n2"], **trouble("disk_space"))),
-        ("splits", WARNING, "stuck", survey(waiting=[WAITS + "a leader"], shards_without_leader=[0])),
         ("copies", WARNING, "shard 0 has 2", survey(replication=3)),
         ("replicas", FAILED, "0 n2", survey(role="quarantined")),
         ("replicas", WARNING, "0 n2", survey(role="learner")),
