@@ -1,15 +1,15 @@
 """Reads the resource usage of node processes from the kernel."""
 
 import os
+import time
 from pathlib import Path
 
-TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 def cpu_s(pid: int) -> float:
     """Seconds of processor time that the process has used."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / TICKS_PER_S
+    # The id that clock_getcpuclockid(3) returns on Linux. /proc has the time only in steps of 10 ms.
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 def rss_mib(pid: int) -> float:
