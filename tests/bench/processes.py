@@ -5,7 +5,6 @@ import time
 from pathlib import Path
 
 
-
 def cpu_s(pid: int) -> float:
     """Seconds of processor time that the process has used."""
     # The id that clock_getcpuclockid(3) returns on Linux. /proc has the time only in steps of 10 ms.

@@ -1,14 +1,14 @@
 """Measures whether more nodes carry more load, on a machine that has fewer cores than nodes:
 
-    python -m tests.bench.scaling [--nodes 3,6,12] [--rate 100] [--seconds 10] [--quota]
+    python -m tests.bench.scaling [--nodes 3,6,12] [--rate 25] [--seconds 10] [--quota]
 
 Total throughput says nothing there. So each node is offered the same load, half puts and half gets from a
-client that routes by shard, and the result is the processor time of the busiest node divided by the operations
-of the whole cluster. If the cluster scales, that falls as 1 / nodes. It is measured with and without the cost
-of an idle node, and again while every node follows a rate limit policy.
+client that routes by shard, and the result is the processor time of the busiest node divided by the
+operations of the whole cluster. If the cluster scales, that falls as 1 / nodes. It is measured with and
+without the cost of an idle node, and again while every node follows a rate limit policy.
 
-`--quota` also limits each node to the same small share of a core, and measures how many operations the cluster
-then completes. That needs root and the cgroup controller `cpu`.
+`--quota` also limits each node to the same small share of a core, and measures how many operations the
+cluster then completes. That needs root and the cgroup controller `cpu`.
 """
 
 import argparse
@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 from chaos.targets.local import LocalCluster
 from kvstore.client import AsyncClient
-from kvstore.placement.AUTO import FOUNDING
+from kvstore.config.auto_shards import shards_for
 from tests.bench.foreground import Foreground
 from tests.bench.processes import cpu_s
 
@@ -115,7 +115,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.scaling")
     parser.add_argument("--nodes", default="3,6,12")
     parser.add_argument("--shards", type=int, help="by default what `shards: auto` gives each cluster")
-    parser.add_argument("--rate", type=float, default=100.0, help="operations per second and node")
+    parser.add_argument("--rate", type=float, default=25.0, help="operations per second and node")
     parser.add_argument("--seconds", type=float, default=10.0)
     parser.add_argument("--quota", action="store_true")
     parser.add_argument("--directory", type=Path, default=Path("/var/tmp"))
@@ -124,7 +124,7 @@ def main() -> None:
     print("nodes shards", *(f"{title:>16}" for title in titles))
     first: list[float] = []
     for nodes in map(int, options.nodes.split(",")):
-        shards = options.shards or FOUNDING(nodes, 3)
+        shards = options.shards or shards_for(nodes, 3)
         with (
             tempfile.TemporaryDirectory(dir=options.directory) as place,
             LocalCluster(Path(place), nodes, shards) as cluster,

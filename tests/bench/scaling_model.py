@@ -10,7 +10,7 @@ import argparse
 from collections import Counter
 from random import Random
 
-from kvstore.placement.AUTO import FOUNDING
+from kvstore.config.auto_shards import shards_for
 from kvstore.types import NodeId
 from tests.sim.script import N1, Script
 
@@ -63,7 +63,7 @@ def main() -> None:
     print("frames and KiB that the busiest node sends in a second")
     print("nodes shards", *(f"{title:>16}" for title in ("idle", "puts", "policy, idle", "policy, puts")))
     for nodes in map(int, options.nodes.split(",")):
-        shards = FOUNDING(nodes, 3)
+        shards = shards_for(nodes, 3)
         script = Script(nodes=nodes, shards=shards)
         script.world.after_event = lambda: None
         script.start()
