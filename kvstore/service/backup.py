@@ -1,18 +1,26 @@
-"""The parts of a backup: a consistent cut, which is one revision per shard, and the keys at that cut."""
+"""The parts of a backup: a consistent cut, which is one revision per shard, and the keys at that cut.
+
+A backup pins the history of each shard until it has copied it, and a pinned shard does not split. If a pin
+has expired and the shard has split, the backup must begin again.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 import msgspec
 
 from kvstore.access.grants import ADMIN
-from kvstore.errors import Compacted, RevisionInFuture
-from kvstore.node.backup.cut import cut
+from kvstore.errors import Compacted, RevisionInFuture, ShardSealed
+from kvstore.node.backup.cut import CutPoint, cut
 from kvstore.node.meta.cluster_map import IN_BACKUPS
 from kvstore.node.replication.calls import Answer
+from kvstore.node.replication.descendants import has_existed
+from kvstore.node.replication.parts import ask_shards
 from kvstore.reserved import ELECTIONS, LOCKS
-from kvstore.runtime.promises import Promise, gather
+from kvstore.runtime.promises import Promise
 from kvstore.service.admin import authorize_shard
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
@@ -60,19 +68,28 @@ class Backups:
 
     async def begin(self, context: Context) -> Cut:
         context.caller.use(ADMIN)
-        deadline = context.deadline
-        # Pin the history before the cut, so that compaction cannot remove the cut's revisions in between.
-        await gather([self._pin(shard, None, deadline) for shard in self._router.shards()])
-        points = await cut(self._router, self._backend.runtime, deadline)
+        points = await self._pinned_cut(context.deadline)
         return Cut(
             [CutShard(shard, point.revision, point.clock_ms) for shard, point in sorted(points.items())]
         )
 
+    async def _pinned_cut(self, deadline: float) -> dict[ShardId, CutPoint]:
+        router = self._router
+        while True:
+            # Pin the history before the cut, so that compaction cannot remove the cut's revisions in between.
+            pinned = await ask_shards(
+                router, router.shards(), lambda shard, _: self._pin(shard, None, deadline)
+            )
+            # A shard splits only if the cut takes so long that its pin expires.
+            with suppress(ShardSealed):
+                return await cut(router, self._backend.runtime, list(pinned), deadline)
+
     async def keep_alive(self, context: Context, shard: ShardId, revision: int) -> None:
         """Keep a revision readable for another `PIN_MS`."""
-        authorize_shard(self._backend, context, shard)
+        await self._authorize(context, shard)
         check_revision(revision, "the revision")
-        answer = await self._pin(shard, revision, context.deadline)
+        with _unless_split(shard):
+            answer = await self._pin(shard, revision, context.deadline)
         readable = PinResult(*require_ok(answer.result.results[0]))
         if revision < readable.oldest:
             raise Compacted(f"revision {revision} is no longer kept: the oldest is {readable.oldest}")
@@ -81,7 +98,7 @@ class Backups:
 
     async def keys(self, context: Context, shard: ShardId, revision: int, after: bytes | None) -> BackupPage:
         """Return a shard's keys in order, without the keys that show the holders of locks and elections."""
-        authorize_shard(self._backend, context, shard)
+        await self._authorize(context, shard)
         check_revision(revision, "the revision")
         rows: list[Row] = []
         bytes_left, has_more = PAGE_BYTES, True
@@ -109,13 +126,27 @@ class Backups:
         items = [(row.key, row.value) for row in rows if row.key.startswith(IN_BACKUPS)]
         return BackupPage(items, page.last_key if page.has_more else None)
 
+    async def _authorize(self, context: Context, shard: ShardId) -> None:
+        context.caller.use(ADMIN)
+        # Another node may have begun the backup, and know of a split that this node has not heard of.
+        await has_existed(self._router, shard, context.deadline)
+        authorize_shard(self._backend, context, shard)
+
     def _pin(self, shard: ShardId, revision: int | None, deadline: float) -> Promise[Answer]:
         return self._router.write(
             shard, commands.encode(None, [PinHistory(revision, PIN_MS)]), True, deadline
         )
 
     async def _scan(self, context: Context, shard: ShardId, **options: object) -> ScanPage:
-        answer = await self._router.read(
-            shard, ("scan", b"", None, options), "linearizable", context.deadline
-        )
+        query = ("scan", b"", None, options)
+        with _unless_split(shard):
+            answer = await self._router.read(shard, query, "linearizable", context.deadline)
         return ScanPage(*answer.value)
+
+
+@contextmanager
+def _unless_split(shard: ShardId) -> Iterator[None]:
+    try:
+        yield
+    except ShardSealed:
+        raise Compacted(f"shard {shard} has split since this backup began: begin a new one") from None

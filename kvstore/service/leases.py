@@ -6,18 +6,21 @@ With authentication on, every user may grant leases, but only an administrator m
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import starmap
 from typing import Final, NamedTuple
 
 from kvstore.access.grants import ADMIN
 from kvstore.errors import Conflict, Denied, IdempotencyMismatch, InvalidArgument, KvError, LeaseNotFound
-from kvstore.node.leases.owners import owned_by_others, owners_of
+from kvstore.node.leases.deletion import shards_with_keys
+from kvstore.node.leases.owners import owners_of
 from kvstore.node.replication.calls import ReadAnswer
-from kvstore.runtime.promises import Promise, prefetched
+from kvstore.node.replication.descendants import has_existed
+from kvstore.node.replication.parts import ask_shards
+from kvstore.runtime.promises import Promise, prefetched, spawn
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.guard import LEASE_ID, check_lease_id
 from kvstore.store import commands
-from kvstore.store.format.keys import HOME_SHARD
 from kvstore.store.leases import ops
 from kvstore.store.leases.apply import REVOKED
 from kvstore.store.leases.ops import Renewal
@@ -88,11 +91,11 @@ class Leasing:
             lease_id = api.digest(_ID_BYTES, *parts).hex().encode()
         else:
             lease_id = self._backend.fresh_bytes(_ID_BYTES).hex().encode()
-        home = context.shard = self._leases.home_of(lease_id)
+        context.shard = self._leases.home_of(lease_id)
         owner = context.caller.name.encode()
         op = ops.GrantTo(lease_id, ttl_ms, owner) if owner else ops.Grant(lease_id, ttl_ms)
         command = commands.encode(identity, [op])
-        answer = await self._router.write(home, command, identity is not None, context.deadline)
+        answer = await self._leases.write_home(lease_id, command, identity is not None, context.deadline)
         result = answer.result.results[0]
         if result[0] == PRECONDITION_FAILED:
             raise Conflict("a lease with this id exists", lease=lease_id.decode())
@@ -122,25 +125,26 @@ class Leasing:
 
     async def get(self, context: Context, lease_id: bytes, limit: int = PAGE_ITEMS) -> LeaseDetails:
         """Return the lease's times and up to `limit` of its keys."""
-        home = self._locate(context, lease_id)
+        self._locate(context, lease_id)
         _check_limit(limit, 0)
         await self._require_owner(context, lease_id)
-        answer = await self._read(context, home, "lease", lease_id, None)
+        answer = await self._leases.read_home(lease_id, ["lease", lease_id, None], context.deadline)
         if answer.value is None:
             raise LeaseNotFound(_NO_LEASE)
         lease = LeaseAnswer(*answer.value)
-        shards = (await self._read(context, home, "lease_shards", lease.generation)).value
+        home = await self._leases.read_home(lease_id, ["lease_shards", lease.generation], context.deadline)
+        shards = shards_with_keys(self._router.shard_map, home.shard, home.value)
         keys: list[bytes] = []
         has_more = False
 
-        def read_keys(shard: int) -> Promise[ReadAnswer]:
+        def read_keys(shard: ShardId) -> Promise[list[ReadAnswer]]:
             query = ("lease_keys", lease_id, lease.generation, b"", limit - len(keys) + 1)
-            return self._read(context, home if shard == HOME_SHARD else ShardId(shard), *query)
+            return spawn(self._read(context, shard, *query))
 
         for reading in prefetched(map(read_keys, shards if limit else ())):
-            page = LeaseKeysPage(*(await reading).value)
-            keys += page.keys
-            if has_more := page.has_more or len(keys) > limit:
+            pages = [LeaseKeysPage(*each.value) for each in await reading]
+            keys += (key for page in pages for key in page.keys)
+            if has_more := any(page.has_more for page in pages) or len(keys) > limit:
                 break
         remaining_ms = max(0, lease.deadline_ms - answer.clock_ms)
         return LeaseDetails(lease.ttl_ms, remaining_ms, sorted(keys[:limit]), has_more, answer.clock_ms)
@@ -148,34 +152,37 @@ class Leasing:
     async def page(
         self, context: Context, limit: int = PAGE_ITEMS, cursor: str | None = None
     ) -> LeaseListing:
-        """List the leases of all users, shard by shard."""
+        """List the leases of all users, shard by shard. If the cursor's shard has split, the listing goes on
+        through the leases of all its descendants, merged by id."""
         context.caller.use(ADMIN)
         _check_limit(limit, 1)
-        shards = self._router.shards()
-        first, after = (0, b"") if cursor is None else _position_in(cursor, len(shards))
+        if cursor is None:
+            first, after = self._router.shard_map.shards[0], b""
+        else:
+            first, after = await self._position_in(context, cursor)
+        shard_map = self._router.shard_map
+        last = shard_map.shards.index(shard_map.descendants_of(first)[-1])
+        shards = [first, *shard_map.shards[last + 1 :]]
         leases: list[LiveLease] = []
         next_cursor = None
 
-        def read_page(index: int) -> Promise[ReadAnswer]:
-            start = after if index == first else b""
-            return self._read(context, shards[index], "lease_list", start, limit - len(leases))
+        def read_page(shard: ShardId) -> Promise[list[ReadAnswer]]:
+            start = after if shard == first else b""
+            return spawn(self._read(context, shard, "lease_list", start, limit - len(leases)))
 
-        for index, reading in enumerate(prefetched(map(read_page, range(first, len(shards)))), first):
-            answer = await reading
-            page = LeasePage(*answer.value)
-            rows = [LeaseRow(*row) for row in page.rows[: limit - len(leases)]]
-            leases += [
-                LiveLease(row.lease_id, row.ttl_ms, max(0, row.deadline_ms - answer.clock_ms)) for row in rows
-            ]
-            if page.has_more or len(rows) < len(page.rows):
-                next_cursor = api.seal("leases", [index, rows[-1].lease_id])
+        for index, reading in enumerate(prefetched(map(read_page, shards))):
+            found, has_more = _merged(await reading)
+            room = limit - len(leases)
+            leases += found[:room]
+            if has_more or len(found) > room:
+                next_cursor = api.seal("leases", [shards[index], leases[-1].lease_id])
                 break
             if len(leases) == limit and index + 1 < len(shards):
-                next_cursor = api.seal("leases", [index + 1, b""])
+                next_cursor = api.seal("leases", [shards[index + 1], b""])
                 break
         if self._backend.view.feature_level():  # At feature level 0 leases have no owners.
             lease_ids = [lease.lease_id for lease in leases]
-            owners = await owners_of(self._router, self._leases.home_of, lease_ids, context.deadline)
+            owners = await owners_of(self._router, lease_ids, context.deadline)
             leases = [lease._replace(owner=owners.get(lease.lease_id)) for lease in leases]
         return LeaseListing(leases, next_cursor)
 
@@ -185,15 +192,15 @@ class Leasing:
         An id can be granted again, and each grant has its own generation number. The op names the generation
         that was read here, so even if it is delayed, it cannot end a later lease with the same id (pitfall
         43 in docs/pitfalls.md)."""
-        home = self._locate(context, lease_id)
+        self._locate(context, lease_id)
         identity, deadline = context.identity, context.deadline
         await self._require_owner(context, lease_id)
-        lease = (await self._read(context, home, "lease", lease_id, None)).value
+        lease = (await self._leases.read_home(lease_id, ["lease", lease_id, None], deadline)).value
         if lease is None and identity is None:
             raise LeaseNotFound(_NO_LEASE)
         # Even if the lease is gone, the session may hold the result of an earlier attempt to revoke it.
         op = ops.Revoke(lease_id, 0 if lease is None else LeaseAnswer(*lease).generation)
-        answer = await self._router.write(home, commands.encode(identity, [op]), True, deadline)
+        answer = await self._leases.write_home(lease_id, commands.encode(identity, [op]), True, deadline)
         try:
             revoked = ops.GenerationResult(*require_ok(answer.result.results[0]))
         except TypeError:
@@ -202,13 +209,12 @@ class Leasing:
         pending = await self._leases.finish(lease_id, revoked.generation, REVOKED, deadline)
         return Revocation(sorted(pending), answer.clock_ms, answer.result.replayed)
 
-    def _locate(self, context: Context, lease_id: bytes) -> ShardId:
-        """Require an authenticated user and a well-formed id, and return the shard that stores the lease."""
+    def _locate(self, context: Context, lease_id: bytes) -> None:
+        """Require an authenticated user and a well-formed id, and note the shard that stores the lease."""
         self._guard.require_user(context)
         if not LEASE_ID.fullmatch(lease_id):
             raise LeaseNotFound("no lease has such an id")
-        home = context.shard = self._leases.home_of(lease_id)
-        return home
+        context.shard = self._leases.home_of(lease_id)
 
     async def _require_owner(self, context: Context, lease_id: bytes) -> None:
         if await self._denials(context, [lease_id], context.deadline):
@@ -222,17 +228,29 @@ class Leasing:
         denials: dict[bytes, KvError] = {}
         if caller.name and not caller.rights.is_admin:
             user = caller.name.encode()
-            for lease_id in await owned_by_others(
-                self._router, self._leases.home_of, lease_ids, user, deadline
-            ):
+            owners = await owners_of(self._router, lease_ids, deadline, user)
+            for lease_id in (each for each, owner in owners.items() if owner != user):
                 try:
                     caller.use(ADMIN)
                 except Denied as error:
                     denials[lease_id] = error
         return denials
 
-    def _read(self, context: Context, shard: ShardId, *query: object) -> Promise[ReadAnswer]:
-        return self._router.read(shard, list(query), "linearizable", context.deadline)
+    async def _read(self, context: Context, shard: ShardId, *query: object) -> list[ReadAnswer]:
+        """Return the answer of `shard` or, if it has split, those of its living descendants."""
+        router, deadline = self._router, context.deadline
+        answers = await ask_shards(
+            router, [shard], lambda each, _: router.read(each, list(query), "linearizable", deadline)
+        )
+        return list(answers.values())
+
+    async def _position_in(self, context: Context, cursor: str) -> tuple[ShardId, bytes]:
+        """Return the shard in which a listing continues, and the last id that was listed there."""
+        match api.unseal("leases", cursor):
+            case [shard, bytes(after)] if type(shard) is int:
+                if await has_existed(self._router, ShardId(shard), context.deadline):
+                    return ShardId(shard), after
+        raise InvalidArgument("the cursor is not one this service gave out")
 
 
 def _check_limit(limit: int, lowest: int) -> None:
@@ -240,9 +258,12 @@ def _check_limit(limit: int, lowest: int) -> None:
         raise InvalidArgument(f"the limit must be from {lowest} to {PAGE_ITEMS_MAX}")
 
 
-def _position_in(cursor: str, shard_count: int) -> tuple[int, bytes]:
-    """Return the index of the shard at which a listing continues, and the last id that was listed there."""
-    match api.unseal("leases", cursor):
-        case [index, bytes(after)] if type(index) is int and 0 <= index < shard_count:
-            return index, after
-    raise InvalidArgument("the cursor is not one this service gave out")
+def _merged(answers: Sequence[ReadAnswer]) -> tuple[list[LiveLease], bool]:
+    """Return the leases in pages of several shards, ordered by id, and whether any of the shards has more."""
+    pages = [LeasePage(*answer.value) for answer in answers]
+    leases = [
+        LiveLease(row.lease_id, row.ttl_ms, max(0, row.deadline_ms - answer.clock_ms))
+        for answer, page in zip(answers, pages, strict=True)
+        for row in starmap(LeaseRow, page.rows)
+    ]
+    return sorted(leases), any(page.has_more for page in pages)

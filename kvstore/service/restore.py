@@ -3,11 +3,15 @@
 From `begin` to `end` the shards are *closed*: they refuse clients' requests. `store/restore/apply.py`
 describes what the steps do to a shard. This module keeps no state: `kvctl backup restore` may send each step
 to any node, and repeats all of them after a crash on either side.
+
+A closed shard does not split. But a shard may split just before `begin` or just after `end`, and a node may
+learn of an earlier split only during a step.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Annotated, Any, Final, NamedTuple, TypeVar
 
 import msgspec
@@ -15,9 +19,10 @@ import msgspec
 from kvstore.access import directory
 from kvstore.access.directory import ON, Directory
 from kvstore.access.grants import ADMIN
-from kvstore.errors import InvalidArgument, KvError, NotFound, Unavailable
+from kvstore.errors import InvalidArgument, KvError, NotFound, ShardSealed, Unavailable
 from kvstore.node.features import ACCESS_KEY
 from kvstore.node.leases.keepalive import ATTACHMENTS_MAX
+from kvstore.node.replication.parts import ask_shards
 from kvstore.runtime.promises import gather, spawn
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
@@ -78,6 +83,12 @@ class Restores:
         size = sum(len(field) for row in step.rows for field in row if type(field) is bytes)
         self._backend.guard.check_bytes("the step", "batch_bytes_max", size)
         shards = _AllShards(self._backend, context.deadline)
+        while True:
+            with suppress(ShardSealed):
+                return await self._run_once(shards, step)
+
+    @staticmethod
+    async def _run_once(shards: _AllShards, step: Restore) -> RestoreProgress:
         match step.step:
             case "begin":
                 return await shards.begin(step)
@@ -121,7 +132,7 @@ class _AllShards:
         except KvError:
             # A write or another restore came in between. Reopen the empty shards that we have closed.
             await gather(
-                spawn(self._write(shard, ops.EndRestore(restore_id, False)))
+                spawn(self._empty(shard, restore_id))
                 for shard, each in after.items()
                 if (each.restore_id, each.state, each.key_count) == (restore_id, FILLING, 0)
             )
@@ -208,17 +219,20 @@ class _AllShards:
         """Delete the restored keys and reopen the shard. One op deletes a limited number of keys, so it is
         repeated."""
         state = EMPTYING
-        while state == EMPTYING:
-            state = ops.StateResult(*await self._write(shard, ops.EndRestore(restore_id, False))).state
+        # A shard that has split is open again.
+        with suppress(ShardSealed):
+            while state == EMPTYING:
+                state = ops.StateResult(*await self._write(shard, ops.EndRestore(restore_id, False))).state
 
     async def _states(self) -> dict[ShardId, RestoreAnswer]:
-        shards = self._router.shards()
-        reads = (self._router.read(shard, ("restore",), "linearizable", self._deadline) for shard in shards)
-        return {answer.shard: RestoreAnswer(*answer.value) for answer in await gather(reads)}
+        async def state_of(shard: ShardId, _is_doubtful: bool) -> RestoreAnswer:
+            answer = await self._router.read(shard, ("restore",), "linearizable", self._deadline)
+            return RestoreAnswer(*answer.value)
+
+        return await ask_shards(self._router, self._router.shards(), state_of)
 
     async def _write_all(self, op: commands.Op) -> dict[ShardId, Result]:
-        shards = self._router.shards()
-        return dict(zip(shards, await gather(spawn(self._write(shard, op)) for shard in shards), strict=True))
+        return await ask_shards(self._router, self._router.shards(), lambda shard, _: self._write(shard, op))
 
     async def _write(self, shard: ShardId, op: commands.Op) -> Result:
         answer = await self._router.write(shard, commands.encode(None, (op,)), True, self._deadline)

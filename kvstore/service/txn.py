@@ -10,8 +10,9 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvstore.access.caller import Caller
-from kvstore.errors import InvalidArgument
-from kvstore.node.txn.coordinator import Transactions, TxnPlan
+from kvstore.errors import InvalidArgument, NotApplied, OutcomeUnknown, ShardSealed
+from kvstore.node.txn.coordinator import CommittedTxn, Transactions
+from kvstore.node.txn.plan import TxnPlan
 from kvstore.service.answer_budget import AnswerBytes
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
@@ -39,7 +40,7 @@ class Txns:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._guard = backend.guard
-        self._shard_of = backend.router.shard_of
+        self._router = backend.router
         self._coordinator = Transactions(backend.router, backend.runtime, backend.leases)
 
     async def run(
@@ -50,22 +51,36 @@ class Txns:
         otherwise: Sequence[Operation],
     ) -> TxnOutcome:
         plan = self._plan(context.caller, compares, then, otherwise)
-        identity, deadline = context.identity, context.deadline
         if len(plan.parts) == 1:
             self._backend.route(context, *plan.parts)
-        if identity and identity.body_hash and list(plan.parts) != [self._shard_of(identity.session)]:
-            await self._backend.record_body_hash(identity, deadline)
-        done = await self._coordinator.run(plan, identity, deadline)
+        is_doubtful = False
+        while True:
+            try:
+                done = await self._commit(context, plan, is_doubtful)
+                break
+            except ShardSealed as sealed:
+                plan, is_doubtful = self._plan(context.caller, compares, then, otherwise), sealed.is_doubtful
         ops = then if done.succeeded else otherwise
         outcomes = [_outcome_of(op, result) for op, result in zip(ops, done.results, strict=True)]
         held, byte_count = AnswerBytes(self._backend.answers), sum(map(value_bytes, outcomes))
         refusal = held.refusal(byte_count)
         # Refuse an answer that exceeds the memory budget only if the client can simply retry: the transaction
         # only read, and has no session. A session would replay it without its large values.
-        if refusal is not None and plan.is_pure and identity is None:
+        if refusal is not None and plan.is_pure and context.identity is None:
             raise refusal
         held.add(byte_count)
         return TxnOutcome(done.succeeded, outcomes, done.revisions, done.clock_ms, done.replayed, held)
+
+    async def _commit(self, context: Context, plan: TxnPlan, is_doubtful: bool) -> CommittedTxn:
+        identity, deadline = context.identity, context.deadline
+        if identity and identity.body_hash and plan.shards != [plan.shard_map.shard_of(identity.session)]:
+            try:
+                await self._backend.record_body_hash(identity, deadline)
+            except NotApplied as error:
+                if not is_doubtful:
+                    raise
+                raise OutcomeUnknown(f"it may have been committed before a split; now: {error}") from error
+        return await self._coordinator.run(plan, identity, deadline, is_doubtful=is_doubtful)
 
     def check_count(self, count: int) -> None:
         """Refuse a transaction with too many parts. A port may call this early, before it converts them."""
@@ -78,7 +93,7 @@ class Txns:
         then: Sequence[Operation],
         otherwise: Sequence[Operation],
     ) -> TxnPlan:
-        guard, plan = self._guard, TxnPlan()
+        guard, plan = self._guard, TxnPlan(self._router.shard_map)
         self.check_count(len(compares) + len(then) + len(otherwise))
         carried = [each.key for each in (*compares, *then, *otherwise)]
         carried += [getattr(op, "value", b"") for op in (*then, *otherwise)]
@@ -89,32 +104,33 @@ class Txns:
             caller.read(compare.key)
             if type(compare.operand) is int:
                 check_revision(compare.operand, f"the number in $.if[{number}]")
-            plan.add_compare(self._shard_of(compare.key), compare)
+            plan.add_compare(plan.shard_map.shard_of(compare.key), compare)
         self._add_branch(plan, caller, then, succeeded=True)
         self._add_branch(plan, caller, otherwise, succeeded=False)
         if not plan.parts:
             raise InvalidArgument("the transaction names no key: give compares or operations")
-        guard.check_count("the transaction", "txn_shards_max", len(plan.parts), "shards")
+        # Count founding shards, so that a split never makes a transaction too large.
+        founders = set(map(plan.shard_map.founder_of, plan.parts))
+        guard.check_count("the transaction", "txn_shards_max", len(founders), "shards")
         return plan
 
     def _add_branch(
         self, plan: TxnPlan, caller: Caller, ops: Sequence[Operation], *, succeeded: bool
     ) -> None:
         written: dict[bytes, str] = {}
+        shard_of = plan.shard_map.shard_of
         for number, op in enumerate(ops):
             where = f"$.{'then' if succeeded else 'else'}[{number}]"
             if isinstance(op, Get):
                 if op.revision is not None:
                     raise InvalidArgument(f"{where}.revision: a transaction reads the present, not the past")
                 check_get(self._guard, caller, op, f"{where}.")
-                plan.add_op(self._shard_of(op.key), succeeded, txn_ops.Get(op.key))
+                plan.add_op(shard_of(op.key), succeeded, txn_ops.Get(op.key))
                 continue
             if any(name.startswith("if_") for name in getattr(op, "options", None) or ()):
                 detail = f"{where} has a condition of its own; conditions of a transaction go into $.if"
                 raise InvalidArgument(detail)
-            plan.add_op(
-                self._shard_of(op.key), succeeded, checked_write(self._guard, caller, op, f"{where}.")
-            )
+            plan.add_op(shard_of(op.key), succeeded, checked_write(self._guard, caller, op, f"{where}."))
             if (first := written.setdefault(op.key, where)) != where:
                 detail = f"{where} writes a key that {first} writes too; a branch writes each key once"
                 raise InvalidArgument(detail)

@@ -7,6 +7,7 @@ from typing import Any
 
 from kvstore.errors import KvError, OutcomeUnknown
 from kvstore.node.replication.calls import Answer
+from kvstore.placement import ShardMap
 from kvstore.runtime.promises import Promise
 from kvstore.store import commands
 from kvstore.store.results import OK, CommandResult
@@ -32,13 +33,11 @@ class Shards:
 
     def __init__(self, runtime: StubRuntime) -> None:
         self.runtime = runtime
+        self.shard_map = ShardMap(8)
         self.asked: list[tuple[ShardId, list[Any], float]] = []
         self.script: Script = lambda shard, op: None
         self.delay_s = 0.0
         self.is_silent: Callable[[ShardId, list[Any]], bool] = lambda shard, op: False
-
-    def shard_of(self, key: bytes) -> ShardId:
-        return X
 
     def leads_paused_shard(self) -> bool:
         return False
@@ -46,7 +45,16 @@ class Shards:
     def clock_of(self, shard: ShardId) -> int | None:
         return CLOCK_MS + shard
 
-    def write(self, shard: ShardId, command: bytes, identified: bool, deadline: float) -> Promise[Answer]:
+    def write(
+        self,
+        shard: ShardId,
+        command: bytes,
+        identified: bool,
+        deadline: float,
+        key: Any = None,
+        *,
+        is_doubtful: bool = False,
+    ) -> Promise[Answer]:
         commands.check(command)
         _, (op,) = commands.decode(command)
         self.asked.append((shard, op, self.runtime.time_s))

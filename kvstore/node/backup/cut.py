@@ -11,6 +11,7 @@ was taken. But A commits only after B's vote, so A committed after its revision 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvstore.errors import Unavailable
@@ -36,12 +37,15 @@ class CutPoint(NamedTuple):
     clock_ms: int
 
 
-async def cut(router: Router, runtime: Runtime, deadline: float) -> dict[ShardId, CutPoint]:
-    """Return the revision and clock at which to back up each shard.
+async def cut(
+    router: Router, runtime: Runtime, shards: Sequence[ShardId], deadline: float
+) -> dict[ShardId, CutPoint]:
+    """Return the revision and clock at which to back up each shard. `shards` must cover all keys.
 
-    Raises: Unavailable if transactions were open at every attempt; the router's errors if a shard is down."""
+    Raises: Unavailable if transactions were open at every attempt; the router's errors if a shard is down or
+    has split."""
     while True:
-        found = await _attempt(router, runtime, deadline)
+        found = await _attempt(router, runtime, shards, deadline)
         if found is not None:
             return found
         if runtime.now() + AGAIN_S >= deadline:
@@ -49,11 +53,12 @@ async def cut(router: Router, runtime: Runtime, deadline: float) -> dict[ShardId
         await sleep(runtime, AGAIN_S)
 
 
-async def _attempt(router: Router, runtime: Runtime, deadline: float) -> dict[ShardId, CutPoint] | None:
+async def _attempt(
+    router: Router, runtime: Runtime, shards: Sequence[ShardId], deadline: float
+) -> dict[ShardId, CutPoint] | None:
     pause_id = runtime.rng.randbytes(16)
     pause = commands.encode(None, (Pause(pause_id, PAUSE_MS),))
     end = commands.encode(None, (Pause(pause_id, 0),))
-    shards = router.shards()
 
     async def drained(shard: ShardId) -> CutPoint | None:
         until = runtime.now() + OPEN_S_MAX

@@ -13,8 +13,7 @@ from typing import Final
 
 import msgspec
 
-from kvstore.errors import KvError
-from kvstore.node.leases.keepalive import delete_keys
+from kvstore.node.leases.deletion import delete_keys, shards_with_keys
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.router import Router
@@ -94,11 +93,12 @@ class LeaseEnds:
             if row.kind == REVOKED and self._is_young(home, row.generation, now):
                 continue
             for shard in map(ShardId, row.shards):
-                if self._skipped.get(shard, 0.0) <= now:
-                    by_shard.setdefault(shard, []).append((row.lease_id, row.generation, row.kind))
-        if not by_shard:
+                by_shard.setdefault(shard, []).append((row.lease_id, row.generation, row.kind))
+        self._skipped = {shard: until for shard, until in self._skipped.items() if until > now}
+        asked = {*shards_with_keys(self._router.shard_map, replica.shard, by_shard)} - self._skipped.keys()
+        if not asked:
             return 0
-        limit = max(SLICE_MIN, room // len(by_shard))
+        limit = max(SLICE_MIN, room // len(asked))
         rounds = [
             spawn(self._delete_on(replica.shard, shard, generations, limit, now + DEADLINE_S))
             for shard, generations in by_shard.items()
@@ -114,12 +114,9 @@ class LeaseEnds:
     async def _delete_on(
         self, home: ShardId, shard: ShardId, generations: list[EndedGeneration], limit: int, deadline: float
     ) -> int:
-        try:
-            deleted, finished = await delete_keys(self._router, home, shard, generations, limit, deadline)
-            return deleted + finished
-        except KvError:
-            self._skipped[shard] = self._host.runtime.now() + SKIP_S
-            return 0
+        deletion = await delete_keys(self._router, home, shard, generations, limit, deadline, self._skipped)
+        self._skipped.update(dict.fromkeys(deletion.unreachable, self._host.runtime.now() + SKIP_S))
+        return deletion.progress
 
 
 def _report(done: Promise[None]) -> None:

@@ -7,7 +7,8 @@ Before a key of another shard is attached, that shard is registered at the home 
 deleted when the lease ends. The put then carries the generation and a deadline, `lease_until_ms`, after which
 the key's shard refuses it. The deadline is `HORIZON_MS` after a reading of that shard's clock, taken BEFORE
 the home shard confirmed the lease. So however long this node is suspended, the put cannot apply more than
-`HORIZON_MS` after the lease has ended.
+`HORIZON_MS` after the lease has ended. A registration outlives a split of its shard, and then stands for all
+of the shard's descendants.
 
 Renewals that arrive in the same iteration of the event loop are batched into one query and at most one
 command per shard. A renewal that would barely extend the lease is answered from the query, without a write.
@@ -20,7 +21,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from kvstore.errors import KvError, NotApplied, Unavailable
+from kvstore.errors import KvError, NotApplied, OutcomeUnknown, ShardSealed, Unavailable
+from kvstore.node.leases.deletion import delete_keys, shards_with_keys
+from kvstore.node.replication.calls import Answer, ReadAnswer
+from kvstore.node.replication.parts import Part, ask_by_key
 from kvstore.node.replication.router import Router
 from kvstore.runtime.promises import Promise, gather, sleep, spawn
 from kvstore.runtime.protocols import Runtime
@@ -32,13 +36,9 @@ from kvstore.store.leases.apply import is_worth_renewing
 from kvstore.store.leases.ops import (
     HOME_PREFIX,
     Attach,
-    Ended,
-    EndedGeneration,
-    EndedResult,
     Renew,
     Renewal,
     RenewResult,
-    ShardDone,
 )
 from kvstore.store.leases.queries import LeaseAnswer
 from kvstore.store.results import OK
@@ -54,6 +54,8 @@ RENEWALS_PER_COMMAND: Final = 2_000
 SLICE: Final = 100
 """Keys per shard that the revoke request deletes. The rest are deleted in the background."""
 POLL_S: Final = 0.1
+
+_Outcomes = dict[bytes, Renewal | KvError | None]
 
 
 class _RenewRequest(NamedTuple):
@@ -73,6 +75,17 @@ class Leases:
     def home_of(self, lease_id: bytes) -> ShardId:
         return self._router.shard_of(HOME_PREFIX + lease_id)
 
+    def read_home(self, lease_id: bytes, query: Sequence[object], deadline: float) -> Promise[ReadAnswer]:
+        """Runs a linearizable query in the lease's home shard. The answer names that shard."""
+        key = HOME_PREFIX + lease_id
+        return self._router.read(self._router.shard_of(key), query, "linearizable", deadline, key=key)
+
+    def write_home(
+        self, lease_id: bytes, command: bytes, identified: bool, deadline: float
+    ) -> Promise[Answer]:
+        key = HOME_PREFIX + lease_id
+        return self._router.write(self._router.shard_of(key), command, identified, deadline, key)
+
     async def attach_all(
         self, ops: Sequence[commands.Op], shard: ShardId, deadline: float
     ) -> list[commands.Op]:
@@ -91,29 +104,32 @@ class Leases:
         The generation is never cached. If the lease had been revoked and granted again, the pending deletion
         of the old generation's keys would delete the new key.
 
-        Raises: NotApplied if the home shard does not answer."""
+        The options are valid only on `shard`. If that splits, the put must be attached again: the lease may
+        now be in the other child.
+
+        Raises: ShardSealed if `shard` has split; NotApplied if the home shard does not answer."""
         if self.home_of(lease_id) == shard:
             return {"lease": lease_id}
         try:
             return await self._ask_home(lease_id, shard, deadline)
-        except Unavailable:
+        except (Unavailable, ShardSealed):
             raise
         except KvError as error:
             raise Unavailable(f"the lease's home did not answer: {error}", retry_after=1) from error
 
     async def _ask_home(self, lease_id: bytes, shard: ShardId, deadline: float) -> PutOptions:
-        router, home = self._router, self.home_of(lease_id)
+        router = self._router
         clock_ms = router.clock_of(shard)
         if clock_ms is None:
             clock_ms = (await router.read(shard, ["clock"], "linearizable", deadline)).clock_ms
-        answer = await router.read(home, ["lease", lease_id, shard], "linearizable", deadline)
+        answer = await self.read_home(lease_id, ["lease", lease_id, shard], deadline)
         generation = 0
         if answer.value is not None:
             lease = LeaseAnswer(*answer.value)
             generation = lease.generation
             if not lease.is_registered:
                 op = Attach(lease_id, generation, shard)
-                written = await router.write(home, commands.encode(None, [op]), True, deadline)
+                written = await self.write_home(lease_id, commands.encode(None, [op]), True, deadline)
                 if written.result.results[0][0] != OK:
                     generation = 0
         until_ms = clock_ms + HORIZON_MS
@@ -136,29 +152,37 @@ class Leases:
 
     def _send_renewals(self) -> None:
         renewals, self._renewals = self._renewals, {}
-        for shard, parts in renewals.items():
-            spawn(self._renew_on(shard, parts))
+        for parts in renewals.values():
+            spawn(self._renew_all(parts))
 
-    async def _renew_on(self, shard: ShardId, parts: list[_RenewRequest]) -> None:
+    async def _renew_all(self, parts: list[_RenewRequest]) -> None:
         """Renews the leases of all `parts`. Errors become the results of the affected leases."""
         wanted = list(dict.fromkeys(lease_id for part in parts for lease_id in part.ids))
         deadline = max(part.deadline for part in parts)
-        known: dict[bytes, Renewal | KvError | None] = {}
+        known: _Outcomes = {}
         for first in range(0, len(wanted), RENEWALS_PER_COMMAND):
             some = wanted[first : first + RENEWALS_PER_COMMAND]
-            try:
-                await self._renew_some(shard, some, deadline, known)
-            except KvError as error:
-                known.update((lease_id, error) for lease_id in some if lease_id not in known)
+            homes = [HOME_PREFIX + lease_id for lease_id in some]
+            await ask_by_key(self._router, homes, partial(self._renew_part, some, deadline, known))
         for part in parts:
             part.deliver([known[lease_id] for lease_id in part.ids])
 
+    async def _renew_part(
+        self, lease_ids: list[bytes], deadline: float, known: _Outcomes, part: Part
+    ) -> None:
+        some = [lease_ids[position] for position in part.positions]
+        try:
+            await self._renew_some(part.shard, some, deadline, known)
+        except ShardSealed as sealed:
+            sealed.is_doubtful |= part.is_doubtful
+            raise
+        except KvError as error:
+            if part.is_doubtful and isinstance(error, NotApplied):
+                error = OutcomeUnknown(f"it may have been renewed before a split; now: {error}")
+            known.update((lease_id, error) for lease_id in some if lease_id not in known)
+
     async def _renew_some(
-        self,
-        shard: ShardId,
-        lease_ids: list[bytes],
-        deadline: float,
-        known: dict[bytes, Renewal | KvError | None],
+        self, shard: ShardId, lease_ids: list[bytes], deadline: float, known: _Outcomes
     ) -> None:
         answer = await self._router.read(shard, ["leases", lease_ids], "linearizable", deadline)
         clock_ms = answer.clock_ms
@@ -182,55 +206,26 @@ class Leases:
     async def finish(self, lease_id: bytes, generation: int, kind: int, deadline: float) -> list[ShardId]:
         """Deletes the keys of an ended generation and waits for that. Returns the shards that are not done by
         the deadline; their keys are deleted in the background."""
-        home = self.home_of(lease_id)
-        shards = [ShardId(keys.HOME_SHARD)]
+        router, generations = self._router, [(lease_id, generation, kind)]
+        home, shards = self.home_of(lease_id), [ShardId(keys.HOME_SHARD)]
+        sliced_with = None
         try:
-            shards = await self._open_shards(home, generation, deadline)
-            generations = [(lease_id, generation, kind)]
-            await gather([spawn(self._delete_slice(home, shard, generations, deadline)) for shard in shards])
-            while shards and self._runtime.now() + POLL_S < deadline:
-                shards = await self._open_shards(home, generation, deadline)
-                if shards:
+            while True:
+                answer = await self.read_home(lease_id, ["lease_shards", generation], deadline)
+                home, shards = answer.shard, answer.value
+                if not shards:
+                    break
+                if sliced_with is router.shard_map:
                     await sleep(self._runtime, POLL_S)
+                else:
+                    # Delete one slice, and another if a split may have refused it. `ends.py` does the rest.
+                    sliced_with = router.shard_map
+                    slices = (
+                        delete_keys(router, home, each, generations, SLICE, deadline) for each in shards
+                    )
+                    await gather(map(spawn, slices))
+                if self._runtime.now() + POLL_S >= deadline:
+                    break
         except NotApplied as error:
             log.info("cannot confirm that the keys of an ended lease are deleted: %s", error)
-        return [home if shard == keys.HOME_SHARD else shard for shard in shards]
-
-    async def _open_shards(self, home: ShardId, generation: int, deadline: float) -> list[ShardId]:
-        query = ["lease_shards", generation]
-        shards: list[ShardId] = (await self._router.read(home, query, "linearizable", deadline)).value
-        return shards
-
-    async def _delete_slice(
-        self, home: ShardId, shard: ShardId, generations: list[EndedGeneration], deadline: float
-    ) -> None:
-        """Deletes up to `SLICE` keys. The background task in `ends.py` handles the rest, and any failure."""
-        try:
-            await delete_keys(self._router, home, shard, generations, SLICE, deadline)
-        except KvError:
-            return
-
-
-async def delete_keys(
-    router: Router,
-    home: ShardId,
-    shard: ShardId,
-    generations: list[EndedGeneration],
-    limit: int,
-    deadline: float,
-) -> tuple[int, int]:
-    """Deletes up to `limit` keys of ended generations in `shard`, and reports the finished generations to
-    `home`. Returns the numbers of deleted keys and finished generations. Raises: KvError."""
-    where = home if shard == keys.HOME_SHARD else shard
-    command = commands.encode(None, [Ended(generations, limit)])
-    answer = await router.write(where, command, True, deadline)
-    result = EndedResult(*answer.result.results[0])
-    done = [
-        (generation, int(shard))
-        for (_, generation, _), is_done in zip(generations, result.finished, strict=True)
-        if is_done
-    ]
-    if done:
-        command = commands.encode(None, [ShardDone(done)])
-        await router.write(home, command, True, deadline)
-    return result.deleted, len(done)
+        return shards_with_keys(router.shard_map, home, shards)

@@ -15,34 +15,54 @@ Invariants, whichever messages are lost:
   docs/pitfalls.md).
 - There are no deadlocks. The first tries prepare all shards at once and never wait. Later tries prepare the
   shards in ascending order and may wait, so a waiting transaction holds keys of lower shards only.
+- A shard is never sealed for a split while a transaction is prepared in it. Its records of decided ones go to
+  its *heir*, the low child, and so do all ops but the prepare. A try is never prepared in a shard's child.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from kvstore.errors import KvError, NoLeader, NotApplied, OutcomeUnknown, TxnConflict, Unavailable
+from kvstore.errors import (
+    KvError,
+    NoLeader,
+    NotApplied,
+    OutcomeUnknown,
+    ShardSealed,
+    TxnConflict,
+    Unavailable,
+)
 from kvstore.node.leases.keepalive import ATTACHMENTS_MAX, Leases
 from kvstore.node.replication.calls import Answer
+from kvstore.node.replication.descendants import write_to_heir
 from kvstore.node.replication.router import Router
+from kvstore.node.txn.plan import TxnPlan
 from kvstore.runtime.promises import Promise, gather, sleep, spawn
 from kvstore.runtime.protocols import Runtime
 from kvstore.store import commands
 from kvstore.store.kv.ops import Item, attached, lease_of
 from kvstore.store.request_identity import TxnIdentity
-from kvstore.store.results import IDENTITY_MISMATCH, LOCKED, OK, REFUSED, error_of, is_txn_result, require_ok
+from kvstore.store.results import (
+    IDENTITY_MISMATCH,
+    LOCKED,
+    OK,
+    REFUSED,
+    TXN_FAILED,
+    CommandResult,
+    error_of,
+    is_txn_result,
+    require_ok,
+)
 from kvstore.store.txn.apply import COMMITTED, EARLIER, IN_PROGRESS, NO, YES, Decision, decision_of
 from kvstore.store.txn.ops import (
-    Compare,
+    Ask,
     Decide,
     Finish,
-    Get,
     GetResult,
-    Parts,
     Prepare,
     Txn,
     TxnResult,
@@ -68,56 +88,6 @@ RESEND_S: Final = 1.0
 """The time after which an unanswered prepare or decision is resent. It doubles with each resend, so that
 resends do not add to an overload."""
 RESEND_PAUSE_S: Final = 0.05
-
-
-class TxnPart:
-    """The part of a transaction in one shard. `positions` gives each op's index in the complete branch."""
-
-    def __init__(self) -> None:
-        self.compares: list[Compare] = []
-        self.branches: tuple[list[commands.Op], list[commands.Op]] = ([], [])
-        """The else-ops and the then-ops, in this order so that `branches[succeeded]` is the branch that
-        runs."""
-        self.positions: tuple[list[int], list[int]] = ([], [])
-        self.leases: list[bytes] = []
-        """The ids of the leases that this shard's puts use."""
-
-    @property
-    def parts(self) -> Parts:
-        return (self.compares, self.branches[1], self.branches[0])
-
-    @property
-    def is_pure(self) -> bool:
-        return all(isinstance(op, Get) for branch in self.branches for op in branch)
-
-
-class TxnPlan:
-    """A transaction, split by shard. `counts` holds the lengths of the else-branch and the then-branch."""
-
-    def __init__(self) -> None:
-        self.parts: dict[ShardId, TxnPart] = defaultdict(TxnPart)
-        self.counts = [0, 0]
-
-    @property
-    def shards(self) -> list[ShardId]:
-        return sorted(self.parts)
-
-    def add_compare(self, shard: ShardId, compare: Compare) -> None:
-        self.parts[shard].compares.append(compare)
-
-    def add_op(self, shard: ShardId, branch: bool, op: commands.Op) -> None:
-        part = self.parts[shard]
-        part.branches[branch].append(op)
-        part.positions[branch].append(self.counts[branch])
-        self.counts[branch] += 1
-        lease = lease_of(op)
-        if lease is not None and lease not in part.leases:
-            part.leases.append(lease)
-
-    @property
-    def is_pure(self) -> bool:
-        """Whether the transaction only reads, so that running it twice is harmless."""
-        return all(part.is_pure for part in self.parts.values())
 
 
 class CommittedTxn(NamedTuple):
@@ -183,16 +153,22 @@ class Transactions:
         self._is_finish_due = False
 
     async def run(
-        self, plan: TxnPlan, identity: commands.RequestIdentity | None, deadline: float
+        self,
+        plan: TxnPlan,
+        identity: commands.RequestIdentity | None,
+        deadline: float,
+        *,
+        is_doubtful: bool = False,
     ) -> CommittedTxn:
-        """Executes the plan atomically.
+        """Executes the plan atomically. After ShardSealed the caller must make a new plan, and run it with
+        that error's `is_doubtful`.
 
         Raises: TxnConflict if other transactions held its keys until the deadline; NotANumber, OutOfRange,
         TooLarge or LeaseNotFound if an op of the branch fails; OutcomeUnknown if it may have been committed
         or may still be; the router's errors if nothing was proposed."""
         if len(plan.parts) == 1:
-            return await self._in_one_shard(plan.shards[0], plan, identity, deadline)
-        attempt, is_doubtful = 0, False
+            return await self._in_one_shard(plan, identity, deadline, is_doubtful)
+        attempt = 0
         while True:
             attempt += 1
             try:
@@ -204,10 +180,11 @@ class Transactions:
             if isinstance(done, CommittedTxn):
                 return done
             is_doubtful = is_doubtful or done.is_doubtful
+            if self._router.shard_map.is_sealed(plan.shards[0]):
+                # Shards are sealed in the order of their ids, so the first tells whether any is.
+                raise _with_doubt(ShardSealed(), is_doubtful)
             if done.error is not None:
-                if is_doubtful:
-                    raise OutcomeUnknown(f"an earlier try may have been committed; now: {done.error}")
-                raise done.error
+                raise _with_doubt(done.error, is_doubtful)
             if not await self._back_off(attempt, deadline):
                 if is_doubtful:
                     raise OutcomeUnknown("an earlier try of this request is not resolved on all shards yet")
@@ -226,13 +203,19 @@ class Transactions:
         return False
 
     async def _in_one_shard(
-        self, shard: ShardId, plan: TxnPlan, identity: commands.RequestIdentity | None, deadline: float
+        self, plan: TxnPlan, identity: commands.RequestIdentity | None, deadline: float, is_doubtful: bool
     ) -> CommittedTxn:
+        [shard] = plan.parts
         is_repeatable = identity is not None or plan.is_pure
         for _ in range(ATTACHMENTS_MAX):
-            await self._attach(plan, deadline)
+            try:
+                await self._attach(plan, deadline)
+            except NotApplied as error:
+                raise _with_doubt(error, is_doubtful) from None
             command = commands.encode(identity, (Txn(*plan.parts[shard].parts),))
-            answer = await self._router.write(shard, command, is_repeatable, deadline)
+            answer = await self._router.write(
+                shard, command, is_repeatable, deadline, is_doubtful=is_doubtful
+            )
             result = answer.result.results[0]
             if result[0] != REFUSED:
                 break
@@ -301,10 +284,7 @@ class Transactions:
             shard, not_after_ms = limits[number]
             parts = plan.parts[ShardId(shard)].parts
             op = Prepare(txid, not_after_ms, limits, *parts, txn_identity, waits)
-            command = commands.encode(None, (op,))
-            if waits:
-                return reply_of(self._router.write(ShardId(shard), command, True, deadline))
-            return spawn(self._ask(ShardId(shard), command, deadline))
+            return spawn(self._vote_of(ShardId(shard), op, deadline))
 
         if not is_ordered:
             asked = [ask(number, waits=False) for number in range(len(shards))]
@@ -316,6 +296,22 @@ class Transactions:
             if not vote.has_state(YES) and not vote.has_state(EARLIER):
                 break
         return votes
+
+    async def _vote_of(self, shard: ShardId, op: Prepare, deadline: float) -> ShardReply:
+        command = commands.encode(None, (op,))
+        write = partial(self._router.write, shard, command, True)
+        vote = await (reply_of(write(deadline)) if op.waits else self._resend(write, deadline))
+        if not isinstance(vote.error, ShardSealed) or not vote.error.is_doubtful:
+            return vote
+        # An earlier copy may have voted yes, and a resolver may have committed the transaction since.
+        [vote] = await self._send_to(Ask(op.txid, op.not_after_ms, force=True), [shard], deadline)
+        if vote.answer is None or vote.result[0] != OK:
+            return ShardReply(None, OutcomeUnknown(f"shard {shard} has split, and its vote is unknown"))
+        if vote.has_state(NO) and vote.answer.clock_ms > op.not_after_ms:
+            # By now the heir may have forgotten a commit, so this says no more than a refused prepare.
+            refusal = CommandResult(False, [[REFUSED]])
+            return ShardReply(Answer(shard, refusal, vote.answer.clock_ms, was_resent=True), None)
+        return vote
 
     async def _commit(self, txid: bytes, plan: TxnPlan, branch: bool, deadline: float) -> CommittedTxn:
         """Sends the commit. The outcome is fixed: the resolver finishes any shard that cannot be reached
@@ -336,18 +332,21 @@ class Transactions:
 
     async def _send_to(self, op: commands.Op, shards: Sequence[ShardId], deadline: float) -> list[ShardReply]:
         command = commands.encode(None, (op,))
-        return await gather([spawn(self._ask(shard, command, deadline)) for shard in shards])
+        writes = (partial(write_to_heir, self._router, shard, command) for shard in shards)
+        return await gather([spawn(self._resend(write, deadline)) for write in writes])
 
-    async def _ask(self, shard: ShardId, command: bytes, deadline: float) -> ShardReply:
-        """Sends an idempotent command until it is answered, fails for certain, or the deadline passes."""
+    async def _resend(self, write: Callable[[float], Promise[Answer]], deadline: float) -> ShardReply:
+        """Repeats an idempotent write until it is answered, fails for certain, or the deadline passes."""
         is_doubtful, wait_s = False, RESEND_S
         while True:
             until = min(deadline, self._now() + wait_s)
             wait_s *= 2
-            vote = await reply_of(self._router.write(shard, command, True, until))
+            vote = await reply_of(write(until))
             if vote.answer is not None:
                 was_resent = is_doubtful or vote.answer.was_resent
                 return ShardReply(msgspec.structs.replace(vote.answer, was_resent=was_resent), None)
+            if isinstance(vote.error, ShardSealed):
+                return ShardReply(None, _with_doubt(vote.error, is_doubtful))
             is_doubtful = is_doubtful or vote.is_missing
             if until >= deadline or not (vote.is_missing or isinstance(vote.error, NoLeader)):
                 return ShardReply(None, OutcomeUnknown(str(vote.error))) if is_doubtful else vote
@@ -365,6 +364,9 @@ class Transactions:
             if vote.answer is None:
                 if isinstance(vote.error, NotApplied) and not isinstance(vote.error, TxnConflict):
                     return FailedTry(False, vote.error)
+            elif vote.result[0] == TXN_FAILED:
+                # This is the request's stored result, from before a split, when it had only one shard.
+                require_ok(vote.result)
             elif vote.result[0] not in (OK, REFUSED, LOCKED):
                 return FailedTry(False, error_of(vote.result))
         return FailedTry(is_doubtful)
@@ -376,7 +378,7 @@ class Transactions:
         succeeded = next(iter(found.values())).succeeded
         results: list[Any] = [None] * plan.counts[succeeded]
         for shard, result in found.items():
-            for position, each in zip(plan.parts[shard].positions[succeeded], result.results, strict=True):
+            for position, each in zip(plan.positions_of(shard, result), result.results, strict=True):
                 results[position] = each
         clock_ms = min(answer.clock_ms for answer in answers)
         revisions = {shard: found[shard].revision for shard in sorted(found)}
@@ -397,7 +399,16 @@ class Transactions:
         for shard, txids in finished.items():
             for first in range(0, len(txids), FINISH_MAX):
                 op = Finish(txids[first : first + FINISH_MAX])
-                self._router.write(shard, commands.encode(None, (op,)), True, deadline)
+                write_to_heir(self._router, shard, commands.encode(None, (op,)), deadline)
+
+
+def _with_doubt(error: KvError, is_doubtful: bool) -> KvError:
+    """The error to raise in place of `error`, which may not say "not applied" after a doubtful try."""
+    if isinstance(error, ShardSealed):
+        error.is_doubtful |= is_doubtful
+    elif is_doubtful:
+        return OutcomeUnknown(f"an earlier try may have been committed; now: {error}")
+    return error
 
 
 def _is_final(vote: ShardReply) -> bool:

@@ -12,7 +12,7 @@ transactions are asked about less often, and the initial wait grows with the mea
 one op to all participants and their answers.
 
 A committed record stays until every participant has committed. After `REMIND_S` the leader resends the
-commit.
+commit. If a participant has split, its heir (`replication/descendants.py`) answers and resends in its place.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from kvstore.errors import KvError
+from kvstore.node.replication.descendants import write_to_heir
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.router import Router
@@ -149,7 +150,9 @@ class TxnResolver:
     async def _write(self, ops: list[tuple[ShardId, Any]]) -> list[ShardReply]:
         begun = self._host.runtime.now()
         packed = ((shard, commands.encode(None, (op,))) for shard, op in ops)
-        writes = (self._router.write(shard, command, True, begun + DEADLINE_S) for shard, command in packed)
+        writes = (
+            write_to_heir(self._router, shard, command, begun + DEADLINE_S) for shard, command in packed
+        )
         votes = await gather([reply_of(write) for write in writes])
         self._round_s = max(self._round_s, self._host.runtime.now() - begun)
         return votes

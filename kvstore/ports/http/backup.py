@@ -9,7 +9,7 @@ import msgspec
 from kvstore.errors import InvalidArgument
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Parameter, Routes
-from kvstore.ports.http.shards import shard_in_path
+from kvstore.ports.http.shards import parse_shard
 from kvstore.service.backup import PIN_MS, BackupPage, Cut
 from kvstore.service.restore import RestoreProgress
 from kvstore.types import META_SHARD
@@ -42,7 +42,7 @@ async def backup(exchange: Exchange) -> None:
 )
 async def backup_page(exchange: Exchange, encoded_shard: str) -> None:
     """Read a page of one shard's keys at a revision. In JSON, bytes are base64."""
-    shard = exchange.shard = shard_in_path(exchange, encoded_shard)
+    shard = parse_shard(encoded_shard)
     query, backups = exchange.query, exchange.service.backups
     if shard == META_SHARD:
         exchange.reply(await backups.records(exchange, query.get("after", b"")))
@@ -59,7 +59,7 @@ async def backup_page(exchange: Exchange, encoded_shard: str) -> None:
 )
 async def backup_keepalive(exchange: Exchange, encoded_shard: str) -> None:
     """Keep a revision of the shard readable for two more minutes."""
-    shard = exchange.shard = shard_in_path(exchange, encoded_shard)
+    shard = parse_shard(encoded_shard)
     await exchange.service.backups.keep_alive(exchange, shard, _revision(exchange.query))
     exchange.reply(Pinned(ttl_ms=PIN_MS))
 

@@ -95,11 +95,15 @@ async def shard_move(exchange: Exchange, encoded_shard: str) -> None:
 def shard_in_path(exchange: Exchange, encoded: str) -> ShardId:
     """Parse a shard's number, or `meta`. Raises NotFound for an unknown shard. Handlers call this before they
     parse the body, so that the 404 takes precedence."""
+    shard_id = parse_shard(encoded)
+    check_shard(exchange.service.backend, shard_id)
+    return shard_id
+
+
+def parse_shard(encoded: str) -> ShardId:
     text = api.path_text(encoded, "the shard")
     if text == "meta":
         return META_SHARD
     if not (text.isascii() and text.isdigit() and len(text) <= 5):
         raise NotFound(f"there is no shard {text[:40]!r}; a shard is a number or 'meta'")
-    shard_id = ShardId(int(text))
-    check_shard(exchange.service.backend, shard_id)
-    return shard_id
+    return ShardId(int(text))

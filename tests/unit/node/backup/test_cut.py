@@ -20,7 +20,6 @@ class Desk:
     def __init__(self) -> None:
         self.runtime = StubRuntime()
         self.shards = Shards(self.runtime)
-        self.shards.shards = lambda: (X, Y, Z)  # type: ignore[attr-defined]
         self.open = {X: 0, Y: 0, Z: 0}
         self.lost: set[ShardId] = set()
         """Shards whose pause is not in force."""
@@ -31,7 +30,7 @@ class Desk:
         return [OK, shard not in self.lost and op[2] > 0, 10 + shard, self.open[shard]]
 
     def cut(self, deadline_s: float = 10.0) -> Promise[dict[ShardId, CutPoint]]:
-        return spawn(cut(self.shards, self.runtime, self.runtime.now() + deadline_s))  # type: ignore[arg-type]
+        return spawn(cut(self.shards, self.runtime, (X, Y, Z), self.runtime.now() + deadline_s))  # type: ignore[arg-type]
 
     def ended(self) -> list[ShardId]:
         return [shard for shard, op in self.shards.ops(PAUSE) if op[2] == 0]

@@ -20,8 +20,8 @@ from kvstore.node.txn.coordinator import (
     RESEND_S,
     CommittedTxn,
     Transactions,
-    TxnPlan,
 )
+from kvstore.node.txn.plan import TxnPlan
 from kvstore.runtime.promises import Promise, spawn
 from kvstore.store import commands
 from kvstore.store.commands import RequestIdentity
@@ -62,7 +62,7 @@ class Desk:
         lease: bytes | None = None,
     ) -> Promise[CommittedTxn]:
         """Put a key on each shard, in the given order, and run until well past the deadline."""
-        plan = TxnPlan()
+        plan = TxnPlan(self.shards.shard_map)
         for shard in shards or (X, Y):
             plan.add_op(shard, True, commands.put(b"k%d" % shard, b"", lease=lease))
         done = spawn(self.transactions.run(plan, who, self.runtime.time_s + seconds))

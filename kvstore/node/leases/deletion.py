@@ -1,0 +1,70 @@
+"""Deletes the keys of ended leases in the shards that are registered for them.
+
+A lease is stored in one shard, its *home*. A *generation* is one life of a lease id. The home registers each
+shard that may have keys of a generation; `HOME_SHARD` stands for the home itself. If a registered shard has
+split, the keys may be in any of its descendants, so it is done only when all of them are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import NamedTuple
+
+from kvstore.errors import KvError, ShardSealed
+from kvstore.node.replication.calls import Answer
+from kvstore.node.replication.descendants import holders_of
+from kvstore.node.replication.router import Router
+from kvstore.placement import ShardMap
+from kvstore.runtime.promises import settled
+from kvstore.store import commands
+from kvstore.store.format.keys import HOME_SHARD
+from kvstore.store.leases.ops import Ended, EndedGeneration, EndedResult, ShardDone
+from kvstore.types import ShardId
+
+
+class Deletion(NamedTuple):
+    progress: int
+    """The number of deleted keys plus finished generations."""
+    unreachable: list[ShardId]
+
+
+def shards_with_keys(shard_map: ShardMap, home: ShardId, registered: Iterable[ShardId]) -> list[ShardId]:
+    """Returns the living shards that these registrations stand for, each once."""
+    named = (home if shard == HOME_SHARD else shard for shard in registered)
+    return list(dict.fromkeys(holder for shard in named for holder in holders_of(shard_map, shard)))
+
+
+async def delete_keys(
+    router: Router,
+    home: ShardId,
+    registered: ShardId,
+    generations: list[EndedGeneration],
+    limit: int,
+    deadline: float,
+    skipped: Collection[ShardId] = (),
+) -> Deletion:
+    """Deletes up to `limit` keys in each shard that a registration stands for, except those in `skipped`, and
+    reports the finished generations to `home`. What fails is left for the next call."""
+    shards = shards_with_keys(router.shard_map, home, [registered])
+    asked = [shard for shard in shards if shard not in skipped]
+    command = commands.encode(None, [Ended(generations, limit)])
+    answers = await settled([router.write(shard, command, True, deadline) for shard in asked])
+    results = [EndedResult(*each.result.results[0]) for each in answers if isinstance(each, Answer)]
+    done = [
+        (generation, int(registered))
+        for number, (_, generation, _) in enumerate(generations)
+        if sum(result.finished[number] for result in results) == len(shards)
+    ]
+    if done:
+        try:
+            # This must not follow a split. Both children of `home` issue the same generations, and each lease
+            # is in only one of them. The leader of that child repeats the deletion.
+            await router.write(home, commands.encode(None, [ShardDone(done)]), True, deadline)
+        except KvError:
+            done = []
+    unreachable = [
+        shard
+        for shard, each in zip(asked, answers, strict=True)
+        if not isinstance(each, Answer | ShardSealed)
+    ]
+    return Deletion(sum(result.deleted for result in results) + len(done), unreachable)

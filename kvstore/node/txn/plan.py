@@ -1,0 +1,79 @@
+"""A transaction, divided among the shards of one shard map."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from kvstore.placement import ShardMap
+from kvstore.store import commands
+from kvstore.store.kv.ops import lease_of
+from kvstore.store.results import foreign_result
+from kvstore.store.txn.ops import Compare, Get, Parts, TxnResult
+from kvstore.types import ShardId
+
+
+class TxnPart:
+    """The part of a transaction in one shard. `positions` gives each op's index in the complete branch."""
+
+    def __init__(self) -> None:
+        self.compares: list[Compare] = []
+        self.branches: tuple[list[commands.Op], list[commands.Op]] = ([], [])
+        """The else-ops and the then-ops, in this order so that `branches[succeeded]` is the branch that
+        runs."""
+        self.positions: tuple[list[int], list[int]] = ([], [])
+        self.leases: list[bytes] = []
+        """The ids of the leases that this shard's puts use."""
+
+    @property
+    def parts(self) -> Parts:
+        return (self.compares, self.branches[1], self.branches[0])
+
+    @property
+    def is_pure(self) -> bool:
+        return all(isinstance(op, Get) for branch in self.branches for op in branch)
+
+
+class TxnPlan:
+    """`counts` holds the lengths of the else-branch and the then-branch."""
+
+    def __init__(self, shard_map: ShardMap) -> None:
+        self.shard_map = shard_map
+        self.parts: dict[ShardId, TxnPart] = defaultdict(TxnPart)
+        self.counts = [0, 0]
+
+    @property
+    def shards(self) -> list[ShardId]:
+        return sorted(self.parts)
+
+    def add_compare(self, shard: ShardId, compare: Compare) -> None:
+        self.parts[shard].compares.append(compare)
+
+    def add_op(self, shard: ShardId, branch: bool, op: commands.Op) -> None:
+        part = self.parts[shard]
+        part.branches[branch].append(op)
+        part.positions[branch].append(self.counts[branch])
+        self.counts[branch] += 1
+        lease = lease_of(op)
+        if lease is not None and lease not in part.leases:
+            part.leases.append(lease)
+
+    @property
+    def is_pure(self) -> bool:
+        """Whether the transaction only reads, so that running it twice is harmless."""
+        return all(part.is_pure for part in self.parts.values())
+
+    def positions_of(self, shard: ShardId, result: TxnResult) -> list[int]:
+        """Return the index in the complete branch of each op that a shard's result lists.
+
+        A child inherits its parent's sessions, so a stored result may be an ancestor's, and list all ops of
+        that wider range. Ranges are nested, so the number of ops tells which it is.
+
+        Raises: IdempotencyMismatch if no range has that many ops."""
+        wider: ShardId | None = shard
+        while wider is not None:
+            parts = (self.parts[each] for each in self.shard_map.descendants_of(wider) if each in self.parts)
+            positions = sorted(each for part in parts for each in part.positions[result.succeeded])
+            if len(positions) == len(result.results):
+                return positions
+            wider = self.shard_map.parent_of(wider)
+        raise foreign_result()
