@@ -5,7 +5,7 @@ import os
 import random
 import statistics
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 from chaos.targets.local import LocalCluster
 from kvstore.client import AsyncClient
@@ -41,8 +41,9 @@ async def compare(
 class Foreground:
     """Sends calls at a steady rate, regardless of latency. Latency counts from the time a call was due."""
 
-    def __init__(self, client: AsyncClient, clients: int, rate: float) -> None:
+    def __init__(self, client: AsyncClient, clients: int, rate: float, keys: Sequence[str] = ()) -> None:
         self._client = client
+        self._keys = keys or [f"small-{number}" for number in range(SMALL_KEYS)]
         self._gap_s = clients / rate
         self._is_over = False
         self._tasks = [asyncio.create_task(self._call(random.Random(number))) for number in range(clients)]
@@ -52,7 +53,7 @@ class Foreground:
         due = time.monotonic() + rng.uniform(0, self._gap_s)
         while not self._is_over:
             await asyncio.sleep(max(0.0, due - time.monotonic()))
-            key = f"small-{rng.randrange(SMALL_KEYS)}"
+            key = rng.choice(self._keys)
             if rng.random() < 0.5:
                 await self._client.put(key, b"x" * 64)
             else:
