@@ -66,6 +66,7 @@ class Health:
             self._log_disk(),
             _warning("transactions", self._oldest_intents()),
             _warning("placement", node.balancer.waits_for()),
+            _warning("splits", node.splitter.problems()),
             _warning("certificates", node.process.certificate_warning()),
             _warning("strangers", self._strangers()),
             running,

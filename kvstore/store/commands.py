@@ -138,6 +138,11 @@ def clock_of(packed: bytes) -> int:
     return clock_ms
 
 
+def has_seal(packed: bytes) -> bool:
+    """Whether the payload of a NORMAL entry has a command that tries to seal the shard."""
+    return any(op[0] == SEAL for command in _decode(packed)[1:] for op in command[1:])
+
+
 def parts_used(command: bytes) -> Iterator[int | str]:
     """Yields the op codes and option names in the command, including those in the branches of
     transactions."""

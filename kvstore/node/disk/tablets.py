@@ -158,6 +158,10 @@ class Tablets:
             if _key_of(name) == key:
                 self._files.remove_tree(self.path(name))
 
+    def sync_names(self) -> None:
+        """Make the directories of new tablets durable."""
+        self._files.sync_dir(self.tablets)
+
     def discard(self, directory: str) -> None:
         self._files.remove_tree(self.path(directory))
 
@@ -169,8 +173,10 @@ class Tablets:
         rng: Callable[[int, int], int],
         make_machine: Callable[[Engine], Machine],
         observe: Callable[[ShardId], Callable[[str, dict[str, object]], None] | None],
+        engine: Engine | None = None,
     ) -> OpenedReplica:
-        """Open a replica that is neither destroyed nor quarantined.
+        """Open a replica that is neither destroyed nor quarantined. `engine` is its tablet, if that is open
+        already.
 
         Raises:
             Corrupt: the tablet contradicts itself or the log; the replica must be quarantined.
@@ -182,7 +188,7 @@ class Tablets:
         if needs_tablet(replica) and not self._is_present(replica):
             raise Corrupt(f"tablet {directory} is gone")
         try:
-            machine = make_machine(self.open_engine(self.path(directory)))
+            machine = make_machine(engine or self.open_engine(self.path(directory)))
         except Corrupt as error:
             raise Corrupt(f"tablet {directory} does not open: {error}") from error
         except DiskFull as error:

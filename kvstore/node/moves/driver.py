@@ -95,6 +95,8 @@ class Moves:
         core = replica.core
         if not core.has_committed_in_term or replica.machine.applied < core.commit:
             return False  # a newer configuration may be committed but not yet applied here
+        if replica.machine.seal is not None:
+            return False
         for learner in core.configuration.learners:
             self._track(replica, learner)
         desired = self._desired_nodes_of(replica.shard) if self._host.features.may_move else None
@@ -152,6 +154,9 @@ class Moves:
         """Propose a membership change.
 
         Raises: NoLeader, Overloaded; in both cases nothing was proposed."""
+        if replica.may_be_sealed:
+            # A voter that the seal names must stay a member, or it might never get the seal.
+            raise Overloaded(f"shard {replica.shard} is being split: its members are fixed", retry_after=1)
         if not self._host.features.may_move:
             change = replace(change, newest=Incarnation(0))
         try:

@@ -8,7 +8,8 @@ is hosted. The replica starts without a configuration, so it cannot campaign.
 the tablet is removed. The tombstone outlives all other records of the replica, so neither a late message nor
 the founding plan can recreate the replica.
 
-After a crash, both continue from the log records, because the messages are repeated.
+After a crash, both continue from the log records, because the messages are repeated. A split creates and
+destroys replicas in the same way, but without a message (`splits/driver.py`).
 """
 
 from __future__ import annotations
@@ -23,8 +24,9 @@ from kvstore.node.repair.quarantine import Quarantine
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.raft.messages import Configuration
+from kvstore.store.engine.interface import Engine
 from kvstore.types import Incarnation, NodeId, ShardId, incarnation_of, node_of, replica_id
-from kvstore.wal import HardStateRecord, Key, RecoveredReplica, ShardCreated, ShardDestroyed
+from kvstore.wal import HardStateRecord, Key, Record, RecoveredReplica, ShardCreated, ShardDestroyed
 from kvstore.wire import peer
 
 log = logging.getLogger(__name__)
@@ -35,15 +37,16 @@ OPEN_AGAIN_S: Final = 1.0
 class Hosting:
     """Creates, replaces and destroys local replicas.
 
-    `open_replica` opens and hosts a replica whose creation is durable, or raises Fatal. `end_copies` cancels
-    a shard's snapshot transfers. `on_end(shard, leader)` is called when a replica leaves this node."""
+    `open_replica` opens and hosts a replica whose creation is durable, or raises Fatal. It also gets the
+    replica's tablet if that is open already. `end_copies` cancels a shard's snapshot transfers.
+    `on_end(shard, leader)` is called when a leader has a replica destroyed."""
 
     def __init__(
         self,
         host: Host,
         tablets: Tablets,
         quarantine: Quarantine,
-        open_replica: Callable[[ShardId, Incarnation, RecoveredReplica], None],
+        open_replica: Callable[[ShardId, Incarnation, RecoveredReplica, Engine | None], None],
         end_copies: Callable[[ShardId], None],
         on_end: Callable[[ShardId, NodeId], None],
     ) -> None:
@@ -89,7 +92,7 @@ class Hosting:
         log.info("shard=%d replica=%s is created empty", shard, replica_id(self._host.me, incarnation))
         self._host.write_down([created], then=lambda: self._created(RecoveredReplica(created=created)))
 
-    def _created(self, replica: RecoveredReplica) -> None:
+    def _created(self, replica: RecoveredReplica, engine: Engine | None = None) -> None:
         """Open the new replica. If that fails, try again later instead of quarantining it: a new tablet
         cannot be damaged."""
         created = replica.created
@@ -97,19 +100,34 @@ class Hosting:
         if self._host.is_stopped:
             return
         try:
-            self._open_replica(created.shard, created.incarnation, replica)
+            self._open_replica(created.shard, created.incarnation, replica, engine)
         except Fatal as error:
+            if engine is not None:
+                engine.close()
             log.error("shard=%d has no tablet yet, trying again: %s", created.shard, error)
             self._host.runtime.call_later(OPEN_AGAIN_S, self._created, replica)
         else:
             self._creating.discard(created.shard)
 
+    def adopt(self, replica: RecoveredReplica, engine: Engine, then: Callable[[], None]) -> None:
+        """Create a replica from a tablet that is open and durable. `then` is called right after the first try
+        to host it. Replicas that are adopted in the same event share one batch of the log."""
+        created = replica.created
+        assert created is not None, "an adopted replica was created"
+        self._creating.add(created.shard)
+        self._quarantine.know(created.shard, created.incarnation)
+
+        def durable() -> None:
+            self._created(replica, engine)
+            then()
+
+        self._host.write_down(_first_records(replica), then=durable)
+
     def succeed(self, old: Replica, successor: RecoveredReplica, then: Callable[[], None]) -> None:
         """Replace `old`, whose shard has permanently lost its majority, by a new incarnation. The tablet of
         `successor` must be durable already. `then` is called once the replacement is durable in the log."""
-        created, installed, state = successor.created, successor.installed, successor.hard_state
+        created = successor.created
         assert created is not None, "a successor was created"
-        assert installed is not None, "a successor has a tablet"
         key = (old.shard, old.incarnation)
         self._creating.add(old.shard)
         self._quarantine.know(old.shard, created.incarnation)
@@ -123,8 +141,7 @@ class Hosting:
             self._created(successor)
             then()
 
-        promised = HardStateRecord(created.shard, created.incarnation, state.term, state.vote, state.commit)
-        self._host.write_down([created, installed, promised, ShardDestroyed(*key)], then=durable)
+        self._host.write_down([*_first_records(successor), ShardDestroyed(*key)], then=durable)
 
     def _on_destroy(self, node: NodeId, message: peer.DestroyReplica) -> None:
         key = (message.shard, incarnation_of(message.replica))
@@ -135,16 +152,29 @@ class Hosting:
             # At this feature level the leader may run an old release, which does not confirm the removal
             # first (`orphans.py`). So obey only if a newer incarnation is hosted here.
             return
+        if self._destroy(key):
+            self._on_end(message.shard, node)
+
+    def retire_below(self, count: int) -> None:
+        """Destroy every replica of the first `count` shards, which have split and are no longer needed."""
+        hosted = [(shard, replica.incarnation) for shard, replica in self._host.replicas.items()]
+        for key in sorted((*hosted, *self._quarantine.copies)):
+            if key[0] < count:
+                self._destroy(key)
+
+    def _destroy(self, key: Key) -> bool:
+        """Log the replica's tombstone. Returns False if there is no such replica."""
+        hosted = self._host.replicas.get(key[0])
         if hosted is not None and hosted.incarnation == key[1]:
-            self._end_copies(message.shard)
+            self._end_copies(key[0])
             self._host.remove(hosted)
             self._ending[key] = hosted
         elif key in self._quarantine.copies:
             self._ending[key] = self._quarantine.give_up(key)
         else:
-            return
+            return False
         self._host.write_down([ShardDestroyed(*key)], then=lambda: self._destroyed(key))
-        self._on_end(message.shard, node)
+        return True
 
     def _destroyed(self, key: Key) -> None:
         shard, incarnation = key
@@ -163,3 +193,12 @@ class Hosting:
         # Flushes and checkpoints run one at a time in the same thread ("store"), so all of them have finished
         # before this closes the state machine.
         self._host.runtime.in_thread(work, done, lane="store")
+
+
+def _first_records(replica: RecoveredReplica) -> list[Record]:
+    """Return the log records that create a replica with a tablet that is not empty."""
+    created, installed, state = replica.created, replica.installed, replica.hard_state
+    assert created is not None, "the replica was created"
+    assert installed is not None, "the replica has a tablet"
+    promised = HardStateRecord(created.shard, created.incarnation, state.term, state.vote, state.commit)
+    return [created, installed, promised]

@@ -78,7 +78,8 @@ class Orphans:
         if replica is None or replica.led_term is None or shard in self._proving:
             return
         configuration = replica.core.configuration
-        if not is_left_out(configuration, member):
+        # All replicas of a sealed shard are destroyed when it is retired.
+        if not is_left_out(configuration, member) or replica.machine.seal is not None:
             return
 
         def committed(_answer: Any, error: BaseException | None) -> None:

@@ -113,7 +113,7 @@ class StubNode:
         )
         self.hosting.is_open = True
 
-    def _open(self, shard: ShardId, incarnation: Incarnation, replica: RecoveredReplica) -> None:
+    def _open(self, shard: ShardId, incarnation: Incarnation, replica: RecoveredReplica, _engine) -> None:
         assert replica.created is not None
         assert replica.created.configuration == Configuration(), "who joins knows no members"
         if self.obstacles:

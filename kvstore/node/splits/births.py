@@ -1,0 +1,103 @@
+"""Turns the finished copy of a sealed replica into the first replicas of its two children.
+
+Both children are created by one batch in the node's log, and are hosted once that is synced. A crash before
+that leaves the sealed parent, from which they are made again. After that they must never be made again: a
+second birth would erase a child's votes and the entries that it has acknowledged.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from functools import partial
+from typing import Final
+
+from kvstore.node.moves.hosting import Hosting
+from kvstore.node.repair.quarantine import Quarantine
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.replica import Replica
+from kvstore.node.splits.copy import Copy, Half
+from kvstore.placement import ShardMap
+from kvstore.raft.messages import Configuration, HardState, SnapshotMeta
+from kvstore.types import Incarnation, LogIndex, ShardId, Term, incarnation_of, node_of
+from kvstore.wal import RecoveredReplica, ShardCreated, SnapshotInstalled
+
+log = logging.getLogger(__name__)
+
+ASK_AGAIN_S: Final = 0.01
+"""The wait before a child repeats its first request for pre-votes. It doubles up to one tick."""
+
+
+class Births:
+    def __init__(self, host: Host, hosting: Hosting, quarantine: Quarantine, shard_map: ShardMap) -> None:
+        self._host = host
+        self._hosting = hosting
+        self._quarantine = quarantine
+        self._children_of = shard_map.children_of
+        self._doubtful: set[ShardId] = set()
+        """The shards whose children this node may have had, although its log has no trace of them."""
+
+    def doubt(self, replicas: Iterable[Replica]) -> None:
+        """Call this at the start if damage may have erased all records of a replica from the log. A parent's
+        seal is logged before its children are, so only a parent that has a seal now can have had any."""
+        self._doubtful = {replica.shard for replica in replicas if replica.may_be_sealed}
+
+    def due(self, parent: Replica) -> Incarnation | None:
+        """Return the incarnation of the children that a sealed replica must make, or None if there are none
+        to make. Children that it may have made before are quarantined instead, so that they are rebuilt."""
+        seal = parent.machine.seal
+        assert seal is not None, "only a sealed replica has children"
+        unknown = [child for child in self._children_of(parent.shard) if self._is_unknown(child)]
+        mine = [voter for voter in seal.configuration.voters if node_of(voter) == self._host.me]
+        if not unknown or not mine:
+            return None
+        if parent.shard not in self._doubtful:
+            return incarnation_of(mine[0])
+        for child in unknown:
+            self._quarantine.mark(child, incarnation_of(mine[0]), "the log may have lost this replica")
+        return None
+
+    def lacks_child(self, shard: ShardId) -> bool:
+        return any(map(self._is_unknown, self._children_of(shard)))
+
+    def _is_unknown(self, child: ShardId) -> bool:
+        """Whether this node has never had any replica of the child, not even a destroyed one."""
+        return not self._quarantine.newest(child)
+
+    def bear(self, copy: Copy) -> None:
+        """Create the children from a finished copy, and end it."""
+        assert copy.start is not None, "the copy is not finished"
+        # Check again: a child's leader may have created a later replica here while the copy was made.
+        for half in filter(lambda half: self._is_unknown(half.shard), copy.halves):
+            log.info("shard=%d is born of shard %d", half.shard, copy.parent.shard)
+            hosted = partial(self._on_hosted, half.shard, copy.parent)
+            self._hosting.adopt(_newborn(half, copy.start), copy.engines.pop(half), hosted)
+        copy.end()
+
+    def _on_hosted(self, shard: ShardId, parent: Replica) -> None:
+        child = self._host.replicas.get(shard)
+        if child is not None:
+            child.core.start_as_newborn()
+            if parent.led_term is not None:
+                self._campaign(child, child.core.term, ASK_AGAIN_S)
+
+    def _campaign(self, child: Replica, first_term: Term, wait_s: float) -> None:
+        """Ask for pre-votes until an election has begun. The other voters are born a moment later, and drop
+        the requests until then."""
+        host, core = self._host, child.core
+        if host.is_stopped or host.replicas.get(child.shard) is not child or core.term != first_term:
+            return
+        core.campaign()
+        host.mark_dirty(child)
+        next_wait_s = min(2 * wait_s, host.settings.tick_s)
+        host.runtime.call_later(wait_s, self._campaign, child, first_term, next_wait_s)
+
+
+def _newborn(half: Half, start: SnapshotMeta) -> RecoveredReplica:
+    """Return a child's state in the log. It looks as if the child had installed a snapshot."""
+    return RecoveredReplica(
+        HardState(start.term, None, start.index),
+        installed=SnapshotInstalled(*half, start),
+        created=ShardCreated(*half, Configuration()),
+        first=LogIndex(start.index + 1),
+    )

@@ -1,0 +1,155 @@
+"""Does this node's part of each split: copies the parent, has its children born, and destroys it.
+
+The steps follow from the state of the replicas and from the meta shard's record of the splits, not from
+events. So it does not matter whether a seal arrives by the log, with a snapshot or is found at a start, and
+nothing is remembered over a restart. `docs/splits.md` describes the whole procedure.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from kvstore.node.disk.tablets import Tablets
+from kvstore.node.meta.cluster_map import ClusterMap
+from kvstore.node.moves.hosting import Hosting
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.replica import Replica
+from kvstore.node.splits.births import Births
+from kvstore.node.splits.copy import Copy, Step
+from kvstore.placement import ShardMap
+from kvstore.runtime.protocols import Timer
+from kvstore.types import Incarnation, ShardId
+
+log = logging.getLogger(__name__)
+
+CHECK_TICKS: Final = 10
+"""The number of ticks between two checks. A failed copy begins again at a check."""
+REST_TIMES: Final = 4
+"""Before the seal, each slice of a copy is followed by a rest this many times as long. So all copies together
+take at most a fifth of the event loop's time."""
+REST_S_MIN: Final = 0.001
+
+
+class Splitter:
+    """`lacks_room(byte_count)` says why the node cannot afford copies of that size now, or returns ""."""
+
+    def __init__(
+        self,
+        host: Host,
+        tablets: Tablets,
+        hosting: Hosting,
+        births: Births,
+        cluster_map: ClusterMap,
+        shard_map: ShardMap,
+        lacks_room: Callable[[int], str],
+    ) -> None:
+        self._host = host
+        self._tablets = tablets
+        self._hosting = hosting
+        self._births = births
+        self._cluster_map = cluster_map
+        self._shard_map = shard_map
+        """Only used to look up children and ranges, which are the same in all maps of a cluster."""
+        self._lacks_room = lacks_room
+        self.copies: dict[ShardId, Copy] = {}
+        self._problems: dict[ShardId, str] = {}
+        """Why a shard that should be copied is not."""
+        self._next_slice: Timer | None = None
+
+    def problems(self) -> str:
+        return "; ".join(f"shard {shard} cannot be copied: {why}" for shard, why in self._problems.items())
+
+    def sweep(self) -> None:
+        """Called on each tick."""
+        if self._host.ticks.count % CHECK_TICKS == 0:
+            self.check()
+
+    def check(self) -> None:
+        """Take every step that is due. Call this when a replica is sealed or the cluster map has changed."""
+        if self._host.is_stopped or not self._hosting.is_open:
+            return
+        self._hosting.retire_below(self._cluster_map.splits.retired_below)
+        wanted = {
+            shard: incarnation
+            for shard, replica in sorted(self._host.replicas.items())
+            if (incarnation := self._children_wanted(replica)) is not None
+        }
+        self._problems = {shard: why for shard, why in self._problems.items() if shard in wanted}
+        for shard, copy in list(self.copies.items()):
+            if not copy.is_current or wanted.get(shard) != copy.halves[0].incarnation:
+                self.copies.pop(shard).end()
+        for shard, incarnation in wanted.items():
+            self._advance(self._host.replicas[shard], incarnation)
+        self._plan_slice(0.0)
+
+    def _children_wanted(self, replica: Replica) -> Incarnation | None:
+        """Return the incarnation of the children that the replica should be copied for, or None."""
+        if replica.machine.seal is not None:
+            return self._births.due(replica)
+        is_next = replica.shard < self._cluster_map.splits.copy_below and replica.core.is_voter
+        # After a restart the children may exist already, while the parent has yet to apply its seal again.
+        return replica.incarnation if is_next and self._births.lacks_child(replica.shard) else None
+
+    def _advance(self, parent: Replica, incarnation: Incarnation) -> None:
+        copy = self.copies.get(parent.shard)
+        # A copy must not fill the disk while the parent serves. Once that is sealed, only the copy helps.
+        if parent.machine.seal is None and (why := self._lacks_room(self._bytes_to_copy(parent, copy))):
+            self._report(parent.shard, why)
+            if copy is not None:
+                self.copies.pop(parent.shard).end()
+        elif copy is not None:
+            copy.advance()
+        else:
+            log.info("shard=%d is being copied for a split", parent.shard)
+            copy = Copy(self._host, self._tablets, self._shard_map, parent, incarnation, self._on_step)
+            self.copies[parent.shard] = copy
+
+    def _bytes_to_copy(self, parent: Replica, copy: Copy | None) -> int:
+        """The disk space that must be free for a new copy to begin. One that has begun needs no margin."""
+        if copy is not None:
+            return 0
+        unfinished = [each.parent for each in self.copies.values() if not each.parent.is_ready_to_seal]
+        return sum(replica.machine.byte_count() for replica in (parent, *unfinished))
+
+    def _on_step(self, copy: Copy) -> None:
+        shard = copy.parent.shard
+        if copy.failure is not None:
+            self._report(shard, str(copy.failure))
+        elif copy.step in (Step.READY, Step.FINISHED):
+            self._problems.pop(shard, None)
+        if copy.step is Step.FINISHED:
+            self._births.bear(copy)
+        if copy.step is Step.ENDED:
+            self.copies.pop(shard, None)
+        self._plan_slice(0.0)
+
+    def _report(self, shard: ShardId, why: str) -> None:
+        if shard not in self._problems:
+            log.warning("shard=%d cannot be copied for now: %s", shard, why)
+        self._problems[shard] = why
+
+    def _next_to_copy(self) -> Copy | None:
+        """Shards are sealed in the order of their ids, so the lowest is needed first."""
+        copying = [shard for shard, copy in self.copies.items() if copy.step is Step.COPYING]
+        return self.copies[min(copying)] if copying else None
+
+    def _plan_slice(self, worked_s: float) -> None:
+        copy = self._next_to_copy()
+        if copy is not None and self._next_slice is None:
+            # The callers of a sealed shard are waiting, so its copy only lets other events take their turn.
+            rest_s = max(REST_S_MIN, REST_TIMES * worked_s) if copy.parent.machine.seal is None else 0.0
+            self._next_slice = self._host.runtime.call_later(rest_s, self._copy_slice)
+
+    def _copy_slice(self) -> None:
+        self._next_slice = None
+        copy, now = self._next_to_copy(), self._host.runtime.now
+        if copy is not None and not self._host.is_stopped:
+            began_at = now()
+            copy.copy_slice()
+            self._plan_slice(now() - began_at)
+
+    def close(self) -> None:
+        for copy in self.copies.values():
+            copy.close()
