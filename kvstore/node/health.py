@@ -65,8 +65,9 @@ class Health:
             _warning("disk_space", self._disk_space()),
             self._log_disk(),
             _warning("transactions", self._oldest_intents()),
-            _warning("placement", node.balancer.waits_for()),
-            _warning("splits", node.splitter.problems()),
+            _warning(
+                "placement", "; ".join(filter(None, (node.balancer.waits_for(), *node.splitter.problems())))
+            ),
             _warning("certificates", node.process.certificate_warning()),
             _warning("strangers", self._strangers()),
             running,

@@ -16,6 +16,8 @@ import sys
 from datetime import UTC, datetime
 from functools import partial
 
+from msgspec.structs import replace
+
 from kvstore.config import Config, config_hash, split_address
 from kvstore.errors import Fatal
 from kvstore.files import OsFiles
@@ -98,8 +100,12 @@ class Server:
         view = NodeView(node, self._links)
         control = ClusterControl(node, view)
         api = build_api(node.router, view, control, config, self._runtime, node.watches, node.access)
+        self._files_problem = ""
+        self._tablet_count = self._tablets_max()
         limits = _http_limits(config, self._share_files())
         self._http = HttpServer(api.handle, limits, api.body_limit, api.refusal)
+        node.cluster_map.on_change.append(self._share_again)
+        self._share_again()
         api.metrics.on_scrape(
             scraper(api.metrics, self._node, self._links, self._http, self._pauses, self._certificates)
         )
@@ -131,10 +137,29 @@ class Server:
             )
         return engines
 
+    def _share_again(self) -> None:
+        """Divide write buffers and open files again, if the expected number of tablets has changed."""
+        if isinstance(self._engines, RocksEngines):
+            self._engines.share_buffers(self._node.shard_map.count)
+        before, self._tablet_count = self._tablet_count, self._tablets_max()
+        if self._tablet_count == before:
+            return
+        try:
+            shares = self._share_files()
+        except Fatal as error:
+            self._files_problem = str(error)
+        else:
+            self._files_problem = ""
+            if shares is not None:
+                self._http.limits = replace(self._http.limits, connections_max=shares.connections)
+
+    def _tablets_max(self) -> int:
+        return self._node.tablets_max() if isinstance(self._engines, RocksEngines) else 0
+
     def _share_files(self) -> Shares | None:
         """Divide the limit on open files between the replicas' databases (tablets) and connections. Returns
         None if there is no limit, and raises `Fatal` if the limit is too low for this node's tablets."""
-        tablets = self._node.tablets_max() if isinstance(self._engines, RocksEngines) else 0
+        tablets = self._tablet_count
         peers, connections = len(self._node.cluster_map.nodes) - 1, self._config.limits.connections_max
         advised = files_advised(tablets, peers, connections)
         files = raise_limit(advised)
@@ -168,6 +193,7 @@ class Server:
             certificate_warning=self._certificates.warning,
             release_memory=release_free_memory,
             observe=self._open_trace(),
+            lacks_files=lambda: self._files_problem,
         )
         return Node(
             self._config,
@@ -219,6 +245,7 @@ class Server:
         return 0.0 if writer.is_disk_full else writer.busy_s(self._runtime.now())
 
     def _on_member(self) -> None:
+        self._share_again()
         self._handshake.cluster_id = self._node.boot.identity.cluster_id
         self._links.reset()
 

@@ -58,8 +58,10 @@ class Splitter:
         """Why a shard that should be copied is not."""
         self._next_slice: Timer | None = None
 
-    def problems(self) -> str:
-        return "; ".join(f"shard {shard} cannot be copied: {why}" for shard, why in self._problems.items())
+    def problems(self) -> list[str]:
+        return [
+            f"shard {shard} cannot be copied for its split: {why}" for shard, why in self._problems.items()
+        ]
 
     def sweep(self) -> None:
         """Called on each tick."""

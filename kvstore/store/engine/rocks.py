@@ -172,14 +172,18 @@ class RocksEngines:
         # Stalls are off because they would block the event loop. Over budget, RocksDB flushes instead.
         self._buffers = WriteBufferManager(self.write_buffer_bytes, False)
         self._tablet_buffer_bytes = max(64 * KIB, min(8 * MIB, self.write_buffer_bytes // 4))
+        self.share_buffers(shard_count)
+        log_off: Any = rocksdict.WriteOptions()
+        log_off.disable_wal = True
+        self.log_off: rocksdict.WriteOptions = log_off
+
+    def share_buffers(self, shard_count: int) -> None:
+        """Sizes the write buffers of the tablets that are opened from now on for this many shards."""
         # Even a nearly empty write buffer charges its full filter and one arena block to the budget. So each
         # of the two gets at most an eighth of a tablet's share. The extra tablet is the meta shard's.
         eighth = self.write_buffer_bytes // (shard_count + 1) // 8
         self._arena_block_bytes = max(4 * KIB, min(64 * KIB, eighth))
         self._filter_ratio = min(0.05, eighth / self._tablet_buffer_bytes)
-        log_off: Any = rocksdict.WriteOptions()
-        log_off.disable_wal = True
-        self.log_off: rocksdict.WriteOptions = log_off
 
     def open(self, directory: str) -> RocksEngine:
         try:
