@@ -66,7 +66,8 @@ class Health:
             self._log_disk(),
             _warning("transactions", self._oldest_intents()),
             _warning(
-                "placement", "; ".join(filter(None, (node.balancer.waits_for(), *node.splitter.problems())))
+                "placement",
+                "; ".join(filter(None, (node.balancer.waits_for(), *node.local_splits.problems()))),
             ),
             _warning("certificates", node.process.certificate_warning()),
             _warning("strangers", self._strangers()),

@@ -32,7 +32,7 @@ take at most a fifth of the event loop's time."""
 REST_S_MIN: Final = 0.001
 
 
-class Splitter:
+class LocalSplits:
     """`lacks_room(byte_count)` says why the node cannot afford copies of that size now, or returns ""."""
 
     def __init__(
@@ -59,9 +59,7 @@ class Splitter:
         self._next_slice: Timer | None = None
 
     def problems(self) -> list[str]:
-        return [
-            f"shard {shard} cannot be copied for its split: {why}" for shard, why in self._problems.items()
-        ]
+        return [f"shard {shard} cannot be copied to split: {why}" for shard, why in self._problems.items()]
 
     def sweep(self) -> None:
         """Called on each tick."""
