@@ -213,13 +213,14 @@ class _Follower:
         yield Emit((Resynced(tuple(items), pos),))
 
     def read_more_keys(self, pos: str) -> Plan[list[Item]]:
-        """Read `more_keys` as of a scan's position, which contains a revision for each shard."""
+        """Read `more_keys` as of a scan's position, which has a revision for each of 2^d equal ranges of
+        the hash tokens. No range spans two shards."""
         from kvstore.placement import ShardMap  # imported late, so that other watches start faster
         from kvstore.wire.api import unseal
 
         revisions = unseal("pos", pos)
-        shard_of = ShardMap(len(revisions)).shard_of
-        gets = [op.get(key, revision=revisions[shard_of(key)]) for key in self.what.more_keys]
+        range_of = ShardMap(len(revisions)).shard_of
+        gets = [op.get(key, revision=revisions[range_of(key)]) for key in self.what.more_keys]
         items = []
         for first in range(0, len(gets), READ_KEYS_MAX):
             call = ShardBatch(gets[first : first + READ_KEYS_MAX], is_routed=False).call()

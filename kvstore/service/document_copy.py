@@ -20,13 +20,14 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 import msgspec
 
 from kvstore.errors import InvalidArgument, KvError, NotReady, ShardSealed
+from kvstore.node.replication.parts import ask_shards
 from kvstore.node.replication.router import Router
 from kvstore.node.scans import scan_all
 from kvstore.node.watch import Interest, Watches
 from kvstore.node.watch.events import Event
 from kvstore.node.watch.watcher import Subscription
 from kvstore.reserved import prefix_end
-from kvstore.runtime.promises import Promise, gather, sleep, spawn
+from kvstore.runtime.promises import Promise, sleep
 from kvstore.runtime.protocols import Runtime
 from kvstore.runtime.turns import Slices, Turns, detach
 from kvstore.service.document_kind import DocumentKind
@@ -170,18 +171,13 @@ class DocumentCopy(Generic[T]):
         if not self._incomplete:
             self._wake()
 
-    async def read_shards(self, shards: Sequence[ShardId], deadline: float) -> dict[bytes, Document]:
-        """Read all documents of these shards, or of their descendants if they are split. Raises: KvError."""
-
-        async def read(shard: ShardId) -> dict[bytes, Document]:
-            try:
-                found, _ = await self._read_shard(shard, lambda: deadline)
-            except ShardSealed:
-                return await self.read_shards(self._router.shard_map.descendants_of(shard), deadline)
-            return found
-
-        parts = await gather([spawn(read(shard)) for shard in shards])
-        return {name: document for part in parts for name, document in part.items()}
+    async def read_all(self, deadline: float) -> dict[bytes, Document]:
+        """Read the documents of all shards. Raises: KvError."""
+        router = self._router
+        listed = await ask_shards(
+            router, router.shard_map.shards, lambda shard, _: self._read_shard(shard, lambda: deadline)
+        )
+        return {name: document for found, _ in listed.values() for name, document in found.items()}
 
     async def _read_shard(
         self, shard: ShardId, deadline: Callable[[], float]

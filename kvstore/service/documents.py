@@ -74,7 +74,8 @@ class Documents(Generic[T]):
 
     async def read(self, key: bytes, deadline: float) -> Document | None:
         """Read a document from its shard, bypassing this node's in-memory copy."""
-        answer = await self._router.read(self._router.shard_of(key), ("get", key), "linearizable", deadline)
+        shard = self._router.shard_of(key)
+        answer = await self._router.read(shard, ("get", key), "linearizable", deadline, key=key)
         item = None if answer.value is None else Item(*answer.value)
         return None if item is None else Document(item.value or b"", item.revision)
 
@@ -83,11 +84,10 @@ class Documents(Generic[T]):
         context.caller.use(self.kind.grant)
         self.check_level()
         deadline = context.deadline
-        # Fill the in-memory copy first. `read_shards` then reuses its values instead of holding a second set
+        # Fill the in-memory copy first. `read_all` then reuses its values instead of holding a second set
         # for each listing.
         await self.copy.until_listed(deadline)
-        found = await self.copy.read_shards(self._router.shard_map.shards, deadline)
-        return dict(sorted(found.items()))
+        return dict(sorted((await self.copy.read_all(deadline)).items()))
 
     async def put(
         self, context: Context, name: bytes, body: bytes, media_type: str = ""
@@ -110,7 +110,7 @@ class Documents(Generic[T]):
         op = commands.put(key, value, content_type="application/json")
         self._writing.append((name, len(value)))
         try:
-            changed = await self._write(context, Put, op)
+            changed = await self._write(context, key, Put, op)
             copy.put(name, document := Document(value, changed.revision))
         finally:
             self._writing.remove((name, len(value)))
@@ -119,7 +119,8 @@ class Documents(Generic[T]):
 
     async def delete(self, context: Context, name: bytes) -> Changed:
         context.caller.use(ADMIN)
-        changed = await self._write(context, Delete, commands.delete(self._key_of(context, name)))
+        key = self._key_of(context, name)
+        changed = await self._write(context, key, Delete, commands.delete(key))
         self.copy.delete(name, changed.revision)
         return changed
 
@@ -170,11 +171,12 @@ class Documents(Generic[T]):
             total = sum(sizes.values()) + growth
             self._guard.check_bytes(f"the list of all {plural}", "documents_bytes_max", total)
 
-    async def _write(self, context: Context, kind: type[Put | Delete], op: commands.Op) -> Changed:
-        assert context.shard is not None, "`_key_of` has set it"
-        identity = context.identity
+    async def _write(
+        self, context: Context, key: bytes, kind: type[Put | Delete], op: commands.Op
+    ) -> Changed:
+        shard, identity = self._router.shard_of(key), context.identity
         command = commands.encode(identity, (op,))
-        answer = await self._router.write(context.shard, command, identity is not None, context.deadline)
+        answer = await self._router.write(shard, command, identity is not None, context.deadline, key)
         result = outcome_of(kind, answer.result.results[0])
         if isinstance(result, KvError):
             raise result

@@ -155,9 +155,8 @@ class _RangeReader:
             try:
                 await work(part)
             except ShardSealed:
-                children = [
-                    part.continued_in(each) for each in self._backend.router.shard_map.children_of(part.shard)
-                ]
+                shard_map = self._backend.router.shard_map
+                children = [part.continued_in(each) for each in shard_map.descendants_of(part.shard)]
                 index = self._parts.index(part)
                 self._parts[index : index + 1] = children
                 return await self._in_each(children, work)

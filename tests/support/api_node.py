@@ -107,6 +107,9 @@ class InstantRouter:
     def leads_paused_shard(self) -> bool:
         return False
 
+    def may_ask(self, query: str) -> bool:
+        return True
+
     def clock_of(self, shard: ShardId) -> int | None:
         return self.clock_ms if self.knows_clocks else None
 
