@@ -6,14 +6,12 @@ import hashlib
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-import msgspec
-
 from kvstore import __version__
 from kvstore.config import Config
 from kvstore.errors import KvError, Unavailable, WrongRoute
 from kvstore.node.leases.keepalive import ATTACHMENTS_MAX, Leases
 from kvstore.node.meta.access import Access
-from kvstore.node.replication.calls import Answer
+from kvstore.node.replication.calls import Answer, in_doubt
 from kvstore.node.replication.router import Router
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.node.watch import Watches
@@ -110,10 +108,11 @@ class Backend:
         idempotency key itself, which every retry reaches.
 
         Raises: IdempotencyMismatch, or the error of the write."""
-        carrier = msgspec.structs.replace(identity, indexes=_BODY_HASH_INDEX)
+        carrier = identity.numbered([_BODY_HASH_INDEX])
         # This op deletes nothing: the range holds only the empty key, which cannot exist.
         command = commands.encode(carrier, (commands.delete_range(b"", b"\x00"),))
-        answer = await self.router.write(self.router.shard_of(identity.session), command, True, deadline)
+        key = identity.session
+        answer = await self.router.write(self.router.shard_of(key), command, True, deadline, key)
         require_ok(answer.result.results[0])
 
     def write_then(
@@ -123,14 +122,16 @@ class Backend:
         identity: commands.RequestIdentity | None,
         deadline: float,
         done: Done[Answer],
+        is_doubtful: bool = False,
     ) -> None:
-        """Write checked ops to their shard. If a put names a lease, a result can also be a `KvError`."""
+        """Write checked ops to their shard. If a put names a lease, a result can also be a `KvError`.
+
+        After ShardSealed, as the error or as a result, the caller must send those ops to the children."""
         if any(map(lease_of, ops)):
-            then(self._write_attached(shard, ops, identity, deadline), done)
+            then(self._write_attached(shard, ops, identity, deadline, is_doubtful), done)
         else:
-            self.router.write_then(
-                shard, commands.encode(identity, ops), identity is not None, deadline, done
-            )
+            command, identified = commands.encode(identity, ops), identity is not None
+            self.router.write_then(shard, command, identified, deadline, done, is_doubtful=is_doubtful)
 
     async def _write_attached(
         self,
@@ -138,6 +139,7 @@ class Backend:
         ops: list[commands.Op],
         identity: commands.RequestIdentity | None,
         deadline: float,
+        is_doubtful: bool,
     ) -> Answer:
         """Write ops of which some are puts with a lease. Such a put carries the lease's current generation
         and a deadline (`Leases.attach`). If the shard refuses those as outdated, the put is built and sent
@@ -156,9 +158,11 @@ class Backend:
                 # With a session, resend all ops, not only the refused ones: it deduplicates them by index.
                 sent = todo if identity is None else list(range(len(ops)))
                 command = commands.encode(identity, [ops[index] for index in sent])
-                answer = await self.router.write(shard, command, identity is not None, deadline)
+                answer = await self.router.write(
+                    shard, command, identity is not None, deadline, is_doubtful=is_doubtful
+                )
             except KvError as error:
-                failure = error
+                failure = in_doubt(error) if is_doubtful else error
                 break
             for index, result in zip(sent, answer.result.results, strict=True):
                 results[index] = result

@@ -5,20 +5,20 @@ run one after another, and no level both reads and writes a key. A level runs as
 shard, all at the same time. A batch of only writes, or of only gets, has a single level.
 
 If the request has a session or an idempotency key (its *identity*), each shard remembers the writes by their
-index among the batch's writes to that shard. So a retried batch continues where the earlier attempt stopped.
+index (`node/replication/parts.py`). So a retried batch continues where the earlier attempt stopped, even if
+shards have split since.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple
-
-import msgspec
+from typing import Any, Final
 
 from kvstore.access.caller import UNRESTRICTED, Caller
-from kvstore.errors import Denied, InvalidArgument, TooLarge
-from kvstore.node.replication.calls import Answer, ReadAnswer
+from kvstore.errors import Denied, InvalidArgument, ShardSealed, TooLarge
+from kvstore.node.replication.calls import Answer, ReadAnswer, in_doubt
+from kvstore.node.replication.parts import Part, numbered
 from kvstore.runtime.promises import then
 from kvstore.service.answer_budget import AnswerBytes
 from kvstore.service.backend import Backend
@@ -43,8 +43,9 @@ class BatchResult:
         self.held = held
         self.clock_ms = 0
         """The clock of the shard that answered last."""
-        self.clocks: dict[ShardId, int] = {}
-        """The clock of each shard that answered, needed to compute the remaining TTL of its items."""
+        self.clocks: dict[bytes, int] = {}
+        """For each key that was read, the clock of the shard that answered. It gives the item's remaining
+        TTL."""
         self.replayed: bool | None = None
         """Whether an earlier attempt had already applied all writes. None if the batch sent no write."""
 
@@ -61,7 +62,7 @@ class Batches:
             backend.guard.require_user(context)
         self.check_count(len(ops))
         run = _Run(backend, context, ops, done)
-        levels = run.levels = _plan(backend, context.caller, ops, run.result.outcomes)
+        levels = run.levels = _plan(backend, context.caller, ops, run.members, run.result.outcomes)
         shards = {*levels[0].writes, *levels[0].reads}
         for level in levels[1:]:
             shards.update(level.writes, level.reads)
@@ -88,32 +89,37 @@ class Batches:
         router, identity, deadline = self._backend.router, context.identity, context.deadline
         if identity is None or identity.body_hash is not None:
             raise InvalidArgument("$.shards is for what KV-Session and KV-Acked-Below acknowledge")
-        known = router.shards()
+        shard_map = router.shard_map
+        last = max(shard_map.shards)
         for shard in shards:
-            if shard not in known:
-                raise InvalidArgument(f"$.shards names {shard}; shards are 0 to {len(known) - 1}")
+            if not 0 <= shard <= last:
+                raise InvalidArgument(f"$.shards names {shard}; shards are 0 to {last}")
         command = commands.encode(identity, ())
-        for shard in dict.fromkeys(shards):
-            router.write_then(ShardId(shard), command, True, deadline, lambda answer, error: None)
+        # The children of a shard that has split have inherited its results.
+        living = (
+            each for named in dict.fromkeys(shards) for each in shard_map.descendants_of(ShardId(named))
+        )
+        for shard in dict.fromkeys(living):
+            router.write_then(shard, command, True, deadline, lambda answer, error: None)
 
 
 class _Level:
-    """Ops that run at the same time, by shard, with their positions in the batch."""
+    """The positions in the batch of ops that run at the same time, by shard."""
 
     __slots__ = ("history", "reads", "writes")
 
     def __init__(self) -> None:
-        self.writes: dict[ShardId, tuple[list[int], list[Any]]] = {}
-        self.reads: dict[ShardId, tuple[list[int], list[Any]]] = {}
+        self.writes: dict[ShardId, list[int]] = {}
+        self.reads: dict[ShardId, list[int]] = {}
         self.history: list[tuple[ShardId, int, Get]] = []
         """Gets at a revision, each with its shard and position."""
 
 
 def _plan(
-    backend: Backend, caller: Caller, ops: Sequence[Operation], outcomes: list[Outcome]
+    backend: Backend, caller: Caller, ops: Sequence[Operation], members: list[Any], outcomes: list[Outcome]
 ) -> list[_Level]:
-    """Check the ops and cut them into levels. The errors of refused ops go into `outcomes`."""
-    guard, shard_of = backend.guard, backend.router.shard_of
+    """Check the ops and cut them into levels. Fills in `members`, and `outcomes` for refused ops."""
+    guard, shard_of = backend.guard, backend.router.shard_map.shard_of
     key_bytes_max, is_restricted = backend.limits.key_bytes_max, caller is not UNRESTRICTED
     kinds = set(map(type, ops))
     is_mixed = Get in kinds and len(kinds) > 1
@@ -146,27 +152,13 @@ def _plan(
             level.history.append((shard, position, op))
             continue
         parts = level.writes if is_write else level.reads
-        part = parts.get(shard)
-        if part is None:
-            parts[shard] = ([position], [member])
+        members[position] = member
+        if shard in parts:
+            parts[shard].append(position)
         else:
-            part[0].append(position)
-            part[1].append(member)
+            parts[shard] = [position]
     guard.check_bytes("the batch", "batch_bytes_max", byte_count)
     return levels
-
-
-class _Part(NamedTuple):
-    """The writes to one shard, or the keys to read from it, with their positions in the batch."""
-
-    shard: ShardId
-    positions: list[int]
-    members: list[Any]
-    first_index: int = 0
-    """The index of the first write among all writes of the batch to this shard."""
-
-    def after(self, count: int) -> _Part:
-        return _Part(self.shard, self.positions[count:], self.members[count:], self.first_index + count)
 
 
 class _Run:
@@ -182,11 +174,14 @@ class _Run:
         self.identity = context.identity
         self.deadline = context.deadline
         self.result = BatchResult(len(ops), AnswerBytes(backend.answers))
+        self.members: list[Any] = [None] * len(ops)
+        """What is sent for the op at each position: the checked write, or the key to read."""
         self.levels: list[_Level] = []
         self.next_level = 0
         self.waiting = 0
         self.written: dict[ShardId, int] = {}
-        """The number of writes to each shard in the levels that have started."""
+        """The number of writes to each founding shard in the levels that have started."""
+        self.answered: set[ShardId] = set()
 
     def start(self) -> None:
         if self.identity is None or self.identity.body_hash is None:
@@ -204,20 +199,18 @@ class _Run:
         """Run levels until one has to wait. After the last one, report the result."""
         while self.waiting == 0:
             if self.next_level == len(self.levels):
-                if len(self.result.clocks) == 1:
-                    [self.context.shard] = self.result.clocks
+                if len(self.answered) == 1:
+                    [self.context.shard] = self.answered
                 self.done(self.result, None)
                 return
             level = self.levels[self.next_level]
             self.next_level += 1
             # The extra 1 keeps a part that finishes synchronously from starting the next level too early.
             self.waiting = 1 + len(level.writes) + len(level.reads)
-            for shard, (positions, ops) in level.writes.items():
-                first_index = self.written.get(shard, 0)
-                self.written[shard] = first_index + len(ops)
-                self.write(_Part(shard, positions, ops, first_index), len(ops))
-            for shard, (positions, keys) in level.reads.items():
-                self.go_on(self.read, _Part(shard, positions, keys), len(keys))
+            for part in numbered(self.backend.router.shard_map, level.writes, self.written):
+                self.write(part, len(part.positions))
+            for shard, positions in level.reads.items():
+                self.go_on(self.read, Part(shard, positions, positions), len(positions))
             if level.history:
                 history, count = iter(level.history), min(len(level.history), HISTORY_READS_MAX)
                 self.waiting += count
@@ -225,58 +218,74 @@ class _Run:
                     self.read_history(history)
             self.waiting -= 1
 
-    def write(self, part: _Part, count: int) -> None:
+    def write(self, part: Part, count: int) -> None:
         """Send the first `count` ops of the part."""
-        identity = self.identity
-        if identity is not None and part.first_index:
-            identity = msgspec.structs.replace(identity, indexes=part.first_index)
+        identity = self.identity and self.identity.numbered(part.indexes[:count])
+        ops = [self.members[position] for position in part.positions[:count]]
         done = partial(self.on_written, part, count)
-        self.backend.write_then(part.shard, part.members[:count], identity, self.deadline, done)
+        self.backend.write_then(part.shard, ops, identity, self.deadline, done, part.is_doubtful)
 
-    def on_written(self, part: _Part, count: int, answer: Answer | None, error: BaseException | None) -> None:
+    def on_written(self, part: Part, count: int, answer: Answer | None, error: BaseException | None) -> None:
         result = self.result
         if answer is not None:
-            result.clock_ms = result.clocks[part.shard] = answer.clock_ms
+            result.clock_ms = answer.clock_ms
             result.replayed = result.replayed is not False and answer.result.replayed
-            ops, outcomes = self.ops, result.outcomes
+            self.answered.add(part.shard)
+            ops, outcomes, sealed = self.ops, result.outcomes, None
             for position, each in zip(part.positions[:count], answer.result.results, strict=True):
                 kind: Any = type(ops[position])
                 outcome = outcomes[position] = outcome_of(kind, each) if type(each) is list else each
                 if getattr(outcome, "prev", None):
                     result.held.add(value_bytes(outcome))
-            if count < len(part.positions):
-                self.go_on(self.write, part.after(count), count)
+                elif type(outcome) is ShardSealed:
+                    sealed, outcomes[position] = outcome, None
+            if sealed is not None:
+                self.cut_again(self.write, part.only(lambda position: outcomes[position] is None), sealed)
+            elif count < len(part.positions):
+                self.go_on(self.write, part.slice(count), count)
             else:
                 self.on_part_done()
+        elif isinstance(error, ShardSealed):
+            self.cut_again(self.write, part, error)
         elif fits := fitting_count(error):
             self.go_on(self.write, part, fits)
         else:
             result.replayed = False
             self.fail(part, error)
 
-    def read(self, part: _Part, count: int) -> None:
+    def read(self, part: Part, count: int) -> None:
         """Read the first `count` keys of the part."""
-        query, done = ("gets", part.members[:count]), partial(self.on_read, part, count)
-        self.backend.router.read_then(part.shard, query, "linearizable", self.deadline, done)
+        keys = [self.members[position] for position in part.positions[:count]]
+        done = partial(self.on_read, part, keys)
+        self.backend.router.read_then(part.shard, ("gets", keys), "linearizable", self.deadline, done)
 
     def on_read(
-        self, part: _Part, count: int, answer: ReadAnswer | None, error: BaseException | None
+        self, part: Part, keys: list[bytes], answer: ReadAnswer | None, error: BaseException | None
     ) -> None:
+        count = len(keys)
         if answer is not None:
-            self.take_items(part.positions[:count], answer.value, answer)
-            self.go_on(self.read, part.after(count), count)
+            self.take_items(part.positions[:count], keys, answer.value, answer)
+            self.go_on(self.read, part.slice(count), count)
+        elif isinstance(error, ShardSealed):
+            self.cut_again(self.read, part, error)
         elif fits := fitting_count(error):
             self.go_on(self.read, part, fits)
         else:
             self.fail(part, error)
 
-    def go_on(self, send: Callable[[_Part, int], None], rest: _Part, count: int) -> None:
+    def cut_again(self, send: Callable[[Part, int], None], part: Part, sealed: ShardSealed) -> None:
+        pieces = part.cut(self.backend.router.shard_map, lambda at: self.ops[at].key, sealed.is_doubtful)
+        self.waiting += len(pieces) - 1
+        for piece in pieces:
+            send(piece, len(piece.positions))
+
+    def go_on(self, send: Callable[[Part, int], None], rest: Part, count: int) -> None:
         """Send the next `count` ops of `rest`, or finish if none are left. A shard's ops take several
         requests if the values that they return do not fit into one answer."""
         if not rest.positions:
             self.on_part_done()
         elif (refusal := self.result.held.refusal()) is not None:
-            self.fail(rest, refusal)
+            self.fail(rest, in_doubt(refusal) if rest.is_doubtful else refusal)
         else:
             send(rest, count)
 
@@ -286,7 +295,7 @@ class _Run:
             refusal = self.result.held.refusal()
             if refusal is None:
                 query, done = ("get", op.key, op.revision), partial(self.on_history, history, position)
-                self.backend.router.read_then(shard, query, "linearizable", self.deadline, done)
+                self.backend.router.read_then(shard, query, "linearizable", self.deadline, done, None, op.key)
                 return
             self.result.outcomes[position] = refusal
         self.on_part_done()
@@ -301,12 +310,16 @@ class _Run:
         if answer is None:
             self.result.outcomes[position] = error
         else:
-            self.take_items([position], [answer.value], answer)
+            self.take_items([position], [self.ops[position].key], [answer.value], answer)
         self.backend.runtime.call_soon(self.read_history, history)
 
-    def take_items(self, positions: list[int], packed: list[Any], answer: ReadAnswer) -> None:
+    def take_items(
+        self, positions: list[int], keys: list[bytes], packed: list[Any], answer: ReadAnswer
+    ) -> None:
         result = self.result
-        result.clock_ms = result.clocks[answer.shard] = answer.clock_ms
+        result.clock_ms = answer.clock_ms
+        result.clocks.update(dict.fromkeys(keys, answer.clock_ms))
+        self.answered.add(answer.shard)
         items = [None if each is None else Item(*each) for each in packed]
         byte_count = sum(len(item.value or b"") for item in items if item)
         refusal = result.held.refusal(byte_count)
@@ -315,7 +328,7 @@ class _Run:
         for position, item in zip(positions, items, strict=True):
             result.outcomes[position] = refusal or item
 
-    def fail(self, part: _Part, error: BaseException | None) -> None:
+    def fail(self, part: Part, error: BaseException | None) -> None:
         for position in part.positions:
             self.result.outcomes[position] = error
         self.on_part_done()

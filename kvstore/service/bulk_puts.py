@@ -10,10 +10,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Protocol
 
-import msgspec
-
 from kvstore.access.caller import UNRESTRICTED
+from kvstore.errors import ShardSealed
 from kvstore.node.replication.calls import Answer
+from kvstore.node.replication.parts import Part, numbered
+from kvstore.placement import ShardMap
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.guard import UNDERSCORE
@@ -34,11 +35,12 @@ class BulkPuts:
     then mean the same as in `batch.BatchResult`."""
 
     __slots__ = (
+        "_answered",
         "_context",
         "_deadline",
         "_done",
         "_identity",
-        "_parts",
+        "_ops",
         "_router",
         "_waiting",
         "clock_ms",
@@ -74,30 +76,29 @@ class BulkPuts:
         if identity is not None and identity.body_hash is not None:
             return False
         self._router, self._context, self._deadline, self._done = router, context, context.deadline, done
-        parts = self._parts = _by_shard(ops, router.shards(), router.shard_of)
-        if len(parts) == 1:
-            backend.route(context, *parts)
+        self._ops = ops
+        by_shard = _by_shard(ops, router.shard_map)
+        if len(by_shard) == 1:
+            backend.route(context, *by_shard)
         self.outcomes: list[Outcome] = [None] * len(ops)
-        self.replayed, self.clock_ms, self._waiting = True, 0, len(parts)
-        for shard, (positions, _) in list(parts.items()):
-            self._write(shard, 0, len(positions))
+        self._answered: list[ShardId] = []
+        self.replayed, self.clock_ms, self._waiting = True, 0, len(by_shard)
+        for part in numbered(router.shard_map, by_shard, {}):
+            self._write(part, len(part.positions))
         return True
 
-    def _write(self, shard: ShardId, first: int, count: int) -> None:
-        """Send `count` of a shard's puts, from index `first`. Normally that is all of them. They are split
-        only if the shard refuses the command because the values that it would replace are too large in total.
-        """
-        identity = self._identity
-        if identity is not None and first:
-            identity = msgspec.structs.replace(identity, indexes=first)
-        command = commands.encode(identity, self._parts[shard][1][first : first + count])
-        done = partial(self._on_written, shard, first, count)
-        self._router.write_then(shard, command, identity is not None, self._deadline, done)
+    def _write(self, part: Part, count: int) -> None:
+        """Send the first `count` puts of the part. Normally that is all of them. They are divided only if the
+        shard refuses the command because the values that it would replace are too large in total."""
+        identity, ops = self._identity and self._identity.numbered(part.indexes[:count]), self._ops
+        command = commands.encode(identity, [ops[position] for position in part.positions[:count]])
+        done = partial(self._on_written, part, count)
+        self._router.write_then(
+            part.shard, command, identity is not None, self._deadline, done, is_doubtful=part.is_doubtful
+        )
 
-    def _on_written(
-        self, shard: ShardId, first: int, count: int, answer: Answer | None, error: BaseException | None
-    ) -> None:
-        positions, outcomes = self._parts[shard][0][first:], self.outcomes
+    def _on_written(self, part: Part, count: int, answer: Answer | None, error: BaseException | None) -> None:
+        positions, outcomes = part.positions, self.outcomes
         if answer is not None:
             self.clock_ms = answer.clock_ms
             self.replayed = self.replayed and answer.result.replayed
@@ -105,34 +106,37 @@ class BulkPuts:
                 is_put = len(result) == 5 and not result[0]
                 outcomes[position] = PutResult(*result) if is_put else outcome_of(Put, result)
             if count < len(positions):
-                self._write(shard, first + count, count)
+                self._write(part.slice(count), count)
                 return
+            self._answered.append(part.shard)
+        elif isinstance(error, ShardSealed):
+            pieces = part.cut(self._router.shard_map, lambda at: self._ops[at][1], error.is_doubtful)
+            self._waiting += len(pieces)
+            for piece in pieces:
+                self._write(piece, len(piece.positions))
         elif fits := fitting_count(error):
-            self._write(shard, first, fits)
+            self._write(part, fits)
             return
         else:
             self.replayed = False
-            del self._parts[shard]
             for position in positions:
                 outcomes[position] = error
         self._waiting -= 1
         if self._waiting == 0:
-            self._context.shard = next(iter(self._parts)) if len(self._parts) == 1 else None
+            self._context.shard = self._answered[0] if len(self._answered) == 1 else None
             self._done(self)
 
 
-def _by_shard(
-    ops: list[Any], shards: Sequence[ShardId], shard_of: Callable[[bytes], ShardId]
-) -> dict[ShardId, tuple[list[int], list[Any]]]:
-    """Return for each shard the positions of its ops in the batch, and the ops."""
-    if len(shards) == 1:
-        return {shards[0]: (list(range(len(ops))), ops)}
-    parts: dict[ShardId, tuple[list[int], list[Any]]] = {}
+def _by_shard(ops: list[Any], shard_map: ShardMap) -> dict[ShardId, list[int]]:
+    """Return the positions of each shard's puts. This is `parts.grouped` without a call for each key."""
+    if shard_map.count == 1:
+        return {shard_map.shards[0]: list(range(len(ops)))}
+    by_shard: dict[ShardId, list[int]] = {}
+    shard_of = shard_map.shard_of
     for position, op in enumerate(ops):
         shard = shard_of(op[1])
-        if shard not in parts:
-            parts[shard] = ([], [])
-        part = parts[shard]
-        part[0].append(position)
-        part[1].append(op)
-    return parts
+        if shard in by_shard:
+            by_shard[shard].append(position)
+        else:
+            by_shard[shard] = [position]
+    return by_shard

@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from kvstore.access.caller import UNRESTRICTED
-from kvstore.errors import KvError
+from kvstore.errors import KvError, ShardSealed
 from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context, Done
@@ -19,6 +19,7 @@ from kvstore.store import commands
 from kvstore.store.kv.ops import Item, Put
 from kvstore.store.ops import KeyOp
 from kvstore.store.results import RevisionResult
+from kvstore.types import ShardId
 
 CONSISTENCIES: Final = ("linearizable", "lease", "stale")
 WAIT_MS_MAX: Final = 300_000
@@ -70,7 +71,7 @@ class Keys:
         self._backend.route(context, shard)
         query = ("get", key, revision)
         self._router.read_then(
-            shard, query, consistency, context.deadline, partial(_on_read, done), max_staleness_s
+            shard, query, consistency, context.deadline, partial(_on_read, done), max_staleness_s, key
         )
 
     def wait_then(
@@ -99,7 +100,7 @@ class Keys:
 
         started_s = context.started_s
         call = self._router.wait_then(
-            shard, ("wait", key, known), started_s + wait_s, started_s + timeout_s, on_read
+            shard, ("wait", key, known), started_s + wait_s, started_s + timeout_s, on_read, key
         )
         return None if call is None else partial(self._router.cancel, call)
 
@@ -125,9 +126,29 @@ class Keys:
         on_written = partial(_on_written, type(op), done)
         if plain:
             command = commands.encode(identity, (plain,))
-            self._router.write_then(shard, command, identity is not None, context.deadline, on_written)
+            self._router.write_then(shard, command, identity is not None, context.deadline, on_written, key)
         else:
-            self._backend.write_then(shard, [checked], identity, context.deadline, on_written)
+            self._write(shard, key, checked, context, on_written)
+
+    def _write(
+        self,
+        shard: ShardId,
+        key: bytes,
+        op: commands.Op,
+        context: Context,
+        done: Done[Answer],
+        is_doubtful: bool = False,
+    ) -> None:
+        """Write an op, and start over if its shard splits. The router cannot pass it on, because a put with a
+        lease is built for one shard."""
+
+        def on_answer(answer: Answer | None, error: BaseException | None) -> None:
+            if isinstance(error, ShardSealed):
+                self._write(self._router.shard_of(key), key, op, context, done, error.is_doubtful)
+            else:
+                done(answer, error)
+
+        self._backend.write_then(shard, [op], context.identity, context.deadline, on_answer, is_doubtful)
 
 
 def _on_read(done: Done[Read], answer: ReadAnswer | None, error: BaseException | None) -> None:

@@ -88,6 +88,7 @@ class Queue:
         self.backend = backend
         self.context = context
         self.shard = shard
+        """The key's shard when the request arrived. If it splits, the router follows the key."""
         self.key = key
 
     def take(self, terms: Terms) -> Taking:
@@ -125,7 +126,7 @@ class Queue:
         """Return the current holder. Raises: KeyNotFound, if the lock is free."""
         self.backend.route(self.context, self.shard)
         answer = await self.backend.router.read(
-            self.shard, ("holder", self.key), consistency, self.context.deadline, max_staleness_s
+            self.shard, ("holder", self.key), consistency, self.context.deadline, max_staleness_s, self.key
         )
         if answer.value is None:
             raise KeyNotFound("there is no holder")
@@ -143,7 +144,7 @@ class Queue:
 
     def write(self, op: commands.Op, deadline: float) -> Promise[Answer]:
         """Write an op to the queue. It needs no session: the claim in the op makes it idempotent."""
-        return self.backend.router.write(self.shard, commands.encode(None, (op,)), True, deadline)
+        return self.backend.router.write(self.shard, commands.encode(None, (op,)), True, deadline, self.key)
 
 
 class Taking:
@@ -243,7 +244,9 @@ class Taking:
                 waiting.fail(error)
 
         query = ("claim", self._queue.key, self.claim)
-        call = router.wait_then(self._queue.shard, query, self._wait_until, self._deadline, on_read)
+        call = router.wait_then(
+            self._queue.shard, query, self._wait_until, self._deadline, on_read, self._queue.key
+        )
         self._waiting = waiting
         gauge.value += 1
         try:

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final, Literal, NamedTuple
 
-import msgspec
-
-from kvstore.errors import ConfirmRequired, KvError, OutcomeUnknown
+from kvstore.errors import ConfirmRequired, KvError, OutcomeUnknown, ShardSealed
+from kvstore.node.replication.router import Router
 from kvstore.runtime.promises import settled, spawn
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.scans import Count, Cursor, Freshness, KeyRange, Scan
 from kvstore.store import commands
-from kvstore.store.kv.ops import DeleteRangeResult
+from kvstore.store.kv.ops import DeleteRange, DeleteRangeResult
 from kvstore.store.results import require_ok
 from kvstore.types import ShardId
 
@@ -55,7 +55,7 @@ class Ranges:
     ) -> RangeDeleted:
         """Delete the range, except for reserved keys. `confirm` must be the number of keys, or "*" for
         any."""
-        backend, identity, deadline = self._backend, context.identity, context.deadline
+        backend = self._backend
         ranges = backend.guard.writable_ranges(context.caller, keys.start, keys.end)
         if confirm != "*":
             total = 0
@@ -66,9 +66,8 @@ class Ranges:
             if confirm != total:
                 detail = f"this would delete {total} keys: repeat it with confirm={total} or confirm=*"
                 raise ConfirmRequired(detail, count=total)
-        ops = [commands.delete_range(start, end) for start, end in ranges]
-        shards = backend.router.shards()
-        parts = await settled([spawn(self._delete_in(shard, ops, identity, deadline)) for shard in shards])
+        deletion = _Deletion(backend.router, ranges, context.identity, context.deadline)
+        parts = await deletion.run(backend.router.shards())
         done = [part for part in parts if isinstance(part, RangeDeleted)]
         errors = [part for part in parts if isinstance(part, BaseException)]
         deleted = sum(part.deleted for part in done)
@@ -82,22 +81,42 @@ class Ranges:
         detail = f"{len(errors)} shards did not confirm; {deleted} keys are known to be deleted: {errors[0]}"
         raise OutcomeUnknown(detail, deleted=deleted)
 
-    async def _delete_in(
-        self,
-        shard: ShardId,
-        ops: list[commands.Op],
-        identity: commands.RequestIdentity | None,
-        deadline: float,
-    ) -> RangeDeleted:
-        """Delete the ranges in one shard. Each op deletes a limited number of keys, so `ops` are sent again
-        until the ranges are empty, at most `_DELETE_PASSES_MAX` times."""
-        deleted, replayed = 0, True
-        for number in range(_DELETE_PASSES_MAX):
-            if identity is not None:
-                identity = msgspec.structs.replace(identity, indexes=number * len(ops))
-            command = commands.encode(identity, ops)
+
+class _Deletion(NamedTuple):
+    """Deletes ranges of keys from shards. An op deletes a limited number of keys, so a shard gets the ops
+    again until the ranges are empty, in at most `_DELETE_PASSES_MAX` passes."""
+
+    router: Router
+    ranges: Sequence[tuple[bytes, bytes | None]]
+    identity: commands.RequestIdentity | None
+    deadline: float
+
+    async def run(
+        self, shards: Sequence[ShardId], first_pass: int = 0, is_doubtful: bool = False
+    ) -> list[RangeDeleted | Exception]:
+        """Return the outcome in each of the shards, and in the descendants of those that split meanwhile."""
+        found = await settled([spawn(self._run_in(shard, first_pass, is_doubtful)) for shard in shards])
+        return [each for parts in found for each in (parts if isinstance(parts, list) else [parts])]
+
+    async def _run_in(
+        self, shard: ShardId, first_pass: int, is_doubtful: bool
+    ) -> list[RangeDeleted | Exception]:
+        router, deleted, replayed = self.router, 0, True
+        is_child = router.shard_map.parent_of(shard) is not None
+        ops = [
+            DeleteRange(start, end, {"shard": shard}) if is_child else commands.delete_range(start, end)
+            for start, end in self.ranges
+        ]
+        for number in range(first_pass, _DELETE_PASSES_MAX):
+            identity = self.identity and self.identity.numbered([number * len(ops)])
+            command, identified = commands.encode(identity, ops), identity is not None
             try:
-                answer = await self._backend.router.write(shard, command, identity is not None, deadline)
+                answer = await router.write(
+                    shard, command, identified, self.deadline, is_doubtful=is_doubtful
+                )
+            except ShardSealed as sealed:
+                rest = await self.run(router.shard_map.descendants_of(shard), number, sealed.is_doubtful)
+                return rest if number == first_pass else [RangeDeleted(deleted, replayed), *rest]
             except KvError as error:
                 if deleted and not isinstance(error, OutcomeUnknown):
                     raise OutcomeUnknown(
@@ -106,10 +125,17 @@ class Ranges:
                 raise
             replayed = replayed and answer.result.replayed
             results = [DeleteRangeResult(*require_ok(result)) for result in answer.result.results]
-            deleted += sum(result.deleted for result in results)
+            deleted += sum(result.deleted for result in results if self._counts_at(shard, result))
             if not any(result.has_more for result in results):
-                return RangeDeleted(deleted, replayed)
+                return [RangeDeleted(deleted, replayed)]
         raise OutcomeUnknown(f"shard {shard} holds more keys than one request deletes", deleted=deleted)
+
+    def _counts_at(self, shard: ShardId, result: DeleteRangeResult) -> bool:
+        """All descendants of a shard replay its result. It counts only at the one with the same first
+        token."""
+        shard_map = self.router.shard_map
+        origin = shard_map.founder_of(shard) if result.shard is None else ShardId(result.shard)
+        return shard_map.start_of(origin) == shard_map.start_of(shard)
 
 
 def _authorize(context: Context, start: KeyRange | Cursor) -> tuple[bytes, ...]:

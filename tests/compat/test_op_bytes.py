@@ -12,7 +12,7 @@ import pytest
 from kvstore.limiter.limit import Algorithm, Limit
 from kvstore.store import MemoryEngines, StoreLimits, commands, ops
 from kvstore.store.counters import ops as counter_commands
-from kvstore.store.kv.ops import PutOptions, RangeOptions
+from kvstore.store.kv.ops import DeleteRange, PutOptions, RangeOptions
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.locks import ops as lock_commands
 from kvstore.store.majority_loss import ops as recovery_commands
@@ -110,6 +110,7 @@ OPS = {
     "pin": backup_commands.PinHistory(None, 120_000),
     "pin-compacted": backup_commands.PinHistory(1, 120_000),
     "seal-pinned": Seal(VOTERS.voters),
+    "delete-range-in-child": DeleteRange(b"x", None, {"shard": 5}),
 }
 
 

@@ -38,9 +38,9 @@ def retry_charged_again() -> Iterator[None]:
 def given_back_twice() -> Iterator[None]:
     refund = run.refund
 
-    def again(backend: Any, shard: Any, op: GiveBack, identity: RequestIdentity | None) -> None:
-        refund(backend, shard, op, identity)
-        refund(backend, shard, op, None)
+    def again(backend: Any, homes: Any, op: GiveBack, identity: RequestIdentity | None) -> None:
+        refund(backend, homes, op, identity)
+        refund(backend, homes, op, None)
 
     with patch.object(run, "refund", again):
         yield

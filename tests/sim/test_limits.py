@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 from chaos.checkers.limits import ADMITTED_SHARE
 from kvstore.extensions.limits.run import Run
+from kvstore.node.replication.parts import Part
 from kvstore.types import NodeId
 from kvstore.wire import peer
 from tests.sim.mutations import MUTATIONS
@@ -59,7 +60,11 @@ def test_a_request_that_is_evaluated_in_parts_is_charged_once_although_its_leade
 def test_the_parts_of_a_request_are_taken_for_each_other_without_their_index() -> None:
     charge_in = Run._charge_in
     with patch.object(
-        Run, "_charge_in", lambda run, shard, ops, _, done: charge_in(run, shard, ops, 0, done)
+        Run,
+        "_charge_in",
+        lambda run, room, part: charge_in(
+            run, room, Part(part.shard, part.positions, range(len(part.positions)))
+        ),
     ):
         assert left_after_parts() != {100 - 40}
 

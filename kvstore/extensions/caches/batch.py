@@ -8,13 +8,13 @@ from typing import Any
 
 import msgspec
 
-from kvstore.errors import KvError
+from kvstore.errors import KvError, ShardSealed
 from kvstore.extensions.caches.pools import Hit, LeaderAnswer, Outcome, Pools, outcome_of
 from kvstore.node.replication.calls import ReadAnswer
-from kvstore.runtime.scatter import Scatter
+from kvstore.node.replication.parts import Part
 from kvstore.service.answer_budget import AnswerBytes
 from kvstore.service.backend import Backend
-from kvstore.service.context import Done
+from kvstore.service.context import Context, Done
 from kvstore.types import ShardId
 from kvstore.wire.cache_messages import CachedGet, CacheRequest
 
@@ -31,41 +31,58 @@ class BatchOutcomes(msgspec.Struct):
 class BatchRun:
     """One batch in progress: sends each shard its ops, and collects the outcomes in the batch's order.
 
-    `request` has the accepted ops, and `shards` the shard of each. `refused` has the errors of the other ops,
-    by their position in the whole batch."""
+    `request` has the accepted ops, and `homes` the key that selects the shard of each. `refused` has the
+    errors of the other ops, by their position in the whole batch."""
 
     def __init__(
         self,
         backend: Backend,
         pools: Pools,
+        context: Context,
         request: CacheRequest,
-        shards: list[ShardId],
+        homes: list[bytes],
         refused: Mapping[int, KvError],
-        deadline: float,
         done: Done[BatchOutcomes],
     ) -> None:
         self._runtime = backend.runtime
+        self._router = backend.router
         self._pools = pools
+        self._context = context
         self._request = request
-        self._deadline = deadline
+        self._homes = homes
+        self._deadline = context.deadline
         self._result = BatchOutcomes(AnswerBytes(backend.answers))
-        self._scatter = Scatter(shards, partial(_finish, self._result, refused, done))
+        self._refused = refused
+        self._done = done
+        self._outcomes: dict[int, Outcome] = {}
 
-    def start(self) -> None:
-        self._scatter.start(partial(self._send, self._request))
+    def start(self, by_shard: Mapping[ShardId, list[int]]) -> None:
+        if not by_shard:
+            self._deliver({})
+        for shard, positions in by_shard.items():
+            self._send(self._request, Part(shard, positions, positions))
 
-    def _send(self, batch: CacheRequest, shard: ShardId, positions: list[int]) -> None:
-        ops = tuple([batch.ops[position] for position in positions])
+    def _send(self, batch: CacheRequest, part: Part) -> None:
+        ops = tuple([batch.ops[position] for position in part.positions])
         request = CacheRequest(batch.cache, batch.revision, ops, batch.identity)
-        self._pools.send(shard, request, self._deadline, partial(self._on_answer, positions))
+        done = partial(self._on_answer, batch, part)
+        self._pools.send(part.shard, request, self._deadline, done, is_doubtful=part.is_doubtful)
 
     def _on_answer(
-        self, positions: list[int], answer: ReadAnswer | None, error: BaseException | None
+        self, batch: CacheRequest, part: Part, answer: ReadAnswer | None, error: BaseException | None
     ) -> None:
-        result = self._result
+        result, positions = self._result, part.positions
+        if isinstance(error, ShardSealed):
+            pieces = part.cut(self._router.shard_map, self._homes.__getitem__, error.is_doubtful)
+            if self._context.shard is not None:
+                # The client keeps the answer's epoch under this shard's id.
+                self._context.shard = pieces[0].shard if len(pieces) == 1 else None
+            for piece in pieces:
+                self._send(batch, piece)
+            return
         if answer is None:
             result.replayed = False
-            self._scatter.deliver(positions, [error] * len(positions))
+            self._deliver(dict.fromkeys(positions, error))
             return
         found = LeaderAnswer(*answer.value)
         result.epoch, result.replayed = found.epoch, result.replayed is not False and found.is_repeated
@@ -89,14 +106,15 @@ class BatchRun:
                 del outcomes[position]
         if again:
             gets = msgspec.structs.replace(self._request, identity=None)
-            self._runtime.call_soon(self._send, gets, answer.shard, again[::-1])
-        self._scatter.deliver(list(outcomes), outcomes.values())
+            self._runtime.call_soon(self._send, gets, part.only(set(again).__contains__))
+        self._deliver(outcomes)
 
-
-def _finish(
-    result: BatchOutcomes, refused: Mapping[int, KvError], done: Done[BatchOutcomes], outcomes: list[Outcome]
-) -> None:
-    for position in sorted(refused):
-        outcomes.insert(position, refused[position])
-    result.outcomes = outcomes
-    done(result, None)
+    def _deliver(self, outcomes: dict[int, Outcome]) -> None:
+        self._outcomes |= outcomes
+        if len(self._outcomes) < len(self._homes):
+            return
+        result = self._result
+        result.outcomes = [self._outcomes[position] for position in range(len(self._homes))]
+        for position in sorted(self._refused):
+            result.outcomes.insert(position, self._refused[position])
+        self._done(result, None)

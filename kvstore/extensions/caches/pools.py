@@ -1,8 +1,9 @@
 """The entries of the caches, which each shard's leader keeps in memory and serves without the log.
 
-Entries belong to one term of their shard's leader, and are lost when that term ends. The leader answers only
-under its lease, or after a quorum has confirmed its leadership (`Shortcut`). So a get returns the last
-acknowledged put or nothing. A late duplicate of an earlier put has no effect (`kvstore.cache.dedup`).
+Entries belong to one term of their shard's leader, and are lost when that term ends or the shard splits. The
+leader answers only under its lease, or after a quorum has confirmed its leadership (`Shortcut`). So a get
+returns the last acknowledged put or nothing. A late duplicate of an earlier put has no effect
+(`kvstore.cache.dedup`).
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ ENTRY_BYTES: Final = 900
 """An upper bound of the memory that an entry needs besides its key and value. A test measures it."""
 REMEMBERED_PUTS: Final = 65_536
 """How many puts a node remembers per epoch (see `kvstore.cache.dedup`), to detect duplicates. Each shard gets
-an equal share."""
+a share by the width of its range."""
 SWEEP_S: Final = 1.0
 SWEPT_AT_ONCE: Final = 1000
 """The sweep pauses after visiting this many entries, so that it does not block the event loop."""
@@ -108,7 +109,6 @@ class Pools:
         self._router = router
         self._runtime = runtime
         self._bytes_max = bytes_max
-        self._puts_max = REMEMBERED_PUTS // len(router.shards()) + 1
         self._recent_puts: dict[ShardId, RecentPuts] = {}
         """The recent puts of each shard that this node leads or led. The sweep drops those of ended terms."""
         self._ended_terms: set[bytes] = set()
@@ -137,17 +137,27 @@ class Pools:
     # ---- the way to the leader -------------------------------------------------------------------
 
     def send(
-        self, shard: ShardId, request: CacheRequest, deadline: float, done: Done, is_forwarded: bool = False
+        self,
+        shard: ShardId,
+        request: CacheRequest,
+        deadline: float,
+        done: Done,
+        key: bytes | None = None,
+        *,
+        is_doubtful: bool = False,
+        is_forwarded: bool = False,
     ) -> None:
         """Run a request at the shard's leader. `done` gets a `ReadAnswer`, whose value is the list of the
-        fields of a `LeaderAnswer`."""
+        fields of a `LeaderAnswer`. `Call` explains the other arguments."""
         call = Call(
             shard,
             request,
             deadline,
             done,
+            key,
             consistency=None if request.changes else "linearizable",
             identified=request.is_repeatable,
+            is_doubtful=is_doubtful and request.changes,
             is_forwarded=is_forwarded,
             shortcut=self._shortcut,
         )
@@ -204,7 +214,8 @@ class Pools:
         if recent is None or recent.term != replica.led_term:
             if recent is not None:
                 self._ended_terms.add(term_prefix(replica.shard, recent.term))
-            recent = self._recent_puts[replica.shard] = RecentPuts(replica.led_term, self._puts_max)
+            puts_max = (REMEMBERED_PUTS >> self._router.shard_map.bits_of(replica.shard)) + 1
+            recent = self._recent_puts[replica.shard] = RecentPuts(replica.led_term, puts_max)
             if not self._is_sweeping:
                 self._is_sweeping = True
                 detach(self._sweep())
@@ -215,7 +226,7 @@ class Pools:
         while self._recent_puts or self._ended_terms:
             await sleep(self._runtime, SWEEP_S)
             for shard, recent in list(self._recent_puts.items()):
-                if self._router.led_term(shard) != recent.term:
+                if self._router.led_term(shard) != recent.term or self._router.shard_map.is_sealed(shard):
                     del self._recent_puts[shard]
                     self._ended_terms.add(term_prefix(shard, recent.term))
             ended, self._ended_terms = self._ended_terms, set()

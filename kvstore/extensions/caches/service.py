@@ -13,8 +13,9 @@ from kvstore.errors import InvalidArgument, NotFound, TooLarge
 from kvstore.extensions.caches.batch import BatchOutcomes, BatchRun
 from kvstore.extensions.caches.pools import Counts, LeaderAnswer, Outcome, Pool, Pools, outcome_of, weight_of
 from kvstore.node.replication.calls import ReadAnswer
+from kvstore.node.replication.parts import ask_shards, grouped
 from kvstore.reserved import CACHED, CACHES
-from kvstore.runtime.promises import Promise, gather, then
+from kvstore.runtime.promises import Promise, then
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context, Done
 from kvstore.service.documents import Documents
@@ -43,13 +44,15 @@ class Caches:
         """Return a cache's definition, the revision of its document, and the sum of all nodes' counts."""
         pool = self._known_pool(context, name) or await self._find_pool(name, context.deadline)
         request = CacheRequest(name, pool.revision, (CacheCounts(),))
-        answers: dict[ShardId, Promise[ReadAnswer]] = {
-            each: Promise() for each in self._backend.router.shards()
-        }
-        for shard, promise in answers.items():
-            self.pools.send(shard, request, context.deadline, promise.settle)
+
+        def ask(shard: ShardId, is_doubtful: bool) -> Promise[ReadAnswer]:
+            answer: Promise[ReadAnswer] = Promise()
+            self.pools.send(shard, request, context.deadline, answer.settle)
+            return answer
+
+        answers = await ask_shards(self._backend.router, self._backend.router.shards(), ask)
         # A node that leads several shards gives the same counts for each of them.
-        results = (LeaderAnswer(*answer.value).results[0] for answer in await gather(answers.values()))
+        results = (LeaderAnswer(*answer.value).results[0] for answer in answers.values())
         by_node = {node: counts for node, *counts in results}
         return pool.definition, pool.revision, Counts(*map(sum, zip(*by_node.values(), strict=True)))
 
@@ -90,10 +93,11 @@ class Caches:
         is_put = type(op) is CachedPut
         if is_put and (error := _too_heavy(pool, op, "the entry")):
             raise error
-        shard = self._shard_of(name, op)
+        home = _home_of(name, op)
+        shard = self._backend.router.shard_of(home)
         self._backend.route(context, shard)
         request = CacheRequest(name, pool.revision, (op,), _identity_of(context) if is_put else None)
-        self.pools.send(shard, request, context.deadline, partial(_on_answer, done))
+        self.pools.send(shard, request, context.deadline, partial(_on_answer, context, done), home)
 
     def _run_batch(
         self,
@@ -111,15 +115,12 @@ class Caches:
             if error := _too_heavy(pool, ops[position], f"$.ops[{position}]"):
                 refused[position] = error
         accepted = tuple(op for position, op in enumerate(ops) if position not in refused)
-        shards = [self._shard_of(name, op) for op in accepted]
-        if len(set(shards)) == 1:
-            self._backend.route(context, shards[0])
+        homes = [_home_of(name, op) for op in accepted]
+        by_shard = grouped(self._backend.router.shard_map, range(len(homes)), homes.__getitem__)
+        if len(by_shard) == 1:
+            self._backend.route(context, *by_shard)
         request = CacheRequest(name, pool.revision, accepted, _identity_of(context) if puts else None)
-        BatchRun(self._backend, self.pools, request, shards, refused, context.deadline, done).start()
-
-    def _shard_of(self, name: str, op: EntryOp) -> ShardId:
-        """Return the entry's shard: that of the key `_cached/NAME/KEY`, as in a replicated cache."""
-        return self._backend.router.shard_of(b"%b%b/%b" % (CACHED, name.encode(), op.key))
+        BatchRun(self._backend, self.pools, context, request, homes, refused, done).start(by_shard)
 
     def _check_op(self, op: EntryOp, where: str) -> None:
         self._guard.check_key(op.key, f"{where}key")
@@ -169,6 +170,11 @@ class Caches:
             )
 
 
+def _home_of(name: str, op: EntryOp) -> bytes:
+    """Return the key that selects the entry's shard: `_cached/NAME/KEY`, as in a replicated cache."""
+    return b"%b%b/%b" % (CACHED, name.encode(), op.key)
+
+
 def _identity_of(context: Context) -> CacheIdentity | None:
     """The request's session and sequence number, by which the leader detects duplicates. Only puts need them:
     a repeated delete can at worst cause a miss."""
@@ -184,9 +190,13 @@ def _too_heavy(pool: Pool, op: Any, where: str) -> TooLarge | None:
     return TooLarge(detail, limit="capacity", max=capacity, size=weight)
 
 
-def _on_answer(done: Done[EntryOutcome], answer: ReadAnswer | None, error: BaseException | None) -> None:
+def _on_answer(
+    context: Context, done: Done[EntryOutcome], answer: ReadAnswer | None, error: BaseException | None
+) -> None:
     if answer is None:
         done(None, error)
     else:
         found = LeaderAnswer(*answer.value)
+        # The client keeps the epoch under this shard's id, which is a child's if the shard has just split.
+        context.shard = answer.shard
         done(EntryOutcome(outcome_of(found.results[0]), found.epoch, found.is_repeated), None)

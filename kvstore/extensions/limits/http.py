@@ -197,11 +197,11 @@ def _fields(outcome: Outcome, verdicts: list[PolicyVerdict]) -> dict[str, Any]:
         limits.append(shown)
         delay_ms = max(delay_ms, verdict.delay_ms)
     if len(clocks) > 1:
-        evaluated = compress(outcome.check.counters, outcome.verdicts)
-        for shown, counter in zip(limits, evaluated, strict=True):
+        evaluated = compress(outcome.shards, outcome.verdicts)
+        for shown, shard in zip(limits, evaluated, strict=True):
             # A shard that failed reported no time. The check still has a verdict if another shard refused it.
-            if counter.shard in clocks:
-                shown["at_ms"] = clocks[counter.shard]
+            if shard in clocks:
+                shown["at_ms"] = clocks[shard]
     fields: dict[str, Any] = {
         "allowed": outcome.is_allowed,
         "policy": None if tightest is None else tightest.policy,

@@ -13,11 +13,9 @@ from kvstore.limiter.limit import RATE_MAX, Algorithm, Limit
 from kvstore.limiter.matching import Match, Rule, matches
 from kvstore.limiter.policy import LOG_COST_MAX, STORAGE_NAME, parse_own_limit, parse_policy
 from kvstore.limiter.subject import Caller, caller
-from kvstore.node.replication.router import Router
 from kvstore.patterns import problems_of
 from kvstore.service.document_copy import DocumentCopy
 from kvstore.store.counters.ops import COUNTERS_MAX, SUBJECT_BYTES_MAX, Counted
-from kvstore.types import ShardId
 
 log = logging.getLogger(__name__)
 
@@ -32,7 +30,8 @@ class Counter(NamedTuple):
     """The name of the policy, or of the limit that is given in the check."""
     group: bytes
     subject: bytes
-    shard: ShardId
+    home: bytes
+    """The key that selects the counter's shard."""
     limit: Limit
 
     @property
@@ -53,13 +52,12 @@ class MatchedCheck(NamedTuple):
 class Policies:
     """Finds the counters for checks. `match` is safe to call from another thread."""
 
-    def __init__(self, copy: DocumentCopy[Rule], router: Router) -> None:
+    def __init__(self, copy: DocumentCopy[Rule]) -> None:
         self.pattern_count = 0
         """The number of endpoint patterns in all policies. A policy without patterns counts as one."""
         self._rules: dict[str, Rule] = {}
         """The rules by policy name. Each change replaces the dict, because a thread may be reading it."""
         self._copy = copy
-        self._shard_of = router.shard_of
         copy.on_change.append(self._on_change)
 
     def _on_change(self, name: str) -> None:
@@ -104,19 +102,19 @@ class Policies:
     def counter_of(self, match: Match) -> Counter:
         return Counter(match.policy, *self.locate(match.policy, match.subject), match.limit)
 
-    def locate(self, policy: str, subject: str) -> tuple[bytes, bytes, ShardId]:
-        """Return the group, subject and shard of a policy's counter. If the subject has several parts (like a
-        user and an address), the first part selects the shard."""
-        return policy.encode(), _bytes(subject), self._shard_of(_bytes(subject.partition("\0")[0]))
+    def locate(self, policy: str, subject: str) -> tuple[bytes, bytes, bytes]:
+        """Return the group, subject and home of a policy's counter. If the subject has several parts (like a
+        user and an address), the first part is the home."""
+        return policy.encode(), _bytes(subject), _bytes(subject.partition("\0")[0])
 
-    def locate_own(self, name: str, subject: str) -> tuple[bytes, bytes, ShardId]:
+    def locate_own(self, name: str, subject: str) -> tuple[bytes, bytes, bytes]:
         """Like `locate`, for a limit that is given in the check."""
         packed = _bytes(subject)
         if len(name) + len(packed) >= SUBJECT_BYTES_MAX:
             # Hash a long subject. Otherwise the shard would refuse the whole command, which may also hold
             # other callers' checks.
             packed = b"sha256:" + sha256(packed).hexdigest().encode()
-        return OWN_GROUP, b"%b\0%b" % (name.encode(), packed), self._shard_of(packed)
+        return OWN_GROUP, b"%b\0%b" % (name.encode(), packed), packed
 
 
 def load_rule(name: str, document: Any, revision: int) -> Rule:

@@ -14,25 +14,30 @@ earlier attempt reached step 2. A refund's identity is derived from the check's,
 
 Refusals are normally not written to the Raft log. If a duplicate of the request may still be in flight, they
 are written, and step 1 is skipped. Otherwise the duplicate could be charged after the caller was refused.
+
+A split may spread the counters of one op over two shards. Both ops then have the index of the original in the
+session, so each child replays the parent's result, and takes from it the verdicts of its own counters.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
-from kvstore.errors import OutcomeUnknown
+from kvstore.errors import KvError, OutcomeUnknown, ShardSealed
 from kvstore.extensions.limits.policies import MatchedCheck
 from kvstore.limiter import algorithms
 from kvstore.limiter.algorithms import Verdict
 from kvstore.limiter.headers import PolicyVerdict, never_passes
-from kvstore.node.replication.calls import Answer, Call, ReadAnswer, Shortcut
-from kvstore.runtime.promises import Promise, sleep
-from kvstore.runtime.scatter import Scatter
-from kvstore.runtime.turns import Turns
+from kvstore.node.replication.calls import Answer, Call, Shortcut
+from kvstore.node.replication.parts import Part, ask_by_key
+from kvstore.placement import ShardMap
+from kvstore.runtime.promises import Promise, gather, sleep, spawn
+from kvstore.runtime.turns import Turns, detach
 from kvstore.service.backend import Backend
 from kvstore.store import commands
 from kvstore.store.counters.apply import newer_limit
@@ -49,8 +54,7 @@ COUNTERS_PER_ROUND: Final = 1024
 ROUND_S: Final = 0.1
 """The longest wait for the previous round, so that a failed shard does not delay the other shards."""
 
-T = TypeVar("T")
-Answered = Callable[[], None]
+Ask = Callable[[Part], Coroutine[Any, Any, None]]
 
 
 def _logging_refusals(command: bytes) -> bytes:
@@ -71,6 +75,7 @@ class Outcome:
 
     __slots__ = (
         "at_ms",
+        "charged_in",
         "check",
         "error",
         "is_allowed",
@@ -78,15 +83,18 @@ class Outcome:
         "is_spread",
         "limits",
         "shadows",
+        "shards",
         "verdicts",
     )
 
-    def __init__(self, check: MatchedCheck) -> None:
+    def __init__(self, check: MatchedCheck, shard_map: ShardMap) -> None:
         counters = check.counters
         self.check = check
         self.is_allowed = True
         self.is_replayed = True
-        self.is_spread = len(counters) > 1 and any(each.shard != counters[0].shard for each in counters)
+        self.locate(shard_map)
+        self.charged_in: tuple[ShardId, ...] = ()
+        """For a spread check, the shards that have charged their counters."""
         self.error: BaseException | None = None
         """Why the check has no verdict. A refusal by one shard is a verdict even if other shards failed."""
         self.limits = [counter.limit for counter in counters]
@@ -110,11 +118,21 @@ class Outcome:
             if verdict is not None
         ]
 
+    def locate(self, shard_map: ShardMap, only: ShardId | None = None) -> None:
+        """Find the shard of each counter, or only of those that were in the sealed shard `only`."""
+        counters = self.check.counters
+        if only is None:
+            self.shards = [shard_map.shard_of(counter.home) for counter in counters]
+        else:
+            for number in self.numbers_in(only):
+                self.shards[number] = shard_map.shard_of(counters[number].home)
+        self.is_spread: bool = len(counters) > 1 and len(set(self.shards)) > 1
+
     def numbers_in(self, shard: ShardId) -> Sequence[int]:
         """The indexes of the check's counters that are in this shard."""
         if not self.is_spread:
             return range(len(self.limits))
-        return [number for number, counter in enumerate(self.check.counters) if counter.shard == shard]
+        return [number for number, each in enumerate(self.shards) if each == shard]
 
 
 class Run:
@@ -136,7 +154,7 @@ class Run:
         self._deadline = deadline
         self._identity = identity
         self._has_copies = has_copies
-        self._outcomes = [Outcome(check) for check in checks]
+        self._outcomes = [Outcome(check, backend.router.shard_map) for check in checks]
         self._was_tried = False
         """True if an earlier attempt of this request may have charged some counters."""
 
@@ -146,40 +164,26 @@ class Run:
         return self._outcomes
 
     async def charge(self, room_bytes: int) -> list[Outcome]:
-        """Charge the checks. `room_bytes` is the memory that one policy's counters may use in one shard."""
-        outcomes = self._outcomes
+        """Charge the checks. `room_bytes` is the memory that one policy's counters may use in all shards
+        together. Each shard has a share by the width of its range."""
+        outcomes, router = self._outcomes, self._backend.router
         spread = [outcome for outcome in outcomes if outcome.is_spread]
         if spread and not self._has_copies:
+            shard_map = router.shard_map
             await self._read(spread)
-        shards: list[ShardId] = []
-        ops, charged_spread = [], []
+            if router.shard_map is not shard_map:
+                for outcome in spread:
+                    outcome.locate(router.shard_map)
+        await self._scatter(
+            self._plan_charges(),
+            lambda shard, position: len(outcomes[position].numbers_in(shard)),
+            partial(self._charge_in, room_bytes),
+        )
         for position, outcome in enumerate(outcomes):
-            if outcome.error is not None or outcome.check.is_refused:
+            if not outcome.is_spread:
                 continue
-            if not (outcome.is_allowed or self._was_tried):
-                continue
-            if outcome.is_spread:
-                outcome.is_allowed, outcome.at_ms = True, {}
-                charged_spread.append(position)
-            by_shard: dict[ShardId, Any] = {}
-            for counter in outcome.check.counters:
-                by_shard.setdefault(counter.shard, []).append(counter.packed)
-            shards += by_shard
-            is_kept = outcome.is_spread or self._has_copies
-            for counters in by_shard.values():
-                ops.append(Charge(outcome.check.cost, room_bytes, counters, position, is_kept))
-        if len(ops) == 1:
-            # Fast path for a single check in one shard: a `Scatter` would make it several percent slower.
-            answered: Promise[None] = Promise()
-            self._charge_in(shards[0], ops, 0, partial(answered.resolve, None))
-            await answered
-        else:
-            await self._scatter(ops, shards, lambda op: len(op.counters), self._charge_in)
-        for outcome in spread:
             if not outcome.is_allowed:
                 outcome.error = None
-        for position in charged_spread:
-            outcome = outcomes[position]
             # With an identity, a retry can complete a check that failed halfway. Without one, it is undone.
             if not outcome.is_allowed or (outcome.error is not None and self._identity is None):
                 self._undo(position, outcome)
@@ -187,124 +191,170 @@ class Run:
 
     # ---- sending to the shards -------------------------------------------------------------------
 
-    async def _scatter(
-        self,
-        items: list[T],
-        shards: list[ShardId],
-        counters_of: Callable[[T], int],
-        ask: Callable[[ShardId, list[T], int, Answered], None],
-    ) -> None:
-        """Pass each shard's items to `ask`, in chunks if there are many, and wait for all answers. `ask` also
-        gets the index of the chunk's first item among the shard's items."""
-        answered: Promise[list[None]] = Promise()
-        scatter = Scatter(shards, answered.resolve)
-        unsent = 0
-        pause: Promise[None] | None = None
-
-        def send(shard: ShardId, positions: list[int], first: int = 0) -> None:
-            ask(shard, [items[each] for each in positions], first, partial(on_answer, positions))
-
-        def on_answer(positions: list[int]) -> None:
-            scatter.deliver(positions, [None] * len(positions))
-            if pause is not None and scatter.missing == unsent:
-                pause.resolve(None)
-
-        if not items or sum(len(each.check.counters) for each in self._outcomes) <= COUNTERS_PER_ROUND:
-            scatter.start(send)
-        else:
-            counts, chunks, unsent = [], [], len(items)
-            for shard, positions in scatter.parts.items():
-                for first, end, count in _divided(counters_of(items[each]) for each in positions):
-                    counts.append(count)
-                    chunks.append((shard, positions[first:end], first))
-            for first, end, _ in _divided(counts):
-                if scatter.missing > unsent:
-                    await (pause := sleep(self._backend.runtime, ROUND_S))
-                await self._turns.next()
-                unsent -= sum(len(positions) for _, positions, _ in chunks[first:end])
-                for chunk in chunks[first:end]:
-                    send(*chunk)
+    async def _scatter(self, parts: list[Part], counters_of: Callable[[ShardId, int], int], ask: Ask) -> None:
+        """Pass the parts to `ask`, in chunks if they have many counters, and wait for all answers."""
+        if len(parts) == 1 and len(parts[0].positions) == 1:
+            # Fast path for a single check in one shard.
+            await ask(parts[0])
+            return
+        if not parts or sum(len(each.check.counters) for each in self._outcomes) <= COUNTERS_PER_ROUND:
+            await _ask_all(ask, parts)
+            return
+        counts, chunks = [], []
+        for part in parts:
+            for first, end, count in _divided(counters_of(part.shard, each) for each in part.positions):
+                counts.append(count)
+                chunks.append(part.slice(first, end))
+        answered: Promise[Any] = gather([])
+        for first, end, _ in _divided(counts):
+            pause: Promise[Any] = sleep(self._backend.runtime, ROUND_S)
+            answered.on_done(pause.resolve)
+            await pause
+            await self._turns.next()
+            answered = gather([answered, _ask_all(ask, chunks[first:end])])
         await answered
 
     # ---- reading ---------------------------------------------------------------------------------
 
     async def _read(self, outcomes: list[Outcome]) -> None:
         items = [(each, number) for each in outcomes for number in range(len(each.check.counters))]
-        shards = [outcome.check.counters[number].shard for outcome, number in items]
-        await self._scatter(items, shards, lambda _: 1, self._read_in)
+        by_shard: dict[ShardId, list[int]] = {}
+        for position, (outcome, number) in enumerate(items):
+            by_shard.setdefault(outcome.shards[number], []).append(position)
+        parts = [Part(shard, positions, positions) for shard, positions in by_shard.items()]
+        await self._scatter(parts, lambda shard, position: 1, partial(self._read_in, items))
 
-    def _read_in(
-        self, shard: ShardId, items: list[tuple[Outcome, int]], first: int, answered: Answered
-    ) -> None:
-        def on_read(answer: ReadAnswer | None, error: BaseException | None) -> None:
-            if answer is None:
-                for outcome, _ in items:
-                    outcome.error = error
-            else:
-                found = CountersAnswer(*answer.value)
-                self._was_tried = self._was_tried or found.is_known
-                for (outcome, number), state in zip(items, found.states, strict=True):
-                    limit = outcome.limits[number] = newer_limit(state, outcome.limits[number])
-                    charge = algorithms.Charge(state, limit, outcome.check.cost)
-                    verdict = outcome.verdicts[number] = algorithms.look(charge, answer.clock_ms)
-                    outcome.is_allowed = outcome.is_allowed and verdict.allowed
-                    outcome.at_ms[shard] = answer.clock_ms
-            answered()
-
-        counters = (outcome.check.counters[number] for outcome, number in items)
+    async def _read_in(self, items: list[tuple[Outcome, int]], part: Part) -> None:
+        router, own = self._backend.router, [items[position] for position in part.positions]
+        counters = (outcome.check.counters[number] for outcome, number in own)
         identity = self._identity and msgspec.structs.astuple(self._identity)
         query = ("counters", [(each.group, each.subject) for each in counters], identity)
-        self._backend.router.read_then(shard, query, "lease", self._deadline, on_read)
+        try:
+            answer = await router.read(part.shard, query, "lease", self._deadline)
+        except ShardSealed:
+            homes = [outcome.check.counters[number].home for outcome, number in items]
+            await _ask_all(
+                partial(self._read_in, items), part.cut(router.shard_map, homes.__getitem__, False)
+            )
+            return
+        except KvError as error:
+            for outcome, _ in own:
+                outcome.error = error
+            return
+        found = CountersAnswer(*answer.value)
+        self._was_tried = self._was_tried or found.is_known
+        for (outcome, number), state in zip(own, found.states, strict=True):
+            limit = outcome.limits[number] = newer_limit(state, outcome.limits[number])
+            charge = algorithms.Charge(state, limit, outcome.check.cost)
+            verdict = outcome.verdicts[number] = algorithms.look(charge, answer.clock_ms)
+            outcome.is_allowed = outcome.is_allowed and verdict.allowed
+            outcome.shards[number] = part.shard
+            outcome.at_ms[part.shard] = answer.clock_ms
 
     # ---- charging --------------------------------------------------------------------------------
 
-    def _charge_in(self, shard: ShardId, ops: list[Charge], first: int, answered: Answered) -> None:
-        def on_charged(answer: Answer | None, error: BaseException | None) -> None:
-            if answer is None:
-                for op in ops:
-                    self._outcomes[op.position].error = error
-            else:
-                for op, result in zip(ops, answer.result.results, strict=True):
-                    outcome = self._outcomes[op.position]
-                    outcome.is_replayed = outcome.is_replayed and answer.result.replayed
-                    _take_result(outcome, shard, op.position, result)
-            answered()
+    def _plan_charges(self) -> list[Part]:
+        """Return the checks to charge in each shard. A check has one index in each founding shard that it
+        touches, even if step 1 has refused it, because a retry may skip that step."""
+        shard_map = self._backend.router.shard_map
+        first_index = 0 if self._identity is None else self._identity.indexes_of(1)[0]
+        counts: dict[ShardId, int] = {}
+        runs: dict[ShardId, list[tuple[list[int], list[int]]]] = {}
+        for position, outcome in enumerate(self._outcomes):
+            if outcome.check.is_refused:
+                continue
+            founders = {shard: shard_map.founder_of(shard) for shard in outcome.shards}
+            if outcome.error is None and (outcome.is_allowed or self._was_tried):
+                outcome.is_allowed, outcome.at_ms = True, {}
+                for shard, founder in founders.items():
+                    index, own = first_index + counts.get(founder, 0), runs.setdefault(shard, [])
+                    # A command for a founding shard can only have consecutive indexes.
+                    if not own or (shard == founder and own[-1][1][-1] != index - 1):
+                        own.append(([], []))
+                    own[-1][0].append(position)
+                    own[-1][1].append(index)
+            for founder in set(founders.values()):
+                counts[founder] = counts.get(founder, 0) + 1
+        return [Part(shard, positions, indexes) for shard, own in runs.items() for positions, indexes in own]
 
-        identity = self._identity
-        if first and identity is not None:
-            # Continue the numbering of the ops across chunks. The shard detects duplicates by each op's
-            # number, so a retry is recognised even if it is chunked differently.
-            identity = msgspec.structs.replace(identity, indexes=identity.indexes + first)
+    async def _charge_in(self, room_bytes: int, part: Part) -> None:
+        router, shard = self._backend.router, part.shard
+        share_bytes, ops = room_bytes >> router.shard_map.bits_of(shard), []
+        for position in part.positions:
+            outcome = self._outcomes[position]
+            check, is_kept = outcome.check, outcome.is_spread or self._has_copies
+            counters: Any = [check.counters[number].packed for number in outcome.numbers_in(shard)]
+            ops.append(Charge(check.cost, share_bytes, counters, position, is_kept))
+        identity = self._identity and self._identity.numbered(part.indexes)
+        answered: Promise[Answer] = Promise()
         command, identified = commands.encode(identity, ops), identity is not None
-        call = Call(shard, command, self._deadline, on_charged, identified=identified, shortcut=REFUSE)
-        self._backend.router.dispatch(call)
+        call = Call(shard, command, self._deadline, answered.settle, identified=identified, shortcut=REFUSE)
+        call.is_doubtful = part.is_doubtful
+        router.dispatch(call)
+        try:
+            answer = await answered
+        except ShardSealed as sealed:
+            await _ask_all(partial(self._charge_in, room_bytes), self._cut(part, sealed.is_doubtful))
+        except KvError as error:
+            for position in part.positions:
+                self._outcomes[position].error = error
+        else:
+            for position, result in zip(part.positions, answer.result.results, strict=True):
+                outcome = self._outcomes[position]
+                outcome.is_replayed = outcome.is_replayed and answer.result.replayed
+                _take_result(outcome, router.shard_map, shard, position, result)
+
+    def _cut(self, part: Part, is_doubtful: bool) -> list[Part]:
+        """Divide the charges for a sealed shard among its descendants. A check may go to several of them."""
+        shard_map, outcomes = self._backend.router.shard_map, self._outcomes
+        for position in part.positions:
+            outcomes[position].locate(shard_map, part.shard)
+        return [
+            Part(shard, piece.positions, piece.indexes, is_doubtful)
+            for shard in shard_map.descendants_of(part.shard)
+            if (piece := part.only(partial(self._is_counted_in, shard))).positions
+        ]
+
+    def _is_counted_in(self, shard: ShardId, position: int) -> bool:
+        return shard in self._outcomes[position].shards
 
     def _undo(self, position: int, outcome: Outcome) -> None:
         """Refund what some shards have charged for a check that was not admitted."""
-        counters, cost = outcome.check.counters, outcome.check.cost
-        identity = self._identity
+        cost, identity = outcome.check.cost, self._identity
         if identity is not None:
             parts = (identity.session, b"%d" % identity.sequence, b"%d" % position)
             identity = RequestIdentity(api.digest(16, b"give back", *parts), 0, principal=identity.principal)
-        for shard, at_ms in outcome.at_ms.items():
+        for shard in outcome.charged_in:
             numbers = outcome.numbers_in(shard)
-            charged = {
-                each: verdict for each in numbers if (verdict := outcome.verdicts[each]) and verdict.allowed
-            }
-            if len(charged) == len(numbers):
-                op = GiveBack(cost, at_ms, tuple(counters[number].packed for number in numbers))
-                refund(self._backend, shard, op, identity)
-                for number, verdict in charged.items():
-                    remaining = verdict.remaining + cost
-                    outcome.verdicts[number] = msgspec.structs.replace(verdict, remaining=remaining)
+            counters = [outcome.check.counters[number] for number in numbers]
+            op = GiveBack(cost, outcome.at_ms[shard], tuple(counter.packed for counter in counters))
+            refund(self._backend, [counter.home for counter in counters], op, identity)
+            for number in numbers:
+                verdict = outcome.verdicts[number]
+                outcome.verdicts[number] = verdict and msgspec.structs.replace(
+                    verdict, remaining=verdict.remaining + cost
+                )
 
 
-def refund(backend: Backend, shard: ShardId, op: GiveBack, identity: RequestIdentity | None) -> None:
-    """Undo a charge, once per identity. This does not wait: a late or lost refund only means that fewer
-    requests are admitted."""
+def refund(backend: Backend, homes: Sequence[bytes], op: GiveBack, identity: RequestIdentity | None) -> None:
+    """Undo a charge, once per identity. `homes` has the home of each of the op's counters. This does not
+    wait: a late or lost refund only means that fewer requests are admitted."""
     identity = identity or RequestIdentity(backend.runtime.rng.getrandbits(128).to_bytes(16, "big"), 0)
-    command, deadline = commands.encode(identity, (op,)), backend.runtime.now() + REFUND_S
-    backend.router.write_then(shard, command, True, deadline, lambda answer, error: None)
+    deadline = backend.runtime.now() + REFUND_S
+
+    def ask(part: Part) -> Promise[Answer]:
+        own = msgspec.structs.replace(op, counters=tuple(op.counters[each] for each in part.positions))
+        return backend.router.write(part.shard, commands.encode(identity, (own,)), True, deadline)
+
+    async def give_back() -> None:
+        with suppress(KvError):
+            await ask_by_key(backend.router, homes, ask)
+
+    detach(give_back())
+
+
+def _ask_all(ask: Ask, parts: Iterable[Part]) -> Promise[list[None]]:
+    return gather(spawn(ask(part)) for part in parts)
 
 
 def _divided(counts: Iterable[int]) -> Iterator[tuple[int, int, int]]:
@@ -318,8 +368,11 @@ def _divided(counts: Iterable[int]) -> Iterator[tuple[int, int, int]]:
     yield first, end, total
 
 
-def _take_result(outcome: Outcome, shard: ShardId, position: int, result: Result) -> None:
-    """Record the result of a charge. It may be replayed from an earlier attempt with other policies."""
+def _take_result(
+    outcome: Outcome, shard_map: ShardMap, shard: ShardId, position: int, result: Result
+) -> None:
+    """Record the result of a charge. It may be replayed from an earlier attempt, which had other policies or
+    went to an ancestor of the shard."""
     if result[0] != OK:
         outcome.error = error_of(result)
         return
@@ -331,16 +384,32 @@ def _take_result(outcome: Outcome, shard: ShardId, position: int, result: Result
         outcome.error = OutcomeUnknown("the policies have changed since this request was first tried")
         return
     outcome.at_ms[shard] = charged.clock_ms
-    for each in charged.verdicts:
-        outcome.is_allowed = outcome.is_allowed and each.allowed
-    numbers = outcome.numbers_in(shard)
-    if len(numbers) != len(charged.verdicts):
-        for number in numbers:
-            outcome.verdicts[number] = None
-        return
-    for number, each in zip(numbers, charged.verdicts, strict=True):
+    verdicts, numbers = charged.verdicts, outcome.numbers_in(shard)
+    is_charged = all(each.allowed for each in verdicts)
+    outcome.is_allowed = outcome.is_allowed and is_charged
+    if len(numbers) != len(verdicts):
+        listed = _listed_numbers(outcome, shard_map, shard, len(verdicts))
+        if listed is None:
+            for number in numbers:
+                outcome.verdicts[number] = None
+            return
+        verdicts = [verdicts[listed.index(number)] for number in numbers]
+    if is_charged and outcome.is_spread:
+        outcome.charged_in += (shard,)
+    for number, each in zip(numbers, verdicts, strict=True):
         outcome.verdicts[number] = Verdict(
             each.allowed, each.remaining, each.retry_after_ms, each.reset_ms, each.delay_ms
         )
         if each.limit != outcome.limits[number].packed:
             outcome.limits[number] = limit_of(each.limit)
+
+
+def _listed_numbers(outcome: Outcome, shard_map: ShardMap, shard: ShardId, count: int) -> list[int] | None:
+    """Return the indexes of the check's counters in the nearest ancestor of `shard` that had `count` of
+    them."""
+    ancestor = shard_map.parent_of(shard)
+    if ancestor is None:
+        return None
+    living, counters = shard_map.descendants_of(ancestor), outcome.check.counters
+    numbers = [number for number, each in enumerate(counters) if shard_map.shard_of(each.home) in living]
+    return numbers if len(numbers) == count else _listed_numbers(outcome, shard_map, ancestor, count)

@@ -30,7 +30,6 @@ from kvstore.store.counters import ops
 from kvstore.store.counters.apply import taken_of
 from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.results import Result, require_ok
-from kvstore.types import ShardId
 from kvstore.wire.api import INT64_MAX
 
 GRANT: Final = RESERVED[LIMITS].grant
@@ -54,8 +53,8 @@ class RateLimits:
         self._backend = backend
         self._guard = backend.guard
         self._turns = documents.copy.turns
-        self._policies = Policies(documents.copy, backend.router)
-        self._room_bytes = backend.limits.policy_bytes_max // len(backend.router.shards())
+        self._policies = Policies(documents.copy)
+        self._room_bytes = backend.limits.policy_bytes_max
 
     async def check(self, context: Context, check: OneCheck, is_retry: bool = False) -> Outcome:
         """Charge all counters of a request, or none. `is_retry`: an earlier attempt may be in flight."""
@@ -138,12 +137,12 @@ class RateLimits:
         if reset.policy is not None:
             parsed = parse_subject(reset.subject)
             self._policies.rule(reset.policy).match_subject(parsed)
-            group, subject, shard = self._policies.locate(reset.policy, parsed)
+            group, subject, home = self._policies.locate(reset.policy, parsed)
         elif isinstance(reset.subject, str) and reset.subject:
-            group, subject, shard = self._policies.locate_own(check_name(reset.name), reset.subject)
+            group, subject, home = self._policies.locate_own(check_name(reset.name), reset.subject)
         else:
             raise InvalidArgument("subject must be the text that the checks gave", field="subject")
-        return ops.ResetResult(*await self._write(context, shard, ops.Reset(group, subject)))
+        return ops.ResetResult(*await self._write(context, home, ops.Reset(group, subject)))
 
     async def take_allowance(self, context: Context, asked: Allowance) -> ops.TakeResult | None:
         """Refund unused quota, and charge new quota that the client will spend locally. Returns None if none
@@ -158,19 +157,21 @@ class RateLimits:
         if match is None:
             raise InvalidArgument(f"{asked.policy} does not count this caller", field="policy")
         prefetch, counter = rule.policy.prefetch, self._policies.counter_of(match)
-        context.shard, identity = counter.shard, context.identity
+        shard_map, identity = self._backend.router.shard_map, context.identity
+        shard = context.shard = shard_map.shard_of(counter.home)
         bound = None if match.is_shadow else outstanding_limit(match.limit, prefetch)
         if bound is not None and asked.unused:
             counters = (counter.packed, (taken_of(counter.group), counter.subject, bound.packed))
             op = ops.GiveBack(min(asked.unused, RATE_MAX), asked.at_ms, counters)
             # Shards detect duplicates by identity and op number. The refund is op 1, and the take below is op
             # 0.
-            identity = identity and msgspec.structs.replace(identity, indexes=1)
-            run.refund(self._backend, counter.shard, op, identity)
+            identity = identity and identity.numbered([1])
+            run.refund(self._backend, [counter.home] * len(counters), op, identity)
         if bound is None or not asked.wanted:
             return None
-        take = ops.Take(min(asked.wanted, RATE_MAX), prefetch, self._room_bytes, counter.packed)
-        return ops.TakeResult(*await self._write(context, counter.shard, take))
+        room_bytes = self._room_bytes >> shard_map.bits_of(shard)
+        take = ops.Take(min(asked.wanted, RATE_MAX), prefetch, room_bytes, counter.packed)
+        return ops.TakeResult(*await self._write(context, counter.home, take))
 
     async def _match(self, sender: CallerFields, match: Callable[[], T], deadline: float) -> T:
         """Call `match`, in a thread if it could block the event loop."""
@@ -210,7 +211,7 @@ class RateLimits:
         if any(check.shadows for check in checks):
             # Number the shadow ops after the real ones, or a shard would take them for duplicates. A shard
             # got at most one real op per check.
-            identity = identity and msgspec.structs.replace(identity, indexes=len(checks))
+            identity = identity and identity.numbered([len(checks)])
             charge = partial(Run.charge, room_bytes=self._room_bytes)
             await self._try_shadows(outcomes, charge, deadline, identity)
             for outcome in outcomes:
@@ -238,8 +239,9 @@ class RateLimits:
             if result.error is None:
                 outcome.shadows = [*outcome.shadows, *result.policy_verdicts]
 
-    async def _write(self, context: Context, shard: ShardId, op: ops.Reset | ops.Take) -> Result:
-        identity = context.identity
-        context.shard, command = shard, commands.encode(identity, (op,))
-        answer = await self._backend.router.write(shard, command, identity is not None, context.deadline)
+    async def _write(self, context: Context, home: bytes, op: ops.Reset | ops.Take) -> Result:
+        router, identity = self._backend.router, context.identity
+        shard = context.shard = router.shard_of(home)
+        command = commands.encode(identity, (op,))
+        answer = await router.write(shard, command, identity is not None, context.deadline, home)
         return require_ok(answer.result.results[0])

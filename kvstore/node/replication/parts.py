@@ -10,6 +10,7 @@ so an op keeps its index through any number of splits, and a retry finds its res
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from itertools import compress
 from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
@@ -32,12 +33,18 @@ class Part(msgspec.Struct, frozen=True, gc=False):
     positions: list[int]
     """The places of the items in the request, in ascending order."""
     indexes: Sequence[int]
-    """For each item, its index in the session (`RequestIdentity.numbered`)."""
+    """For each item, its index in the session (`RequestIdentity.numbered`). Reads ignore it."""
     is_doubtful: bool = False
     """A copy that was sent to an ancestor of the shard may have been applied. Pass this to the router."""
 
     def slice(self, first: int, end: int | None = None) -> Part:
         return Part(self.shard, self.positions[first:end], self.indexes[first:end], self.is_doubtful)
+
+    def only(self, is_kept: Callable[[int], bool]) -> Part:
+        """Return the part with only the items for whose positions `is_kept` is true."""
+        kept = list(map(is_kept, self.positions))
+        positions, indexes = list(compress(self.positions, kept)), list(compress(self.indexes, kept))
+        return Part(self.shard, positions, indexes, self.is_doubtful)
 
     def cut(self, shard_map: ShardMap, key_at: Callable[[int], bytes], is_doubtful: bool) -> list[Part]:
         """Divide the part among the living shards. `key_at` returns the key of the item at a position."""

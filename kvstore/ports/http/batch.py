@@ -125,13 +125,13 @@ def _on_done(
 
 
 def _results(exchange: Exchange, ops: list[Operation], done: BatchResult) -> Iterator[Any]:
-    is_msgpack, shard_of = exchange.wants_msgpack, exchange.service.backend.router.shard_of
+    is_msgpack = exchange.wants_msgpack
     counts: dict[tuple[type, int], int] = {}
     for op, outcome in zip(ops, done.outcomes, strict=True):
         if type(outcome) is Item:
             deadline_ms = outcome.deadline_ms
             fields: Any = item_fields(outcome, is_msgpack, op.key, {"status": 200})
-            fields["ttl_ms"] = deadline_ms and ttl_ms(deadline_ms, done.clocks[shard_of(op.key)])
+            fields["ttl_ms"] = deadline_ms and ttl_ms(deadline_ms, done.clocks[op.key])
         else:
             fields = outcome_fields(op.key, outcome, is_msgpack)
         counted = (type(op), fields["status"])

@@ -247,7 +247,8 @@ def decimal(value: bytes) -> int | None:
 @applies(DeleteRange)
 def _apply_delete_range(batch: WriteBatch, op: DeleteRange) -> Result:
     end = keys.HEAD_END if op.end is None else b"h" + op.end
-    limit = min((op.options or _NO_OPTIONS).get("limit", RANGE_KEYS_MAX), RANGE_KEYS_MAX)
+    options = op.options or _NO_OPTIONS
+    limit = min(options.get("limit", RANGE_KEYS_MAX), RANGE_KEYS_MAX)
     found: list[tuple[bytes, bytes]] = []
     byte_count, has_more = 0, False
     for record_key, record in batch.scan(b"h" + op.start, end):
@@ -262,7 +263,8 @@ def _apply_delete_range(batch: WriteBatch, op: DeleteRange) -> Result:
     for key, record in found:
         _remove(batch, key, record, kind)
         kind = CHANGE_DELETE | SAME_REVISION
-    return DeleteRangeResult(OK, batch.revision, len(found), has_more).as_list()
+    result = DeleteRangeResult(OK, batch.revision, len(found), has_more, options.get("shard")).as_list()
+    return result if "shard" in options else result[:-1]
 
 
 @applies(SetLimits)

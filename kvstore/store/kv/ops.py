@@ -66,11 +66,14 @@ class PutOptions(DeleteOptions, total=False):
 class RangeOptions(TypedDict, total=False):
     limit: Count
     """Delete at most this many keys, in key order."""
+    shard: Count
+    """The shard that the op is sent to, if that is no founding shard. The result repeats it."""
 
 
 OPTION_LEVELS: Final = {
     **dict.fromkeys(("if_revision", "if_present", "if_absent", "prev", "content_type", "limit"), 0),
     **dict.fromkeys(("ttl_ms", "lease", "lease_generation", "lease_until_ms"), 0),
+    "shard": 2,
 }
 """The feature level from which each option may be used."""
 
@@ -134,6 +137,8 @@ class DeleteRangeResult(RevisionResult):
     deleted: int
     has_more: bool
     """The op reached a limit and left keys in the range."""
+    shard: int | None = None
+    """The shard that deleted the keys; absent for a founding shard. Its descendants replay the result."""
 
 
 class DeleteRange(BaseOp, frozen=True, tag=DELETE_RANGE):
