@@ -17,7 +17,9 @@ from contextlib import nullcontext
 from functools import partial
 from tempfile import TemporaryDirectory
 
+from tests.sim.cluster_changes import splits_shards
 from tests.sim.coverage import Coverage
+from tests.sim.from_one_node import FromOneNode
 from tests.sim.scenario import FAULT_PHASE_S, Outcome, Scenario
 from tests.sim.world import World
 
@@ -37,6 +39,10 @@ def main() -> int:
         action="store_true",
         help="tablets on RocksDB in a temporary directory, see real_tablets.py",
     )
+    parser.add_argument("--only-splits", action="store_true", help="skip the seeds in which no shard splits")
+    parser.add_argument(
+        "--from-one-node", action="store_true", help="one node grows to five, see from_one_node.py"
+    )
     parser.add_argument("--jobs", type=int, default=1, help="processes that run seeds (default 1)")
     parser.add_argument(
         "--aside",
@@ -44,13 +50,15 @@ def main() -> int:
         help="take only what processor others leave, as beside a chaos run",
     )
     options = parser.parse_args()
+    kind = FromOneNode if options.from_one_node else Scenario
+    flags = " --rocksdb" * options.rocksdb + " --from-one-node" * options.from_one_node
     if options.seed is not None:
         if options.aside or options.jobs != 1 or options.minutes is not None:
             parser.error("--seed runs one seed in this process: --aside, --jobs and --minutes are for many")
         with open(options.raft_trace or os.devnull, "wb", buffering=1 << 20) as file:
             raft_trace = file if options.raft_trace else None
             with TemporaryDirectory(prefix="sim-") if options.rocksdb else nullcontext() as root:
-                scenario = Scenario(
+                scenario = kind(
                     options.seed,
                     check_invariants=not options.no_invariants,
                     trace=True,
@@ -58,15 +66,15 @@ def main() -> int:
                     raft_trace=raft_trace,
                     tablets_root=root,
                 )
-                return _replay(scenario)
+                return _replay(scenario, flags)
     if options.raft_trace:
         parser.error("--raft-trace needs --seed")
     started = time.monotonic()
     total = Coverage()
-    for outcome in _outcomes(options):
+    for outcome in _outcomes(options, kind):
         total.add(outcome)
         if outcome.failures:
-            print(report(outcome, options.fault_s) + " --rocksdb" * options.rocksdb, flush=True)
+            print(report(outcome, options.fault_s) + flags, flush=True)
         elapsed = time.monotonic() - started
         print(f"\r{total.line(elapsed)}", end="", file=sys.stderr)
     print(file=sys.stderr)
@@ -74,7 +82,7 @@ def main() -> int:
     return 1 if total.failed else 0
 
 
-def _outcomes(options: argparse.Namespace) -> Iterator[Outcome]:
+def _outcomes(options: argparse.Namespace, kind: type[Scenario]) -> Iterator[Outcome]:
     """Yield outcomes in order of completion, which with `--jobs` differs from the order of the seeds."""
     run = partial(
         run_seed,
@@ -82,8 +90,11 @@ def _outcomes(options: argparse.Namespace) -> Iterator[Outcome]:
         check_invariants=not options.no_invariants,
         on_rocksdb=options.rocksdb,
         aside=options.aside,
+        kind=kind,
     )
     seeds = _seeds(options.seeds, options.minutes)
+    if options.only_splits:
+        seeds = filter(splits_shards, seeds)
     if options.jobs == 1:
         yield from map(run, seeds)
         return
@@ -110,10 +121,11 @@ def run_seed(
     check_invariants: bool = True,
     on_rocksdb: bool = False,
     aside: bool = False,
+    kind: type[Scenario] = Scenario,
 ) -> Outcome:
     """Run one seed. An exception in the code under test counts as a failure."""
     with TemporaryDirectory(prefix="sim-") if on_rocksdb else nullcontext() as root:
-        scenario = Scenario(seed, check_invariants=check_invariants, fault_s=fault_s, tablets_root=root)
+        scenario = kind(seed, check_invariants=check_invariants, fault_s=fault_s, tablets_root=root)
         if aside:
             _step_aside(scenario.world)
         gc.disable()
@@ -140,14 +152,14 @@ def _step_aside(world: World) -> None:
     world.after_event = stepped
 
 
-def _replay(scenario: Scenario) -> int:
+def _replay(scenario: Scenario, flags: str) -> int:
     try:
         outcome = scenario.run()
     finally:
         print("\n".join(scenario.world.trace or []))
     print(outcome.faults, outcome.states, outcome.counts)
     if outcome.failures:
-        print(report(outcome, scenario.fault_s))
+        print(report(outcome, scenario.fault_s) + flags)
     return 1 if outcome.failures else 0
 
 

@@ -18,6 +18,7 @@ from kvstore.raft.messages import (
     NORMAL,
     AppendReply,
     AppendRequest,
+    Entry,
     Heartbeat,
     Message,
     SnapshotOffer,
@@ -25,8 +26,10 @@ from kvstore.raft.messages import (
     VoteReply,
     VoteRequest,
 )
+from kvstore.store.splits.ops import SEAL
 from kvstore.store.txn import ops as txn_commands
-from kvstore.types import NodeId, ShardId, node_of
+from kvstore.types import Incarnation, NodeId, ShardId, node_of
+from kvstore.wal import Record, ShardCreated
 from kvstore.wire import peer
 
 if TYPE_CHECKING:
@@ -72,7 +75,30 @@ MOVE_MOMENTS: dict[str, type] = {
     "a replica is ended": peer.DestroyReplica,
 }
 """Trigger moments for the peer messages that create and destroy replicas."""
+SPLIT_MOMENTS = (
+    "a copy begins",
+    "a seal is sent",
+    "a seal is learned",
+    "a birth is written",
+    "a child is born",
+    "a parent is destroyed",
+)
+"""Trigger moments for the steps of a split. The source is the node that takes the step, and the target is
+another voter of the parent."""
 _command = msgspec.msgpack.Decoder(list[Any]).decode
+
+
+def carries_seal(entry: Entry) -> bool:
+    """Whether an entry has a command whose op is a seal. A command's first item is its identity."""
+    commands = _command(entry.payload)[1:] if entry.kind == NORMAL else ()
+    return any(op[0] == SEAL for command in commands for op in command[1:])
+
+
+_IS_LIKE = MOMENTS | {
+    "a seal is sent": lambda message: (
+        isinstance(message, AppendRequest) and any(map(carries_seal, message.entries))
+    )
+}
 
 
 class Trap(NamedTuple):
@@ -118,6 +144,42 @@ class Ambush:
         host.send_control = sent  # type: ignore[method-assign]
         host._post_raft = watched  # type: ignore[method-assign]
         router.write = written  # type: ignore[method-assign]
+        self._watch_splits(process)
+
+    def _watch_splits(self, process: Process) -> None:
+        node = process.node
+        fresh_name, write_down, remove = node.tablets.fresh_name, node.host.write_down, node.host.remove
+
+        def reached(moment: str, parent: ShardId | None) -> None:
+            if self.trap is None or self.trap.moment != moment or parent not in node.host.replicas:
+                return
+            if (trap := self._trap_for(parent)) is not None:
+                voters = map(node_of, node.host.replicas[parent].core.configuration.voters)
+                others = [name for name in voters if name != process.name] or [process.name]
+                self._go_off(trap, parent, process.name, self.faults.rng.choice(others))
+
+        def named(shard: ShardId, incarnation: Incarnation) -> str:
+            reached("a copy begins", node.shard_map.parent_of(shard))
+            return fresh_name(shard, incarnation)
+
+        def written(records: list[Record], *more: Any, **how: Any) -> None:
+            for record in records:
+                if isinstance(record, ShardCreated):
+                    reached("a birth is written", node.shard_map.parent_of(record.shard))
+            write_down(records, *more, **how)
+
+        def removed(replica: Replica) -> None:
+            if replica.machine.seal is not None:
+                reached("a parent is destroyed", replica.shard)
+            remove(replica)
+
+        node.tablets.fresh_name = named  # type: ignore[method-assign]
+        node.host.write_down = written  # type: ignore[method-assign]
+        node.host.remove = removed  # type: ignore[method-assign]
+        node.router.on_split.append(lambda: reached("a seal is learned", ShardId(node.shard_map.sealed - 1)))
+        process.before_add.append(
+            lambda born: reached("a child is born", node.shard_map.parent_of(born.shard))
+        )
 
     def set(self, shard: ShardId | None, moment: str | None = None, unanswered_share: float = 0.1) -> None:
         faults, rng = self.faults, self.faults.rng
@@ -143,7 +205,7 @@ class Ambush:
 
     def _look(self, shard: ShardId, message: Message) -> None:
         trap = self._trap_for(shard)
-        is_like = None if trap is None else MOMENTS.get(trap.moment)
+        is_like = None if trap is None else _IS_LIKE.get(trap.moment)
         if trap is not None and is_like is not None and is_like(message):
             self._go_off(trap, shard, node_of(message.source), node_of(message.target))
 
@@ -164,8 +226,8 @@ class Ambush:
         faults = self.faults
         if faults.is_healing:
             return
-        others = [name for name in faults.cluster.config.node_ids() if name not in (source, target)]
-        victims = {"source": source, "target": target, "third": faults.rng.choice(others)}
+        others = [name for name in faults.cluster.node_ids() if name not in (source, target)]
+        victims = {"source": source, "target": target, "third": faults.rng.choice(others or [target])}
         faults.world.note(f"trap: {trap.moment}, {trap.blows} from {source} to {target}")
         faults.cluster.states[f"trap: {trap.moment}"] += 1
         faults.hurry(shard)

@@ -69,19 +69,25 @@ class CacheClient(Caller):
             self.value += 1
             argument = {"value": f"{self.number}-{self.value}"}
             body = argument["value"].encode()
-            headers = {"KV-Since": self.epochs.get(shard, "0")} if self.is_identified else {}
+            headers = {"KV-Since": self._epoch_of(shard)} if self.is_identified else {}
         operation = self.own.invoke(self.number, f"cached-{kind}", key, argument, self.world.now)
 
         def done(outcome: Outcome, response: Response | None) -> None:
             result: dict[str, Any] | None = None
             if response is not None:
-                self.epochs[shard] = response.headers.get("KV-Clock", self.epochs.get(shard, "0"))
+                self.epochs[shard] = response.headers.get("KV-Clock", self._epoch_of(shard))
             if response is not None and outcome == "ok":
                 result = self._read(kind, key, response)
             self.own.complete(operation, outcome, self.world.now, result)
             self.finished()
 
         CacheAttempt(self, Ask(kind.upper(), f"{CACHE}/{key}", headers, body), done).send()
+
+    def _epoch_of(self, shard: ShardId | None) -> str:
+        """A client that has not heard of a split yet sends what it has noted for the parent."""
+        if shard is None:
+            return "0"
+        return self.epochs.get(shard) or self._epoch_of(self.cluster.shard_map.parent_of(shard))
 
     def _read(self, kind: str, key: str, response: Response) -> dict[str, Any] | None:
         assert response.status in (200, 404), (kind, response.status, response.body)

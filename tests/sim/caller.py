@@ -15,7 +15,7 @@ import msgspec
 
 from chaos.history import Outcome
 from kvstore.http.messages import Request, Response
-from kvstore.types import NodeId, ShardId
+from kvstore.types import NodeId
 from tests.sim.cluster import SimCluster
 
 DEADLINE_S = 5.0
@@ -58,8 +58,8 @@ class Caller:
         self.loyalty = 0.0
         """Probability of using the same node as for the previous request."""
         self.home: NodeId | None = None
-        self.wants_leader_of: ShardId | None = None
-        """The shard whose leader the client prefers when it needs a new node, like a client with routes."""
+        self.wants_leader_of: str | None = None
+        """The key whose leader the client prefers when it needs a new node, like a client with routes."""
         self.attempt_s, self.deadline_s = ATTEMPT_S, DEADLINE_S
         """Timeout of one attempt, and of the operation with all its retries."""
 
@@ -107,10 +107,10 @@ class Caller:
 
     def _new_home(self) -> NodeId:
         if self.wants_leader_of is not None:
-            leader = self.cluster.leader_of(self.wants_leader_of)
+            leader = self.cluster.leader_of(self.cluster.shard_of(self.wants_leader_of))
             if leader is not None:
                 return leader.name
-        return self.rng.choice(self.cluster.config.node_ids())
+        return self.rng.choice(self.cluster.node_ids())
 
     def timeout_s(self) -> float:
         """The timeout of each attempt of the next operation."""

@@ -260,6 +260,8 @@ class SimCluster:
         """Machines that have not been admitted yet."""
         self.processes: dict[NodeId, Process] = {}
         self._shard_map = ShardMap(shards)
+        self.more_nodes: list[NodeId] = []
+        """Nodes that joined, and that clients and faults treat like the founders."""
         self.last_active: Process | None = None
         """The process whose code ran in the current event."""
         self.on_exit: Callable[[Process, BaseException], None] = lambda process, error: None
@@ -429,6 +431,10 @@ class SimCluster:
             process.runtime.call_soon(lambda: request.on_gone() if request.on_gone is not None else None)
 
     # ---- looking inside --------------------------------------------------------------------------
+
+    def node_ids(self) -> tuple[NodeId, ...]:
+        """The nodes that clients use and faults hit."""
+        return (*self.config.node_ids(), *self.more_nodes)
 
     @property
     def shard_map(self) -> ShardMap:

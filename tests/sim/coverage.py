@@ -10,7 +10,7 @@ from kvstore.node.replication.replica import Replica
 from kvstore.raft import Core, Role
 from kvstore.types import ReplicaId, ShardId, Term
 from kvstore.wal import Key
-from tests.sim.ambush import MOMENTS, MOVE_MOMENTS, TXN_MOMENTS
+from tests.sim.ambush import MOMENTS, MOVE_MOMENTS, SPLIT_MOMENTS, TXN_MOMENTS
 from tests.sim.faults import ALL_FAULTS
 from tests.sim.limp import MANNERS
 
@@ -95,6 +95,9 @@ STATES = (
     "a node joined",
     "a node removed",
     "a node drained",
+    "child born",
+    "replication raised",
+    "replication lowered",
 )
 
 
@@ -220,7 +223,7 @@ class Coverage:
 
     def unsprung(self) -> list[str]:
         """Trigger moments at which no trap ever fired. With few seeds, that is normal."""
-        moments = (*MOMENTS, *TXN_MOMENTS, *MOVE_MOMENTS)
+        moments = (*MOMENTS, *TXN_MOMENTS, *MOVE_MOMENTS, *SPLIT_MOMENTS)
         return [moment for moment in moments if not self.states[f"trap: {moment}"]]
 
     def summary(self, elapsed_s: float) -> str:

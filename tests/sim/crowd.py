@@ -13,9 +13,8 @@ from random import Random
 from typing import NamedTuple
 
 from chaos.history import History
-from kvstore.types import ShardId
 from tests.sim.access_clients import AccessClient
-from tests.sim.backup_clients import BackupClient
+from tests.sim.backup_clients import LONG_REST_S, BackupClient
 from tests.sim.cache_clients import CacheClient
 from tests.sim.caller import ATTEMPT_S, DEADLINE_S, Caller
 from tests.sim.clients import Client
@@ -25,13 +24,24 @@ from tests.sim.lease_clients import LeaseClient
 from tests.sim.limit_clients import LimitClient
 from tests.sim.lock_clients import LockClient
 from tests.sim.probers import Prober
+from tests.sim.tally_clients import TallyClient
 from tests.sim.txn_clients import Accounts, TxnClient
 from tests.sim.watch_clients import Truth, WatchClient
+
+FAVOURITE = "k0"
+"""The key that most clients use. Many faults target its shard too."""
 
 
 class Stage(NamedTuple):
     cluster: SimCluster
     history: History
+    splits: bool = False
+    """Whether shards split in this run."""
+    has_all_kinds: bool = False
+
+    def omits(self, rng: Random, share: float) -> bool:
+        """Whether this run is among the `share` of all runs that lack a kind of client."""
+        return rng.random() < share and not self.has_all_kinds
 
     def rng_of(self, kind: str) -> Random:
         return Random(f"{self.cluster.world.seed}/{kind}")
@@ -56,7 +66,7 @@ def registers(stage: Stage) -> Sequence[Caller]:
         client.late_share = late_share
         if number < readers:
             client.read_share, client.lease_share, client.loyalty = 0.9, 0.8, 0.95
-            client.wants_leader_of = favourite_shard(stage.cluster)
+            client.wants_leader_of = FAVOURITE
         else:
             client.read_share, client.lease_share = rng.choice((0.15, 0.4)), 0.3
             client.loyalty = rng.choice((0.0, 0.5, 0.9))
@@ -64,15 +74,10 @@ def registers(stage: Stage) -> Sequence[Caller]:
     return clients
 
 
-def favourite_shard(cluster: SimCluster) -> ShardId:
-    """The shard of the key that most clients use. Many faults target it too."""
-    return cluster.shard_of("k0")
-
-
 def groups(stage: Stage) -> Sequence[Caller]:
     """Clients that write keys of one shard in batches and read them with scans."""
     rng = stage.rng_of("groups")
-    if rng.random() < 0.5:
+    if stage.omits(rng, 0.5):
         return ()
     return [
         GroupClient(
@@ -82,10 +87,23 @@ def groups(stage: Stage) -> Sequence[Caller]:
     ]
 
 
+def tallies(stage: Stage) -> Sequence[Caller]:
+    """Clients that increment counters of many shards in batches while these split."""
+    if not stage.splits:
+        return ()
+    clients = [
+        TallyClient(stage.cluster, number, stage.history, stage.rng_of(f"tally/{number}"))
+        for number in (22, 23, 24)
+    ]
+    for client in clients:
+        client.late_share = 0.2
+    return clients
+
+
 def locks(stage: Stage) -> Sequence[Caller]:
     """Clients that compete for the same few locks."""
     rng = stage.rng_of("locks")
-    if rng.random() < 0.5:
+    if stage.omits(rng, 0.5):
         return ()
     names = [f"lock{number}" for number in range(rng.choice((1, 2)))]
     clients = [
@@ -101,7 +119,7 @@ def locks(stage: Stage) -> Sequence[Caller]:
 def limits(stage: Stage) -> Sequence[Caller]:
     """Clients that check rate limits."""
     rng = stage.rng_of("limits")
-    if rng.random() < 0.5:
+    if stage.omits(rng, 0.5):
         return ()
     clients = [
         LimitClient(stage.cluster, number, Random(f"{stage.cluster.world.seed}/limit/{number}"))
@@ -116,7 +134,7 @@ def limits(stage: Stage) -> Sequence[Caller]:
 def users(stage: Stage) -> Sequence[Caller]:
     """A client that creates users and turns authentication on and off."""
     rng = stage.rng_of("users")
-    if rng.random() < 0.7:
+    if stage.omits(rng, 0.7):
         return ()
     return [AccessClient(stage.cluster, 95, Random(f"{stage.cluster.world.seed}/users/95"))]
 
@@ -124,7 +142,7 @@ def users(stage: Stage) -> Sequence[Caller]:
 def caches(stage: Stage) -> Sequence[Caller]:
     """Clients that share a cache. Most stay with one node, which exposes stale values."""
     rng = stage.rng_of("caches")
-    if rng.random() < 0.5:
+    if stage.omits(rng, 0.5):
         return ()
     clients = [
         CacheClient(stage.cluster, number, Random(f"{stage.cluster.world.seed}/cache/{number}"))
@@ -140,7 +158,7 @@ def caches(stage: Stage) -> Sequence[Caller]:
 def watches(stage: Stage) -> Sequence[Caller]:
     """Clients that watch the other clients' writes."""
     rng = stage.rng_of("watches")
-    if rng.random() < 0.4:
+    if stage.omits(rng, 0.4):
         return ()
     truth = Truth(stage.cluster)
     return [
@@ -152,7 +170,7 @@ def watches(stage: Stage) -> Sequence[Caller]:
 def leases(stage: Stage) -> Sequence[Caller]:
     """Clients that each have their own leases and keys with a TTL."""
     rng = stage.rng_of("leases")
-    if rng.random() < 0.4:
+    if stage.omits(rng, 0.4):
         return ()
     clients = [
         LeaseClient(stage.cluster, number, Random(f"{stage.cluster.world.seed}/lease/{number}"))
@@ -167,7 +185,7 @@ def leases(stage: Stage) -> Sequence[Caller]:
 def transactions(stage: Stage) -> Sequence[Caller]:
     """Clients that change several keys at once, and one that takes backups meanwhile."""
     rng = stage.rng_of("transactions")
-    if rng.random() < 0.4:
+    if stage.omits(rng, 0.4):
         return ()
     accounts = Accounts(rng.choice((3, 5)))
     lists = [f"list{number}" for number in range(2)]
@@ -187,22 +205,18 @@ def transactions(stage: Stage) -> Sequence[Caller]:
     for client in clients:
         client.late_share = rng.choice((0.0, 0.1))
         client.attempt_s, client.deadline_s = attempt_s, max(DEADLINE_S, 2 * attempt_s)
-    return [*clients, BackupClient(stage.cluster, 101, stage.rng_of("backups"), accounts)]
+    backups = BackupClient(stage.cluster, 101, stage.rng_of("backups"), accounts)
+    if stage.splits:
+        backups.rest_s = LONG_REST_S
+    return [*clients, backups]
 
 
 def probers(stage: Stage) -> Sequence[Caller]:
     """A reader and a writer for each node, active only around faults (`probers.py`)."""
     cluster = stage.cluster
-    keys: dict[ShardId, str] = {}
-    number = 0
-    while len(keys) < cluster.config.shards:
-        keys.setdefault(cluster.shard_of(f"probe{number}"), f"probe{number}")
-        number += 1
     places = [(place, writes) for writes in (False, True) for place in cluster.config.node_ids()]
     return [
-        Prober(
-            cluster, 70 + order, stage.history, stage.rng_of(f"prober/{order}"), keys, place, writes=writes
-        )
+        Prober(cluster, 70 + order, stage.history, stage.rng_of(f"prober/{order}"), place, writes=writes)
         for order, (place, writes) in enumerate(places)
     ]
 
@@ -218,6 +232,7 @@ KINDS: tuple[Callable[[Stage], Sequence[Caller]], ...] = (
     limits,
     users,
     caches,
+    tallies,
 )
 
 

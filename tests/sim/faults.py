@@ -23,12 +23,12 @@ from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, node_of
 from tests.sim.ambush import Ambush
 from tests.sim.cluster import DATA, Process, SimCluster
 from tests.sim.rot import WAL, rot_place
-from tests.sim.staged import STAGED, STAGED_LATER, STAGED_MEMBERS, STAGED_MOVES, Staged
+from tests.sim.staged import STAGED, STAGED_LATER, STAGED_MEMBERS, STAGED_MOVES, STAGED_SPLITS, Staged
 from tests.support.sim_files import Crashed
 
 ALL_STAGED = {
     kind: alone_s
-    for kinds in (STAGED, *STAGED_LATER.values(), STAGED_MEMBERS, STAGED_MOVES)
+    for kinds in (STAGED, *STAGED_LATER.values(), STAGED_MEMBERS, STAGED_MOVES, STAGED_SPLITS)
     for kind, alone_s in kinds.items()
 }
 Link = tuple[NodeId, NodeId]
@@ -57,6 +57,7 @@ EVERYWHERE = (
     "lull",
     *STAGED,
 )
+BETWEEN_NODES = ("partition", "one_way_cut", "pair_cut", "slow_link")
 PROFILES: dict[str, tuple[str, ...]] = {
     "plain": (),
     "rot": ("rot",),
@@ -95,8 +96,8 @@ class Faults:
         self.profile = rng.choice(tuple(PROFILES))
         self.weights = self._swarm()
         self.gap_s = rng.choice(GAPS_S)
-        self.favourite: ShardId | None = None
-        """The shard that most clients use. Many faults target it."""
+        self.favourite = ""
+        """The key that most clients use. Many faults target its shard."""
         self.ambush = Ambush(self)
         self.staged = Staged(self)
         self.blows: dict[str, Callable[[NodeId], None]] = {
@@ -125,7 +126,9 @@ class Faults:
         if self.is_healing:
             return
         kind = self.rng.choices(tuple(self.weights), tuple(self.weights.values()))[0]
-        if kind not in ALL_STAGED:
+        if kind in BETWEEN_NODES and len(self.cluster.node_ids()) == 1:
+            self._fire(kind, lambda: "nothing", 0.0)
+        elif kind not in ALL_STAGED:
             self._fire(kind, getattr(self, f"_{kind}"), 0.0)
         elif self.rng.random() < 0.7:
             self._calm()
@@ -167,7 +170,7 @@ class Faults:
             else:
                 process.runtime.wake()
 
-    def _swarm(self) -> dict[str, int]:
+    def _swarm(self) -> dict[str, float]:
         """Draw the kinds of faults for this seed, and their weights."""
         rng = self.rng
         kinds = [
@@ -192,7 +195,7 @@ class Faults:
         """Speed up the clients and wake the probers for a moment, while wrong answers are likeliest."""
         self.cluster.hurry_until = max(self.cluster.hurry_until, self.world.now + seconds)
         if shard is None or shard not in self._shards():
-            shard = self.favourite or ShardId(0)
+            shard = self.cluster.shard_of(self.favourite)
         self.cluster.probe(shard, seconds)
 
     # ---- processes -------------------------------------------------------------------------------
@@ -296,28 +299,28 @@ class Faults:
     # ---- network ---------------------------------------------------------------------------------
 
     def _partition(self) -> str:
-        names = list(self.cluster.config.node_ids())
+        names = list(self.cluster.node_ids())
         self.rng.shuffle(names)
         side = names[: self.rng.randint(1, len(names) - 1)]
         self.cut_both_ways({(a, b) for a in side for b in names if b not in side})
         return "partition"
 
     def _one_way_cut(self) -> str:
-        source, target = self.rng.sample(self.cluster.config.node_ids(), 2)
+        source, target = self.rng.sample(self.cluster.node_ids(), 2)
         self.cut({(source, target)})
         return "one_way_cut"
 
     def _pair_cut(self) -> str:
         """Cut the link between two nodes, which both still reach all others: a non-transitive partition."""
-        a, b = self.rng.sample(self.cluster.config.node_ids(), 2)
+        a, b = self.rng.sample(self.cluster.node_ids(), 2)
         self.cut_both_ways({(a, b)})
         return "pair_cut"
 
     def links_into(self, name: NodeId) -> set[Link]:
-        return {(other, name) for other in self.cluster.config.node_ids() if other != name}
+        return {(other, name) for other in self.cluster.node_ids() if other != name}
 
     def links_out_of(self, name: NodeId) -> set[Link]:
-        return {(name, other) for other in self.cluster.config.node_ids() if other != name}
+        return {(name, other) for other in self.cluster.node_ids() if other != name}
 
     def links(self, name: NodeId) -> set[Link]:
         return self.links_into(name) | self.links_out_of(name)
@@ -343,7 +346,7 @@ class Faults:
     def _slow_link(self) -> str:
         """Delay some links of one node, in one direction."""
         name = self._some_node()
-        other = self.rng.choice([each for each in self.cluster.config.node_ids() if each != name])
+        other = self.rng.choice([each for each in self.cluster.node_ids() if each != name])
         self.slow(self.rng.choice((self.links_into(name), self.links_out_of(name), {(name, other)})))
         return "slow_link"
 
@@ -378,7 +381,7 @@ class Faults:
 
     def _some_node(self) -> NodeId:
         process = self._any_process()
-        return process.name if process is not None else self.rng.choice(self.cluster.config.node_ids())
+        return process.name if process is not None else self.rng.choice(self.cluster.node_ids())
 
     def _slow_disk(self) -> str:
         disk = self.cluster.machines[self._some_node()].disk
@@ -443,16 +446,16 @@ class Faults:
     # ---- leaders and members ---------------------------------------------------------------------
 
     def some_leader(self) -> tuple[ShardId, Process | None]:
-        shard = ShardId(self.rng.randrange(self.cluster.config.shards))
-        if self.favourite is not None and self.rng.random() < 0.6:
-            shard = self.favourite
+        shard = self.rng.choice(self._shards())
+        if self.rng.random() < 0.6:
+            shard = self.cluster.shard_of(self.favourite)
         return shard, self.cluster.leader_of(shard)
 
     def _transfer(self) -> str:
         shard, leader = self.some_leader()
         if leader is None:
             return "nothing"
-        leader.node.ask_transfer(shard, self.rng.choice(self.cluster.config.node_ids()))
+        leader.node.ask_transfer(shard, self.rng.choice(self.cluster.node_ids()))
         return "transfer"
 
     def _ambush(self) -> str:
@@ -531,8 +534,8 @@ class Faults:
                 known.setdefault(replica.shard, set()).add(replica.core.configuration)
         return all(len(configurations) == 1 for configurations in known.values())
 
-    def _shards(self) -> list[ShardId]:
-        return [ShardId(number) for number in range(self.cluster.config.shards)]
+    def _shards(self) -> tuple[ShardId, ...]:
+        return self.cluster.shard_map.shards
 
     def _unfinished(self, shard: ShardId) -> Configuration | None:
         leader = self.cluster.leader_of(shard)

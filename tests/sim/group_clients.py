@@ -17,8 +17,13 @@ from tests.sim.cluster import SimCluster
 
 GROUP = [f"{{g}}{number}" for number in range(4)]
 PAGE = 3
+LONG_HISTORY = 100_000
+"""No run has this many revisions in a shard."""
 _UNSURE = (500, 504)
 _NOT_DONE = (429, 503, 507)
+
+Write = tuple[str, str, dict[str, Any] | None]
+"""Kind, key and argument."""
 
 
 class GroupClient(Caller):
@@ -28,6 +33,9 @@ class GroupClient(Caller):
         self.value = 0
         self.loyalty = 0.5
         self.is_reader = True
+        self.written: set[str] = set()
+        """The keys of this client's acknowledged writes."""
+        self.wrong: list[str] = []
 
     def ask_next(self) -> None:
         if self.may_only_read() or self.rng.random() < 0.5:
@@ -44,11 +52,11 @@ class GroupClient(Caller):
 
     def _page(self, operation: Operation, target: str, found: dict[str, Any]) -> None:
         def answered(outcome: Outcome, response: Response | None) -> None:
-            if response is None or response.status != 200:
+            page = self.page_of(response)
+            if page is None:
                 self.history.complete(operation, "refused", self.world.now)
                 self.finished()
                 return
-            page = parse(response.body)
             for item in page["items"]:
                 found[item["key"]] = {"value": item["value"], "revision": item["revision"]}
             if page["next"] is not None:
@@ -59,20 +67,28 @@ class GroupClient(Caller):
 
         Attempt(self, Ask("GET", target, {}), answered).send()
 
+    def page_of(self, response: Response | None) -> Any:
+        """The page in an answer, or None. A scan may be refused only if the shards keep little history."""
+        if response is None:
+            return None
+        may_be_compacted = self.cluster.config.history.revisions < LONG_HISTORY
+        if response.status != 200 and not (response.status == 410 and may_be_compacted):
+            self.wrong.append(f"a scan was answered {response.status} {response.body!r}")
+        return parse(response.body) if response.status == 200 else None
+
     # ---- batches ---------------------------------------------------------------------------------
 
     def _write(self) -> None:
-        keys = self.rng.sample(GROUP, self.rng.randint(1, 3))
-        ops, operations = [], []
-        for key in keys:
+        writes: list[Write] = []
+        for key in self.rng.sample(GROUP, self.rng.randint(1, 3)):
             self.value += 1
-            if self.rng.random() < 0.25:
-                kind, argument = "delete", None
-                ops.append({"op": "delete", "key": key})
-            else:
-                kind, argument = "put", {"value": f"{self.number}-{self.value}"}
-                ops.append({"op": "put", "key": key, **argument})
-            operations.append(self.history.invoke(self.number, kind, key, argument, self.world.now))
+            value = {"value": f"{self.number}-{self.value}"}
+            writes.append(("delete", key, None) if self.rng.random() < 0.25 else ("put", key, value))
+        self.send_batch(writes)
+
+    def send_batch(self, writes: list[Write]) -> None:
+        operations = [self.history.invoke(self.number, *write, self.world.now) for write in writes]
+        ops = [{"op": kind, "key": key, **(argument or {})} for kind, key, argument in writes]
         body = json.dumps({"ops": ops}).encode()
 
         def answered(outcome: Outcome, response: Response | None) -> None:
@@ -99,3 +115,7 @@ class GroupClient(Caller):
         else:
             names = RESULT_FIELDS[operation.kind]
             self.history.complete(operation, "ok", now, {name: result[name] for name in names})
+            self.written.add(operation.key)
+
+    def check(self) -> list[str]:
+        return self.wrong

@@ -30,12 +30,7 @@ class Idle:
         self.world = faults.world
         self.rng = rng
         self.failures: list[str] = []
-        shards = range(self.cluster.config.shards)
-        names = [f"idle-{number}" for number in range(200)]
-        self._keys = {
-            ShardId(shard): next(name for name in names if self.cluster.shard_of(name) == shard)
-            for shard in shards
-        }
+        self._keys = {shard: self.cluster.key_in(shard, "idle-") for shard in self.cluster.shard_map.shards}
         self._kept: set[ShardId] = set()
 
     def begin(self) -> None:
@@ -50,7 +45,7 @@ class Idle:
             if response is not None and response.status in (200, 201):
                 self._kept.add(shard)
 
-        name = self.rng.choice(self.cluster.config.node_ids())
+        name = self.rng.choice(self.cluster.node_ids())
         self.cluster.request(name, "PUT", f"/v1/kv/{key}?ttl={TTL_S}s", {"KV-Timeout": "1s"}, b"1", done)
 
     def _turn(self) -> None:

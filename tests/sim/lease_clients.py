@@ -153,11 +153,11 @@ class LeaseClient(Caller):
     def _left_behind(self) -> list[str]:
         """Find expired keys and leases that a healthy cluster should have removed by now."""
         faults = []
-        for shard in range(self.cluster.config.shards):
-            leader = self.cluster.leader_of(shard)  # type: ignore[arg-type]
+        for shard in self.cluster.shard_map.shards:
+            leader = self.cluster.leader_of(shard)
             if leader is None:
                 continue
-            replica = leader.node.host.replicas[shard]  # type: ignore[index]
+            replica = leader.node.host.replicas[shard]
             machine, clock_ms = replica.machine, replica.known_clock_ms
             due_ms = machine.next_deadline_ms
             if due_ms is not None and due_ms < clock_ms - LATE_MS:

@@ -41,17 +41,17 @@ class Limp:
 
     def _choose_node(self) -> NodeId:
         """Choose the faulty node, usually a leader."""
-        shard = ShardId(self.rng.randrange(self.cluster.config.shards))
+        shard = self.rng.choice(self.cluster.shard_map.shards)
         leader = self.cluster.leader_of(shard)
         if leader is not None and self.rng.random() < 0.75:
             return leader.name
-        return self.rng.choice(self.cluster.config.node_ids())
+        return self.rng.choice(self.cluster.node_ids())
 
     def begin(self) -> None:
         # Include the node that may join, or a mute leader could keep its majority through it.
         network, others = (
             self.cluster.network,
-            sorted({*self.cluster.config.node_ids(), NEWCOMER} - {self.lame}),
+            sorted({*self.cluster.node_ids(), NEWCOMER} - {self.lame}),
         )
         if self.manner == "deaf":
             network.cut |= {(other, self.lame) for other in others}
@@ -73,7 +73,7 @@ class Limp:
         if not self.waiting:
             return
         for shard in sorted(self.waiting):
-            healthy = [name for name in self.cluster.config.node_ids() if name != self.lame]
+            healthy = [name for name in self.cluster.node_ids() if name != self.lame]
             self._put(shard, self.rng.choice(healthy))
         self.world.after(ASK_AGAIN_S, self._ask)
 

@@ -30,12 +30,12 @@ class Newcomer:
     def __init__(self, cluster: SimCluster, rng: Random) -> None:
         self._cluster = cluster
         self._rng = rng
-        self._is_on = rng.random() < SHARE
+        self.is_on = rng.random() < SHARE
         self._next = rng.choice(("it stays", "it is removed", "another is drained"))
         self._drained = rng.choice(cluster.config.node_ids())
 
     def begin(self, fault_s: float) -> None:
-        if self._is_on:
+        if self.is_on:
             self._cluster.world.after(self._rng.uniform(0, fault_s), self._join)
 
     def _join(self) -> None:
@@ -80,7 +80,7 @@ class Newcomer:
 
     def check(self) -> list[str]:
         """Check the outcome of the commands. Call this after healing and a rest."""
-        if not self._is_on:
+        if not self.is_on:
             return []
         self._cluster.world.run_while(lambda: bool(self._complaints()), END_S, 0.1)
         return self._complaints()

@@ -38,6 +38,7 @@ SEEN_FROM_OUTSIDE = (
     "life ",
     "a snapshot shows half a transfer",
     "half a transfer is left",
+    "a scan ",
 )
 STAGED = 0
 

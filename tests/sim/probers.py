@@ -10,7 +10,7 @@ from random import Random
 from typing import Any
 
 from chaos.history import History
-from kvstore.types import NodeId, ShardId
+from kvstore.types import NodeId
 from tests.sim.caller import Ask
 from tests.sim.clients import Client
 from tests.sim.cluster import SimCluster
@@ -34,15 +34,13 @@ class Prober(Client):
         number: int,
         history: History,
         rng: Random,
-        keys: dict[ShardId, str],
         place: NodeId,
         *,
         writes: bool,
     ) -> None:
-        super().__init__(cluster, number, history, rng, sorted(keys.values()))
+        super().__init__(cluster, number, history, rng, [])
         self.place = place
         self.writes = writes
-        self._key_of = keys
         self._is_awake = False
         self.is_identified = True
         self.pace_s = WRITE_PACE_S if writes else READ_PACE_S
@@ -72,11 +70,11 @@ class Prober(Client):
         if not self.writes:
             return self.place
         if self.home is None:
-            self.home = self.rng.choice(self.cluster.config.node_ids())
+            self.home = self.rng.choice(self.cluster.node_ids())
         return self.home
 
     def _choose(self) -> tuple[str, str, Any, Ask]:
-        key = self._key_of[self.cluster.probed.shard]
+        key = self.cluster.key_in(self.cluster.probed.shard, "probe")
         path = f"/v1/kv/{key}"
         if self.writes:
             return self._choose_write(key, path)

@@ -6,9 +6,12 @@ until every shard serves again, and compares what clients saw and what replicas 
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from random import Random
 from tempfile import mkdtemp
 from typing import IO
+from unittest.mock import patch
 
 import msgspec
 
@@ -21,10 +24,15 @@ from kvstore.node.disk.maintenance import MaintenanceSettings
 from kvstore.node.disk.trim import TrimSettings
 from kvstore.node.replication.replica import Replica
 from kvstore.node.telemetry.raft_trace import Trace
+from kvstore.service import backup
+from kvstore.store.splits.copier import Copier
 from kvstore.types import NodeId, ShardId
+from tests.sim.backup_clients import SHORT_PIN_MS
+from tests.sim.births import watch_births
 from tests.sim.cluster import Machine, Process, SimCluster
+from tests.sim.cluster_changes import ClusterChanges, debris, draw_changes, splits_shards
 from tests.sim.coverage import States
-from tests.sim.crowd import Stage, favourite_shard, gather
+from tests.sim.crowd import FAVOURITE, Stage, gather
 from tests.sim.durability import Durability
 from tests.sim.faults import Faults
 from tests.sim.idle import Idle
@@ -44,6 +52,8 @@ SHORT_FAULT_PHASE_S = 5.0
 """For the default suite."""
 START_S = 20.0
 HEAL_S = 40.0
+CHANGES_S = 90.0
+"""Within this time after healing, all splits and changes of replication end."""
 CALM_SHARE = 0.1
 """How long clients continue after healing, per second of faults."""
 REST_S = 10.0
@@ -96,11 +106,7 @@ class Scenario:
         self.world = World(seed)
         if trace:
             self.world.trace = []
-        nodes = self.rng.choice((3, 3, 3, 4, 5))
-        # Often keep so little history that a slow watcher finds it compacted.
-        history = Random(f"{seed}/history").choice((100_000, 100_000, 40))
-        self.cluster = SimCluster(self.world, nodes, self.rng.choice((2, 4)), 3, history)
-        self.cluster.config = _config(self.cluster.config, Random(f"{seed}/config"))
+        self.cluster = self._make_cluster()
         self.cluster.on_exit = self._on_exit
         if raft_trace is not None:
             self.cluster.observe = lambda name: Trace(name, raft_trace).of
@@ -115,10 +121,12 @@ class Scenario:
                 use_rocksdb(name, machine)
         self._set_clocks(Random(f"{seed}/clocks"))
         self.history = History()
-        self.clients = gather(Stage(self.cluster, self.history))
+        stage = self._make_stage()
+        self.clients = gather(stage)
         self.failures: list[str] = []
         self.faults = Faults(self.cluster, Random(f"{seed}/faults"), self._start)
-        self.faults.favourite = favourite_shard(self.cluster)
+        self.faults.favourite = FAVOURITE
+        self.changes = self._make_changes(Random(f"{seed}/changes")) if stage.splits else None
         self.upgrade = RollingUpgrade(self.faults, Random(f"{seed}/renewal"))
         self.newcomer = Newcomer(self.cluster, Random(f"{seed}/newcomer"))
         self.world.on_crash = self.faults.after_crash
@@ -139,6 +147,20 @@ class Scenario:
             self.world.after_event = self.invariants.after_event
             self.invariants.on_change = self.states.on_change
 
+    def _make_cluster(self) -> SimCluster:
+        nodes = self.rng.choice((3, 3, 3, 4, 5))
+        # Often keep so little history that a slow watcher finds it compacted.
+        history = Random(f"{self.seed}/history").choice((100_000, 100_000, 40))
+        cluster = SimCluster(self.world, nodes, self.rng.choice((2, 4)), 3, history)
+        cluster.config = _config(cluster.config, Random(f"{self.seed}/config"))
+        return cluster
+
+    def _make_stage(self) -> Stage:
+        return Stage(self.cluster, self.history, splits=splits_shards(self.seed))
+
+    def _make_changes(self, rng: Random) -> ClusterChanges:
+        return ClusterChanges(self.faults, rng, draw_changes(self.faults, rng))
+
     def _watch(self, process: Process) -> None:
         self._send_in_pieces(process)
         self.faults.ambush.watch(process)
@@ -146,6 +168,7 @@ class Scenario:
         if self.invariants is not None:
             self.invariants.pace.watch(process)
             self.invariants.membership.watch(process, self.failures)
+            watch_births(process, self.failures)
         if self.durability is not None:
             watch_promises(process, self.failures)
             self.durability.watch(process)
@@ -171,7 +194,8 @@ class Scenario:
 
     def run(self) -> Outcome:
         try:
-            self._run()
+            with nullcontext() if self.changes is None else _small_splits(Random(f"{self.seed}/slices")):
+                self._run()
         except Exception as error:
             self.failures.append(f"{type(error).__name__}: {error}")
             self._check_history()
@@ -187,11 +211,7 @@ class Scenario:
         if not self.world.run_while(lambda: not self.cluster.has_all_leaders(), START_S, LOOK_S):
             self.failures.append("the cluster did not start")
             return
-        for client in self.clients:
-            client.start()
-        self.faults.begin()
-        self.upgrade.begin(self.fault_s)
-        self.newcomer.begin(self.fault_s)
+        self._begin()
         self.world.run_until(self.world.now + self.fault_s)
         self._heal()
         self._limp()
@@ -205,6 +225,15 @@ class Scenario:
         self.world.run_while(lambda: not self._has_converged(), HEAL_S, LOOK_S)
         self.failures += [*idle.check(), *self.upgrade.check()]
         self._check_outcome()
+
+    def _begin(self) -> None:
+        for client in self.clients:
+            client.start()
+        self.faults.begin()
+        self.upgrade.begin(self.fault_s)
+        self.newcomer.begin(self.fault_s)
+        if self.changes is not None:
+            self.changes.begin(self.fault_s)
 
     def _has_converged(self) -> bool:
         hashes = self.cluster.state_hashes().values()
@@ -267,8 +296,11 @@ class Scenario:
 
     def _heal(self) -> None:
         self.faults.heal()
+        changes = self.changes
         if not self.world.run_while(lambda: not self.cluster.has_all_leaders(), HEAL_S, LOOK_S):
             self.failures.append("no leaders after healing")
+        elif changes and not self.world.run_while(lambda: bool(changes.unfinished()), CHANGES_S, LOOK_S):
+            self.failures += ["a change does not end by itself", *changes.unfinished()]
         elif not self.world.run_while(lambda: not self.faults.is_mended, HEAL_S, LOOK_S):
             self.failures.append("members are still missing long after healing")
         else:
@@ -310,6 +342,9 @@ class Scenario:
             if finding := process.node.state_hashes.findings():
                 self.failures.append(f"{name} reports {finding}")
         self._check_logs()
+        if self.changes is not None:
+            self.world.run_while(lambda: bool(debris(self.cluster)), REST_S, LOOK_S)
+            self.failures += debris(self.cluster)
         damaged = {
             name: process.node.host.damaged
             for name, process in self.cluster.processes.items()
@@ -367,6 +402,18 @@ class Scenario:
             self.world.events_run,
             list(operations),
         )
+
+
+@contextmanager
+def _small_splits(rng: Random) -> Iterator[None]:
+    """Scale the splits to the little data and time of a run: a copy takes many slices, between which the
+    parent is written, and the pins of a backup block a seal only briefly."""
+    step, records_max = Copier.step, rng.choice((3, 20, 400))
+    with (
+        patch.object(Copier, "step", lambda copier: step(copier, records_max)),
+        patch.object(backup, "PIN_MS", SHORT_PIN_MS),
+    ):
+        yield
 
 
 def _maintenance(rng: Random, profile: str) -> MaintenanceSettings | None:

@@ -14,7 +14,7 @@ from kvstore.raft.membership import Change
 from kvstore.raft.progress import ProgressState
 from kvstore.runtime.protocols import Lane
 from kvstore.types import NodeId, ShardId, Term, node_of
-from tests.sim.ambush import MOVE_MOMENTS, TXN_MOMENTS
+from tests.sim.ambush import MOVE_MOMENTS, SPLIT_MOMENTS, TXN_MOMENTS
 
 if TYPE_CHECKING:
     from kvstore.node.replication.replica import Replica
@@ -294,7 +294,7 @@ class Staged:
             return "nothing"
         voters = leader.node.host.replicas[shard].core.configuration.voters
         nodes = sorted({node_of(voter) for voter in voters})
-        others = [name for name in self.cluster.config.node_ids() if name not in nodes]
+        others = [name for name in self.cluster.node_ids() if name not in nodes]
         if not others:
             return "nothing"
         source, target = self.rng.choice(nodes), self.rng.choice(others)
@@ -312,6 +312,13 @@ class Staged:
         self.faults.ambush.set(None, self.rng.choice(steps))
         return "move_and_ambush"
 
+    # ---- splits ----------------------------------------------------------------------------------
+
+    def split_and_ambush(self) -> str:
+        """Set a trap on one step of a split that is under way."""
+        self.faults.ambush.set(None, self.rng.choice(SPLIT_MOMENTS))
+        return "split_and_ambush"
+
     # ---- snapshots -------------------------------------------------------------------------------
 
     def late_snapshot(self) -> str:
@@ -325,7 +332,7 @@ class Staged:
         behind_s = self.rng.uniform(*BEHIND_S)
         disk = self.cluster.machines[heir].disk
         disk.hung_until, disk.hung_lane = self.world.now + behind_s + 2.0, "store"
-        self._step("cut_both_ways", {(behind, other) for other in self.cluster.config.node_ids()}, behind_s)
+        self._step("cut_both_ways", {(behind, other) for other in self.cluster.node_ids()}, behind_s)
         self.faults.hurry(shard, behind_s)
         replica = leader.node.host.replicas[shard]
 
@@ -365,10 +372,10 @@ class Staged:
             return "nothing"
         shard, leader, others = found
         coordinator, partner = self.rng.sample(others, 2)
-        for number in range(self.cluster.config.shards):
-            led = self.cluster.leader_of(ShardId(number))
-            if number != shard and led is not None:
-                self._hand_over(led, ShardId(number), partner)
+        for other in self.cluster.shard_map.shards:
+            led = self.cluster.leader_of(other)
+            if other != shard and led is not None:
+                self._hand_over(led, other, partner)
 
         def lose() -> None:
             seconds = self.rng.uniform(*UNHEARD_S)
@@ -409,4 +416,6 @@ STAGED_LATER = {
 """More staged faults, each group drawn from an rng of that name so that other seeds stay unchanged."""
 STAGED_MOVES = {"move": 1.0, "move_and_ambush": 4.0}
 """Staged faults for clusters with more nodes than a shard has replicas."""
+STAGED_SPLITS = {"split_and_ambush": 3.0}
+"""Staged faults for the time in which shards split (`cluster_changes.py`)."""
 STAGED_MEMBERS = {"members_and_ambush": 2.5, "members_and_cut": 3.5}

@@ -7,15 +7,19 @@ reported as compacted.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterator
+from itertools import zip_longest
 from random import Random
 from typing import Any
 from urllib.parse import parse_qs
 
 from kvstore.errors import Corrupt, KvError
 from kvstore.http.messages import Request, Response
-from kvstore.node.watch.positions import At, before, locate, revision_of, unseal
-from kvstore.types import ShardId
+from kvstore.node.watch.positions import At, before, behind, revision_of
+from kvstore.placement.hashing import TOKEN_BITS, ShardMap
+from kvstore.types import META_SHARD, ShardId
+from kvstore.wire import api
 from tests.sim.caller import Caller, parse
 from tests.sim.cluster import Process, SimCluster
 
@@ -36,8 +40,10 @@ class Truth:
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
-        self.changes: dict[ShardId, list[Change]] = {}
-        self.newest: dict[ShardId, int] = {}
+        self.changes: set[Change] = set()
+        """A child has its parent's changes at the same positions, so each is here once."""
+        self.compacted: Counter[ShardId] = Counter()
+        self._newest: dict[ShardId, int] = {}
         self.missed: list[str] = []
         self._is_started = False
 
@@ -47,25 +53,34 @@ class Truth:
             self._poll()
 
     def _poll(self) -> None:
-        for process in self._cluster.processes.values():
-            for replica in process.replicas():
-                self._read(replica.shard, replica.machine)
+        self.read_all()
         self._cluster.world.after(POLL_S, self._poll)
 
+    def read_all(self) -> None:
+        for process in self._cluster.processes.values():
+            for replica in process.replicas():
+                if replica.shard != META_SHARD:
+                    self._read(replica.shard, replica.machine)
+
+    def _read_up_to(self, shard: ShardId | None) -> int:
+        if shard is None or shard in self._newest:
+            return self._newest.get(shard, 0)
+        return self._read_up_to(self._cluster.shard_map.parent_of(shard))
+
     def _read(self, shard: ShardId, machine: Any) -> None:
-        while (known := self.newest.get(shard, 0)) < machine.revision:
+        self.compacted[shard] = max(self.compacted[shard], machine.compacted)
+        while machine.seal is None and (known := self._read_up_to(shard)) < machine.revision:
             try:
                 events, following = machine.query(["changes", known + 1, {}])
             except (KvError, Corrupt) as error:
                 if known + 1 < machine.compacted:
                     self.missed.append(f"shard {shard}: {error}")
                 return
-            kept = self.changes.setdefault(shard, [])
             for revision, kind, key, item, _prev, place, _left in events:
                 value = None if item is None else item[0].decode()
                 name = ("put", "delete", "expire")[kind]
-                kept.append((before(revision, place), name, key.decode(), value))
-            self.newest[shard] = following - 1
+                self.changes.add((before(revision, place), name, key.decode(), value))
+            self._newest[shard] = following - 1
 
 
 class Link:
@@ -148,15 +163,15 @@ class WatchClient(Caller):
         self.arrives_at = 0.0
         self.target = rng.choice(TARGETS)
         self._query = parse_qs(self.target)
-        self._shards = [ShardId(number) for number in range(cluster.config.shards)]
-        self._looks_at = sorted({cluster.shard_of(key) for key in self._query.get("key", ())}) or self._shards
         self._begins_listed = rng.random() < 0.4
         self._position: str | None = None
         self._link: Link | None = None
         self._heard_at = 0.0
-        self._wanted_from: dict[ShardId, At] = {}
-        self._gaps: dict[ShardId, list[tuple[At, At]]] = {}
-        self._seen: dict[ShardId, list[tuple[str, str, str | None]]] = {}
+        self._first_position = ""
+        self._gaps: list[tuple[str, str]] = []
+        """The positions before and after each notice of compaction."""
+        self._seen: list[tuple[str, str, str | None]] = []
+        self._revisions: dict[ShardId, int] = {}
         self.wrong: list[str] = []
 
     def start(self) -> None:
@@ -253,50 +268,48 @@ class WatchClient(Caller):
         if kind == "start":
             if self._position is None:
                 self._move_to(position)
-            elif locate(unseal(position), self.cluster.shard_map, self._looks_at) != self._positions():
+            elif self._located(position) != self._located(self._position):
                 self.wrong.append(f"asked to go on from {self._position}, it began at {position}")
         elif kind == "compacted":
             self.cluster.states["watch told of compaction"] += 1
-            self._note_gaps(position)
+            self._gaps.append((self._position, position))
         elif kind not in ("progress", "end", "error"):
             self._note(kind, line)
         if position is not None:
             self._position = position
 
     def _note(self, kind: str, line: dict[str, Any]) -> None:
-        seen = self._seen.setdefault(ShardId(line["shard"]), [])
-        seen.append((kind, line["key"], line.get("value")))
+        key, shard, revision = line["key"], ShardId(line["shard"]), line["revision"]
+        if self.cluster.shard_of(key) not in self.cluster.shard_map.descendants_of(shard):
+            self.wrong.append(f"{key} is told as a key of shard {shard}")
+        if revision < self._revisions.get(shard, 0):
+            self.wrong.append(f"shard {shard}: revision {revision} is told after {self._revisions[shard]}")
+        self._revisions[shard] = revision
+        self._seen.append((kind, key, line.get("value")))
         self.cluster.states["change watched"] += 1
 
-    def _positions(self) -> dict[ShardId, At]:
-        assert self._position is not None
-        return locate(unseal(self._position), self.cluster.shard_map, self._looks_at)
-
     def _move_to(self, position: str) -> None:
-        self._position = position
-        self._wanted_from = self._positions()
+        self._position = self._first_position = position
 
-    def _note_gaps(self, position: str) -> None:
-        for shard, at in self._positions().items():
-            goes_on = locate(unseal(position), self.cluster.shard_map, self._looks_at)[shard]
-            if goes_on > at:
-                self._gaps.setdefault(shard, []).append((at, goes_on))
+    def _located(self, position: str) -> dict[ShardId, At]:
+        """Where a position stands in each of the present shards that the watch looks at."""
+        shard_map = self.cluster.shard_map
+        shards = sorted(map(self.cluster.shard_of, self._query.get("key", ()))) or shard_map.shards
+        return {shard: _at_in(position, shard_map, shard) for shard in shards}
 
     # ---- the verdict -----------------------------------------------------------------------------
 
     def check(self) -> list[str]:
+        """Compare the changes in the range of each final shard. Its ancestors made the earlier ones."""
         who = f"watch {self.number} of {self.target or 'everything'}"
         failures = [f"{who}: {wrong}" for wrong in self.wrong]
+        self.truth.read_all()
         if self.truth.missed:
             self.cluster.count("watches_not_judged")
         if self._position is None or self.truth.missed:
             return failures
-        reached = self._positions()
-        for shard in self._looks_at:
-            newest = self.truth.newest.get(shard, 0)
-            if revision_of(reached[shard]) <= newest and self._misses_any(shard, reached[shard]):
-                failures.append(f"{who}: shard {shard} is at {newest}, the watch reached only {reached}")
-            failures += [f"{who}: {wrong}" for wrong in self._compare(shard, reached[shard])]
+        for shard, reached in self._located(self._position).items():
+            failures += [f"{who}: shard {shard}: {wrong}" for wrong in self._compare(shard, reached)]
         return failures
 
     def _is_wanted(self, key: str) -> bool:
@@ -304,32 +317,41 @@ class WatchClient(Caller):
             return key in self._query["key"]
         return key.startswith(self._query.get("prefix", [""])[0])
 
-    def _misses_any(self, shard: ShardId, at: At) -> bool:
-        return any(
-            change[0] >= at and self._is_wanted(change[2]) for change in self.truth.changes.get(shard, ())
+    def _compare(self, shard: ShardId, reached: At) -> Iterator[str]:
+        shard_map, shard_of = self.cluster.shard_map, self.cluster.shard_of
+        changes = sorted(
+            each for each in self.truth.changes if self._is_wanted(each[2]) and shard_of(each[2]) == shard
         )
-
-    def _compare(self, shard: ShardId, until: At) -> list[str]:
-        gaps = self._gaps.get(shard, ())
+        if changes and changes[-1][0] >= reached:
+            yield f"it is at {revision_of(changes[-1][0])}, the watch reached only {revision_of(reached)}"
+        gaps = [(_at_in(old, shard_map, shard), _at_in(new, shard_map, shard)) for old, new in self._gaps]
+        for start, end in gaps:
+            if start < end and revision_of(start) > self.truth.compacted[shard]:
+                yield f"revision {revision_of(start)} is told as compacted, and is still kept"
+        first_at = _at_in(self._first_position, shard_map, shard)
         wanted = [
-            change
-            for change in self.truth.changes.get(shard, ())
-            if self._wanted_from[shard] <= change[0] < until
-            and self._is_wanted(change[2])
-            and not any(start <= change[0] < end for start, end in gaps)
+            change[1:]
+            for change in changes
+            if first_at <= change[0] < reached and not any(start <= change[0] < end for start, end in gaps)
         ]
-        received = self._seen.get(shard, [])
-        if received == [change[1:] for change in wanted]:
-            return []
-        first = next(
-            (
-                number
-                for number, (one, other) in enumerate(zip(received, wanted, strict=False))
-                if one != other[1:]
-            ),
-            min(len(received), len(wanted)),
-        )
-        return [
-            f"shard {shard}: received {len(received)} changes of {len(wanted)}, "
-            f"number {first} is {received[first : first + 1]} and not {wanted[first : first + 1]}"
-        ]
+        received = [each for each in self._seen if shard_of(each[1]) == shard]
+        if received != wanted:
+            first = next(number for number, (a, b) in enumerate(zip_longest(received, wanted)) if a != b)
+            yield (
+                f"received {len(received)} changes of {len(wanted)}, "
+                f"number {first} is {received[first : first + 1]} and not {wanted[first : first + 1]}"
+            )
+
+
+def _at_in(position: str, shard_map: ShardMap, shard: ShardId) -> At:
+    """Where a position stands in a shard, which may be younger than the position. The nodes' own code for
+    this is not used, so that its bugs show."""
+    entries = api.unseal("pos", position)
+    if isinstance(entries[0], dict):
+        while shard not in entries[0]:
+            shard = shard_map.parent_of(shard)
+            assert shard is not None, f"{entries} lacks a watched shard"
+        entry = entries[0][shard]
+    else:
+        entry = entries[shard_map.start_of(shard) * len(entries) >> TOKEN_BITS]
+    return behind(entry) if isinstance(entry, int) else before(entry[0] + 1, entry[1])
