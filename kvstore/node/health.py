@@ -15,6 +15,7 @@ from kvstore.access.directory import ON
 
 if TYPE_CHECKING:
     from kvstore.node.node import Node
+    from kvstore.node.replication.replica import Replica
 
 JOIN_S = 10.0
 """For this long after a start, the node is ready only if all its replicas know a leader, so that a rolling
@@ -96,13 +97,23 @@ class Health:
         first `JOIN_S`, one leaderless shard makes it fail too. Later that is only a warning, because a shard
         without a majority is unavailable through every node."""
         replicas = self._host.replicas
-        leaderless = [replica.shard for replica in replicas.values() if replica.core.leader is None]
+        leaderless = [replica.shard for replica in replicas.values() if self._lacks_leader(replica)]
         if isolation := self._isolation():
             return Check("leaders_known", False, isolation)
         if not leaderless:
             return Check("leaders_known", True)
-        is_ok = len(leaderless) < len(replicas) and not self._is_joining()
+        is_ok = any(each.core.leader is not None for each in replicas.values()) and not self._is_joining()
         return Check("leaders_known", is_ok, f"no leader known for shards {leaderless}", is_warning=is_ok)
+
+    def _lacks_leader(self, replica: Replica) -> bool:
+        """A split is no reason for alarm: a sealed shard loses its leader when it is retired, and its
+        children have none until their first election."""
+        shard_map = self._node.shard_map
+        if replica.core.leader is not None or shard_map.is_sealed(replica.shard):
+            return False
+        parent = shard_map.parent_of(replica.shard)
+        sealed = None if parent is None else self._host.replicas.get(parent)
+        return sealed is None or sealed.core.leader is None
 
     def _isolation(self) -> str:
         """Explain how this node is cut off from its peers, or return "". The check uses replies to heartbeats

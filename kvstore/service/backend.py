@@ -96,8 +96,9 @@ class Backend:
         names no leader, because clients fetch a new table only then.
 
         Raises: WrongRoute."""
-        epoch, shard_map = context.epoch, self.router.shard_map
-        if epoch is not None and any(predates(epoch, shard, shard_map) for shard in shards):
+        shard_map = self.router.shard_map
+        epoch = context.epoch if shard_map.sealed else None
+        if epoch is not None and predates(epoch, max(shards, default=ShardId(0)), shard_map):
             raise WrongRoute("shards have been split: fetch /v1/routes again", epoch=self.view.epoch())
 
     async def record_body_hash(self, identity: commands.RequestIdentity, deadline: float) -> None:

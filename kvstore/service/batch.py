@@ -69,6 +69,8 @@ class Batches:
         if len(shards) == 1:
             backend.route(context, *shards)
             context.shard = None
+        else:
+            backend.check_routes(context, shards)
         run.start()
 
     def try_puts_then(

@@ -80,6 +80,8 @@ class BulkPuts:
         by_shard = _by_shard(ops, router.shard_map)
         if len(by_shard) == 1:
             backend.route(context, *by_shard)
+        else:
+            backend.check_routes(context, by_shard)
         self.outcomes: list[Outcome] = [None] * len(ops)
         self._answered: list[ShardId] = []
         self.replayed, self.clock_ms, self._waiting = True, 0, len(by_shard)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvstore.placement import ShardMap
-from kvstore.types import META_SHARD, ShardId
+from kvstore.types import ShardId
 
 _CHANGE_BITS: Final = 40
 
@@ -18,5 +18,5 @@ def epoch_of(shard_map: ShardMap, change_count: int) -> int:
 
 
 def predates(epoch: int, shard: ShardId, shard_map: ShardMap) -> bool:
-    """Whether the routing table of this epoch is from before the split that made `shard`."""
-    return shard_map.founding + 2 * (epoch >> _CHANGE_BITS) <= shard < META_SHARD
+    """Whether the routing table of this epoch is from before the split that made the data shard `shard`."""
+    return shard_map.founding + 2 * (epoch >> _CHANGE_BITS) <= shard

@@ -119,6 +119,8 @@ class Caches:
         by_shard = grouped(self._backend.router.shard_map, range(len(homes)), homes.__getitem__)
         if len(by_shard) == 1:
             self._backend.route(context, *by_shard)
+        else:
+            self._backend.check_routes(context, by_shard)
         request = CacheRequest(name, pool.revision, accepted, _identity_of(context) if puts else None)
         BatchRun(self._backend, self.pools, context, request, homes, refused, done).start(by_shard)
 

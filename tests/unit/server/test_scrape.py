@@ -71,6 +71,19 @@ def scraped(script: Script, name: NodeId) -> dict[tuple[str, str], float]:
     }
 
 
+def test_splits_are_counted_and_leave_no_series_of_the_parents(script: Script) -> None:
+    def counts() -> list[float]:
+        names = ("kv_shards", "kv_shards_wanted", "kv_shards_splitting", "kv_replication")
+        return [scraped(script, N1)[name, ""] for name in names]
+
+    script.set_cluster(shards=4)
+    script.run_until(lambda: script.process(N1).node.cluster_map.splits.copy_below, 10.0, "the first copy")
+    assert counts() == [2, 4, 1, 3]
+    script.wait_for_splits(4)
+    assert counts() == [4, 4, 0, 3]
+    assert ("kv_keys", "0") not in scraped(script, N1)
+
+
 def test_no_family_is_left_without_a_source(script: Script) -> None:
     script.fill(N1, 20)
     for _ in range(2):

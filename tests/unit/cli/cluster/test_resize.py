@@ -2,10 +2,13 @@
 
 import json
 import logging
+from itertools import count
+from types import SimpleNamespace
 
 import pytest
 
 from kvstore.cli.cluster import resize
+from kvstore.cli.monitoring import doctor
 from kvstore.config.settings import PlacementSettings
 from tests.support.live_cluster import LiveCluster
 from tests.unit.cli.conftest import Run, cluster_of
@@ -23,7 +26,7 @@ def _quick(cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @WITH_ONE_COPY
 def test_both_numbers_change_and_the_change_is_audited(run: Run, caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO, "kvstore.node.meta.audit")
+    caplog.set_level(logging.INFO, "kvstore.audit")
     done = run("cluster", "set", "--shards", "8", "--replication", "3", "--wait", "-o", "json")
     assert json.loads(done.stdout) == {
         "shards": 8, "shards_wanted": 8, "shards_auto": False, "replication": 3, "resizing": False
@@ -39,12 +42,18 @@ def test_both_numbers_change_and_the_change_is_audited(run: Run, caplog: pytest.
 
 
 @WITH_THREE_COPIES
-def test_status_and_doctor_name_the_node_that_a_split_waits_for(run: Run, cluster: LiveCluster) -> None:
+def test_status_and_doctor_name_the_node_that_a_split_waits_for(
+    run: Run, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(doctor, "INTERVAL_S", 0)
+    monkeypatch.setattr(
+        resize, "time", SimpleNamespace(monotonic=count(0, 20).__next__, sleep=lambda _: None)
+    )
     assert run("cluster", "set", "--shards", "4", "--wait").exit_code == 0
     cluster.stop("n3")
     assert run("cluster", "set", "--shards", "8").exit_code == 0
     cluster.advance(8)
-    late = run("cluster", "set", "--shards", "8", "--wait", "--timeout", "2s")
+    late = run("cluster", "set", "--shards", "8", "--wait", "--timeout", "30s")
     assert (late.exit_code, "4 of 8 shards" in late.stderr) == (6, True)
     shown = run("cluster", "status").stdout
     assert "resizing               4 of 8 shards" in shown
