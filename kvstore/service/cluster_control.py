@@ -13,8 +13,8 @@ from kvstore.errors import (
     Overloaded,
     Unavailable,
 )
+from kvstore.node.majority_loss.closed_shards import TornKeys
 from kvstore.node.majority_loss.plan import Loss
-from kvstore.node.majority_loss.steps import TornKeys
 from kvstore.node.meta.cluster_map import (
     JOINING,
     DesiredPlacement,

@@ -290,7 +290,7 @@ class Machine:
         Raises: Compacted, RevisionInFuture, InvalidArgument, NotReady, ShardSealed; Fatal or Corrupt if the
         tablet fails."""
         name = query[0]
-        if self.seal is not None and not queries.unpack(query).RUNS_SEALED:
+        if self.seal is not None:
             raise ShardSealed("the shard has split")
         self._restoring.check_query(name)
         if name == "wait" or (name == "get" and (len(query) == 2 or query[2] is None)):

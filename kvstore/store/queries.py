@@ -26,8 +26,6 @@ class Query(Shape, frozen=True):
     LEVEL: ClassVar[int]
     READS_KEYS: ClassVar[bool] = False
     """The answer reveals the state of keys, so a shard that is closed for a restore refuses the query."""
-    RUNS_SEALED: ClassVar[bool] = False
-    """A sealed shard still answers the query, from its last state. Its children may have a later one."""
 
     def answer(self, engine: Engine, meta: Meta) -> Any:
         raise NotImplementedError

@@ -150,4 +150,7 @@ GROWN: list[peer.PeerMessage] = [
     peer.IndexRequest(11, SHARD, A, TERM),
     peer.IndexReply(11, LogIndex(0), "wrong-route", B, TERM),
     replace(_by_kind[SnapshotManifest], meta=GROWN_META),
+    peer.CopiesReply(
+        15, (replace(_by_kind[peer.CopiesReply].copies[0], is_sealed=True, has_had_children=True),)
+    ),
 ]

@@ -59,6 +59,7 @@ class Copies:
         tablets: Tablets,
         hosting: Hosting,
         make_machine: Callable[[Engine], Machine],
+        lacks_child: Callable[[ShardId], bool],
     ) -> None:
         """`make_machine` is called in a thread, and its machine must share no state with other tablets."""
         self._host = host
@@ -68,6 +69,7 @@ class Copies:
         self._tablets = tablets
         self._hosting = hosting
         self._make_machine = make_machine
+        self._lacks_child = lacks_child
         self._asked: dict[int, Callable[[NodeId, peer.CopiesReply | peer.CopyTaken], None]] = {}
         self._next_id = 0
         self._under_way: dict[ShardId, list[Callable[[str], None]]] = {}
@@ -167,6 +169,8 @@ class Copies:
             core.hears_leader,
             None if replica.heard_at < 0 else int(silent_s * 1000),
             machine.is_settling,
+            machine.seal is not None,
+            not self._lacks_child(replica.shard),
         )
 
     def _on_take(self, node: NodeId, order: peer.TakeCopy) -> None:

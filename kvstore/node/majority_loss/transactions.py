@@ -92,8 +92,8 @@ def questions(ledgers: Ledgers) -> Iterator[tuple[ShardId, Ask]]:
 
 
 def settle(ledgers: Ledgers) -> Settlement:
-    """Decides every transaction that involves a recovered shard. `ledgers` must cover all shards, and the
-    recovered shards must not change meanwhile."""
+    """Decides every transaction that involves a recovered shard. `ledgers` must cover all shards and every
+    participant that they name, and the recovered shards must not change meanwhile."""
     found = Settlement({}, [])
     for each in _reaching_into_recovered(ledgers):
         prepared = [shard for shard in each.in_state(YES) if ledgers[shard].is_recovered]

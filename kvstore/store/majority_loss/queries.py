@@ -41,7 +41,6 @@ class TxnPage(Fields):
 class Txns(Query, frozen=True, tag="txns"):
     """Lists the transactions that the shard has a record of, ordered by id."""
 
-    RUNS_SEALED = True
     after: bytes
     limit: Unsigned
 
@@ -70,7 +69,6 @@ def _row(txid: bytes, packed: bytes) -> TxnRow:
 class Written(Query, frozen=True, tag="written"):
     """Answers with the keys that changed at a revision. The list is empty if that history is deleted."""
 
-    RUNS_SEALED = True
     revision: Unsigned
 
     def answer(self, engine: Engine, meta: Meta) -> list[bytes]:

@@ -138,13 +138,9 @@ def test_a_sealed_shard_follows_its_raft_configuration_but_its_seal_stays(tablet
     assert (tablet.machine.configuration, tablet.machine.seal.configuration) == (alone, VOTERS)
 
 
-def test_a_sealed_shard_answers_only_the_queries_of_a_recovery(tablet):
-    tablet.run(PREPARE, Decide(b"t", True, True))
-    asked = {"txns": [b"", 10], "written": [1]}
-    before = {name: tablet.machine.query([name, *arguments]) for name, arguments in asked.items()}
+def test_a_sealed_shard_answers_no_query(tablet):
     seal(tablet)
-    assert {name: tablet.machine.query([name, *arguments]) for name, arguments in asked.items()} == before
-    for name in QUERIES.keys() - asked.keys():
+    for name in QUERIES:
         with pytest.raises(ShardSealed):
             tablet.machine.query([name, *[b"a"] * len(QUERIES[name].__struct_fields__)])
 
