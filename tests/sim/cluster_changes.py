@@ -25,7 +25,7 @@ LOOK_S = 0.25
 
 def splits_shards(seed: int) -> bool:
     """Two seeds in five split: those that end in 0, 1, 5 or 6."""
-    return seed % 5 < 0
+    return seed % 5 < 2
 
 
 def draw_changes(faults: Faults, rng: Random) -> list[Change]:

@@ -494,6 +494,8 @@ class Faults:
     def change(self, leader: Process, shard: ShardId, change: Change) -> bool:
         host = leader.node.host
         replica = host.replicas[shard]
+        if replica.may_be_sealed:
+            return False  # as `Moves.propose` does
         try:
             replica.core.propose_configuration(change)
         except (NotLeader, ProposalDropped, InvalidArgument):
@@ -553,7 +555,7 @@ class Faults:
         process = self.cluster.processes.get(self.rotten) if self.rotten is not None else None
         if process is not None and process.node.is_ready:
             damaged = process.node.host.damaged
-            for shard in sorted(damaged):
+            for shard in sorted({*damaged, *self._never_born(process)}):
                 self.cluster.states["quarantine"] += 1
                 if not self._mends_itself(process):
                     self._ask_rebuild(shard, process.name)
@@ -564,6 +566,14 @@ class Faults:
                 unfinished, leader = self._unfinished(shard), self.cluster.leader_of(shard)
                 if unfinished is not None and leader is not None and unfinished.learners:
                     self.give_votes_back(leader, shard)
+
+    def _never_born(self, process: Process) -> list[ShardId]:
+        """The children that a node cannot make, because its replica of their parent is damaged."""
+        host, shard_map = process.node.host, self.cluster.shard_map
+        parents = filter(shard_map.is_sealed, host.damaged)
+        return [
+            each for parent in parents for each in shard_map.children_of(parent) if each not in host.replicas
+        ]
 
     def _mends_itself(self, process: Process) -> bool:
         """Whether the settings let the cluster replace a lost replica by itself within the run."""

@@ -52,8 +52,10 @@ SHORT_FAULT_PHASE_S = 5.0
 """For the default suite."""
 START_S = 20.0
 HEAL_S = 40.0
+BUSY_S = 5.0
 CHANGES_S = 90.0
-"""Within this time after healing, all splits and changes of replication end."""
+"""After healing, splits and changes of replication go on under load for `BUSY_S`, and must end within a
+further `CHANGES_S`."""
 CALM_SHARE = 0.1
 """How long clients continue after healing, per second of faults."""
 REST_S = 10.0
@@ -296,16 +298,26 @@ class Scenario:
 
     def _heal(self) -> None:
         self.faults.heal()
-        changes = self.changes
         if not self.world.run_while(lambda: not self.cluster.has_all_leaders(), HEAL_S, LOOK_S):
             self.failures.append("no leaders after healing")
-        elif changes and not self.world.run_while(lambda: bool(changes.unfinished()), CHANGES_S, LOOK_S):
-            self.failures += ["a change does not end by itself", *changes.unfinished()]
+        elif unfinished := self._wait_for_changes():
+            self.failures += ["a change does not end by itself", *unfinished]
         elif not self.world.run_while(lambda: not self.faults.is_mended, HEAL_S, LOOK_S):
             self.failures.append("members are still missing long after healing")
         else:
             self.world.run_while(lambda: bool(unmet_placements(self.cluster)), HEAL_S, LOOK_S)
             self.failures += unmet_placements(self.cluster)
+
+    def _wait_for_changes(self) -> list[str]:
+        """Describe the changes that do not end. If they take long, the clients pause to save time."""
+        changes = self.changes
+        if changes is None or self.world.run_while(lambda: bool(changes.unfinished()), BUSY_S, LOOK_S):
+            return []
+        until = self.world.now + CHANGES_S
+        while changes.unfinished() and self.world.now < until:
+            self.cluster.lull_until = self.world.now + 1.0
+            self.world.run_until(self.world.now + 0.5)
+        return changes.unfinished()
 
     def _limp(self) -> None:
         """In some runs, add one permanent fault after healing (`limp.py`)."""

@@ -310,7 +310,13 @@ class WatchClient(Caller):
             return failures
         for shard, reached in self._located(self._position).items():
             failures += [f"{who}: shard {shard}: {wrong}" for wrong in self._compare(shard, reached)]
-        return failures
+        false_gaps = [old for old, _new in self._gaps if not self._compacted_at(old)]
+        return failures + [f"{who}: {each} is told as compacted, and is still kept" for each in false_gaps]
+
+    def _compacted_at(self, position: str) -> list[ShardId]:
+        """The shards that no longer keep the changes at a position."""
+        located = self._located(position).items()
+        return [shard for shard, at in located if revision_of(at) <= self.truth.compacted[shard]]
 
     def _is_wanted(self, key: str) -> bool:
         if "key" in self._query:
@@ -324,10 +330,11 @@ class WatchClient(Caller):
         )
         if changes and changes[-1][0] >= reached:
             yield f"it is at {revision_of(changes[-1][0])}, the watch reached only {revision_of(reached)}"
-        gaps = [(_at_in(old, shard_map, shard), _at_in(new, shard_map, shard)) for old, new in self._gaps]
-        for start, end in gaps:
-            if start < end and revision_of(start) > self.truth.compacted[shard]:
-                yield f"revision {revision_of(start)} is told as compacted, and is still kept"
+        gaps = [
+            (_at_in(old, shard_map, shard), _at_in(new, shard_map, shard))
+            for old, new in self._gaps
+            if shard in self._compacted_at(old)
+        ]
         first_at = _at_in(self._first_position, shard_map, shard)
         wanted = [
             change[1:]
