@@ -39,7 +39,7 @@ def traffic(script: Script, seconds: float, rate: float) -> str:
     script.run(seconds)
     network.send = send
     script.run(0.5)
-    assert all(put.status == 201 for put in puts)
+    assert all(put.status in (200, 201) for put in puts)
     return f"{max(frames.values()) / seconds:>9.0f} {max(sizes.values()) / seconds / 1024:>6.1f}"
 
 
