@@ -20,6 +20,7 @@ from kvstore.node.watch.lineage import inherit, spread
 from kvstore.node.watch.positions import At, behind, revision_of, seal_all, seal_some
 from kvstore.node.watch.source import ChangeSource
 from kvstore.node.watch.watcher import Listener, Subscription, Watcher
+from kvstore.placement import ShardMap
 from kvstore.runtime.protocols import Runtime
 from kvstore.types import ShardId
 
@@ -28,6 +29,8 @@ BUCKETS: Final = 100
 """Watches are divided into this many buckets, to spread their progress notices evenly over PROGRESS_S."""
 FLUSHED_AT_ONCE: Final = 256
 """Maximum number of watches written to in one turn of the event loop. Each write costs a system call."""
+MOVED_AT_ONCE: Final = 256
+"""Maximum number of watches moved to the children of a split shard in one turn of the event loop."""
 REPLAY_STEPS: Final = 4
 """Maximum number of replay pages read in one turn of the event loop."""
 
@@ -55,10 +58,10 @@ class Watches:
         self.paused_count = 0
         self.compacted_count = 0
         self._router = router
-        self.shard_map = router.shard_map
-        """The map that the feeds and subscriptions follow. It lags the router's by one turn of the loop at
-        most, because the router may learn of a split in the middle of a feed's read."""
-        router.on_split.append(lambda: runtime.call_soon(self._follow_splits))
+        router.on_split.append(self._on_split)
+        self._unmoved: list[Watcher] = []
+        """Watches that still follow the shards of an older map."""
+        self._is_moving = False
         self._internal: dict[Subscription, None] = {}
         """The subscriptions that `follow` has made."""
         self._on_applied = on_applied
@@ -93,8 +96,8 @@ class Watches:
         """Open a watch. `starts` has the start position in each of `interest.shards`, by the router's
         present map. `newest` has a revision that each of these shards has reached. Keys under `hidden` are
         left out."""
-        self._follow_splits()
-        watcher = Watcher(self, interest.regrouped(self.shard_map), encoding, stream)
+        shard_map = self._router.shard_map
+        watcher = Watcher(self, interest.regrouped(shard_map), encoding, stream, shard_map)
         watcher.hidden = hidden
         self.watchers[watcher] = None
         # Use the bucket that is served last, so the first progress notice is due after a full period.
@@ -110,8 +113,7 @@ class Watches:
         """Subscribe an internal listener to the changes after `revision`, which the shard must have reached.
         The shard may be sealed. Delivery may be delayed until the next tick, so that applying entries does no
         extra work."""
-        self._follow_splits()
-        for living in self.shard_map.descendants_of(shard):
+        for living in self._router.shard_map.descendants_of(shard):
             self._subscribe_internal(listener, self._feed(living, revision), behind(revision))
         self._tick_on()
 
@@ -154,24 +156,33 @@ class Watches:
 
     # ---- splits ----------------------------------------------------------------------------------
 
-    def _follow_splits(self) -> None:
-        """Move all subscriptions from the feeds of sealed shards to those of their living descendants."""
-        if self.shard_map is self._router.shard_map:
-            return
-        shard_map = self.shard_map = self._router.shard_map
-        sealed = {shard: feed for shard, feed in self.feeds.items() if shard_map.is_sealed(shard)}
-        for watcher in self.watchers:
-            if not sealed.keys().isdisjoint(watcher.subscriptions):
-                self._move_to_descendants(watcher)
-        for parent in [each for each in self._internal if each.feed.shard in sealed]:
+    def _on_split(self) -> None:
+        self._unmoved = list(self.watchers)
+        if not self._is_moving:
+            self._is_moving = True
+            # Not at once, because the router may learn of a split in the middle of a feed's read.
+            self.runtime.call_soon(self._move_on)
+
+    def _move_on(self) -> None:
+        """Move subscriptions from the feeds of sealed shards to those of their living descendants."""
+        shard_map = self._router.shard_map
+        for parent in [each for each in self._internal if shard_map.is_sealed(each.feed.shard)]:
             self.unfollow(parent)
             for shard in shard_map.descendants_of(parent.feed.shard):
                 self._subscribe_internal(parent.watcher, self._feed_after(parent.feed, shard), parent.at)
-        for feed in sealed.values():
+        some, self._unmoved = self._unmoved[:MOVED_AT_ONCE], self._unmoved[MOVED_AT_ONCE:]
+        for watcher in some:
+            if not watcher.is_closed:
+                self._move(watcher, shard_map)
+        self._is_moving = bool(self._unmoved)
+        if self._is_moving:
+            self.runtime.call_soon(self._move_on)
+            return
+        for feed in [feed for shard, feed in self.feeds.items() if shard_map.is_sealed(shard)]:
             self._drop(feed)
 
-    def _move_to_descendants(self, watcher: Watcher) -> None:
-        shard_map = self.shard_map
+    def _move(self, watcher: Watcher, shard_map: ShardMap) -> None:
+        watcher.shard_map = shard_map
         before, watcher.subscriptions = watcher.subscriptions, {}
         # A subscription is indexed by the keys of its shard, so it must leave before they are regrouped.
         for shard in filter(shard_map.is_sealed, before):
@@ -208,19 +219,19 @@ class Watches:
         self._is_flushing = False
         self.flush()
 
-    def shared_line(self, encoding: Encoding, event: Event, is_single: bool) -> bytes:
+    def shared_line(self, encoding: Encoding, event: Event, shard_map: ShardMap | None) -> bytes:
         """Return the encoded event, cached so that many watches share it. The line includes the position to
-        resume at, so there are two versions: one for single-shard watches, and one for all-shard watches that
-        are up to date in every shard."""
-        line = event.encoded.get((encoding, is_single))
+        resume at, so there are two versions: one for single-shard watches, which pass no map, and one for
+        watches that are up to date in every shard of `shard_map`."""
+        line = event.encoded.get((encoding, shard_map))
         if line is None:
-            if is_single:
+            if shard_map is None:
                 position = seal_some({event.shard: event.after})
             else:
-                feeds, shards = self.feeds, self.shard_map.shards
+                feeds, shards = self.feeds, shard_map.shards
                 ats = [event.after if each == event.shard else feeds[each].live.at for each in shards]
-                position = seal_all(spread(ats, self.shard_map, shards))
-            line = event.encoded[encoding, is_single] = encoding.change(event, position)
+                position = seal_all(spread(ats, shard_map, shards))
+            line = event.encoded[encoding, shard_map] = encoding.change(event, position)
         return line
 
     # ---- replays ---------------------------------------------------------------------------------
@@ -287,8 +298,7 @@ class Watches:
         encoding = watcher.encoding
         if watcher.not_live_count:
             return encoding.notice("progress", watcher.position())
-        is_narrow = len(watcher.subscriptions) < self.shard_map.count
-        name = (encoding, *watcher.subscriptions) if is_narrow else encoding
+        name = (encoding, tuple(watcher.subscriptions) if watcher.is_narrow else watcher.shard_map)
         line = lines.get(name)
         if line is None:
             line = lines[name] = encoding.notice("progress", watcher.position())

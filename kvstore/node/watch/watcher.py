@@ -14,6 +14,7 @@ from kvstore.node.watch.events import Encoding, Event, Stream
 from kvstore.node.watch.interests import Interest
 from kvstore.node.watch.lineage import spread
 from kvstore.node.watch.positions import At, before, seal_all, seal_some
+from kvstore.placement import ShardMap
 from kvstore.types import ShardId
 
 if TYPE_CHECKING:
@@ -98,15 +99,20 @@ class Watcher:
         "is_closed",
         "is_paused",
         "not_live_count",
+        "shard_map",
         "stream",
         "subscriptions",
     )
 
-    def __init__(self, watches: Watches, interest: Interest, encoding: Encoding, stream: Stream) -> None:
+    def __init__(
+        self, watches: Watches, interest: Interest, encoding: Encoding, stream: Stream, shard_map: ShardMap
+    ) -> None:
         self._watches = watches
         self.interest = interest
         self.encoding = encoding
         self.stream = stream
+        self.shard_map = shard_map
+        """The map that `subscriptions` follows. After a split it lags the router's for a few turns."""
         self.subscriptions: dict[ShardId, Subscription] = {}
         """The subscription in each watched shard, in hash token order."""
         self.not_live_count = 0
@@ -123,6 +129,11 @@ class Watcher:
     def wants_prev(self) -> bool:
         return self.encoding.wants_prev
 
+    @property
+    def is_narrow(self) -> bool:
+        """The watch covers only some shards, and so do its positions."""
+        return len(self.subscriptions) < self.shard_map.count
+
     def begin(self) -> None:
         """Send the `start` notice with the initial position, and join the feeds."""
         self._write(self.encoding.notice("start", self.position()))
@@ -135,11 +146,11 @@ class Watcher:
         """Encode an event and queue it for the next `flush`."""
         if self.hidden and event.key.startswith(self.hidden):
             return
-        count, shard_count = len(self.subscriptions), self._watches.shard_map.count
+        count, shard_count = len(self.subscriptions), self.shard_map.count
         if count == shard_count and not self.not_live_count:
-            line = self._watches.shared_line(self.encoding, event, is_single=False)
+            line = self._watches.shared_line(self.encoding, event, self.shard_map)
         elif count == 1 < shard_count:
-            line = self._watches.shared_line(self.encoding, event, is_single=True)
+            line = self._watches.shared_line(self.encoding, event, None)
         else:
             line = self.encoding.change(event, self.position())
         self._batch.append(line)
@@ -151,8 +162,8 @@ class Watcher:
             self._write(batch[0] if len(batch) == 1 else b"".join(batch))
 
     def position(self) -> str:
-        subscriptions, shard_map = self.subscriptions, self._watches.shard_map
-        if len(subscriptions) < shard_map.count:
+        subscriptions, shard_map = self.subscriptions, self.shard_map
+        if self.is_narrow:
             return seal_some({shard: each.position for shard, each in subscriptions.items()})
         return seal_all(spread([each.position for each in subscriptions.values()], shard_map, subscriptions))
 

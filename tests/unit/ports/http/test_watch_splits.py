@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from kvstore.errors import NoLeader
-from kvstore.node.watch import positions
+from kvstore.node.watch import hub, positions
 from kvstore.node.watch.hub import PROGRESS_S
 from kvstore.node.watch.source import FRESH_S
 from kvstore.placement import ShardMap
@@ -42,7 +42,7 @@ def split(node, shard_count):
 def forget_splits(node):
     """Make the node one that has heard of no split."""
     assert not node.watches.feeds
-    node.router.shard_map = node.watches.shard_map = ShardMap(node.router.shard_map.founding)
+    node.router.shard_map = ShardMap(node.router.shard_map.founding)
 
 
 def closed(node, reply):
@@ -53,8 +53,9 @@ def closed(node, reply):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_watches_see_each_change_once_and_resume_from_every_line(seed):
+def test_watches_see_each_change_once_and_resume_from_every_line(seed, monkeypatch):
     """Slow and fast watches stay open, while shards split between puts and range deletes."""
+    monkeypatch.setattr(hub, "MOVED_AT_ONCE", 2)
     rng, node, history, present = Random(seed), ApiNode(1 + seed % 2), [], set()
     replies = [(query, watch(node, query)) for query in [*QUERIES, *QUERIES]]
     slow = [reply.stream for _, reply in replies[len(QUERIES) :]]
@@ -90,6 +91,20 @@ def test_watches_see_each_change_once_and_resume_from_every_line(seed):
                 events_of(reply)[seen:]
             )
             closed(node, reply)
+
+
+def test_watches_move_in_turns_and_get_valid_positions_meanwhile(monkeypatch):
+    monkeypatch.setattr(hub, "MOVED_AT_ONCE", 1)
+    node = ApiNode(2)
+    replies = [watch(node) for _ in range(6)]
+    node.router.split(3)
+    node.runtime.call_soon(node.runtime.call_soon, node.put, key_in(1), "1")
+    node.runtime.turn()
+    node.put(key_in(3), "2")
+    assert {len(positions.unseal(reply.lines[1]["pos"])) for reply in replies} == {2, 4}
+    for reply in replies:
+        assert [value for _, _, value in events_of(reply)] == ["1", "2"]
+        assert events_of(watch(node, f"?from={reply.lines[1]['pos']}")) == [("put", key_in(3), "2")]
 
 
 @pytest.mark.parametrize("founding", [1, 2])
