@@ -18,7 +18,7 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from chaos.catalogue import TARGETS, Target, describe, faults_of, missing_for, misuse
+from chaos.catalogue import TARGETS, Target, all_faults_of, describe, faults_of, missing_for, misuse
 from chaos.checkers.explain import core_of, explanation
 from chaos.checkers.linearizability import check
 from chaos.history import load
@@ -82,7 +82,7 @@ def _targets(text: str) -> tuple[str, ...]:
 
 def _names(nemesis: str, target: str) -> tuple[str, ...]:
     if nemesis == "all":
-        return tuple(faults_of(target))
+        return all_faults_of(target)
     return tuple(name for name in nemesis.split(",") if name and name != "none")
 
 

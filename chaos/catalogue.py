@@ -9,6 +9,7 @@ from typing import Self
 from chaos.faults.clocks import FakedClocks, can_fake_clocks
 from chaos.faults.containers import COMPOSE_NEMESES, Isolate, can_isolate
 from chaos.faults.disks import can_mount
+from chaos.faults.growth import Grow, Split
 from chaos.faults.injection import can_inject
 from chaos.faults.machine import MACHINE_NEMESES, ClockJump, Power, PoweredCluster
 from chaos.faults.members import Resize
@@ -28,6 +29,10 @@ features. compose: the containers of docker-compose.yml."""
 NETWORKS = {"hosts": "chaos.targets.bridge", "netns": "chaos.targets.switch"}
 
 _BY_STRACE = ("slow-disk", "fail-disk")
+_EVERYWHERE: dict[str, Callable[[Cluster, random.Random], Nemesis]] = {**NEMESES, Split.kind: Split}
+_NOT_WITH_GROW = (Resize.kind, Split.kind, Power.kind, ClockJump.kind)
+"""These change the same numbers, or prepare only the nodes that exist at the start."""
+_JOINING: dict[str, Callable[[LocalCluster, random.Random], Nemesis]] = {Resize.kind: Resize, Grow.kind: Grow}
 
 
 class Target:
@@ -40,7 +45,8 @@ class Target:
         if kind == "compose":
             self.cluster = ComposeCluster(directory, nodes, shards, mutant)
         elif kind in NETWORKS:
-            self.cluster = NetworkedCluster(directory, nodes, NETWORKS[kind], shards=shards)
+            spare = max(0, Grow.NODES - nodes) if Grow.kind in names else 0
+            self.cluster = NetworkedCluster(directory, nodes, NETWORKS[kind], spare, shards=shards)
         else:
             self.cluster = LocalCluster(directory, nodes=nodes, shards=shards)
         if mutant and isinstance(self.cluster, LocalCluster):
@@ -64,14 +70,14 @@ class Target:
             elif name in COMPOSE_NEMESES:
                 assert isinstance(self.cluster, ComposeCluster), f"{name} needs the target compose"
                 made.append(COMPOSE_NEMESES[name](self.cluster, rng))
-            elif name == Resize.kind:
+            elif name in _JOINING:
                 assert isinstance(self.cluster, LocalCluster), "containers are added by their own tools"
-                made.append(Resize(self.cluster, rng))
+                made.append(_JOINING[name](self.cluster, rng))
             elif name in MACHINE_NEMESES:
                 assert isinstance(self.cluster, LocalCluster), f"{name} needs processes of ours"
                 made.append(MACHINE_NEMESES[name](self.cluster, rng))
             else:
-                made.append(NEMESES[name](self.cluster, rng))
+                made.append(_EVERYWHERE[name](self.cluster, rng))
             if isinstance(made[-1], Power):
                 assert self._disks is not None, "the target was made for other nemeses"
                 made[-1].disks = self._disks
@@ -94,9 +100,14 @@ class Target:
 def faults_of(target: str) -> dict[str, Callable[..., Nemesis]]:
     """The nemeses that this target supports, by name."""
     if target == "compose":
-        return {**NEMESES, **COMPOSE_NEMESES}
-    own = {**NEMESES, **MACHINE_NEMESES}
+        return {**_EVERYWHERE, **COMPOSE_NEMESES}
+    own = {**_EVERYWHERE, **MACHINE_NEMESES, Grow.kind: Grow}
     return {**own, **(NETWORK_NEMESES if target in NETWORKS else {Resize.kind: Resize})}
+
+
+def all_faults_of(target: str) -> tuple[str, ...]:
+    """The nemeses of `--nemesis all`. `grow` is for a run of its own."""
+    return tuple(name for name in faults_of(target) if name != Grow.kind)
 
 
 def misuse(names: Sequence[str], target: str) -> str | None:
@@ -105,6 +116,8 @@ def misuse(names: Sequence[str], target: str) -> str | None:
     unknown = [name for name in names if name not in known]
     if unknown:
         return f"unknown nemesis {', '.join(unknown)}; known: {', '.join(known)}"
+    if Grow.kind in names and (clashing := [name for name in names if name in _NOT_WITH_GROW]):
+        return f"grow cannot be combined with {', '.join(clashing)}"
     for name in names:
         if name not in faults_of(target):
             others = [other for other in ("local", "hosts", "compose") if name in faults_of(other)]
@@ -134,9 +147,10 @@ def describe() -> str:
     """The help text that lists all nemeses."""
     lines = []
     for title, kinds in (
-        ("on every target", NEMESES),
+        ("on every target", _EVERYWHERE),
         ("of the machine (root; strace, loop devices, time namespaces, libfaketime)", MACHINE_NEMESES),
         ("of the cluster's members (--target local)", {Resize.kind: Resize}),
+        ("of the cluster's size (--target local, hosts or netns)", {Grow.kind: Grow}),
         ("of the network (--target hosts or netns)", NETWORK_NEMESES),
         ("of containers (--target compose)", COMPOSE_NEMESES),
     ):

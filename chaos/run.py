@@ -259,7 +259,7 @@ class _Run:
             self._troubles.append(f"{nemesis.kind} could not end: {error}")
 
     def _is_one_left(self) -> bool:
-        return not all(nemesis.faults for nemesis in self._nemeses)
+        return not all(nemesis.is_finished for nemesis in self._nemeses)
 
     async def _read_everything(self) -> None:
         begun, reads = _now(), self._workload.final_reads()
@@ -291,6 +291,11 @@ class _Run:
             wrong=self._wrong + self._differing_replicas(),
             troubles=self._troubles,
         )
+        outcome.reasons += [
+            f"{nemesis.kind} did not take all its steps: allow more --minutes"
+            for nemesis in self._nemeses
+            if nemesis.faults and not nemesis.is_finished
+        ]
         evaluate(outcome)
         return outcome
 

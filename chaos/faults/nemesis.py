@@ -38,6 +38,11 @@ class Nemesis:
         misbehaves, and OSError if a tool fails."""
         raise NotImplementedError
 
+    @property
+    def is_finished(self) -> bool:
+        """Whether the nemesis has done the least that a run needs. Until then, the run is prolonged."""
+        return bool(self.faults)
+
     def has_taken_effect(self, fault: Fault) -> bool:
         """Whether the fault has had an effect yet. The run prolongs a fault until it has."""
         return True

@@ -16,6 +16,7 @@ class LinkFault(Nemesis):
     packets on these links that met one of `fates`."""
 
     fates: tuple[str, ...] = ("dropped",)
+    nodes_min = 2
 
     def __init__(self, cluster: NetworkedCluster, rng: random.Random) -> None:
         super().__init__(cluster, rng)
@@ -23,6 +24,8 @@ class LinkFault(Nemesis):
         self._open: dict[int, tuple[int, Links, int]] = {}
 
     def begin(self, now_s: float) -> Fault | None:
+        if len(self.cluster.names) < self.nodes_min:
+            return None
         nodes, links = self._choose()
         before = self.network.packets(links, self.fates)
         fault = self._fault(now_s, *nodes)
@@ -58,6 +61,7 @@ class Partition(LinkFault):
     """A random minority is cut off from the others; clients reach both sides."""
 
     kind = "partition"
+    nodes_min = 3
 
     def _choose(self) -> tuple[list[str], Links]:
         names = self.cluster.names

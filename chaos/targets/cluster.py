@@ -12,6 +12,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
+META_SHARD = 65535
+
 
 class TargetError(Exception):
     """The cluster did not behave as required in time. The message includes the last lines of the logs."""
@@ -29,6 +31,7 @@ class Cluster:
         self.names = list(names)
         self.client = client
         self.shards = shards
+        """The number of shards at the founding. Splits may add more."""
         self.paused: set[str] = set()
         self.token: str | None = None
         """An administrator's token, if authentication is on."""
@@ -136,7 +139,7 @@ class Cluster:
                 rows = self.get(name, "/v1/shards")["shards"]
             except OSError:
                 continue
-            return {row["id"]: row["leader"] for row in rows if row["id"] < self.shards}
+            return {row["id"]: row["leader"] for row in rows if row["id"] != META_SHARD}
         return {}
 
     def leader_of(self, shard: int) -> str | None:
@@ -158,7 +161,7 @@ class Cluster:
 
         def is_served() -> bool:
             known = [self.leaders(name) for name in names or self.running()]
-            return all(len(leaders) == self.shards and all(leaders.values()) for leaders in known)
+            return all(len(leaders) >= self.shards and all(leaders.values()) for leaders in known)
 
         who = ", ".join(names or ("all nodes",))
         self.wait_until(is_served, timeout_s, f"not all shards have a leader in the eyes of {who}")

@@ -134,13 +134,18 @@ class LocalCluster(Cluster):
         name = f"n{max(int(each.removeprefix('n')) for each in known) + 1}"
         seed = next(each for each in self.running() if not self.is_paused(each))
         client, peer = free_ports(2)
-        self.peer[name], self.data[name] = f"127.0.0.1:{peer}", self.directory / name / "data"
         self.node_environment[name], self.prefix[name], self.enter_command[name] = {}, [], []
+        host = self._place(name)
+        self.peer[name], self.data[name] = f"{host}:{peer}", self.directory / name / "data"
         self._joined_at[name] = self.client[seed]
-        self.client[name] = f"127.0.0.1:{client}"
+        self.client[name] = f"{host}:{client}"
         self.start(name)
         self.names.append(name)
         return name
+
+    def _place(self, name: str) -> str:
+        """Prepare the network for a node that joins, and return its IP address."""
+        return "127.0.0.1"
 
     def send_away(self, name: str) -> None:
         """Record that the node is being removed, so that its exit does not count as a failure."""

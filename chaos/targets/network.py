@@ -73,22 +73,32 @@ class Network:
 
 
 class NetworkedCluster(LocalCluster):
-    """`LocalCluster` with a namespace and an address for each node."""
+    """`LocalCluster` with a namespace and an address for each node, and for `spare` nodes that may join."""
 
     def __init__(
-        self, directory: Path, nodes: int = 3, program: str = "chaos.targets.switch", **options: Any
+        self,
+        directory: Path,
+        nodes: int = 3,
+        program: str = "chaos.targets.switch",
+        spare: int = 0,
+        **options: Any,
     ) -> None:
-        hosts = [f"10.77.0.{number + 1}" for number in range(nodes)]
+        hosts = [f"10.77.0.{number + 1}" for number in range(nodes + spare)]
         self.network = Network([*hosts, CLIENT], program)
         self.network.enter(CLIENT)
-        super().__init__(directory, nodes, hosts=hosts, **options)
-        self.address = dict(zip(self.names, hosts, strict=True)) | {"clients": CLIENT}
+        super().__init__(directory, nodes, hosts=hosts[:nodes], **options)
+        self.address = {"clients": CLIENT}
+        self._free_hosts = hosts
         for name in self.names:
-            namespace = self.network.namespaces[self.address[name]]
-            self.enter_command[name] = ["nsenter", f"--net={namespace}"]
+            self._place(name)
         self._links: dict[int, Links] = {}
         self._lock = threading.Lock()
         self._next = 0
+
+    def _place(self, name: str) -> str:
+        host = self.address[name] = self._free_hosts.pop(0)
+        self.enter_command[name] = ["nsenter", f"--net={self.network.namespaces[host]}"]
+        return host
 
     def break_links(self, links: Links) -> int:
         """Add rules to links, and return a handle for `mend_links`. Several rules on one link are

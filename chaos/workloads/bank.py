@@ -14,6 +14,7 @@ from chaos.workloads.base import FinalRead, Workload
 
 OPENING = 100
 ACCOUNTS_PER_SHARD = 2
+ACCOUNTS_MIN = 8
 TRIES = 600
 """Keys tried in search of accounts for every shard."""
 SPREADS = 3
@@ -31,23 +32,26 @@ class Bank(Workload):
 
     def __init__(self) -> None:
         super().__init__()
+        self._tokens: dict[str, str] = {}
+        """The hash token of each account, as 16 hex digits."""
         self._shards: dict[str, int] = {}
-        """The shard of each account."""
+        """The shard of each account. It changes when that shard splits."""
         self._leaders: dict[int, str | None] = {}
         self._asked_at = -1.0
         self._clients: set[int] = set()
 
     async def set_up(self, caller: Caller) -> None:
         shards = (await self._ask(caller, "/v1/routes"))["shards"]
-        missing = {int(shard["id"]): ACCOUNTS_PER_SHARD for shard in shards}
+        missing = {int(shard["id"]): max(ACCOUNTS_PER_SHARD, ACCOUNTS_MIN // len(shards)) for shard in shards}
         for number in range(TRIES):
             if not any(missing.values()):
                 break
             key = f"account-{number}"
-            shard = int((await self._ask(caller, f"/v1/keys/{key}/explain"))["shard"])
+            explained = await self._ask(caller, f"/v1/keys/{key}/explain")
+            shard = int(explained["shard"])
             if missing.get(shard):
                 missing[shard] -= 1
-                self._shards[key] = shard
+                self._shards[key], self._tokens[key] = shard, explained["token"]
         accounts = dict.fromkeys(self._shards, OPENING)
         # Client 0 has a request identity, so the accounts are opened exactly once.
         ops = [{"op": "put", "key": key, "value": str(balance)} for key, balance in accounts.items()]
@@ -151,6 +155,10 @@ class Bank(Workload):
         try:
             shards = (await self._ask(caller, "/v1/routes"))["shards"]
             self._leaders = {int(shard["id"]): shard["leader"] for shard in shards}
+            for key, token in self._tokens.items():
+                self._shards[key] = next(
+                    each["id"] for each in shards if each["start"] <= token <= each["end"]
+                )
             await self._spread(caller)
         except (Lost, NotSent, KeyError):
             return

@@ -31,8 +31,8 @@ def splits_shards(seed: int) -> bool:
 def draw_changes(faults: Faults, rng: Random) -> list[Change]:
     """The changes of one run, in order. In the end each shard has at least three replicas again."""
     config = faults.cluster.config
-    counts = rng.choice(((2,), (2,), (4,), (2, 4)))
-    changes = [{"shards": config.shards * factor} for factor in counts]
+    changes = [{"shards": count} for count in rng.choice(((8,), (4,), (4, 8))) if count > config.shards]
+    changes = changes or [{"shards": 8}]
     # A single copy does not survive rot, and demoting voters by hand would undo the balancer's work.
     if faults.profile == "plain" and config.placement.moves_max and rng.random() < REPLICATION_SHARE:
         factors = rng.choice([(1, 3), (5,), (5, 3), (1, 5)] if len(config.nodes) >= 5 else [(1, 3)])

@@ -33,6 +33,10 @@ def test_a_fault_that_a_target_cannot_have_is_refused(fault: str, target: str) -
     assert catalogue.misuse([fault], target) is not None
 
 
+def test_two_faults_that_set_the_number_of_shards_are_refused() -> None:
+    assert catalogue.misuse(["grow", "kill", "split"], "local") == "grow cannot be combined with split"
+
+
 def test_a_missing_tool_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(catalogue, "can_inject", lambda: "needs strace")
     assert catalogue.missing_for(["slow-disk"], "local") == "slow-disk needs strace"
@@ -66,4 +70,4 @@ def test_a_target_that_is_not_here_is_reported_as_not_done(
 
 def test_all_faults_of_a_target_are_faults_that_it_can_have() -> None:
     for target in catalogue.TARGETS:
-        assert catalogue.misuse(tuple(catalogue.faults_of(target)), target) is None
+        assert catalogue.misuse(catalogue.all_faults_of(target), target) is None
