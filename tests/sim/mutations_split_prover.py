@@ -21,7 +21,9 @@ def _following_only(is_copied: Callable[[bytes | None], bool]) -> AbstractContex
     return patch.object(Copier, "_follow", follow_some)
 
 
-@planted(0, "the copy misses a write behind its cursor", shown_by=f"{_TESTS}::test_a_put_during_the_copy_is_kept")
+@planted(
+    0, "the copy misses a write behind its cursor", shown_by=f"{_TESTS}::test_a_put_during_the_copy_is_kept"
+)
 def copy_misses_a_write() -> Iterator[None]:
     with _following_only(lambda value: value is None):
         yield

@@ -1,0 +1,74 @@
+"""Writes during the copy reach the children, and a cluster grows from one node under all workloads."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.sim.__main__ import report, run_seed
+from tests.sim.from_one_node import FromOneNode
+from tests.sim.mutations import MUTATIONS
+from tests.sim.planted import hunt, staged_test_of
+from tests.sim.scenario import SHORT_FAULT_PHASE_S
+from tests.sim.script import N1, N2, Script
+from tests.sim.split_stages import CHILDREN, copy_ahead, started
+
+
+def copied() -> tuple[Script, list[str]]:
+    """A cluster whose copies have passed all keys, and one of the keys in each half."""
+    script, written = started()
+    keys = [script.cluster.key_in(child) for child in CHILDREN]
+    assert written.keys() >= {*keys}
+    copy_ahead(script)
+    return script, keys
+
+
+def test_a_put_during_the_copy_is_kept() -> None:
+    script, keys = copied()
+    for key in keys:
+        assert script.put(N1, key, "new").status == 200
+    assert script.cluster.shard_map.count == 1
+    script.wait_for_splits(2)
+    assert script.values(N2, keys) == dict.fromkeys(keys, "new"), "a put is lost"
+    script.check()
+
+
+def test_a_key_deleted_during_the_copy_stays_deleted() -> None:
+    script, keys = copied()
+    for key in keys:
+        assert script.ask(N1, "DELETE", f"/v1/kv/{key}").status == 200
+    assert script.cluster.shard_map.count == 1
+    script.wait_for_splits(2)
+    assert script.values(N2, keys) == dict.fromkeys(keys), "a deleted key is back"
+    script.check()
+
+
+@pytest.mark.parametrize(
+    ("bug", "sign"),
+    [("copy_misses_a_write", "a put is lost"), ("copy_misses_a_deletion", "a deleted key is back")],
+)
+def test_a_copy_that_misses_a_change_is_caught(bug: str, sign: str) -> None:
+    with MUTATIONS[bug].plant(), pytest.raises(AssertionError, match=sign):
+        staged_test_of(MUTATIONS[bug])()
+
+
+@pytest.mark.slow
+def test_a_random_seed_finds_a_copy_that_misses_a_write() -> None:
+    found = hunt(MUTATIONS["copy_misses_a_write"], (5, 1, 6), fault_s=SHORT_FAULT_PHASE_S)
+    assert "with a copy that differs from its parent" in found.sign
+
+
+@pytest.mark.slow
+def test_one_node_becomes_five_with_three_copies_of_sixteen_shards() -> None:
+    outcome = run_seed(1, 12.0, kind=FromOneNode)
+    assert not outcome.failures, report(outcome, 12.0) + " --from-one-node"
+    assert outcome.states["child born"] >= 30
+    for state in (
+        "lock granted",
+        "check admitted",
+        "change watched",
+        "transaction over shards",
+        "lease revoked",
+    ):
+        assert outcome.states.get(state), f"never: {state}"
+    assert "watches_not_judged" not in outcome.counts
+    assert "undecided_partitions" not in outcome.counts
