@@ -44,6 +44,27 @@ async def leases_and_scans(kv, turn):
         assert [item.key.decode() async for item in kv.scan(prefix=f"{PREFIX}leased/{turn}/")] == keys
 
 
+def resumed_watch(keys, /, **watched):
+    """Each turn resumes from the position of the turn before. A listing must show the turn's values."""
+    position = None
+
+    async def resume(kv, turn):
+        nonlocal position
+        async with kv.watch(**watched, from_=position) as changes:
+            for key in keys:
+                await kv.put(key, str(turn))
+            seen = [await anext(changes) for _ in keys]
+            position = changes.pos
+        async with kv.watch(**watched, snapshot=True) as changes:
+            listed = (await anext(changes)).items
+        for found in (seen, listed):
+            assert sorted((each.key.decode(), int(each.value)) for each in found) == [
+                (key, turn) for key in keys
+            ]
+
+    return resume
+
+
 async def locks(kv, turn):
     async with kv.lock(f"{PREFIX}lock", ttl=60) as held:
         last = await kv.get(f"{PREFIX}fence")
@@ -86,8 +107,10 @@ def blocking_cache():
 
 async def main():
     workloads = [batches, concurrent_calls, transactions, leases_and_scans, locks, commands]
+    workloads.append(resumed_watch([f"{PREFIX}watched"], key=f"{PREFIX}watched"))
     if find_spec("kvstore.apps"):
-        workloads.append(blocking_cache())
+        keys = [f"{PREFIX}watched/{number}" for number in range(4)]
+        workloads += [blocking_cache(), resumed_watch(keys, keys=keys)]
     turns, seen, ended, is_over = Counter(), defaultdict(list), set(), False
 
     async def repeat(workload):
