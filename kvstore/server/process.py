@@ -126,21 +126,12 @@ class Server:
         storage = self._config.storage
         if storage.engine == "memory":
             return MemoryEngines(self._files)
-        shards = self._config.shards
-        engines = RocksEngines(self._files, storage.block_cache_bytes, storage.write_buffer_bytes, shards)
-        if engines.write_buffer_bytes > storage.write_buffer_bytes:
-            log.warning(
-                "storage.write_buffer_bytes is too small for %d shards: using %d instead of %d",
-                shards,
-                engines.write_buffer_bytes,
-                storage.write_buffer_bytes,
-            )
-        return engines
+        return RocksEngines(self._files, storage.block_cache_bytes, storage.write_buffer_bytes, shard_count=0)
 
     def _share_again(self) -> None:
         """Divide write buffers and open files again, if the expected number of tablets has changed."""
         if isinstance(self._engines, RocksEngines):
-            self._engines.share_buffers(self._node.shard_map.count)
+            self._share_buffers(self._engines)
         before, self._tablet_count = self._tablet_count, self._tablets_max()
         if self._tablet_count == before:
             return
@@ -152,6 +143,17 @@ class Server:
             self._files_problem = ""
             if shares is not None:
                 self._http.limits = replace(self._http.limits, connections_max=shares.connections)
+
+    def _share_buffers(self, engines: RocksEngines) -> None:
+        shards, before = self._node.shard_map.count, engines.write_buffer_bytes
+        engines.share_buffers(shards)
+        if engines.write_buffer_bytes > before:
+            log.warning(
+                "storage.write_buffer_bytes is too small for %d shards: using %d instead of %d",
+                shards,
+                engines.write_buffer_bytes,
+                self._config.storage.write_buffer_bytes,
+            )
 
     def _tablets_max(self) -> int:
         return self._node.tablets_max() if isinstance(self._engines, RocksEngines) else 0

@@ -12,6 +12,7 @@ import msgspec
 import pytest
 
 from kvstore.node.txn import resolver
+from kvstore.raft.messages import AppendRequest
 from kvstore.service import backup
 from kvstore.store import commands
 from kvstore.store.results import OK
@@ -46,9 +47,10 @@ def write(script: Script, shard: int, op: commands.Op) -> list[Any]:
     node = script.process(N1).node
     answers: list[Any] = []
     deadline = node.host.runtime.now() + 2.0
-    node.router.write(ShardId(shard), commands.encode(None, [op]), True, deadline).on_done(answers.append)
+    command = commands.encode(None, [op])
+    node.router.write_then(ShardId(shard), command, True, deadline, lambda answer, _: answers.append(answer))
     script.run_until(lambda: bool(answers), 3.0, "the op is answered")
-    return answers[0].value.result.results[0]
+    return answers[0].result.results[0]
 
 
 def prepare(script: Script, shard: int, key: str) -> None:
@@ -64,11 +66,19 @@ def test_writes_behind_the_seal_are_applied_once_and_by_a_child() -> None:
     script.set_cluster(shards=2)
     wait_until_ready(script)
     leader, keys = script.leader(), [script.cluster.key_in(child) for child in (1, 2)]
-    # The followers hear nothing, so the seal and the writes after it wait in the leader's log.
-    script.sift(lambda source, target, message: not getattr(message, "entries", None) or source != leader)
+    log = script.replica(leader).core.log
     script.run_until(lambda: script.replica(leader).may_be_sealed, 5.0, "the seal is proposed")
+    seal_index = log.last_index
+    # The writes follow the seal in the log, but are committed only after the children are born.
+    script.sift(
+        lambda source, target, message: (
+            not isinstance(message, AppendRequest)
+            or all(each.index <= seal_index for each in message.entries)
+        )
+    )
     sent = [script.send(leader, "POST", f"/v1/kv/{key}?op=incr", BY_ONE) for key in keys]
-    script.run(0.05)
+    script.run_until(lambda: script.leader(1) is not None, 1.0, "a child has a leader")
+    assert script.replica(leader).machine.applied == seal_index < log.last_index
     script.mend()
     script.wait_for_splits(2)
     assert [each.status for each in sent] == [200, 200]

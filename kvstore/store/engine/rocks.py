@@ -167,18 +167,21 @@ class RocksEngines:
         self._files = files
         self._cache = Cache(block_cache_bytes)
         self._cache_bytes = block_cache_bytes
-        self.write_buffer_bytes = max(write_buffer_bytes, shard_count * BUFFER_BYTES_MIN)
-        """The configured budget, raised to the minimum for this many shards."""
+        self.write_buffer_bytes = write_buffer_bytes
+        """The configured budget, raised to the minimum for the number of shards."""
         # Stalls are off because they would block the event loop. Over budget, RocksDB flushes instead.
         self._buffers = WriteBufferManager(self.write_buffer_bytes, False)
-        self._tablet_buffer_bytes = max(64 * KIB, min(8 * MIB, self.write_buffer_bytes // 4))
         self.share_buffers(shard_count)
         log_off: Any = rocksdict.WriteOptions()
         log_off.disable_wal = True
         self.log_off: rocksdict.WriteOptions = log_off
 
     def share_buffers(self, shard_count: int) -> None:
-        """Sizes the write buffers of the tablets that are opened from now on for this many shards."""
+        """Raises the budget to the minimum for this many shards, and sizes the write buffers of the tablets
+        that are opened from now on."""
+        self.write_buffer_bytes = max(self.write_buffer_bytes, shard_count * BUFFER_BYTES_MIN)
+        self._buffers.set_buffer_size(self.write_buffer_bytes)
+        self._tablet_buffer_bytes = max(64 * KIB, min(8 * MIB, self.write_buffer_bytes // 4))
         # Even a nearly empty write buffer charges its full filter and one arena block to the budget. So each
         # of the two gets at most an eighth of a tablet's share. The extra tablet is the meta shard's.
         eighth = self.write_buffer_bytes // (shard_count + 1) // 8

@@ -42,6 +42,19 @@ def test_a_few_writes_to_a_tablet_of_every_shard_flush_nothing(tmp_path, budget_
         tablet.close()
 
 
+def test_the_buffers_grow_to_their_minimum_when_shards_split(tmp_path):
+    engines = RocksEngines(OsFiles(), 1 << 20, 1, 1)
+    engines.share_buffers(8)
+    tablets = [engines.open(str(tmp_path / str(number))) for number in range(9)]
+    for key in range(10):
+        for tablet in tablets:
+            tablet.write({b"%d" % key: bytes(100)})
+    assert engines.write_buffer_bytes == engines._buffers.get_buffer_size() == 8 * 16 << 10
+    assert not engines.are_buffers_filling()
+    for tablet in tablets:
+        tablet.close()
+
+
 def test_the_buffers_are_reported_as_filling_before_rocksdb_flushes_by_itself(tmp_path):
     engines = RocksEngines(OsFiles(), 1 << 20, 4 << 20, 8)
     tablets = [engines.open(str(tmp_path / str(number))) for number in range(8)]
