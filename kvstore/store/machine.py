@@ -171,6 +171,13 @@ class Machine:
         self.configuration = configuration
         self.is_empty = False
 
+    def inherit(self, parent: Machine) -> None:
+        """Call this on a child that was made from the sealed `parent`, before its first apply. That apply
+        then need not read all sessions, while the callers of the parent wait."""
+        assert parent.seal is not None, "only a sealed shard has children"
+        assert not self.written_count, "the child's sessions may differ from its parent's by now"
+        self._sessions.inherit_usage(parent._sessions)
+
     def apply(self, entries: Sequence[Entry], *, wants_results: bool = True) -> list[list[CommandResult]]:
         """Applies committed entries as one engine write, and returns each entry's command results. With
         `wants_results` False, as on followers, commands without an identity return no result.

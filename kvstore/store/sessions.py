@@ -249,6 +249,10 @@ class Sessions:
             self._bytes_of = usage
         return self._bytes_of
 
+    def inherit_usage(self, other: Sessions) -> None:
+        """Takes the bytes of each principal from a tablet with the same sessions, instead of reading them."""
+        self._bytes_of = None if other._bytes_of is None else dict(other._bytes_of)
+
     def expire(self, batch: WriteBatch) -> None:
         """Deletes expired sessions, examining at most `EXPIRED_PER_ENTRY`.
 

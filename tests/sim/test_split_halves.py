@@ -112,6 +112,8 @@ def test_a_transaction_that_is_prepared_when_the_seal_comes_commits_in_the_right
     prepare(script, 0, keys[0])
     with patch.object(resolver, "ASK_S", resolver.FORCE_S):
         prepare(script, 1, keys[1])
+        script.run(1.5)
+        assert script.cluster.shard_map.sealed == 0, "sealed while a transaction is prepared"
         script.wait_for_splits(4)
     assert script.values(N1, keys) == dict.fromkeys(keys, "new"), "half of a transaction"
     script.check()
@@ -187,7 +189,7 @@ def test_a_revoke_after_the_split_deletes_the_keys_in_both_halves_of_the_home_sh
         ("command_behind_seal_applied", "a write behind the seal is lost or doubled"),
         ("copy_misses_write", "the copy at n1"),
         ("copy_misses_deletion", "the copy at n1"),
-        ("seal_ignores_prepare", "half of a transaction"),
+        ("seal_ignores_prepare", "sealed while a transaction is prepared"),
         ("seal_ignores_pins", "the backup has lost its shard"),
         ("heir_lacks_transactions", "half of a transaction"),
         ("sessions_go_to_one_child", "a write was applied twice"),

@@ -77,6 +77,7 @@ class Births:
     def _on_hosted(self, shard: ShardId, parent: Replica) -> None:
         child = self._host.replicas.get(shard)
         if child is not None:
+            child.machine.inherit(parent.machine)
             child.core.start_as_newborn()
             if parent.led_term is not None:
                 self._campaign(child, child.core.term, ASK_AGAIN_S)

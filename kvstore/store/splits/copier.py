@@ -24,7 +24,7 @@ from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta
 from kvstore.store.machine import Machine
-from kvstore.store.splits.halves import Halves, Writes
+from kvstore.store.splits.halves import Halves, Writes, registration_count
 from kvstore.types import LogIndex, ShardId
 
 SLICE_RECORDS_MAX: Final = 256
@@ -64,20 +64,21 @@ class Copier:
 
     @property
     def is_whole(self) -> bool:
-        """Whether the children have everything that the parent has applied."""
+        """Whether the cursor has passed all records, and the copy has not failed."""
         return self._cursor == _END and self.failure is None
 
     def step(self, records_max: int = SLICE_RECORDS_MAX) -> None:
         """Copies the next slice, if there is one."""
         self._check()
         pairs: list[tuple[bytes, bytes]] = []
-        following, byte_count = _END, 0
-        for pair in self._parent.engine.scan(self._cursor, _END):
-            if len(pairs) >= records_max or byte_count >= SLICE_BYTES_MAX:
-                following = pair[0]
+        following, count, byte_count = _END, 0, 0
+        for key, record in self._parent.engine.scan(self._cursor, _END):
+            if count >= records_max or byte_count >= SLICE_BYTES_MAX:
+                following = key
                 break
-            pairs.append(pair)
-            byte_count += len(pair[1])
+            pairs.append((key, record))
+            count += 1 if key[:1] == keys.HEAD else 1 + registration_count(key, record)
+            byte_count += len(key) + len(record)
         self._copy(pairs)
         self._check()
         self._cursor = following

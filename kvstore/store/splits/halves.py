@@ -84,6 +84,14 @@ DEADLINE_RULES: Final[dict[int, Rule]] = {
 """A deadline goes with its subject."""
 
 
+def registration_count(key: bytes, record: bytes) -> int:
+    """The number of registrations that are copied together with a record."""
+    if key.startswith(keys.LEASE):
+        lease = LeaseRecord.unpack(record)
+        return lease.shard_count + lease.is_home_used
+    return unpack_ended(record)[2] if key.startswith(keys.ENDED_GENERATION) else 0
+
+
 class Halves:
     """Divides the records of the tablet `parent`, which belongs to `shard`."""
 

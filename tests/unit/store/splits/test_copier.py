@@ -141,6 +141,15 @@ def test_a_slice_is_bounded_by_records_and_by_bytes(value_bytes, count):
     assert copier.copied_count == count
 
 
+def test_the_registrations_of_leases_count_towards_the_size_of_a_slice():
+    parent = new_tablet()
+    for generation, lease in enumerate((b"a", b"b", b"c"), 1):
+        parent.run(Grant(lease, 900), *[Attach(lease, generation, shard) for shard in range(1, 21)])
+    copier, _ = start_copy(parent)
+    copier.step(10)
+    assert copier.copied_count == 4, "three deadlines and one lease"
+
+
 def test_finishing_reads_no_range_and_writes_only_the_totals():
     parent = new_tablet()
     parent.run(*[commands.put(b"%d" % number, b"") for number in range(1_000)])

@@ -2,16 +2,18 @@
 
 import ast
 import inspect
+from unittest.mock import patch
 
 import pytest
 
 from kvstore.errors import Fatal
 from kvstore.placement.hashing import ShardMap
-from kvstore.store import commands, deadlines
+from kvstore.store import StoreLimits, commands, deadlines
 from kvstore.store.commands import RequestIdentity
 from kvstore.store.format import keys
 from kvstore.store.kv.queries import ChangePage, ChangeRow
 from kvstore.store.leases.ops import HOME_PREFIX, Attach, Ended, Grant, Revoke, ShardDone
+from kvstore.store.results import OK, SESSION_CAP
 from kvstore.store.splits.halves import DEADLINE_RULES, RULES, Halves
 from kvstore.store.txn.ops import Decide, Prepare, Txn
 from tests.support.split_tablets import (
@@ -190,6 +192,22 @@ def test_both_children_replay_the_result_of_a_request():
     for child in split(parent):
         again = child.run_as(identity, commands.incr(b"n"))
         assert (again.replayed, again.results) == (True, first.results)
+
+
+def test_a_child_that_inherits_from_its_parent_keeps_the_cap_of_a_user_without_reading_all_sessions():
+    def write(tablet, session, user):
+        return tablet.run_as(
+            RequestIdentity(session, 1, 0, 0, None, None, user), commands.incr(b"n")
+        ).results[0][0]
+
+    parent = new_tablet()
+    parent.run(commands.set_limits(StoreLimits(session_share_bytes_max=200)))
+    write(parent, b"first", b"ann")
+    for child in split(parent):
+        child.machine.inherit(parent.machine)
+        with patch.object(child.machine.engine, "scan", wraps=child.machine.engine.scan) as scan:
+            assert [write(child, b"second", b"ann"), write(child, b"third", b"bob")] == [SESSION_CAP, OK]
+        assert keys.SESSION not in [call.args[0] for call in scan.call_args_list]
 
 
 def test_only_the_low_child_inherits_a_committed_transaction():
