@@ -112,7 +112,7 @@ def test_a_transaction_that_is_prepared_when_the_seal_comes_commits_in_the_right
     prepare(script, 0, keys[0])
     with patch.object(resolver, "ASK_S", resolver.FORCE_S):
         prepare(script, 1, keys[1])
-        script.run(1.5)
+        script.world.run_while(lambda: script.cluster.shard_map.sealed == 0, 1.5)
         assert script.cluster.shard_map.sealed == 0, "sealed while a transaction is prepared"
         script.wait_for_splits(4)
     assert script.values(N1, keys) == dict.fromkeys(keys, "new"), "half of a transaction"

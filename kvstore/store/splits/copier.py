@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import google_crc32c
 
@@ -23,9 +23,11 @@ from kvstore.store.counters.apply import room_taken_by
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta
-from kvstore.store.machine import Machine
 from kvstore.store.splits.halves import Halves, Writes, registration_count
 from kvstore.types import LogIndex, ShardId
+
+if TYPE_CHECKING:
+    from kvstore.store.machine import Machine
 
 SLICE_RECORDS_MAX: Final = 256
 SLICE_BYTES_MAX: Final = 32 << 10

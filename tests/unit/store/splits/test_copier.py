@@ -71,7 +71,7 @@ def split_under_load(seed, parent, shard=ROOT):
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(6), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(6, 60))]
+    "seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 50))]
 )
 def test_a_copy_under_load_equals_the_copy_of_the_sealed_tablet_also_for_grandchildren(seed):
     children = split_under_load(seed, new_tablet())

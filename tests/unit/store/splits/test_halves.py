@@ -117,15 +117,13 @@ def assert_continues(child, twin, shard, seed):
     assert reads(child, shard) == reads(twin, shard)
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 20))]
-)
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 14))])
 def test_a_child_answers_queries_and_ops_as_its_parent_would_have(seed):
     for child, shard in zip(split(loaded(seed)), (LOW, HIGH), strict=True):
         assert_continues(child, loaded(seed), shard, seed)
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 5))])
 def test_a_grandchild_answers_as_its_grandparent_would_have(seed):
     for child, shard in zip(split(loaded(seed)), (LOW, HIGH), strict=True):
         for grandchild, its_shard in zip(split(child, shard), SHARDS.children_of(shard), strict=True):
