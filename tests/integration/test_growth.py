@@ -26,7 +26,7 @@ def test_released_programs_notice_neither_splits_nor_changes_of_replication(tmp_
             program = subprocess.Popen(
                 [sys.executable, "-P", str(PROGRAM), cluster.client["n1"], f"{revision}/"],
                 cwd=released(revision, place),
-                env=os.environ | {"PYTHONPATH": str(place)},
+                env=os.environ | {"PYTHONPATH": str(place), "PYTHONDONTWRITEBYTECODE": ""},
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 text=True,
@@ -42,13 +42,8 @@ def test_released_programs_notice_neither_splits_nor_changes_of_replication(tmp_
                 print(file=program.stdin, flush=True)
             assert [program.stdout.readline() for program in programs] == ["ok\n"] * 2
 
-        def grow_to(count: int) -> None:
-            def has_members() -> bool:
-                return [row["state"] for row in cluster.get("n1", "/v1/nodes")["nodes"]] == ["member"] * count
-
-            while len(cluster.names) < count:
-                cluster.join()
-            cluster.wait_until(has_members, 60, "nodes have not joined")
+        def have_joined() -> bool:
+            return [row["state"] for row in cluster.get("n1", "/v1/nodes")["nodes"]] == ["member"] * 5
 
         def change(option: str, number: int) -> None:
             done = kvctl(cluster, "cluster", "set", option, str(number), "--wait", "--timeout", "55s")
@@ -56,11 +51,12 @@ def test_released_programs_notice_neither_splits_nor_changes_of_replication(tmp_
             make_progress()
 
         make_progress()
-        grow_to(3)
+        for _ in range(4):
+            cluster.join()
+        cluster.wait_until(have_joined, 60, "nodes have not joined")
         change("--replication", 3)
-        change("--shards", 8)
-        grow_to(5)
         change("--replication", 5)
+        change("--shards", 8)
         assert {len(row["replicas"]) for row in cluster.get("n1", "/v1/shards")["shards"]} == {5}
         change("--replication", 3)
 

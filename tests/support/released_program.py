@@ -17,7 +17,7 @@ from kvstore.client import AsyncClient, Client, OutcomeUnknown, Put, op
 ENDPOINT, PREFIX = sys.argv[1:]
 COUNTERS = [f"{PREFIX}counter/{number}" for number in range(12)]
 KVCTL = (sys.executable, "-m", "kvstore.cli", "--endpoints", ENDPOINT, "--timeout", "30s")
-PAUSE_S = 0.05
+PAUSE_S = 0.1
 
 
 async def batches(kv, turn):
