@@ -311,8 +311,8 @@ class _Execution(Generic[T]):
         if self.call.on_identity is not None:
             self.call.on_identity(self.ticket)
         if self.call.uses_leader_epoch:
-            known = 0 if self.shard is None else self.routes.leader_epoch_of(self.shard)
-            self.since = self.leader_epoch or known
+            routed = 0 if self.shard is None else self.routes.leader_epoch_of(self.shard)
+            self.since = self.leader_epoch or routed
         elif self.shard is not None:
             self.since = self.routes.clock_of(self.shard, self.now)
         if self.since is not None and self.call.other_keys:

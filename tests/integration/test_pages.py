@@ -142,6 +142,7 @@ def test_every_block_of_the_page_does_what_the_page_says(demo: Demo, page: str, 
 def test_one_node_grows_as_its_page_says(environment: dict[str, str], tmp_path: Path) -> None:
     with private_network() as within:
         follow("docs/growth.md", Demo((), within, environment), tmp_path, lambda block: True)
+    assert "has no effect" not in "".join(each.read_text() for each in tmp_path.glob("n?.log"))
 
 
 def follow(page: str, demo: Demo, tmp_path: Path, is_run: Callable[[Block], bool]) -> None:
