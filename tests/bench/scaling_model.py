@@ -66,8 +66,9 @@ def main() -> None:
         shards = shards_for(nodes, 3)
         script = Script(nodes=nodes, shards=shards)
         script.world.after_event = lambda: None
-        script.start()
-        script.run(3.0)
+        for name in script.cluster.config.node_ids():
+            script.cluster.start(name)
+        script.run(5.0)
         cells = [traffic(script, options.seconds, rate) for rate in (0, options.rate)]
         follow_a_policy(script)
         # The first put in each shard ends the polls of feeds that have just been set up.
