@@ -95,7 +95,9 @@ def _fill_replica(metrics: NodeMetrics, replica: Replica) -> None:
     metrics.txn_intents.of(shard).value = intents.prepared_count
     metrics.txn_oldest_intent_seconds.of(shard).value = intents.oldest_s(replica.known_clock_ms)
     metrics.txn_held_requests.of(shard).value = len(replica.txn_waiters)
-    metrics.keys.of(shard).value = replica.machine.key_count
+    if replica.machine.seal is None:
+        # The keys of a shard that has split are counted in its children.
+        metrics.keys.of(shard).value = replica.machine.key_count
     metrics.storage_size_bytes.of(shard).value = replica.machine.byte_count()
     for peer, progress in core.progress.items():
         if peer != replica.me:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.runtime.open_files import OWN_FILES
-from tests.support.local_cluster import LocalCluster
+from tests.support.local_cluster import LocalCluster, kvctl
 
 pytestmark = pytest.mark.skipif(shutil.which("prlimit") is None, reason="needs prlimit (util-linux)")
 
@@ -69,6 +69,24 @@ def test_more_clients_than_files_do_not_end_the_node(
         assert cluster.is_running("n1"), cluster.log("n1")
         assert f"the process may open {files} files" in cluster.log("n1")
         assert "set `ulimit -n` to" in cluster.log("n1")
+
+
+@pytest.mark.slow
+def test_a_node_splits_only_as_far_as_its_files_reach_and_says_so(tmp_path: Path) -> None:
+    with limited(LocalCluster(tmp_path, nodes=1, shards=4), 230, 230) as cluster:
+        cluster.start()
+        cluster.wait_until_served(60)
+        assert kvctl(cluster, "put", "k", "v").returncode == 0
+        assert kvctl(cluster, "cluster", "set", "--shards", "64").returncode == 0
+
+        def is_stuck() -> bool:
+            return "set `ulimit -n` to" in str(cluster.get("n1", "/v1/cluster"))
+
+        cluster.wait_until(is_stuck, 60, "the node does not say that it lacks files")
+        assert 4 < cluster.get("n1", "/v1/cluster")["shards"] < 16
+        cluster.restart("n1")
+        cluster.wait_until(lambda: cluster.is_serving("n1") and is_stuck(), 60, "the node is not back")
+        assert kvctl(cluster, "get", "k").stdout.strip() == "v"
 
 
 def test_a_low_soft_limit_is_raised(tmp_path: Path) -> None:

@@ -410,6 +410,18 @@ def test_a_node_that_was_away_for_several_splits_destroys_what_is_retired(has_se
     check_end(script, written, 8)
 
 
+def test_a_node_that_has_lost_its_log_does_not_keep_a_retired_founder_in_quarantine() -> None:
+    script, written = started()
+    script.split(2)
+    script.kill(N3)
+    script.cluster.machines[N3].files.remove_tree(WAL)
+    script.cluster.declare_lost(N3)
+    script.restart(N3)
+    script.run(2.0)
+    assert [*script.damaged()[N3]] == [META_SHARD]
+    assert script.values(N3, written) == written
+
+
 # ---- never twice
 
 

@@ -384,3 +384,26 @@ def test_only_voter_of_a_new_configuration_finds_out_that_it_is_in_force() -> No
     group.tick(60)
     assert group.core(1).is_leader
     assert group.core(1).configuration == voters(1, learners=[2, 3])
+
+
+# --- a replica that a split has just made
+
+
+@pytest.mark.parametrize("is_newborn", [False, True])
+def test_only_a_newborn_votes_and_campaigns_right_after_its_start(is_newborn: bool) -> None:
+    voter, asker = make_core(1, fresh=True), make_core(1, fresh=True)
+    if is_newborn:
+        voter.start_as_newborn()
+        asker.start_as_newborn()
+    voter.step(ask_vote(2, (1, 1), is_pre_vote=True))
+    assert [reply.is_granted for reply in only(sent(voter), VoteReply)] == [is_newborn]
+    asker.campaign()
+    assert asker.role is (Role.PRE_CANDIDATE if is_newborn else Role.FOLLOWER)
+
+
+def test_a_newborn_that_has_heard_a_leader_does_not_campaign() -> None:
+    core = make_core(1, fresh=True)
+    core.start_as_newborn()
+    core.step(beat(1))
+    core.campaign()
+    assert (core.role, core.leader) == (Role.FOLLOWER, rid(2))

@@ -19,6 +19,7 @@ from kvstore.server.scrape import scraper
 from kvstore.tls.dates import Dates, Period
 from kvstore.types import NodeId
 from tests.sim.script import N1, N2, N3, Script
+from tests.sim.split_stages import holding, seal
 
 
 class Watched(Number):
@@ -82,6 +83,15 @@ def test_splits_are_counted_and_leave_no_series_of_the_parents(script: Script) -
     script.wait_for_splits(4)
     assert counts() == [4, 4, 0, 3]
     assert ("kv_keys", "0") not in scraped(script, N1)
+
+
+def test_the_keys_of_a_sealed_shard_are_counted_only_in_its_children(script: Script) -> None:
+    with holding("advance"):
+        seal(script)
+        script.run(1.0)
+    found = scraped(script, N1)
+    assert ("kv_storage_size_bytes", "0") in found
+    assert {shard for name, shard in found if name == "kv_keys"} == {"1", "2", "3", "65535"}
 
 
 def test_no_family_is_left_without_a_source(script: Script) -> None:
