@@ -31,6 +31,9 @@ COMMANDS = {
     ),
     "delete": commands.encode(None, [commands.delete(b"k", if_revision=1, if_present=True, prev=True)]),
     "incr": commands.encode(IDENTITY, [commands.incr(b"k", -1, None, 9)]),
+    "indexes-in-child": commands.encode(
+        IDENTITY.numbered([2, 5]), [commands.incr(b"k"), commands.incr(b"l")]
+    ),
     "delete-range": commands.encode(None, [commands.delete_range(b"a", None, limit=3)]),
     "limits": commands.encode(None, [commands.set_limits(StoreLimits())]),
 }

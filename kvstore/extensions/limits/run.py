@@ -92,7 +92,8 @@ class Outcome:
         self.check = check
         self.is_allowed = True
         self.is_replayed = True
-        self.locate(shard_map)
+        self.shards = [shard_map.shard_of(counter.home) for counter in counters]
+        self.is_spread = len(counters) > 1 and len(set(self.shards)) > 1
         self.charged_in: tuple[ShardId, ...] = ()
         """For a spread check, the shards that have charged their counters."""
         self.error: BaseException | None = None
@@ -118,15 +119,11 @@ class Outcome:
             if verdict is not None
         ]
 
-    def locate(self, shard_map: ShardMap, only: ShardId | None = None) -> None:
-        """Find the shard of each counter, or only of those that were in the sealed shard `only`."""
-        counters = self.check.counters
-        if only is None:
-            self.shards = [shard_map.shard_of(counter.home) for counter in counters]
-        else:
-            for number in self.numbers_in(only):
-                self.shards[number] = shard_map.shard_of(counters[number].home)
-        self.is_spread: bool = len(counters) > 1 and len(set(self.shards)) > 1
+    def locate(self, shard_map: ShardMap, numbers: Iterable[int]) -> None:
+        """Find the shards of these counters again, after a split."""
+        for number in numbers:
+            self.shards[number] = shard_map.shard_of(self.check.counters[number].home)
+        self.is_spread = len(set(self.shards)) > 1
 
     def numbers_in(self, shard: ShardId) -> Sequence[int]:
         """The indexes of the check's counters that are in this shard."""
@@ -167,18 +164,23 @@ class Run:
         """Charge the checks. `room_bytes` is the memory that one policy's counters may use in all shards
         together. Each shard has a share by the width of its range."""
         outcomes, router = self._outcomes, self._backend.router
+        first_index = 0 if self._identity is None else self._identity.indexes_of(1)[0]
         spread = [outcome for outcome in outcomes if outcome.is_spread]
         if spread and not self._has_copies:
             shard_map = router.shard_map
             await self._read(spread)
             if router.shard_map is not shard_map:
                 for outcome in spread:
-                    outcome.locate(router.shard_map)
-        await self._scatter(
-            self._plan_charges(),
-            lambda shard, position: len(outcomes[position].numbers_in(shard)),
-            partial(self._charge_in, room_bytes),
-        )
+                    outcome.locate(router.shard_map, range(len(outcome.shards)))
+        if len(outcomes) == 1 and not spread and outcomes[0].is_allowed and outcomes[0].shards:
+            # Fast path for a single check in one shard, which planning would make several percent slower.
+            await self._charge_in(room_bytes, Part(outcomes[0].shards[0], [0], [first_index]))
+        else:
+            await self._scatter(
+                self._plan_charges(first_index),
+                lambda shard, position: len(outcomes[position].numbers_in(shard)),
+                partial(self._charge_in, room_bytes),
+            )
         for position, outcome in enumerate(outcomes):
             if not outcome.is_spread:
                 continue
@@ -193,10 +195,6 @@ class Run:
 
     async def _scatter(self, parts: list[Part], counters_of: Callable[[ShardId, int], int], ask: Ask) -> None:
         """Pass the parts to `ask`, in chunks if they have many counters, and wait for all answers."""
-        if len(parts) == 1 and len(parts[0].positions) == 1:
-            # Fast path for a single check in one shard.
-            await ask(parts[0])
-            return
         if not parts or sum(len(each.check.counters) for each in self._outcomes) <= COUNTERS_PER_ROUND:
             await _ask_all(ask, parts)
             return
@@ -253,11 +251,10 @@ class Run:
 
     # ---- charging --------------------------------------------------------------------------------
 
-    def _plan_charges(self) -> list[Part]:
+    def _plan_charges(self, first_index: int) -> list[Part]:
         """Return the checks to charge in each shard. A check has one index in each founding shard that it
         touches, even if step 1 has refused it, because a retry may skip that step."""
         shard_map = self._backend.router.shard_map
-        first_index = 0 if self._identity is None else self._identity.indexes_of(1)[0]
         counts: dict[ShardId, int] = {}
         runs: dict[ShardId, list[tuple[list[int], list[int]]]] = {}
         for position, outcome in enumerate(self._outcomes):
@@ -265,6 +262,7 @@ class Run:
                 continue
             founders = {shard: shard_map.founder_of(shard) for shard in outcome.shards}
             if outcome.error is None and (outcome.is_allowed or self._was_tried):
+                # Forget the verdict of step 1.
                 outcome.is_allowed, outcome.at_ms = True, {}
                 for shard, founder in founders.items():
                     index, own = first_index + counts.get(founder, 0), runs.setdefault(shard, [])
@@ -308,7 +306,7 @@ class Run:
         """Divide the charges for a sealed shard among its descendants. A check may go to several of them."""
         shard_map, outcomes = self._backend.router.shard_map, self._outcomes
         for position in part.positions:
-            outcomes[position].locate(shard_map, part.shard)
+            outcomes[position].locate(shard_map, outcomes[position].numbers_in(part.shard))
         return [
             Part(shard, piece.positions, piece.indexes, is_doubtful)
             for shard in shard_map.descendants_of(part.shard)

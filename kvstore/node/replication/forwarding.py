@@ -30,7 +30,7 @@ from kvstore.node.replication.shard_clocks import ShardClocks
 from kvstore.runtime.protocols import Lane, Transport
 from kvstore.store import queries
 from kvstore.store.results import CommandResult
-from kvstore.types import META_SHARD, NodeId, ShardId
+from kvstore.types import NodeId, ShardId
 from kvstore.wire import peer
 
 REMEMBERED_FORWARDS = 8192
@@ -137,7 +137,7 @@ class Forwarder:
             self._leaders.set_hint(call.shard, reply.fields.get("leader"))
             self._park(call)
             self._hear_sealed(reply.fields.get("sealed"))
-        elif reply.error == ShardSealed.code and not call.is_direct and call.shard != META_SHARD:
+        elif reply.error == ShardSealed.code and not call.is_direct:
             self._on_sealed(call)
         else:
             fields = dict(reply.fields)

@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from kvstore.errors import InvalidArgument
 from kvstore.store import CommandResult, StoreLimits, commands, sessions
 from kvstore.store.commands import RequestIdentity
 from kvstore.store.results import IDENTITY_MISMATCH, SESSION_CAP, SESSION_UNKNOWN
@@ -355,3 +356,18 @@ def test_no_op_of_a_request_happens_twice_while_since_is_honest(
                     assert answered.setdefault(name, answer) == answer, "a retry got another answer"
     for key, value in ((found[0], found[1]) for found in tablet.scan()[0]):
         assert value == b"1", f"{key!r} happened {value!r} times"
+
+
+def test_ops_with_a_list_of_indexes_get_the_results_that_are_stored_under_them(tablet: Tablet) -> None:
+    identity, incr = RequestIdentity(SESSION, 1), commands.incr(b"n")
+    first = tablet.run_as(identity.numbered([0, 2, 3]), incr, incr, incr).results
+    assert tablet.run_as(identity.numbered([0, 3]), incr, incr) == CommandResult(True, [first[0], first[2]])
+    whole = tablet.run_as(identity, incr, incr, incr, incr).results
+    assert ([whole[0], *whole[2:]], counter(tablet)) == (first, 4)
+
+
+@pytest.mark.parametrize("indexes", [[], [1], [1, 2, 3], [2, 1], [1, 1], [-1, 1], [0, "1"]])
+def test_a_list_of_indexes_must_ascend_and_have_one_for_each_op(indexes: list[Any]) -> None:
+    command = commands.encode(RequestIdentity(SESSION, 1, indexes), [commands.incr(b"n")] * 2)
+    with pytest.raises(InvalidArgument, match="identity"):
+        commands.check(command)

@@ -192,3 +192,48 @@ def test_metrics_report_each_cache(node: ApiNode) -> None:
     metrics_text = node.ask("GET", "/metrics").body.decode()
     assert 'kv_cache_entries{cache="pages"} 1.0' in metrics_text
     assert 'kv_cache_hits_total{cache="pages"} 1.0' in metrics_text
+
+
+# ---- splits --------------------------------------------------------------------------------------
+
+
+def test_a_split_loses_the_entries_and_the_answer_names_the_child(node: ApiNode) -> None:
+    put(node)
+    node.router.held = []
+    reply = node.ask("GET", HOME)
+    [get], node.router.held = node.router.held, None
+    node.router.split(8, is_known=False)
+    get()
+    assert reply.status == 404
+    assert int(reply.headers["KV-Shard"]) == node.router.shard_of(b"_cached/pages//home") >= 4
+    put(node, "new")
+    assert node.ask("GET", HOME).body == b"new"
+    node.router.split(16, is_known=False)
+    assert node.ask("GET", "/v1/caches/pages").content["hits"] == 1
+
+
+def test_a_batch_that_meets_seals_keeps_the_order_of_each_key(node: ApiNode) -> None:
+    keys = [f"k{number}" for number in range(20)]
+    ops = [{"op": "put", "key": key, "value": key} for key in keys] + [
+        {"op": "get", "key": key} for key in keys
+    ]
+    node.router.held = []
+    reply = node.ask_json("POST", "/v1/caches/pages", {"ops": ops})
+    held, node.router.held = node.router.held, None
+    node.router.split(16, is_known=False)
+    for call in held:
+        call()
+    assert [each.get("value") for each in reply.content["results"][len(keys) :]] == keys
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+def test_a_put_that_the_parent_may_have_applied_is_not_called_refused(node: ApiNode, is_batch: bool) -> None:
+    """A client sends a put again as a new one if it is refused with the reason `session-unknown`."""
+    headers = {"kv_session": "ab" * 16, "kv_sequence": "1", "kv_since": put(node).headers["KV-Clock"]}
+    node.router.splits_unanswered = 8
+    if is_batch:
+        ops = [{"op": "put", "key": "/home", "value": "v"}]
+        [problem] = node.ask_json("POST", "/v1/caches/pages", {"ops": ops}, **headers).content["results"]
+    else:
+        problem = put(node, **headers).content
+    assert (problem["code"], problem.get("reason")) == ("outcome-unknown", None)
