@@ -37,7 +37,8 @@ class LocalCluster(Cluster):
     """Nodes on this machine. Use as a context manager: leaving it kills the remaining nodes.
 
     `settings` are sections of cluster.yaml (`{"timeouts": {...}}`), and `environment` holds variables for
-    every node. `node_environment` and `prefix` (a command to run the node under) apply to single nodes."""
+    every node. `node_environment` and `prefix` (a command to run the node under) apply to single nodes.
+    With `etcd`, every node has an etcd port."""
 
     def __init__(
         self,
@@ -47,13 +48,16 @@ class LocalCluster(Cluster):
         settings: Settings | None = None,
         environment: Mapping[str, str] | None = None,
         hosts: Sequence[str] | None = None,
+        etcd: bool = False,
     ) -> None:
         names = [f"n{number + 1}" for number in range(nodes)]
         addresses = list(hosts or ["127.0.0.1"] * nodes)
-        ports = free_ports(2 * nodes)
+        ports = free_ports(3 * nodes)
         client = {name: f"{addresses[i]}:{ports[2 * i]}" for i, name in enumerate(names)}
         super().__init__(directory, names, client, shards)
         self.peer = {name: f"{addresses[i]}:{ports[2 * i + 1]}" for i, name in enumerate(names)}
+        self.etcd = {name: f"{addresses[i]}:{ports[2 * nodes + i]}" for i, name in enumerate(names) if etcd}
+        """The address of each node's etcd port."""
         self.environment = dict(environment or {})
         self.python_path = [PROJECT]
         self.node_environment: dict[str, dict[str, str]] = {name: {} for name in self.names}
@@ -76,6 +80,7 @@ class LocalCluster(Cluster):
     def _document(self, settings: Settings) -> dict[str, Any]:
         seeds = [
             {"id": name, "client": self.client[name], "peer": self.peer[name], "host": f"host-{name}"}
+            | ({"etcd": self.etcd[name]} if self.etcd else {})
             for name in self.names
         ]
         return {
@@ -121,6 +126,7 @@ class LocalCluster(Cluster):
         if name in self._joined_at:
             addresses = ["--client", self.client[name], "--peer", self.peer[name], "--host", f"host-{name}"]
             own += ["--join", self._joined_at[name], *addresses]
+            own += ["--etcd", self.etcd[name]] if self.etcd else []
         else:
             own += ["--config", str(self.config)]
         return [*self.prefix[name], *self.enter_command[name], *own]
@@ -133,12 +139,14 @@ class LocalCluster(Cluster):
         known = [*self.names, *self.removed]
         name = f"n{max(int(each.removeprefix('n')) for each in known) + 1}"
         seed = next(each for each in self.running() if not self.is_paused(each))
-        client, peer = free_ports(2)
+        client, peer, etcd = free_ports(3)
         self.node_environment[name], self.prefix[name], self.enter_command[name] = {}, [], []
         host = self._place(name)
         self.peer[name], self.data[name] = f"{host}:{peer}", self.directory / name / "data"
         self._joined_at[name] = self.client[seed]
         self.client[name] = f"{host}:{client}"
+        if self.etcd:
+            self.etcd[name] = f"{host}:{etcd}"
         self.start(name)
         self.names.append(name)
         return name
@@ -161,6 +169,7 @@ class LocalCluster(Cluster):
                 self.removed.append(name)
                 self.names.remove(name)
                 del self.client[name], self._processes[name]
+                self.etcd.pop(name, None)
         return list(self._leaving)
 
     def _variables(self, name: str) -> dict[str, str]:

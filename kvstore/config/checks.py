@@ -49,7 +49,7 @@ def _contradictions_of_nodes(config: Config) -> Iterator[tuple[str, str]]:
         if node.id in used_ids:
             yield f"{path}.id", f"expected an id of its own, found {node.id!r} as in {used_ids[node.id]}"
         used_ids[node.id] = path
-        for name in ("client", "peer", "resp"):
+        for name in ("client", "peer", "resp", "etcd"):
             address = getattr(node, name)
             if address is None:
                 continue

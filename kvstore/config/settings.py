@@ -32,12 +32,14 @@ class NodeConfig(SettingsGroup, frozen=True):
     client: Address
     peer: Address
     resp: Address | None = None
+    etcd: Address | None = None
+    """Where etcd's clients reach the node. Without it, the node has no etcd port."""
     host: Annotated[str, Meta(max_length=255)] = ""
     """The machine that the node runs on. Replicas of a shard are placed on different machines if possible."""
     zone: Annotated[str, Meta(max_length=255)] = ""
     weight: Annotated[float, Meta(gt=0, le=1000)] = 1.0
     bind: str | None = None
-    """The IP address that both ports listen on, if it differs from `client` and `peer`."""
+    """The IP address that all ports listen on, if it differs from their addresses."""
 
 
 class Limits(SettingsGroup, frozen=True):
@@ -198,6 +200,25 @@ class PlacementSettings(SettingsGroup, frozen=True):
     transfer_s: Annotated[Seconds, "seconds between leadership transfers that balance one shard"] = 60.0
 
 
+class EtcdSettings(SettingsGroup, frozen=True):
+    """Settings of the etcd port."""
+
+    request_bytes_max: Annotated[
+        int, Meta(ge=KIB, le=8 * MIB), "bytes of a request to the etcd port; value_bytes_max does not apply"
+    ] = 1536 * KIB
+    txn_ops_max: Annotated[Count, "compares, and operations of one branch, in an etcd transaction"] = 128
+    answer_bytes_max: Annotated[
+        int, Meta(ge=KIB, le=GIB), "bytes of keys and values in the answer to one etcd Range"
+    ] = 128 * MIB
+    progress_s: Annotated[Seconds, "seconds between progress notices, for etcd watches that ask"] = 5.0
+    history_minutes: Annotated[
+        float, Meta(ge=0, le=525_600), "minutes of history that etcd's keys keep if no client compacts"
+    ] = 60.0
+    history_revisions: Annotated[
+        int, Meta(ge=0, le=1 << 40), "revisions of history that etcd's keys keep if no client compacts"
+    ] = 1_000_000
+
+
 class TlsFiles(SettingsGroup, frozen=True):
     """PEM files. Paths are relative to the configuration file, and `{node}` stands for the node's id."""
 
@@ -238,6 +259,7 @@ class Config(SettingsGroup, frozen=True):
     storage: Storage = Storage()
     snapshot: Snapshot = Snapshot()
     placement: PlacementSettings = PlacementSettings()
+    etcd: EtcdSettings = EtcdSettings()
     tls: Tls = Tls()
     has_auto_shards: bool = False
     """The file says `shards: auto`. The field `shards` then holds the founding number."""
@@ -301,6 +323,7 @@ SECTIONS: dict[str, type[SettingsGroup]] = {
     "storage": Storage,
     "snapshot": Snapshot,
     "placement": PlacementSettings,
+    "etcd": EtcdSettings,
 }
 SINGLE_VALUES = ("cluster", "replication", "shards", "virtual_nodes")
 

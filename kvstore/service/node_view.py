@@ -59,6 +59,15 @@ class NodeView:
     def leader_of(self, shard: ShardId) -> NodeId | None:
         return self._node.router.leader_node(shard)
 
+    def term_of(self, shard: ShardId) -> int:
+        """The shard's newest term that this node knows of, or 0."""
+        replica = self._host.replicas.get(shard)
+        return 0 if replica is None else replica.core.term
+
+    def cluster_id(self) -> bytes:
+        """Empty until the cluster is founded."""
+        return self._node.boot.identity.cluster_id or b""
+
     def client_address(self, node: NodeId) -> str | None:
         return self._node.client_address(node)
 

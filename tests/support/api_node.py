@@ -390,6 +390,12 @@ class StubCluster:
     def leader_of(self, shard: ShardId) -> NodeId | None:
         return self.leaders.get(shard)
 
+    def term_of(self, shard: ShardId) -> int:
+        return 1
+
+    def cluster_id(self) -> bytes:
+        return b"c1"
+
     def client_address(self, node: NodeId) -> str | None:
         return self.addresses.get(node)
 

@@ -70,6 +70,8 @@ class NodeRecord(msgspec.Struct, frozen=True):
     """The node's peer port requires a certificate for connections from other machines."""
     token_sha256: str = ""
     """The SHA-256 of the node's join token. It is cleared once the node runs."""
+    etcd: str = ""
+    """The address of the node's etcd port, if it has one."""
 
 
 def is_expected(record: NodeRecord) -> bool:

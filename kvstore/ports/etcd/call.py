@@ -1,0 +1,190 @@
+"""One call of a method as its handler sees it: the context for the service, and the ways to answer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol
+
+from kvstore.access.caller import Caller
+from kvstore.node.meta.access import Credentials
+from kvstore.ports.etcd.header import Headers
+from kvstore.ports.etcd.messages import Message
+from kvstore.ports.etcd.methods import Method
+from kvstore.ports.etcd.status import OK, Status, status_of
+from kvstore.runtime.promises import Promise
+from kvstore.service.service import Service
+from kvstore.types import ShardId
+
+
+class Channel(Protocol):
+    """What carries one call: a gRPC stream, an HTTP request, or a test."""
+
+    @property
+    def has_more_requests(self) -> bool:
+        """False once the client has ended its half, and all its messages are taken."""
+
+    @property
+    def is_backed_up(self) -> bool:
+        """The client reads more slowly than the handler sends."""
+
+    def take(self) -> Message | None:
+        """Return the client's next message if it is complete. Raises: Status, if it is malformed."""
+
+    def send(self, message: Message) -> None: ...
+
+    def finish(self, last: Message | None, failure: Status | None) -> None:
+        """End the call. A unary call has either a `last` message or a `failure`."""
+
+
+class Port(Protocol):
+    """What a call needs from `dispatch.EtcdPort`."""
+
+    service: Service
+    headers: Headers
+    request_s: float
+
+    def now(self) -> float: ...
+
+    def on_ended(self, call: Call, code: int) -> None: ...
+
+
+class Call:
+    """Implements `service.context.Context`. After the call has ended, all that is sent is dropped."""
+
+    __slots__ = (
+        "_channel",
+        "_on_close",
+        "_on_wake",
+        "caller",
+        "credentials",
+        "is_open",
+        "method",
+        "port",
+        "requires_leader",
+        "service",
+        "shard",
+        "started_s",
+        "timeout_s",
+    )
+
+    caller: Caller
+    identity = None
+    epoch = None
+    wants_redirect = False
+
+    def __init__(
+        self,
+        port: Port,
+        method: Method,
+        channel: Channel,
+        credentials: Credentials,
+        timeout_s: float | None = None,
+        requires_leader: bool = False,
+    ) -> None:
+        self.port = port
+        self.service = port.service
+        self.method = method
+        self.credentials = credentials
+        self.timeout_s = timeout_s
+        self.requires_leader = requires_leader
+        """The client has sent `hasleader: true`."""
+        self.started_s = port.now()
+        self.shard: ShardId | None = None
+        self.is_open = True
+        self._channel = channel
+        self._on_close: list[Callable[[], None]] = []
+        self._on_wake: list[Callable[[], None]] = []
+
+    @property
+    def deadline(self) -> float:
+        """As in etcd, a longer timeout of the client does not extend it. Each step of a stream has its
+        own."""
+        port = self.port
+        if self.method.streams_responses:
+            return port.now() + port.request_s
+        return self.started_s + min(port.request_s, self.timeout_s or port.request_s)
+
+    def header(self, revision: int) -> Message:
+        return self.port.headers.at(revision)
+
+    # ---- the end ---------------------------------------------------------------------------------
+
+    def reply(self, response: Message | None, error: BaseException | None = None) -> None:
+        """End the call with its last message, or with an error. This fits where a `Done` is expected."""
+        if self.is_open:
+            self.is_open = False
+            failure = None if error is None else self.status_of(error)
+            self._channel.finish(response, failure)
+            self._ended(OK if failure is None else failure.code)
+
+    def fail(self, error: BaseException | None) -> None:
+        assert error is not None, "a call fails with an error"
+        self.reply(None, error)
+
+    def status_of(self, error: BaseException) -> Status:
+        return status_of(error, has_token=self.credentials[0] is not None)
+
+    def on_close(self, callback: Callable[[], None]) -> None:
+        """Call back once when the call has ended, for whatever reason."""
+        if self.is_open:
+            self._on_close.append(callback)
+        else:
+            callback()
+
+    def closed(self) -> Promise[None]:
+        promise: Promise[None] = Promise()
+        self.on_close(lambda: promise.resolve(None))
+        return promise
+
+    def _ended(self, code: int) -> None:
+        self.port.on_ended(self, code)
+        while self._on_close:
+            self._on_close.pop(0)()
+        if self._on_wake:
+            self.wake()
+
+    # ---- streams ---------------------------------------------------------------------------------
+
+    def send(self, message: Message) -> bool:
+        """Send one message of a stream. After False, wait for `on_drain` before sending more."""
+        if self.is_open:
+            self._channel.send(message)
+        return self.is_open and not self._channel.is_backed_up
+
+    def on_drain(self, callback: Callable[[], None]) -> None:
+        """Call back once, when sending may resume or the call has ended."""
+        if self.is_open and self._channel.is_backed_up:
+            self._on_wake.append(lambda: self.on_drain(callback))
+        else:
+            callback()
+
+    async def receive(self) -> Message | None:
+        """Return the client's next message, or None after its last one or the end of the call. A client that
+        does not read its answers has to wait."""
+        channel = self._channel
+        while self.is_open:
+            if not channel.is_backed_up:
+                message = channel.take()
+                if message is not None or not channel.has_more_requests:
+                    return message
+            await self._woken()
+        return None
+
+    def _woken(self) -> Promise[None]:
+        promise: Promise[None] = Promise()
+        self._on_wake.append(lambda: promise.resolve(None))
+        return promise
+
+    # ---- for the channel -------------------------------------------------------------------------
+
+    def wake(self) -> None:
+        """Input has arrived or ended, or the channel is no longer backed up."""
+        callbacks, self._on_wake = self._on_wake, []
+        for callback in callbacks:
+            callback()
+
+    def abandon(self, code: int) -> None:
+        """End the call without an answer, because its channel is gone."""
+        if self.is_open:
+            self.is_open = False
+            self._ended(code)

@@ -1,0 +1,43 @@
+"""The header of every response: the ids of the cluster and of this node, a revision, and the Raft term."""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import Final
+
+from kvstore.ports.etcd.messages import Message, pb
+from kvstore.service.backend import Backend
+from kvstore.types import NodeId, ShardId
+
+_KEY: Final = b"_etcd/{etcd}/"
+
+
+class Headers:
+    def __init__(self, backend: Backend) -> None:
+        self._router = backend.router
+        self._view = backend.view
+        self._ids: tuple[int, int] | None = None
+        self._term = 1
+
+    def at(self, revision: int) -> Message:
+        if self._ids is None:
+            self._ids = self._id_of(b""), self.member_id(self._view.me)
+        cluster, member = self._ids
+        return pb.ResponseHeader(
+            cluster_id=cluster, member_id=member, revision=revision, raft_term=self.raft_term()
+        )
+
+    def member_id(self, node: NodeId) -> int:
+        return self._id_of(node.encode())
+
+    def shard(self) -> ShardId:
+        """The shard that holds etcd's keys now."""
+        return self._router.shard_of(_KEY)
+
+    def raft_term(self) -> int:
+        """The shard's term. It never falls, because Patroni takes a lower one as the sign of a stale node."""
+        self._term = max(self._term, self._view.term_of(self.shard()))
+        return self._term
+
+    def _id_of(self, name: bytes) -> int:
+        return int.from_bytes(blake2b(self._view.cluster_id() + name, digest_size=8).digest())

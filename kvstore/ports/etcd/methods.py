@@ -1,0 +1,89 @@
+"""The methods of etcd's API, and how a module declares their handlers.
+
+| kind | handler |
+|---|---|
+| unary | `async def (call, request)` returns the response. A cheaper plain `def` calls `call.reply` |
+| streamed answers | `async def (call, request)` calls `call.send` |
+| streamed both ways | `async def (call)` also awaits `call.receive` |
+
+A stream ends when its handler returns. What a handler raises becomes the call's status (`status.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple, TypeVar
+
+from kvstore.ports.etcd.messages import pb
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+class Method(NamedTuple):
+    name: str
+    grpc_path: str
+    json_paths: tuple[str, ...]
+    request: Any
+    response: Any
+    """The classes of the messages."""
+    streams_requests: bool
+    streams_responses: bool
+
+
+def _method(full_name: str, *paths: str, messages: str = "", streams: str = "") -> Method:
+    """`messages` begins the names of the request and the response, if the method's own name does not."""
+    name = full_name.partition("/")[2]
+    request, response = (getattr(pb, f"{messages or name}{part}") for part in ("Request", "Response"))
+    json_paths = tuple(f"/v3/{path}" for path in paths)
+    return Method(name, f"/{full_name}", json_paths, request, response, streams == "both", bool(streams))
+
+
+METHODS: Final = {
+    method.name: method
+    for method in (
+        _method("etcdserverpb.KV/Range", "kv/range"),
+        _method("etcdserverpb.KV/Put", "kv/put"),
+        _method("etcdserverpb.KV/DeleteRange", "kv/deleterange"),
+        _method("etcdserverpb.KV/Txn", "kv/txn"),
+        _method("etcdserverpb.KV/Compact", "kv/compaction", messages="Compaction"),
+        _method("etcdserverpb.Watch/Watch", "watch", streams="both"),
+        _method("etcdserverpb.Lease/LeaseGrant", "lease/grant"),
+        _method("etcdserverpb.Lease/LeaseRevoke", "lease/revoke", "kv/lease/revoke"),
+        _method("etcdserverpb.Lease/LeaseKeepAlive", "lease/keepalive", streams="both"),
+        _method("etcdserverpb.Lease/LeaseTimeToLive", "lease/timetolive", "kv/lease/timetolive"),
+        _method("etcdserverpb.Lease/LeaseLeases", "lease/leases", "kv/lease/leases"),
+        _method("etcdserverpb.Cluster/MemberList", "cluster/member/list"),
+        _method("etcdserverpb.Maintenance/Status", "maintenance/status"),
+        _method("etcdserverpb.Maintenance/Alarm", "maintenance/alarm"),
+        _method("etcdserverpb.Maintenance/Defragment", "maintenance/defragment"),
+        _method("etcdserverpb.Auth/Authenticate", "auth/authenticate"),
+        _method("etcdserverpb.Auth/AuthStatus", "auth/status"),
+        _method("v3lockpb.Lock/Lock", "lock/lock"),
+        _method("v3lockpb.Lock/Unlock", "lock/unlock"),
+        _method("v3electionpb.Election/Campaign", "election/campaign"),
+        _method("v3electionpb.Election/Proclaim", "election/proclaim"),
+        _method("v3electionpb.Election/Leader", "election/leader"),
+        _method("v3electionpb.Election/Observe", "election/observe", messages="Leader", streams="responses"),
+        _method("v3electionpb.Election/Resign", "election/resign"),
+        _method("grpc.health.v1.Health/Check", messages="HealthCheck"),
+    )
+}
+
+
+class Handler(NamedTuple):
+    run: Callable[..., Any]
+    is_public: bool
+    """The method needs no credentials, also while authentication is on."""
+
+
+class Handlers(dict[str, Handler]):
+    """The handlers of one module, by the name of their method. `dispatch.py` lists the modules."""
+
+    def add(self, name: str, *, is_public: bool = False) -> Callable[[F], F]:
+        assert name in METHODS, f"there is no method {name}"
+
+        def register(run: F) -> F:
+            self[name] = Handler(run, is_public)
+            return run
+
+        return register
