@@ -9,6 +9,7 @@ from kvstore.service.backend import Backend
 from kvstore.service.backup import Backups
 from kvstore.service.batch import Batches
 from kvstore.service.cluster_control import ClusterControl
+from kvstore.service.etcd.service import Etcd
 from kvstore.service.kv import Keys
 from kvstore.service.leases import Leasing
 from kvstore.service.locks import Locks
@@ -37,5 +38,6 @@ class Service:
         self.accounts = Accounts(backend)
         self.admin = Admin(backend, control)
         self.monitoring = Monitoring(backend)
+        self.etcd = Etcd(backend)
         self.extensions: dict[bytes, Any] = {}
         """The service of each extension, by the prefix of its documents."""

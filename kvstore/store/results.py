@@ -14,8 +14,11 @@ from typing import Any, Final
 import msgspec
 
 from kvstore.errors import (
+    Compacted,
     Conflict,
     IdempotencyMismatch,
+    InvalidArgument,
+    KeyNotFound,
     KvError,
     LeaseNotFound,
     LockLost,
@@ -24,6 +27,7 @@ from kvstore.errors import (
     OutcomeUnknown,
     OutOfRange,
     Overloaded,
+    RevisionInFuture,
     ShardSealed,
     TooLarge,
     TxnConflict,
@@ -56,6 +60,15 @@ SEALED: Final = 14
 """The shard has split, and no op was applied. Sessions do not store this result."""
 QUEUE_FULL: Final = 20
 """Followed by the length of the lock's queue."""
+KEY_NOT_FOUND: Final = 21
+COMPACTED: Final = 22
+"""Followed by the oldest revision that may be read."""
+IN_FUTURE: Final = 23
+"""Followed by the newest revision."""
+WRITTEN_TWICE: Final = 24
+"""A request would change one key twice at one revision."""
+TOO_MUCH: Final = 25
+"""Followed by the things of which a request has too many, and their limit."""
 
 Result = list[Any]
 
@@ -139,6 +152,13 @@ _ERRORS: Final[dict[int, Callable[..., KvError]]] = {
     CLOSED: lambda is_recovery=False: NotReady(_RECOVERING if is_recovery else _RESTORING, retry_after=5),
     SEALED: lambda: ShardSealed("the shard has split"),
     QUEUE_FULL: lambda count: Overloaded(f"the queue has {count} entries and takes no more", retry_after=1),
+    KEY_NOT_FOUND: lambda: KeyNotFound("key not found"),
+    COMPACTED: lambda floor: Compacted(f"the history below revision {floor} is compacted", compacted=floor),
+    IN_FUTURE: lambda newest: RevisionInFuture(f"the newest revision is {newest}", revision=newest),
+    WRITTEN_TWICE: lambda: InvalidArgument("duplicate key given in txn request"),
+    TOO_MUCH: lambda things, limit: TooLarge(
+        f"one request may have at most {limit} {things}: use smaller ranges", limit=things, max=limit
+    ),
 }
 """Each function takes the fields that follow the code."""
 

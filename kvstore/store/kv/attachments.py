@@ -76,13 +76,19 @@ def _attach(batch: WriteBatch, options: Mapping[str, Any]) -> bytes:
     lease_id: bytes = options["lease"]
     generation = options.get("lease_generation")
     if generation is None:
-        lease = find_lease(batch, lease_id)
+        lease = register_at_home(batch, lease_id)
         assert lease is not None, "attachment to a lease that does not exist"
         generation = lease.generation
-        if not lease.is_home_used:
-            batch.writes[keys.lease_shard(generation, keys.HOME_SHARD)] = b""
-            write_lease(batch, lease_id, lease._replace(is_home_used=True))
     return keys.number(generation) + lease_id
+
+
+def register_at_home(batch: WriteBatch, lease_id: bytes) -> LeaseRecord | None:
+    """Notes that the lease's own shard has keys of it. Returns the lease, or None if it has ended."""
+    lease = find_lease(batch, lease_id)
+    if lease is not None and not lease.is_home_used:
+        batch.writes[keys.lease_shard(lease.generation, keys.HOME_SHARD)] = b""
+        write_lease(batch, lease_id, lease._replace(is_home_used=True))
+    return lease
 
 
 def reserve(batch: WriteBatch, key: bytes, options: Mapping[str, Any]) -> dict[str, Any]:

@@ -6,6 +6,8 @@ depends only on replicated state: all replicas delete the same records at the sa
 
 A change record is deleted when the next one is older than `history_ms` or more than `history_revisions` back.
 `compacted` becomes the first revision of the oldest remaining record. The newest record is never deleted.
+In the shard of etcd's key space, a record must also be below the floor that etcd's clients have set, or be
+beyond the limits of that key space.
 
 A backup may take longer than the history lasts, so it pins its revision. A pin expires unless it is renewed,
 so an abandoned backup does not block compaction for long.
@@ -18,7 +20,9 @@ from typing import Final
 
 import msgspec
 
+from kvstore.store.etcd.space import KeySpace, key_space_of
 from kvstore.store.format import keys, records
+from kvstore.store.format.bounds import StoreLimits
 from kvstore.store.format.records import ChangeHead, Logged
 from kvstore.store.write_batch import WriteBatch
 
@@ -47,7 +51,8 @@ class Compaction:
         self._oldest: deque[_Record] = deque()
         """The oldest change records, without gaps."""
         self._pins: Pins | None = None
-        """None until the pins are read from the tablet."""
+        """None until the pins and `_etcd` are read from the tablet."""
+        self._etcd: KeySpace | None = None
 
     def reset(self) -> None:
         self._oldest.clear()
@@ -55,8 +60,9 @@ class Compaction:
 
     def step(self, batch: WriteBatch, logged: Logged | None) -> None:
         """Deletes history beyond the limits. `logged` is the change record of the current entry."""
-        if self._pins is None or keys.PINS in batch.writes:
+        if self._pins is None or keys.PINS in batch.writes or keys.ETCD in batch.writes:
             self._pins = pins_in_force(batch)
+            self._etcd = key_space_of(batch.get(keys.ETCD))
         budget = CHANGES_PER_ENTRY
         if logged is not None:
             key, first_revision, clock_ms, last_revision, count, others = logged
@@ -69,9 +75,10 @@ class Compaction:
             if len(self._oldest) < 2 and not self._read_ahead(batch):
                 return
             oldest, following = self._oldest[0], self._oldest[1]
-            is_far_back = following.first_revision + batch.limits.history_revisions <= batch.revision
-            is_long_ago = following.head.clock_ms + batch.limits.history_ms < batch.clock_ms
-            if not (is_far_back or is_long_ago):
+            if not _is_beyond(batch, following, batch.limits):
+                return
+            etcd = self._etcd
+            if etcd and following.first_revision > etcd.floor and not _is_beyond(batch, following, etcd):
                 return
             for revision, until_ms in self._pins.items():
                 if revision < following.first_revision and batch.clock_ms < until_ms:
@@ -98,6 +105,11 @@ class Compaction:
             if len(self._oldest) >= _RECORDS_AHEAD:
                 break
         return len(self._oldest) >= 2
+
+
+def _is_beyond(batch: WriteBatch, record: _Record, limits: StoreLimits | KeySpace) -> bool:
+    is_far_back = record.first_revision + limits.history_revisions <= batch.revision
+    return is_far_back or record.head.clock_ms + limits.history_ms < batch.clock_ms
 
 
 def pins_in_force(batch: WriteBatch) -> Pins:

@@ -17,6 +17,9 @@ from kvstore.store.format.records import Change, Meta, unpack_head
 _STEPS_BEFORE_SEEK: Final = 8
 """The number of version markers of one key that a scan steps over before it seeks to the next key. A step
 costs 0.25 us and a seek 4 us."""
+_SEEK_COST: Final = 4
+_RECORD_COST_MAX: Final = 1500
+"""A huge change record counts for less than it costs, so that a page which decodes it also makes use of it."""
 
 
 def readable(meta: Meta, revision: int | None) -> int:
@@ -38,62 +41,92 @@ def record_at(engine: Engine, key: bytes, revision: int) -> bytes | None:
     head = engine.get(b"h" + key)
     if head is not None and unpack_head(head)[1] <= revision:
         return head
-    return _replaced_after(engine, key, revision, head)
-
-
-def _replaced_after(engine: Engine, key: bytes, revision: int, head: bytes | None) -> bytes | None:
-    """Finds the record that the first change of `key` after `revision` replaced.
-
-    Starts at the nearest later version marker, or at the head, and follows the changes backwards. Every
-    deletion has a marker, so the chain never crosses a time at which the key was absent."""
-    at = 0 if head is None else unpack_head(head)[1]
-    markers = engine.scan(keys.markers_of(key), keys.marker(key, revision), reverse=True)
-    at = next((keys.marker_parts(marker)[1] for marker, _ in markers), at)
-    while at:
-        change = _change_of(engine, key, at)
-        if change.replaced <= revision:
-            return engine.get(keys.old(at, key)) if change.old is True else change.old or None
-        at = change.replaced
-    return None
-
-
-def _change_of(engine: Engine, key: bytes, revision: int) -> Change:
-    for record_key, record in engine.scan(keys.CHANGE, keys.change(revision + 1), reverse=True):
-        change = records.find_change(int.from_bytes(record_key[1:], "big"), record, revision, key)
-        if change is not None:
-            return change
-        break
-    raise Corrupt(f"no change of key {key!r} at revision {revision}")
+    return Reader(engine).replaced_after(key, revision, head)
 
 
 def visible(
     engine: Engine, meta: Meta, start: bytes, end: bytes | None, revision: int, reverse: bool
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yields the keys that existed at `revision`, each with its record as of that revision."""
-    heads = engine.scan(b"h" + start, keys.HEAD_END if end is None else b"h" + end, reverse=reverse)
     if revision == meta.revision:
-        for record_key, record in heads:
-            yield record_key[1:], record
-        return
-    # Keys that were deleted after `revision` have no head, but they have a version marker.
-    marked = _marked_keys(engine, start, end, reverse)
-    head, key = next(heads, None), next(marked, None)
-    while head is not None or key is not None:
-        if head is None or (key is not None and (key > head[0][1:] if reverse else key < head[0][1:])):
-            assert key is not None
-            found = _replaced_after(engine, key, revision, None)
-            if found is not None:
-                yield key, found
-            key = next(marked, None)
-            continue
-        if key == head[0][1:]:
-            key = next(marked, None)
-        found = head[1]
-        if unpack_head(found)[1] > revision:
-            found = _replaced_after(engine, head[0][1:], revision, found)
-        if found is not None:
+        return ((key[1:], record) for key, record in _heads(engine, start, end, reverse))
+    found = Reader(engine).versions(start, end, revision, reverse)
+    return ((key, record) for key, record in found if record is not None)
+
+
+class Reader:
+    """Reads old versions from one state of a tablet, and adds up what that costs.
+
+    With `remembers`, it decodes each change record only once. The caller must then stop at some `cost`."""
+
+    def __init__(self, engine: Engine, *, remembers: bool = False) -> None:
+        self._engine = engine
+        self._known: dict[tuple[int, bytes], Change] | None = {} if remembers else None
+        self.cost = 0
+        """The unit is about the time that a scan takes for one small key."""
+
+    def versions(
+        self, start: bytes, end: bytes | None, revision: int, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes | None]]:
+        """Like `visible`, but also yields the keys that it had to look at in vain, with None."""
+        heads = _heads(self._engine, start, end, reverse)
+        # Keys that were deleted after `revision` have no head, but they have a version marker.
+        marked = _marked_keys(self._engine, start, end, reverse)
+        head, key = next(heads, None), next(marked, None)
+        while head is not None or key is not None:
+            if head is None or (key is not None and (key > head[0][1:] if reverse else key < head[0][1:])):
+                assert key is not None
+                yield key, self.replaced_after(key, revision, None)
+                key = next(marked, None)
+                continue
+            if key == head[0][1:]:
+                self.cost += _SEEK_COST
+                key = next(marked, None)
+            found: bytes | None = head[1]
+            if unpack_head(head[1])[1] > revision:
+                found = self.replaced_after(head[0][1:], revision, found)
             yield head[0][1:], found
-        head = next(heads, None)
+            head = next(heads, None)
+
+    def replaced_after(self, key: bytes, revision: int, head: bytes | None) -> bytes | None:
+        """Finds the record that the first change of `key` after `revision` replaced.
+
+        Starts at the nearest later version marker, or at the head, and follows the changes backwards. Every
+        deletion has a marker, so the chain never crosses a time at which the key was absent."""
+        engine = self._engine
+        self.cost += 2 * _SEEK_COST
+        at = 0 if head is None else unpack_head(head)[1]
+        markers = engine.scan(keys.markers_of(key), keys.marker(key, revision), reverse=True)
+        at = next((keys.marker_parts(marker)[1] for marker, _ in markers), at)
+        while at:
+            change = self._change_of(key, at)
+            if change.replaced <= revision:
+                return engine.get(keys.old(at, key)) if change.old is True else change.old or None
+            at = change.replaced
+        return None
+
+    def _change_of(self, key: bytes, revision: int) -> Change:
+        known = self._known
+        change = known.get((revision, key)) if known else None
+        if change is not None:
+            return change
+        for record_key, record in self._engine.scan(keys.CHANGE, keys.change(revision + 1), reverse=True):
+            first_revision = int.from_bytes(record_key[1:], "big")
+            if known is None:
+                change = records.find_change(first_revision, record, revision, key)
+            else:
+                changes = records.unpack_changes(first_revision, record)
+                known.update(((each.revision, each.key), each) for each in changes)
+                self.cost += _SEEK_COST + min(len(changes) // 2 + len(record) // 1024, _RECORD_COST_MAX)
+                change = known.get((revision, key))
+            break
+        if change is None:
+            raise Corrupt(f"no change of key {key!r} at revision {revision}")
+        return change
+
+
+def _heads(engine: Engine, start: bytes, end: bytes | None, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
+    return engine.scan(b"h" + start, keys.HEAD_END if end is None else b"h" + end, reverse=reverse)
 
 
 def _marked_keys(engine: Engine, start: bytes, end: bytes | None, reverse: bool) -> Iterator[bytes]:

@@ -20,6 +20,7 @@ from kvstore.placement.hashing import TOKEN_BITS, ShardMap, token_of
 from kvstore.store import deadlines
 from kvstore.store.counters.apply import home_of_counter
 from kvstore.store.engine.interface import Engine
+from kvstore.store.etcd.space import PREFIX as ETCD_PREFIX
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import CHANGE_FIELDS, SAME_REVISION
 from kvstore.store.kv.attachments import LeaseRecord
@@ -60,6 +61,7 @@ RULES: Final[dict[bytes, Rule]] = {
     keys.CLAIM: _lock_name,
     keys.LEASE_OWNER: _lease_home,
     keys.COUNTER: home_of_counter,
+    keys.ETCD: lambda _: ETCD_PREFIX,
     # Either child may get the retry of a request, or a late put with an ended lease.
     **dict.fromkeys((keys.SESSION, keys.RESULT, keys.EXPIRY, keys.LEASE_TOMBSTONE), BOTH),
     **dict.fromkeys((keys.LEASE_GENERATION, keys.LIMITS, keys.RESTORE), BOTH),

@@ -1,0 +1,1 @@
+"""What etcd's clients can do. `service.Etcd` groups the operations."""

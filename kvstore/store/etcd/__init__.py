@@ -1,0 +1,1 @@
+"""The key space of the etcd protocol: keys below one prefix, with etcd's transactions and compaction."""

@@ -1,0 +1,57 @@
+"""Applies the ops on etcd's keys."""
+
+from __future__ import annotations
+
+import msgspec
+
+from kvstore.store.etcd.evaluation import Evaluation
+from kvstore.store.etcd.ops import EtcdCompact, EtcdOpen, EtcdShrink, EtcdTxn
+from kvstore.store.etcd.space import NO_FLOOR, KeySpace, key_space_of
+from kvstore.store.format import keys, records
+from kvstore.store.format.records import BLANK_KEY, CHANGE_DELETE, CHANGE_PUT
+from kvstore.store.kv import attachments, mvcc
+from kvstore.store.ops import applies
+from kvstore.store.results import COMPACTED, IN_FUTURE, OK, Result
+from kvstore.store.write_batch import WriteBatch
+
+
+@applies(EtcdOpen)
+def _apply_open(batch: WriteBatch, op: EtcdOpen) -> Result:
+    space = key_space_of(batch.get(keys.ETCD))
+    floor = NO_FLOOR if space is None else space.floor
+    batch.writes[keys.ETCD] = KeySpace(op.history_revisions, op.history_ms, floor).pack()
+    if not batch.revision:
+        # The change log has a change for every revision.
+        batch.changes.extend((BLANK_KEY, 0, CHANGE_PUT | batch.take_revision(), None))
+    return [OK, batch.revision]
+
+
+@applies(EtcdShrink)
+@applies(EtcdTxn)
+def _apply_txn(batch: WriteBatch, op: EtcdTxn) -> Result:
+    evaluation = Evaluation(batch)
+    result = evaluation.result_of(op.root)
+    if result[0] != OK:
+        return result
+    batch.share_revision(True)
+    for key, head in evaluation.writes.items():
+        if head is None:
+            mvcc.remove(batch, key, CHANGE_DELETE)
+            continue
+        value, attributes = records.value_and_attributes(head)
+        if attributes.lease is not None:
+            attachments.register_at_home(batch, attributes.lease[8:])
+        mvcc.write_head(batch, key, batch.head(keys.HEAD + key), value, attributes)
+    batch.share_revision(False)
+    return result
+
+
+@applies(EtcdCompact)
+def _apply_compact(batch: WriteBatch, op: EtcdCompact) -> Result:
+    space = key_space_of(batch.get(keys.ETCD)) or KeySpace(0, 0)
+    if op.revision <= space.floor:
+        return [COMPACTED, space.floor]
+    if op.revision > batch.revision:
+        return [IN_FUTURE, batch.revision]
+    batch.writes[keys.ETCD] = msgspec.structs.replace(space, floor=op.revision).pack()
+    return [OK, batch.revision]

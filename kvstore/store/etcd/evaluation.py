@@ -1,0 +1,249 @@
+"""Runs a tree of etcd's requests without changing the tablet, the database of one replica.
+
+As in etcd, all compares are judged first, the nested ones too. Then the requests of the chosen branches are
+checked, and then they run in order. Their writes are only collected, so a tree that is refused half way has
+no effect. The limits here decide results, so they are part of the log's format.
+"""
+
+from __future__ import annotations
+
+import heapq
+import operator
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple, Protocol
+
+from kvstore.store.etcd import selection, tree
+from kvstore.store.etcd.space import NO_FLOOR, PREFIX, KeyValue, key_space_of, lease_id, row_of, stored_range
+from kvstore.store.etcd.tree import Compare, Delete, Put, Range, Tree, Txn
+from kvstore.store.format import keys, records
+from kvstore.store.format.records import NO_ATTRIBUTES, Attributes
+from kvstore.store.kv.attachments import LeaseRecord
+from kvstore.store.ops import Packed
+from kvstore.store.results import (
+    COMPACTED,
+    IN_FUTURE,
+    KEY_NOT_FOUND,
+    LEASE_NOT_FOUND,
+    OK,
+    TOO_MUCH,
+    WRITTEN_TWICE,
+    Result,
+)
+
+DELETED_KEYS_MAX: Final = 10_000
+READ_KEYS_MAX: Final = 50_000
+READ_BYTES_MAX: Final = 8 << 20
+"""Keys that are deleted or replaced count as read."""
+SCAN_COST: Final = 32
+"""Beginning to read a range counts as reading this many keys."""
+
+_RELATIONS: Final = (operator.eq, operator.gt, operator.lt, operator.ne)
+"""By `Compare.relation`."""
+_TARGETS: Final = tuple(
+    map(operator.attrgetter, ("version", "create_revision", "mod_revision", "value", "lease"))
+)
+"""By `Compare.target`."""
+_ABSENT: Final = KeyValue(b"", b"", 0, 0, 0, 0)
+
+
+class Tablet(Protocol):
+    """The state before the tree. A head is the record of a key's newest version."""
+
+    revision: int
+    compacted: int
+
+    def get(self, record_key: bytes) -> bytes | None: ...
+
+    def head(self, record_key: bytes) -> bytes | None: ...
+
+    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]: ...
+
+
+class Refusal(Exception):  # noqa: N818 - it is a result, not a fault
+    def __init__(self, *result: Any) -> None:
+        self.result: Result = list(result)
+
+
+class _Chosen(NamedTuple):
+    """A Txn whose compares are judged."""
+
+    succeeded: bool
+    branch: list[Range | Put | Delete | _Chosen]
+
+
+class Evaluation:
+    """Runs one tree. `read_page` reads the beginning of a range at a revision; without it, ranges at the
+    newest revision are read whole, and earlier ones are left for the caller to read."""
+
+    def __init__(self, tablet: Tablet, read_page: Callable[[Range, int], Packed] | None = None) -> None:
+        self._tablet = tablet
+        self._read_page = read_page
+        self.writes: dict[bytes, bytes | None] = {}
+        """The new head of each key that the tree has changed, or None if it has deleted the key."""
+        self._deleted_keys = self._read_keys = self._read_bytes = 0
+
+    def result_of(self, packed: Packed | Tree) -> Result:
+        """Returns a `TreeResult`, or a failed result, after which `writes` must be ignored."""
+        root = tree.unpack(packed)
+        try:
+            if isinstance(root, Txn):
+                leaves: list[Range | Put | Delete] = []
+                chosen = self._choose(root, leaves)
+                self._check(leaves)
+                response = self._run(chosen)
+            else:
+                if isinstance(root, Put) and root.lease:
+                    self._lease(root.lease)
+                elif isinstance(root, Range) and root.revision > 0:
+                    self._check_revision(root.revision)
+                response = self._run(root)
+        except Refusal as refusal:
+            return refusal.result
+        return [OK, self._revision, bool(self.writes), [response]]
+
+    @property
+    def _revision(self) -> int:
+        return self._tablet.revision + bool(self.writes)
+
+    # ---- before any write ------------------------------------------------------------------------
+
+    def _choose(self, txn: Txn, leaves: list[Range | Put | Delete]) -> _Chosen:
+        chosen = _Chosen(all(self._holds(Compare(*each[1:])) for each in txn.compares), [])
+        for request in map(tree.unpack, txn.success if chosen.succeeded else txn.failure):
+            if isinstance(request, Txn):
+                chosen.branch.append(self._choose(request, leaves))
+            else:
+                chosen.branch.append(request)
+                leaves.append(request)
+        return chosen
+
+    def _holds(self, compare: Compare) -> bool:
+        relation, target = _RELATIONS[compare.relation], _TARGETS[compare.target]
+        is_empty = True
+        for found in self._heads(compare.key, compare.range_end):
+            is_empty = False
+            if not relation(target(KeyValue(*row_of(*found))), compare.operand):
+                return False
+        return not is_empty or (compare.target != tree.VALUE and relation(target(_ABSENT), compare.operand))
+
+    def _check(self, leaves: list[Range | Put | Delete]) -> None:
+        """The order of the checks decides which of several errors is reported, and is etcd's."""
+        for put in leaves:
+            if isinstance(put, Put):
+                if (put.ignore_value or put.ignore_lease) and self._head(PREFIX + put.key) is None:
+                    raise Refusal(KEY_NOT_FOUND)
+                if put.lease:
+                    self._lease(put.lease)
+        for request in leaves:
+            if isinstance(request, Range) and request.revision:
+                self._check_revision(request.revision)
+
+    def _check_revision(self, revision: int) -> None:
+        tablet = self._tablet
+        if revision > tablet.revision:
+            raise Refusal(IN_FUTURE, tablet.revision)
+        floor = floor_of(tablet.get(keys.ETCD), tablet.compacted)
+        if revision < floor:
+            raise Refusal(COMPACTED, floor)
+
+    def _lease(self, number: int) -> bytes:
+        """Returns the `Attributes.lease` of a key that has this lease."""
+        stored_id = lease_id(number)
+        record = self._tablet.get(keys.lease(stored_id))
+        if record is None:
+            raise Refusal(LEASE_NOT_FOUND)
+        return keys.number(LeaseRecord.unpack(record).generation) + stored_id
+
+    # ---- the requests ----------------------------------------------------------------------------
+
+    def _run(self, request: Range | Put | Delete | _Chosen) -> Packed:
+        if isinstance(request, Put):
+            return self._put(request)
+        if isinstance(request, Range):
+            return self._range(request)
+        if isinstance(request, Delete):
+            return self._delete(request)
+        return [request.succeeded, [self._run(each) for each in request.branch]]
+
+    def _put(self, put: Put) -> Packed:
+        key = PREFIX + put.key
+        if key in self.writes:
+            raise Refusal(WRITTEN_TWICE)
+        old = self._head(key)
+        value = put.value
+        attributes = Attributes(lease=self._lease(put.lease)) if put.lease else NO_ATTRIBUTES
+        if put.ignore_value or put.ignore_lease:
+            if old is None:
+                raise Refusal(KEY_NOT_FOUND)
+            old_value, old_attributes = records.value_and_attributes(old)
+            value = old_value if put.ignore_value else value
+            attributes = old_attributes if put.ignore_lease else attributes
+        revision = self._tablet.revision + 1
+        _, _, create_revision, version = (0, 0, revision, 0) if old is None else records.unpack_head(old)
+        self.writes[key] = records.pack_head(revision, create_revision, version + 1, value, attributes)
+        return [revision, row_of(key, old) if put.prev_kv and old is not None else None]
+
+    def _delete(self, delete: Delete) -> Packed:
+        found = []
+        for key, head in self._heads(delete.key, delete.range_end):
+            self._deleted_keys += 1
+            if self._deleted_keys > DELETED_KEYS_MAX:
+                raise Refusal(TOO_MUCH, "deleted keys", DELETED_KEYS_MAX)
+            if key in self.writes:
+                raise Refusal(WRITTEN_TWICE)
+            found.append((key, head))
+        self.writes.update((key, None) for key, _ in found)
+        return [self._revision, len(found), [row_of(*each) for each in found] if delete.prev_kv else []]
+
+    def _range(self, request: Range) -> Packed:
+        if self._read_page is not None:
+            return self._read_page(request, request.revision if request.revision > 0 else self._revision)
+        if request.revision > 0:
+            # The cost of reading history depends on its layout, which must not decide a result.
+            return [self._revision, [], 0, request.key]
+        rows: list[Packed] = [row_of(*each) for each in self._heads(request.key, request.range_end)]
+        wanted = [] if request.count_only else selection.candidates(request, rows)
+        return [self._revision, wanted, len(rows), None]
+
+    # ---- the keys, with the writes so far --------------------------------------------------------
+
+    def _head(self, key: bytes) -> bytes | None:
+        head = self.writes[key] if key in self.writes else self._tablet.head(keys.HEAD + key)
+        if head is not None:
+            self._count(1, len(key) + len(head))
+        return head
+
+    def _heads(self, key: bytes, range_end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        start, end = stored_range(key, range_end)
+        if not range_end:
+            head = self._head(start)
+            return iter(() if head is None else ((start, head),))
+        self._count(SCAN_COST, 0)
+        return self._scan(start, end) if start < end else iter(())
+
+    def _scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        writes = self.writes
+        stored = ((key[1:], head) for key, head in self._tablet.scan(keys.HEAD + start, keys.HEAD + end))
+        written = sorted((key, head) for key, head in writes.items() if head and start <= key < end)
+        last = None
+        # Of two equal keys, `merge` yields the written one first.
+        for key, head in heapq.merge(written, stored, key=operator.itemgetter(0)):
+            self._count(1, len(key) + len(head))
+            if key != last and writes.get(key, head) is not None:
+                yield key, head
+            last = key
+
+    def _count(self, key_count: int, byte_count: int) -> None:
+        self._read_keys += key_count
+        self._read_bytes += byte_count - (records.HEAD_BYTES + len(PREFIX) if byte_count else 0)
+        if self._read_bytes > READ_BYTES_MAX:
+            raise Refusal(TOO_MUCH, "bytes that are read, replaced or deleted", READ_BYTES_MAX)
+        if self._read_keys > READ_KEYS_MAX:
+            raise Refusal(TOO_MUCH, "keys that are read", READ_KEYS_MAX)
+
+
+def floor_of(record: bytes | None, compacted: int) -> int:
+    """The oldest revision that etcd's clients may read. `record` is `keys.ETCD`, and `compacted` the oldest
+    revision that the shard still has."""
+    space = key_space_of(record)
+    return max(NO_FLOOR if space is None else space.floor, compacted or NO_FLOOR)

@@ -1,0 +1,78 @@
+"""The ops on etcd's keys. `apply.py` applies them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import TYPE_CHECKING, Any, Final
+
+from kvstore.store.etcd import tree
+from kvstore.store.etcd.space import PREFIX, stored_range
+from kvstore.store.format.bounds import Count
+from kvstore.store.ops import BaseOp, Int64, Packed, Runs, Spec
+from kvstore.store.results import RevisionResult
+
+if TYPE_CHECKING:
+    from kvstore.store.txn.intents import Intents
+
+ETCD_OPEN: Final = 44
+ETCD_TXN: Final = 45
+ETCD_SHRINK: Final = 46
+ETCD_COMPACT: Final = 47
+
+
+class EtcdOpen(BaseOp, frozen=True, tag=ETCD_OPEN):
+    """Sets how much history the key space keeps, and takes a new shard to revision 1, where etcd begins. It
+    makes no key, so a backup can still be restored into the store."""
+
+    SPEC = Spec(level=2, result=RevisionResult, runs=Runs.ON_FULL_DISK)
+    history_revisions: Count
+    history_ms: Count
+
+
+class TreeResult(RevisionResult):
+    has_written: bool
+    boxed: list[Packed | None]
+    """Holds the response to the tree. A session stores None instead of one that is too large
+    (`records.without_values`)."""
+
+
+class EtcdTxn(BaseOp, frozen=True, tag=ETCD_TXN):
+    """Runs a tree of requests (`tree.py`). All that it changes has one revision."""
+
+    SPEC = Spec(level=2, result=TreeResult)
+    root: Any
+
+    def problem(self) -> str | None:
+        return tree.problem_of(self.root, (tree.Put, tree.Delete, tree.Range, tree.Txn))
+
+    def lock_sets(self) -> tuple[Collection[bytes], Collection[bytes]]:
+        writes = (each for each in tree.walk(self.root) if isinstance(each, tree.Put | tree.Delete))
+        return (), [PREFIX + each.key for each in writes]
+
+    def is_blocked(self, intents: Intents) -> bool:
+        """A transaction over several shards can read etcd's keys but not write them, so only writes wait."""
+        locked = [key for key in intents.locks if key.startswith(PREFIX)]
+        for request in tree.walk(self.root) if locked else ():
+            if isinstance(request, tree.Put) and PREFIX + request.key in intents.locks:
+                return True
+            if isinstance(request, tree.Delete):
+                start, end = stored_range(request.key, request.range_end)
+                if any(start <= key < end for key in locked):
+                    return True
+        return False
+
+
+class EtcdShrink(EtcdTxn, frozen=True, tag=ETCD_SHRINK):
+    """A tree without a put, which a full disk accepts."""
+
+    SPEC = Spec(level=2, result=TreeResult, runs=Runs.ON_FULL_DISK)
+
+    def problem(self) -> str | None:
+        return tree.problem_of(self.root, (tree.Delete, tree.Range, tree.Txn))
+
+
+class EtcdCompact(BaseOp, frozen=True, tag=ETCD_COMPACT):
+    """Raises the floor of the key space's history. It takes no revision."""
+
+    SPEC = Spec(level=2, result=RevisionResult, runs=Runs.ON_FULL_DISK)
+    revision: Int64

@@ -1,0 +1,57 @@
+"""Reads a range of etcd's keys at a revision, a page at a time, so that no read holds up the event loop."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from kvstore.store.engine.interface import Engine
+from kvstore.store.etcd import selection
+from kvstore.store.etcd.space import PREFIX, row_of, stored_range
+from kvstore.store.etcd.tree import Range
+from kvstore.store.format import keys
+from kvstore.store.format.records import Meta
+from kvstore.store.kv import history
+from kvstore.store.ops import Packed
+
+PAGE_COST_MAX: Final = 3000
+"""In the unit of `history.Reader.cost`, which is about the time that it takes to read one small key."""
+BYTES_PER_COST: Final = 1024
+
+
+class Pages:
+    """Reads the pages of one query, which share one budget. A page may be empty once that is used up."""
+
+    def __init__(self, engine: Engine, meta: Meta) -> None:
+        self._engine = engine
+        self._meta = meta
+        self._reader = history.Reader(engine, remembers=True)
+
+    def read(self, request: Range, revision: int) -> Packed:
+        """Returns a `RangeResponse`. `revision` must be readable."""
+        reader, newest = self._reader, self._meta.revision
+        if reader.cost >= PAGE_COST_MAX:
+            return [newest, [], 0, request.key]
+        start, end = stored_range(request.key, request.range_end)
+        found: Iterable[tuple[bytes, bytes | None]]
+        if start == end:
+            found = ()
+        elif revision < newest:
+            found = reader.versions(start, end, revision)
+        elif request.range_end:
+            found = history.visible(self._engine, self._meta, start, end, revision, reverse=False)
+        else:
+            found = ((start, self._engine.get(keys.HEAD + start)),)
+        rows: list[Packed] = []
+        count, rest = 0, None
+        for key, record in found:
+            reader.cost += 1
+            if record is not None:
+                count += 1
+                reader.cost += (len(key) + len(record)) // BYTES_PER_COST
+                if not request.count_only:
+                    rows.append(row_of(key, record))
+            if reader.cost >= PAGE_COST_MAX and request.range_end:
+                rest = key[len(PREFIX) :] + b"\x00"
+                break
+        return [newest, selection.candidates(request, rows), count, rest]

@@ -1,0 +1,79 @@
+"""Queries of etcd's key space.
+
+None of them waits for a prepared transaction, because no such transaction can write one of etcd's keys.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvstore.store.engine.interface import Engine
+from kvstore.store.etcd import tree
+from kvstore.store.etcd.evaluation import Evaluation, floor_of
+from kvstore.store.etcd.pages import Pages
+from kvstore.store.etcd.space import key_space_of
+from kvstore.store.format import keys
+from kvstore.store.format.records import Meta
+from kvstore.store.kv import history
+from kvstore.store.ops import Packed
+from kvstore.store.queries import Query, Unsigned, since_level
+from kvstore.store.results import Fields, Result
+
+
+@since_level(2)
+class EtcdRead(Query, frozen=True, tag="etcd"):
+    """Runs a tree that only reads, and answers with a result like that of `EtcdTxn`. Of large ranges it
+    reads only the first page."""
+
+    READS_KEYS = True
+    root: Any
+
+    def problem(self) -> str | None:
+        return tree.problem_of(self.root, (tree.Range, tree.Txn))
+
+    def answer(self, engine: Engine, meta: Meta) -> Result:
+        return Evaluation(_Applied(engine, meta), Pages(engine, meta).read).result_of(self.root)
+
+
+@since_level(2)
+class EtcdPage(Query, frozen=True, tag="etcd_page"):
+    """Answers with a further page of a range, as a `RangeResponse`. It ignores the floor of the key space, so
+    that a Compact does not end a read that has begun."""
+
+    READS_KEYS = True
+    request: Any
+    revision: Unsigned
+
+    def problem(self) -> str | None:
+        return tree.problem_of(self.request, (tree.Range,))
+
+    def answer(self, engine: Engine, meta: Meta) -> Packed:
+        return Pages(engine, meta).read(tree.Range(*self.request[1:]), history.readable(meta, self.revision))
+
+
+class State(Fields):
+    revision: int
+    floor: int
+    """The oldest revision that may be read or watched; negative if none has been compacted."""
+    history_limits: list[int] | None
+    """The fields of the latest `EtcdOpen`, or None if there was none."""
+
+
+@since_level(2)
+class EtcdState(Query, frozen=True, tag="etcd_state"):
+    READS_KEYS = True
+
+    def answer(self, engine: Engine, meta: Meta) -> Packed:
+        record = engine.get(keys.ETCD)
+        space = key_space_of(record)
+        limits = None if space is None else [space.history_revisions, space.history_ms]
+        return State(meta.revision, floor_of(record, meta.compacted), limits).as_list()
+
+
+class _Applied:
+    """The applied state, as an `evaluation.Tablet`."""
+
+    def __init__(self, engine: Engine, meta: Meta) -> None:
+        self.revision, self.compacted = meta.revision, meta.compacted
+        self.get = self.head = engine.get
+        self.scan = engine.scan

@@ -1,0 +1,82 @@
+"""Which keys of a range a Range returns, and in what order: filter, then sort, then limit.
+
+A large range is read in pages, in the order of its keys. Each page is reduced to its *candidates*, the rows
+that may still be in the answer, and so is their concatenation. `finish` makes the answer of the last ones.
+"""
+
+from __future__ import annotations
+
+from operator import itemgetter
+from typing import Final
+
+from kvstore.store.etcd.tree import BY_KEY, BY_VALUE, DESCENDING, UNSORTED, Range
+from kvstore.store.ops import INT64_MAX, Packed
+
+_KEY, _VALUE, _CREATE, _MOD, _VERSION = range(5)
+"""Positions in a packed `KeyValue`. A range may have too many rows to make a struct of each."""
+_SORT_KEYS: Final = tuple(map(itemgetter, (_KEY, _VERSION, _CREATE, _MOD, _VALUE)))
+"""By `Range.sort_target`."""
+
+
+def candidates(request: Range, rows: list[Packed]) -> list[Packed]:
+    """With a limit, one more row than that is kept, which tells whether there are more."""
+    if has_filters(request):
+        mod_max = request.max_mod_revision or INT64_MAX
+        create_max = request.max_create_revision or INT64_MAX
+        rows = [
+            row
+            for row in rows
+            if request.min_mod_revision <= row[_MOD] <= mod_max
+            and request.min_create_revision <= row[_CREATE] <= create_max
+        ]
+    if 0 < request.limit < len(rows) - 1:
+        rows = (rows if _takes_first_keys(request) else _sorted(request, rows))[: request.limit + 1]
+    if request.keys_only and request.sort_target != BY_VALUE:
+        _drop_values(rows)
+    return rows
+
+
+def is_complete(request: Range, rows: list[Packed]) -> bool:
+    """Whether the keys that follow the candidates `rows` only need to be counted."""
+    return request.count_only or (0 < request.limit < len(rows) and _takes_first_keys(request))
+
+
+def finish(request: Range, rows: list[Packed]) -> tuple[list[Packed], bool]:
+    """Returns the rows of the answer, and whether the limit has left any out."""
+    rows = _sorted(request, rows)
+    has_more = 0 < request.limit < len(rows)
+    if has_more:
+        rows = rows[: request.limit]
+    if request.keys_only and request.sort_target == BY_VALUE:
+        _drop_values(rows)
+    return rows, has_more
+
+
+def has_filters(request: Range) -> bool:
+    return bool(
+        request.min_mod_revision
+        or request.max_mod_revision
+        or request.min_create_revision
+        or request.max_create_revision
+    )
+
+
+def is_in_key_order(request: Range) -> bool:
+    return request.sort_target == BY_KEY and request.sort_order != DESCENDING
+
+
+def _takes_first_keys(request: Range) -> bool:
+    """Given a sort target but no order and no filter, etcd too sorts only the first keys of the range."""
+    return is_in_key_order(request) or (request.sort_order == UNSORTED and not has_filters(request))
+
+
+def _sorted(request: Range, rows: list[Packed]) -> list[Packed]:
+    """Equal rows stay in the order of their keys."""
+    if is_in_key_order(request):
+        return rows
+    return sorted(rows, key=_SORT_KEYS[request.sort_target], reverse=request.sort_order == DESCENDING)
+
+
+def _drop_values(rows: list[Packed]) -> None:
+    for row in rows:
+        row[_VALUE] = b""

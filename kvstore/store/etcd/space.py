@@ -1,0 +1,84 @@
+"""Where etcd's keys and leases lie in the store, and the record that says how much of their history is kept.
+
+All of them have one hash tag, so they are in one shard and share its revisions, however often shards split.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from kvstore.reserved import ETCD
+from kvstore.store.format import records
+from kvstore.store.results import Fields
+
+TAG: Final = b"{etcd}"
+PREFIX: Final = ETCD + TAG + b"/"
+"""Precedes each of etcd's keys in the store. Pass it to the router as the key of a call."""
+PREFIX_END: Final = ETCD + TAG + b"0"
+TO_THE_END: Final = b"\x00"
+"""As the end of a range: no upper bound."""
+NO_FLOOR: Final = -1
+
+
+class KeySpace(msgspec.Struct, frozen=True, array_like=True):
+    """The record `keys.ETCD`. History from `floor` on is kept, up to the two limits."""
+
+    history_revisions: int
+    history_ms: int
+    floor: int = NO_FLOOR
+    """The revision of the latest Compact. Reads below it are refused even if the shard still has them."""
+
+    def pack(self) -> bytes:
+        return msgspec.msgpack.encode(self)
+
+
+_decode: Final = msgspec.msgpack.Decoder(KeySpace).decode
+
+
+def key_space_of(record: bytes | None) -> KeySpace | None:
+    return None if record is None else _decode(record)
+
+
+class KeyValue(Fields):
+    """One version of a key, as etcd shows it."""
+
+    key: bytes
+    """Without `PREFIX`."""
+    value: bytes
+    create_revision: int
+    mod_revision: int
+    version: int
+    lease: int
+    """0 for none."""
+
+
+def row_of(stored_key: bytes, record: bytes) -> list[bytes | int]:
+    """Converts the record of a key's version to a packed `KeyValue`."""
+    flags, revision, create_revision, version = records.unpack_head(record)
+    value, lease = record[records.HEAD_BYTES :], 0
+    if flags:
+        value, attributes = records.value_and_attributes(record)
+        lease = lease_number(attributes.lease and attributes.lease[8:])
+    return [stored_key[len(PREFIX) :], value, create_revision, revision, version, lease]
+
+
+def stored_range(key: bytes, range_end: bytes) -> tuple[bytes, bytes]:
+    """The range [start, end) of the store's keys that etcd's `key` and `range_end` mean. It may be empty."""
+    start = PREFIX + key
+    if not range_end:
+        return start, start + b"\x00"
+    return start, PREFIX_END if range_end == TO_THE_END else max(start, PREFIX + range_end)
+
+
+def lease_id(number: int) -> bytes:
+    """The store's id of the lease that etcd calls `number`, a signed 64-bit integer."""
+    return b"%b%016x" % (TAG, number % (1 << 64))
+
+
+def lease_number(stored_id: bytes | None) -> int:
+    """The inverse of `lease_id`. Returns 0 for None, and for a lease that is not etcd's."""
+    if stored_id is None or not stored_id.startswith(TAG):
+        return 0
+    return int.from_bytes(bytes.fromhex(stored_id[len(TAG) :].decode()), "big", signed=True)
