@@ -12,6 +12,8 @@ import pytest
 from kvstore.limiter.limit import Algorithm, Limit
 from kvstore.store import MemoryEngines, StoreLimits, commands, ops
 from kvstore.store.counters import ops as counter_commands
+from kvstore.store.etcd import tree
+from kvstore.store.etcd.ops import EtcdCompact, EtcdOpen, EtcdShrink, EtcdTxn
 from kvstore.store.kv.ops import DeleteRange, PutOptions, RangeOptions
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.locks import ops as lock_commands
@@ -111,6 +113,29 @@ OPS = {
     "pin-compacted": backup_commands.PinHistory(1, 120_000),
     "seal-pinned": Seal(VOTERS.voters),
     "delete-range-in-child": DeleteRange(b"x", None, {"shard": 5}),
+    "etcd-open": EtcdOpen(1_000, 60_000),
+    "etcd-grant": lease_commands.Grant(b"{etcd}fffffffffffffffe", 2_000),
+    "etcd-put": EtcdTxn(tree.Put(b"a", b"1", -2)),
+    "etcd-txn": EtcdTxn(
+        tree.Txn(
+            [tree.Compare(b"a", b"b", tree.VALUE, tree.EQUAL, b"1")],
+            [
+                tree.Put(b"a", prev_kv=True, ignore_value=True, ignore_lease=True),
+                tree.Txn([tree.Compare(b"b", b"", tree.MOD, tree.GREATER, 0)], [], [tree.Put(b"b", b"2")]),
+                tree.Range(
+                    b"a", b"\0", 1, 0, tree.DESCENDING, tree.BY_CREATE, True, False, 1, 9_000, 1, 9_000
+                ),
+                tree.Range(b"a", revision=900),
+            ],
+            [],
+        )
+    ),
+    "etcd-absent": EtcdTxn(tree.Put(b"c", ignore_value=True)),
+    "etcd-twice": EtcdTxn(tree.Txn([], [tree.Put(b"c"), tree.Delete(b"c")], [])),
+    "etcd-shrink": EtcdShrink(tree.Delete(b"a", b"c", True)),
+    "etcd-compact": EtcdCompact(902),
+    "etcd-compacted": EtcdCompact(902),
+    "etcd-future": EtcdCompact(9_000),
 }
 
 

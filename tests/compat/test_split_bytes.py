@@ -30,6 +30,7 @@ def current() -> dict[str, str]:
     )
     parent.run_as(RequestIdentity(b"session", 1, 0, 0, None, None, b"ann"), commands.incr(b"n"))
     parent.run(Enter(b"_locks/b", bytes(16), 1, ttl_ms=900, wait_ms=0, not_after_ms=6_000, value=b""))
+    parent.run(OPS["etcd-open"])
     low, high = split(parent)
     lines = {"seal": dict(parent.pairs())[keys.SEAL].hex()}
     for name, child in (("low", low), ("high", high)):

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from kvstore.access.caller import UNRESTRICTED
 from kvstore.node.meta.access import Credentials
-from kvstore.ports.etcd import health
+from kvstore.ports.etcd import health, kv
 from kvstore.ports.etcd.call import Call
 from kvstore.ports.etcd.header import Headers
 from kvstore.ports.etcd.messages import Message
@@ -16,7 +16,7 @@ from kvstore.ports.etcd.status import UNAVAILABLE, UNIMPLEMENTED, Status
 from kvstore.runtime.promises import then
 from kvstore.service.service import Service
 
-_SUBJECTS: Final = (health,)
+_SUBJECTS: Final = (health, kv)
 LEVEL: Final = 2
 """The feature level that has etcd's key space."""
 

@@ -59,7 +59,9 @@ class Tablet(Protocol):
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]: ...
 
 
-class Refusal(Exception):  # noqa: N818 - it is a result, not a fault
+class Refusal(Exception):
+    """Ends an evaluation with a failed result."""
+
     def __init__(self, *result: Any) -> None:
         self.result: Result = list(result)
 

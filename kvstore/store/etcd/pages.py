@@ -43,13 +43,13 @@ class Pages:
         else:
             found = ((start, self._engine.get(keys.HEAD + start)),)
         rows: list[Packed] = []
-        count, rest = 0, None
+        count, rest, needed = 0, None, selection.rows_needed(request)
         for key, record in found:
             reader.cost += 1
             if record is not None:
                 count += 1
                 reader.cost += (len(key) + len(record)) // BYTES_PER_COST
-                if not request.count_only:
+                if count <= needed:
                     rows.append(row_of(key, record))
             if reader.cost >= PAGE_COST_MAX and request.range_end:
                 rest = key[len(PREFIX) :] + b"\x00"

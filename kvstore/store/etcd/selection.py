@@ -19,7 +19,6 @@ _SORT_KEYS: Final = tuple(map(itemgetter, (_KEY, _VERSION, _CREATE, _MOD, _VALUE
 
 
 def candidates(request: Range, rows: list[Packed]) -> list[Packed]:
-    """With a limit, one more row than that is kept, which tells whether there are more."""
     if has_filters(request):
         mod_max = request.max_mod_revision or INT64_MAX
         create_max = request.max_create_revision or INT64_MAX
@@ -29,11 +28,25 @@ def candidates(request: Range, rows: list[Packed]) -> list[Packed]:
             if request.min_mod_revision <= row[_MOD] <= mod_max
             and request.min_create_revision <= row[_CREATE] <= create_max
         ]
-    if 0 < request.limit < len(rows) - 1:
-        rows = (rows if _takes_first_keys(request) else _sorted(request, rows))[: request.limit + 1]
+    rows = within_limit(request, rows)
     if request.keys_only and request.sort_target != BY_VALUE:
         _drop_values(rows)
     return rows
+
+
+def within_limit(request: Range, rows: list[Packed]) -> list[Packed]:
+    """Keeps one row more than the limit, which tells whether there are more."""
+    if 0 < request.limit < len(rows) - 1:
+        return (rows if _takes_first_keys(request) else _sorted(request, rows))[: request.limit + 1]
+    return rows
+
+
+def rows_needed(request: Range) -> int:
+    """How many of the first keys of a range can be candidates."""
+    if request.count_only:
+        return 0
+    is_bounded = request.limit > 0 and _takes_first_keys(request) and not has_filters(request)
+    return request.limit + 1 if is_bounded else INT64_MAX
 
 
 def is_complete(request: Range, rows: list[Packed]) -> bool:

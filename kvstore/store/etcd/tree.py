@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Annotated, Any, Final
 
-from msgspec import Meta
+from msgspec import Meta, to_builtins
 
 from kvstore.errors import InvalidArgument
 from kvstore.store.ops import Int64, Key, Packed, Shape, checked_among
@@ -113,14 +113,20 @@ class TxnResponse(Fields):
     """One for each request of the branch that ran."""
 
 
-def unpack(packed: Packed | Tree) -> Tree:
+def unpack(root: Packed | Tree) -> Tree:
     """Builds the struct of a tree's root without checking types."""
-    return _SHAPES[packed[0]](*packed[1:]) if isinstance(packed, list) else packed
+    return _SHAPES[root[0]](*root[1:]) if isinstance(root, list) else root
 
 
-def walk(packed: Packed | Tree) -> Iterator[Tree]:
+def packed(root: Tree) -> Packed:
+    """The inverse of `unpack`, for the whole tree."""
+    lists: Packed = to_builtins(root, builtin_types=(bytes,))
+    return lists
+
+
+def walk(root: Packed | Tree) -> Iterator[Tree]:
     """Yields all requests of a tree, those of both branches included, each Txn before its branches."""
-    stack = [packed]
+    stack = [root]
     while stack:
         request = unpack(stack.pop())
         yield request
@@ -128,13 +134,13 @@ def walk(packed: Packed | Tree) -> Iterator[Tree]:
             stack += (*request.failure[::-1], *request.success[::-1])
 
 
-def problem_of(packed: Any, allowed: tuple[type[Tree], ...]) -> str | None:
-    """Describes why `packed` is not a tree of the `allowed` requests, if it is not."""
-    stack, part_count = [(packed, 1)], 1
+def problem_of(root: Any, allowed: tuple[type[Tree], ...]) -> str | None:
+    """Describes why `root` is not a tree of the `allowed` requests, if it is not."""
+    stack, part_count = [(root, 1)], 1
     try:
         while stack:
-            packed, depth = stack.pop()
-            request = checked_among(packed, _SHAPES)
+            each, depth = stack.pop()
+            request = checked_among(each, _SHAPES)
             if not isinstance(request, allowed):
                 return f"expected a tree of {', '.join(shape.__name__ for shape in allowed)}"
             if isinstance(request, Txn):

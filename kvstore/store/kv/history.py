@@ -19,7 +19,7 @@ _STEPS_BEFORE_SEEK: Final = 8
 costs 0.25 us and a seek 4 us."""
 _SEEK_COST: Final = 4
 _RECORD_COST_MAX: Final = 1500
-"""A huge change record counts for less than it costs, so that a page which decodes it also makes use of it."""
+"""A huge change record counts for less than it costs, so that a page that decodes it goes on to use it."""
 
 
 def readable(meta: Meta, revision: int | None) -> int:

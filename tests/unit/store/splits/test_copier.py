@@ -91,7 +91,7 @@ def test_the_random_load_writes_every_kind_of_record_that_an_open_shard_writes()
     written, load = set(), Load(0, new_tablet())
     load.tablet.machine.on_write = written.update
     load.run(300)
-    rare = {keys.CONFIGURATION, keys.LIMITS, keys.RESTORE, keys.SEAL}
+    rare = {keys.CONFIGURATION, keys.ETCD, keys.LIMITS, keys.RESTORE, keys.SEAL}
     assert set(map(keys.kind_of, written)) == {*RULES, keys.DEADLINE} - rare
     assert {deadlines.parts(key)[1] for key in written if key[:1] == keys.DEADLINE} == DEADLINE_RULES.keys()
 

@@ -1,0 +1,161 @@
+"""The methods of etcd's KV service: turns their messages into trees of requests, and the responses back."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from kvstore.errors import InvalidArgument, KeyNotFound
+from kvstore.ports.etcd.call import Call
+from kvstore.ports.etcd.messages import Message, pb
+from kvstore.ports.etcd.methods import Handlers
+from kvstore.service.etcd.ranges import Found
+from kvstore.store.etcd import tree
+from kvstore.store.etcd.tree import DeleteResponse, PutResponse, TxnResponse
+from kvstore.store.ops import Packed
+
+handlers = Handlers()
+
+ROWS_PER_STEP: Final = 1000
+_OPERANDS: Final = dict(enumerate(("version", "create_revision", "mod_revision", "value", "lease")))
+"""The field of a compare's operand, by its target."""
+_RESPONSE_FIELDS: Final[dict[type, str]] = {
+    Found: "response_range",
+    PutResponse: "response_put",
+    DeleteResponse: "response_delete_range",
+    TxnResponse: "response_txn",
+}
+
+
+@handlers.add("Range")
+async def range_(call: Call, request: Message) -> Message:
+    ran = await call.service.etcd.keys.run(call, _range(request), is_serializable=request.serializable)
+    return await _fill(call, pb.RangeResponse(header=call.header(ran.revision)), ran.response)
+
+
+@handlers.add("Put")
+async def put(call: Call, request: Message) -> Message:
+    ran = await call.service.etcd.keys.run(call, _put(request))
+    return await _fill(call, pb.PutResponse(header=call.header(ran.revision)), ran.response)
+
+
+@handlers.add("DeleteRange")
+async def delete_range(call: Call, request: Message) -> Message:
+    ran = await call.service.etcd.keys.run(call, _delete(request))
+    return await _fill(call, pb.DeleteRangeResponse(header=call.header(ran.revision)), ran.response)
+
+
+@handlers.add("Txn")
+async def txn(call: Call, request: Message) -> Message:
+    ops = (*request.success, *request.failure)
+    is_serializable = bool(ops) and all(op.request_range.serializable for op in ops)
+    ran = await call.service.etcd.keys.run(call, _txn(request, [0]), is_serializable=is_serializable)
+    return await _fill(call, pb.TxnResponse(header=call.header(ran.revision)), ran.response)
+
+
+@handlers.add("Compact")
+async def compact(call: Call, request: Message) -> Message:
+    """`physical` asks to wait until the old versions cannot be read. That is so as soon as this answers."""
+    return pb.CompactionResponse(
+        header=call.header(await call.service.etcd.keys.compact(call, request.revision))
+    )
+
+
+# ---- requests ------------------------------------------------------------------------------------
+
+
+def _range(request: Message) -> tree.Range:
+    return tree.Range(
+        request.key,
+        request.range_end,
+        request.limit,
+        request.revision,
+        request.sort_order,
+        request.sort_target,
+        request.keys_only,
+        request.count_only,
+        request.min_mod_revision,
+        request.max_mod_revision,
+        request.min_create_revision,
+        request.max_create_revision,
+    )
+
+
+def _put(request: Message) -> tree.Put:
+    return tree.Put(
+        request.key, request.value, request.lease, request.prev_kv, request.ignore_value, request.ignore_lease
+    )
+
+
+def _delete(request: Message) -> tree.Delete:
+    return tree.Delete(request.key, request.range_end, request.prev_kv)
+
+
+def _txn(request: Message, part_count: list[int]) -> tree.Txn:
+    """`part_count` adds up the size of the tree, so that a huge one is refused before it is converted."""
+    part_count[0] += len(request.compare) + len(request.success) + len(request.failure)
+    if part_count[0] >= tree.PARTS_MAX:
+        raise InvalidArgument("too many operations in txn request")
+    return tree.Txn(
+        [_compare(each) for each in request.compare],
+        [_op(each, part_count) for each in request.success],
+        [_op(each, part_count) for each in request.failure],
+    )
+
+
+def _compare(compare: Message) -> tree.Compare:
+    """An operand of another kind than the target counts as zero. The service refuses an unknown target."""
+    operand = getattr(compare, _OPERANDS.get(compare.target, "version"))
+    return tree.Compare(compare.key, compare.range_end, compare.target, compare.result, operand)
+
+
+def _op(op: Message, part_count: list[int]) -> tree.Tree:
+    match op.WhichOneof("request"):
+        case "request_range":
+            return _range(op.request_range)
+        case "request_put":
+            return _put(op.request_put)
+        case "request_delete_range":
+            return _delete(op.request_delete_range)
+        case "request_txn":
+            return _txn(op.request_txn, part_count)
+    raise KeyNotFound("an operation of the txn is empty")
+
+
+# ---- responses -----------------------------------------------------------------------------------
+
+
+async def _fill(call: Call, message: Message, response: Any) -> Message:
+    """Copies a response of the service into its message, except for the header."""
+    if isinstance(response, PutResponse):
+        if response.prev is not None:
+            message.prev_kv.CopyFrom(key_value(*response.prev))
+    elif isinstance(response, Found):
+        message.count, message.more = response.count, response.has_more
+        await _add_rows(call, message.kvs, response.rows)
+    elif isinstance(response, DeleteResponse):
+        message.deleted = response.deleted
+        await _add_rows(call, message.prev_kvs, response.prevs)
+    else:
+        message.succeeded = response.succeeded
+        for each in response.responses:
+            inner = getattr(message.responses.add(), _RESPONSE_FIELDS[type(each)])
+            # As in etcd, an inner header has only the revision, and that of a Txn is empty.
+            inner.header.revision = 0 if isinstance(each, TxnResponse) else each.revision
+            await _fill(call, inner, each)
+    return message
+
+
+async def _add_rows(call: Call, field: Any, rows: list[Packed]) -> None:
+    add = field.add
+    for start in range(0, len(rows), ROWS_PER_STEP):
+        if start:
+            await call.service.backend.turns.next()
+        for key, value, create, mod, version, lease in rows[start : start + ROWS_PER_STEP]:
+            add(key=key, value=value, create_revision=create, mod_revision=mod, version=version, lease=lease)
+
+
+def key_value(key: bytes, value: bytes, create: int, mod: int, version: int, lease: int) -> Message:
+    """Takes the fields of a packed `KeyValue`."""
+    return pb.KeyValue(
+        key=key, value=value, create_revision=create, mod_revision=mod, version=version, lease=lease
+    )

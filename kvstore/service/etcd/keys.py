@@ -1,0 +1,129 @@
+"""Range, Put, DeleteRange, Txn and Compact."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from kvstore.access.caller import UNRESTRICTED, Caller
+from kvstore.access.grants import ADMIN
+from kvstore.errors import KvError, OutcomeUnknown
+from kvstore.service.answer_budget import AnswerBytes
+from kvstore.service.backend import Backend
+from kvstore.service.context import Context
+from kvstore.service.etcd import checks
+from kvstore.service.etcd.ranges import Found, Ranges
+from kvstore.service.etcd.space import Space
+from kvstore.store.etcd import tree
+from kvstore.store.etcd.ops import EtcdCompact, EtcdShrink, EtcdTxn, TreeResult
+from kvstore.store.etcd.space import TO_THE_END
+from kvstore.store.etcd.tree import (
+    Delete,
+    DeleteResponse,
+    Put,
+    PutResponse,
+    Range,
+    RangeResponse,
+    Tree,
+    Txn,
+    TxnResponse,
+)
+from kvstore.store.ops import Packed
+from kvstore.store.results import RevisionResult, require_ok
+
+Response = Found | PutResponse | DeleteResponse | TxnResponse
+
+
+class Ran(NamedTuple):
+    revision: int
+    """The revision of the key space after the request."""
+    response: Any
+    """A `Response`, by the kind of the request. The responses in that of a Txn are such too."""
+
+
+class Keys:
+    def __init__(self, backend: Backend, space: Space) -> None:
+        self._backend = backend
+        self._guard = backend.guard
+        self._space = space
+        self._ranges = Ranges(backend, space)
+        self._txn_ops_max = backend.config.etcd.txn_ops_max
+
+    async def run(self, context: Context, root: Tree, *, is_serializable: bool = False) -> Ran:
+        """Runs a tree of structs. With `is_serializable`, any replica may answer one that only reads."""
+        checks.check(root, self._txn_ops_max)
+        kinds = set()
+        for request in tree.walk(root) if isinstance(root, Txn) else (root,):
+            kinds.add(type(request))
+            if isinstance(request, Put):
+                self._guard.check_key(request.key)
+            if context.caller is not UNRESTRICTED:
+                self._authorize(context.caller, request)
+        space, deadline = self._space, context.deadline
+        if not space.is_open:
+            await space.open(deadline)
+        if Put in kinds or Delete in kinds:
+            result = await self._write(EtcdTxn(root) if Put in kinds else EtcdShrink(root), deadline)
+        else:
+            consistency = "stale" if is_serializable else "linearizable"
+            result = TreeResult(
+                *require_ok(await space.read(("etcd", tree.packed(root)), deadline, consistency))
+            )
+        [response] = result.boxed
+        assert response is not None, "only a replayed result lacks its response"
+        held = AnswerBytes(self._backend.answers)
+        try:
+            return Ran(result.revision, await self._complete(root, response, held, deadline))
+        except KvError as error:
+            if result.has_written:
+                raise OutcomeUnknown(f"the txn was applied, but its ranges were not read: {error}") from error
+            raise
+        finally:
+            held.hold(0)
+
+    async def compact(self, context: Context, revision: int) -> int:
+        """Returns the newest revision. The caller must be allowed to write all keys, whose history goes."""
+        _write(context.caller, b"\x00", TO_THE_END)
+        await self._space.open(context.deadline)
+        return RevisionResult(
+            *require_ok(await self._space.write(EtcdCompact(revision), context.deadline))
+        ).revision
+
+    def _authorize(self, caller: Caller, request: Tree) -> None:
+        if isinstance(request, Txn):
+            for compare in request.compares:
+                _read(caller, compare.key, compare.range_end)
+            return
+        range_end = b"" if isinstance(request, Put) else request.range_end
+        if not isinstance(request, Range):
+            _write(caller, request.key, range_end)
+        if isinstance(request, Range) or request.prev_kv:
+            _read(caller, request.key, range_end)
+
+    async def _write(self, op: EtcdTxn, deadline: float) -> TreeResult:
+        """If the op was sent again, the shard may have kept only a part of its first result."""
+        while True:
+            result = TreeResult(*require_ok(await self._space.write(op, deadline)))
+            if result.boxed[0] is not None:
+                return result
+            if result.has_written:
+                raise OutcomeUnknown("the request was applied, but its answer was lost with a leader")
+
+    async def _complete(
+        self, request: Tree, response: Packed, held: AnswerBytes, deadline: float
+    ) -> Response:
+        if isinstance(request, Put):
+            return PutResponse(*response)
+        if isinstance(request, Range):
+            return await self._ranges.complete(request, RangeResponse(*response), held, deadline)
+        if isinstance(request, Delete):
+            return DeleteResponse(*response)
+        ran = TxnResponse(*response)
+        pairs = zip(request.success if ran.succeeded else request.failure, ran.responses, strict=True)
+        return TxnResponse(ran.succeeded, [await self._complete(*pair, held, deadline) for pair in pairs])
+
+
+def _read(caller: Caller, key: bytes, range_end: bytes) -> None:
+    caller.use(ADMIN)
+
+
+_write = _read

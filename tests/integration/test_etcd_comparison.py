@@ -1,0 +1,103 @@
+"""The same seeded random requests get the same answers from the etcd port and from a real etcd.
+
+Answers are compared whole, with their revisions and error texts. Only the ids and the term in headers are left
+out, and what depends on time or on the order of a hash map. KV_ETCD_SEEDS=N runs N seeds of the slow test.
+"""
+
+import os
+import shutil
+from collections import Counter
+
+import pytest
+
+from kvstore.ports.etcd import kv
+from kvstore.ports.etcd.messages import pb
+from kvstore.ports.etcd.status import Status
+from kvstore.service.etcd import checks
+from kvstore.store import StoreLimits
+from kvstore.store.etcd import pages
+from tests.support.etcd_calls import EtcdNode
+from tests.support.etcd_requests import TTL_S, Requests
+from tests.support.real_etcd import real_etcd
+
+pytestmark = pytest.mark.skipif(not shutil.which("etcd"), reason="needs etcd (Debian: etcd-server)")
+DUPLICATE = (3, "etcdserver: duplicate key given in txn request")
+
+
+class Comparison:
+    def __init__(self, seed, port, etcd):
+        self.requests = Requests(seed)
+        self.port, self.etcd = port, etcd
+        self.outcomes = Counter()
+
+    def step(self, before_compact=lambda: None):
+        name, request = self.requests.next()
+        if name.startswith("Lease") and name not in self.port.port._handlers:
+            return
+        if name == "Compact":
+            before_compact()
+        self.both(name, request)
+
+    def both(self, name, request):
+        ours = answer_of(self.port, name, request)
+        if ours == DUPLICATE and passes_etcds_check(request):
+            # etcd would write a key twice at one revision, which the store's history cannot hold.
+            self.outcomes["written twice"] += 1
+            return
+        assert ours == answer_of(self.etcd, name, request), f"{name} {request}"
+        self.outcomes[ours[1] if isinstance(ours, tuple) else name] += 1
+        if not isinstance(ours, tuple):
+            self.requests.revision = max(self.requests.revision, ours.header.revision)
+            if name == "Compact":
+                self.requests.floor = request.revision
+
+
+def answer_of(server, name, request):
+    try:
+        return comparable(server.call(name, request))
+    except Status as status:
+        return status.code, status.text
+
+
+def comparable(response):
+    for field in ("cluster_id", "member_id", "raft_term"):
+        response.header.ClearField(field)
+    if isinstance(response, pb.LeaseTimeToLiveResponse):
+        response.keys.sort()
+        response.TTL = TTL_S if 0 < response.TTL <= TTL_S else response.TTL
+    elif isinstance(response, pb.LeaseLeasesResponse):
+        response.leases.sort(key=lambda lease: lease.ID)
+    return response
+
+
+def passes_etcds_check(request):
+    try:
+        checks.check(kv._txn(request, [0]), 128)
+    except Exception:  # noqa: BLE001 - any refusal
+        return False
+    return True
+
+
+def compare(seed, step_count, directory, monkeypatch):
+    """Odd seeds read every range in tiny pages. The shards split twice on the way."""
+    if seed % 2:
+        monkeypatch.setattr(pages, "PAGE_COST_MAX", 2)
+    node = EtcdNode(shard_count=1, store=StoreLimits(history_revisions=0))
+    with real_etcd(directory) as etcd:
+        comparison = Comparison(seed, node, etcd)
+        for step in range(step_count):
+            comparison.step()
+            if step in (step_count // 3, step_count // 2):
+                node.router.split(2 * len(node.router.shards()), is_known=False)
+    return comparison.outcomes
+
+
+def test_random_requests_get_etcds_answers(tmp_path, monkeypatch):
+    compare(1, 500, tmp_path, monkeypatch)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2, 2 + int(os.environ.get("KV_ETCD_SEEDS", "2"))))
+def test_many_random_requests_get_etcds_answers(seed, tmp_path, monkeypatch):
+    outcomes = compare(seed, 3000, tmp_path, monkeypatch)
+    print(outcomes)
