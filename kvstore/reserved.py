@@ -14,6 +14,9 @@ LIMITS: Final = b"_limits/"
 LOCKS: Final = b"_locks/"
 REDIS: Final = b"_redis/"
 
+ETCD_KEYS: Final = ETCD + b"{etcd}/"
+"""Precedes each key of etcd's clients. The hash tag keeps them all in one shard."""
+
 
 class Reservation(NamedTuple):
     grant: str
@@ -35,7 +38,7 @@ RESERVED: Final = {
     CACHED: Reservation("cache", 1),
     CACHES: Reservation("cache", 1, "/v1/caches", "describe caches"),
     ELECTIONS: Reservation("lock", 0, "/v1/elections", "show the leader of an election"),
-    ETCD: Reservation("admin", 2, purpose="are reserved for the etcd protocol"),
+    ETCD: Reservation("etcd-read", 2, purpose="are reserved for the etcd protocol"),
     EXPERIMENTS: Reservation("experiment", 1, "/v1/experiments", "describe experiments"),
     GATEWAY: Reservation("gateway", 1),
     LIMITS: Reservation("limit", 1, "/v1/limits/policies", "describe rate limits"),

@@ -10,11 +10,12 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from kvstore.errors import InvalidArgument
-from kvstore.reserved import RESERVED, prefix_end
+from kvstore.reserved import ETCD, ETCD_KEYS, RESERVED, prefix_end
 
 ADMIN: Final = "admin"
-SCOPED: Final = ("read", "write", "lock", "cache")
-"""Kinds of grant that take a scope: a prefix of keys or of lock names, or the name of a cache."""
+OF_ETCD: Final = ("etcd-read", "etcd-write")
+SCOPED: Final = ("read", "write", "lock", "cache", *OF_ETCD)
+"""Kinds of grant that take a scope: a prefix of keys, of lock names or of etcd's keys, or a cache's name."""
 _READABLE_WITH: Final = {prefix: each.grant for prefix, each in RESERVED.items() if each.grant not in SCOPED}
 """Maps reserved key prefixes to the unscoped grant, like `limit`, that allows reading them."""
 PLAIN: Final = (*(kind for kind in dict.fromkeys(_READABLE_WITH.values()) if kind != ADMIN), "metrics", ADMIN)
@@ -43,7 +44,7 @@ def parse_grant(text: object, at: str = "a grant") -> Grant:
             return Grant(kind)
     raise InvalidArgument(
         f"{at} must be one of 'read PREFIX', 'write PREFIX', 'lock PREFIX', 'cache NAME', "
-        f"{', '.join(map(repr, PLAIN))}, got {text!r:.80}"
+        f"'etcd-read PREFIX', 'etcd-write PREFIX', {', '.join(map(repr, PLAIN))}, got {text!r:.80}"
     )
 
 
@@ -77,12 +78,16 @@ class Rights:
             self._reads, self._writes = tuple(scopes["read"]), tuple(scopes["write"])
             self._locks = tuple(scopes["lock"])
             caches = [b"_cached/%b/" % name for name in scopes["cache"]]
+            etcd_reads, etcd_writes = (
+                [ETCD_KEYS + prefix if prefix else ETCD for prefix in scopes[kind]] for kind in OF_ETCD
+            )
             self._reserved_reads = (
                 *caches,
+                *etcd_reads,
                 *(reserved + prefix for prefix in self._locks for reserved in (b"_locks/", b"_elections/")),
                 *(prefix for prefix, kind in _READABLE_WITH.items() if scopes[kind]),
             )
-            self._reserved_writes = (*caches, *(_ANSWERS for _ in scopes["gateway"]))
+            self._reserved_writes = (*caches, *etcd_writes, *(_ANSWERS for _ in scopes["gateway"]))
         self._documents = frozenset(b"_caches/%b" % name for name in scopes["cache"])
         """The readable keys that hold the definitions of the granted caches. These are not prefixes."""
         self._features = frozenset(kind for kind in PLAIN if scopes[kind])
@@ -144,6 +149,8 @@ def required_grant(kind: str, key: bytes, prefixes: tuple[bytes, ...] = RESERVED
     """The grant that is required to `read` or `write` the key, for error messages and the audit log."""
     for reserved in prefixes:
         if key.startswith(reserved):
+            if reserved == ETCD:
+                return f"etcd-{kind} {printable(key[len(ETCD_KEYS) :])}".rstrip()
             feature, rest = RESERVED[reserved].grant, key[len(reserved) :]
             if kind == "write" and feature != "cache" and not key.startswith(_ANSWERS):
                 return ADMIN

@@ -6,20 +6,22 @@ import re
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from kvstore.access.caller import Caller
+from kvstore.access.caller import UNRESTRICTED, Caller
 from kvstore.access.grants import PLAIN, printable
 from kvstore.config import Limits
 from kvstore.errors import InvalidArgument, NotReady, TooLarge, Unsupported
 from kvstore.node.meta.access import Access
 from kvstore.node.meta.audit import NO_CREDENTIALS
-from kvstore.reserved import RESERVED, prefix_end
+from kvstore.reserved import ETCD, RESERVED, prefix_end
 from kvstore.service.context import Context
+from kvstore.store.etcd.space import stored_range
 from kvstore.store.kv.ops import PutOptions
 from kvstore.wire.api import INT64_MAX, check_content_type, check_key, too_large
 
 LEASE_ID: Final = re.compile(rb"[A-Za-z0-9._~:@-]{1,64}")
 UNDERSCORE: Final = ord("_")
 """The first byte of every reserved key."""
+_ETCD_END: Final = prefix_end(ETCD) or b""
 
 
 class Guard:
@@ -54,6 +56,16 @@ class Guard:
         if not self._access.is_known:
             raise NotReady("this node has not read the cluster's users yet: try again", retry_after=1)
         context.caller = self._access.authenticate_locally(context.credentials)
+
+    def read_etcd(self, caller: Caller, key: bytes, range_end: bytes = b"") -> None:
+        """Require a grant `etcd-read` that covers the key or range, as etcd's clients write it."""
+        if caller is not UNRESTRICTED:
+            caller.read_range(*stored_range(key, range_end))
+
+    def write_etcd(self, caller: Caller, key: bytes, range_end: bytes = b"") -> None:
+        """Like `read_etcd`, for the grant `etcd-write`."""
+        if caller is not UNRESTRICTED:
+            caller.write_range(*stored_range(key, range_end))
 
     # ---- sizes -----------------------------------------------------------------------------------
 
@@ -98,6 +110,16 @@ class Guard:
                     f"{where} begins with {prefix.decode()!r}: such keys {owner.purpose}, and {rule}",
                     reserved=prefix.decode(),
                 )
+
+    def read_range(self, caller: Caller, start: bytes, end: bytes | None) -> tuple[bytes, ...]:
+        """Authorize a read of [start, end), and return the prefixes, in order, that the result must leave
+        out. Even for an administrator, etcd's keys are only in a range that lies within their prefix."""
+        hidden = caller.read_range(start, end)
+        overlaps = start < _ETCD_END and (end is None or end > ETCD)
+        is_within = start >= ETCD and end is not None and end <= _ETCD_END
+        if overlaps and not is_within and self._feature_level() >= RESERVED[ETCD].level:
+            return tuple(sorted({*hidden, ETCD}))
+        return hidden
 
     def writable_ranges(
         self, caller: Caller, start: bytes, end: bytes | None

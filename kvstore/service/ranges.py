@@ -37,12 +37,13 @@ class Ranges:
         self._backend = backend
 
     def scan(self, context: Context, start: KeyRange | Cursor, freshness: Freshness, keys_only: bool) -> Scan:
-        return Scan(self._backend, context, start, freshness, _authorize(context, start), keys_only=keys_only)
+        hidden = self._authorize(context, start)
+        return Scan(self._backend, context, start, freshness, hidden, keys_only=keys_only)
 
     async def count(
         self, context: Context, start: KeyRange | Cursor, freshness: Freshness, *, is_sliced: bool = False
     ) -> Counted:
-        count = Count(self._backend, context, start, freshness, _authorize(context, start))
+        count = Count(self._backend, context, start, freshness, self._authorize(context, start))
         if is_sliced:
             now = self._backend.runtime.now()
             cursor = await count.run_until(now + min(COUNT_SLICE_S, (context.deadline - now) / 2))
@@ -80,6 +81,10 @@ class Ranges:
             raise errors[0]
         detail = f"{len(errors)} shards did not confirm; {deleted} keys are known to be deleted: {errors[0]}"
         raise OutcomeUnknown(detail, deleted=deleted)
+
+    def _authorize(self, context: Context, start: KeyRange | Cursor) -> tuple[bytes, ...]:
+        keys = start.keys if isinstance(start, Cursor) else start
+        return self._backend.guard.read_range(context.caller, keys.start, keys.end)
 
 
 class _Deletion(NamedTuple):
@@ -136,8 +141,3 @@ class _Deletion(NamedTuple):
         shard_map = self.router.shard_map
         origin = shard_map.founder_of(shard) if result.shard is None else ShardId(result.shard)
         return shard_map.start_of(origin) == shard_map.start_of(shard)
-
-
-def _authorize(context: Context, start: KeyRange | Cursor) -> tuple[bytes, ...]:
-    keys = start.keys if isinstance(start, Cursor) else start
-    return context.caller.read_range(keys.start, keys.end)

@@ -234,7 +234,7 @@ class Scan(_RangeReader):
         stream."""
         self._deadline = self._backend.runtime.now() + self._timeout_s
         self._backend.guard.authenticate_again(self._context)
-        self._hidden = self._context.caller.read_range(self.keys.start, self.keys.end)
+        self._hidden = self._backend.guard.read_range(self._context.caller, self.keys.start, self.keys.end)
 
     def cursor(self) -> Cursor | None:
         """Return where the scan continues after the last page, or None if it is complete."""

@@ -42,7 +42,7 @@ class Watching:
     ) -> WatchPlan:
         """Check a watch of `keys`, or of `prefix` if there are no keys. `position` is where it resumes."""
         interest = self._interest_in(keys) if keys else Interest(None, prefix)
-        _authorize(context.caller, interest)
+        self._authorize(context.caller, interest)
         if len(shards := interest.shards(self._router.shard_map)) == 1:
             context.shard = shards[0]
         resume = None if position is None else positions.unseal(position)
@@ -70,7 +70,7 @@ class Watching:
                 detail = f"the position is ahead of shard {shard}, which is at revision {newest[shard]}"
                 raise RevisionInFuture(detail, shard=shard, revision=newest[shard])
         self._backend.guard.authenticate_again(context)
-        hidden = _authorize(context.caller, plan.interest)
+        hidden = self._authorize(context.caller, plan.interest)
         self._watches.check_room()
         watcher = self._watches.open(plan.interest, encoding, starts, newest, open_stream(), hidden)
         watcher.credentials = context.credentials
@@ -108,15 +108,14 @@ class Watching:
         for watcher in list(self._watches.watchers):
             try:
                 caller = self._backend.access.authenticate_locally(watcher.credentials)
-                watcher.hidden = _authorize(caller, watcher.interest)
+                watcher.hidden = self._authorize(caller, watcher.interest)
             except KvError as refusal:
                 watcher.fail(refusal)
 
-
-def _authorize(caller: Caller, interest: Interest) -> tuple[bytes, ...]:
-    """Return the prefixes of the keys that are hidden from the caller. Raises: Unauthenticated, Denied."""
-    if interest.key is None and interest.keys is None:
-        return caller.read_range(interest.prefix, prefix_end(interest.prefix))
-    for key in chain.from_iterable(interest.keys.values()) if interest.keys else [interest.key or b""]:
-        caller.read(key)
-    return ()
+    def _authorize(self, caller: Caller, interest: Interest) -> tuple[bytes, ...]:
+        """Return the prefixes that are hidden from the caller. Raises: Unauthenticated, Denied."""
+        if interest.key is None and interest.keys is None:
+            return self._backend.guard.read_range(caller, interest.prefix, prefix_end(interest.prefix))
+        for key in chain.from_iterable(interest.keys.values()) if interest.keys else [interest.key or b""]:
+            caller.read(key)
+        return ()

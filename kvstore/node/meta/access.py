@@ -15,7 +15,7 @@ from typing import Final
 from kvstore.access import directory as directories
 from kvstore.access.caller import UNRESTRICTED, Caller, joiner_name
 from kvstore.access.directory import EMPTY, OBSERVE, OFF, Directory
-from kvstore.access.grants import EVERYTHING, NOTHING
+from kvstore.access.grants import EVERYTHING, NOTHING, OF_ETCD
 from kvstore.access.tokens import claimed_user, hash_of, token_in
 from kvstore.errors import AccessRefused, Denied, KvError, NotReady, Unauthenticated, Unsupported
 from kvstore.node.features import ACCESS_KEY, Features
@@ -24,7 +24,7 @@ from kvstore.node.meta.cluster_map import JOINING, ClusterMap
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.node.replication.router import Router
-from kvstore.reserved import reserved_at
+from kvstore.reserved import ETCD, reserved_at
 from kvstore.runtime.promises import Promise, sleep
 from kvstore.runtime.protocols import Runtime
 from kvstore.store.kv.ops import Item
@@ -259,12 +259,23 @@ class Access:
             nonlocal updated
             before = EMPTY if stored is None else directories.decode(stored)
             updated = update(before)
+            self._check_grants(updated)
             return None if updated == before else directories.encode(updated)
 
         revision = await self._records.replace(ACCESS_KEY, wanted, deadline)
         if revision > self._as_of:
             self._install(directories.encode(updated), revision)
         return updated
+
+    def _check_grants(self, directory: Directory) -> None:
+        """Raises: Unsupported, if a role has a grant that a node of an older release could not parse."""
+        level = self._features.level
+        for role, grants in directory.roles.items() if ETCD not in reserved_at(level) else ():
+            if any(grant.startswith(OF_ETCD) for grant in grants):
+                raise Unsupported(
+                    f"role {role}: {' and '.join(OF_ETCD)} need a later feature level than the cluster's, "
+                    f"{level}: once all nodes are upgraded, run `kvctl cluster upgrade`"
+                )
 
     async def until_in_force(self) -> None:
         """Wait `IN_FORCE_S`, the time that connected nodes need to learn of the latest change."""
