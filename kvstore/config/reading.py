@@ -72,7 +72,7 @@ def _with_default_hosts(config: Config) -> Config:
     nodes = []
     for number, node in enumerate(config.nodes):
         hosts = {}
-        for name in ("client", "peer", "resp"):
+        for name in ("client", "peer", "resp", "etcd"):
             address = getattr(node, name)
             if address is None:
                 continue

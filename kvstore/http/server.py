@@ -141,6 +141,8 @@ class HttpServer:
         self._handle = handle
         self._connections: dict[Connection, None] = {}
         self._addresses: Counter[str] = Counter()
+        self._sharing = [self]
+        """The servers that share the caps on connections. The first one's limits count."""
         self._lingering: dict[Connection, None] = {}
         self._listeners: list[asyncio.Server] = []
         self._sweeper: asyncio.TimerHandle | None = None
@@ -168,7 +170,7 @@ class HttpServer:
         parser.check()
         self.loop = asyncio.get_running_loop()
         listener = await self.loop.create_server(
-            lambda: Connection(self) if tls is None else self._tls_connection(tls),
+            lambda: self._new_connection() if tls is None else self._tls_connection(tls),
             host,
             port,
             backlog=self.limits.backlog,
@@ -179,9 +181,17 @@ class HttpServer:
         if self._sweeper is None:
             self._sweep()
 
+    def share_caps_with(self, other: HttpServer) -> None:
+        """Count the connections of both servers together, against the caps of `other`."""
+        self._sharing = other._sharing
+        self._sharing.append(self)
+
+    def _new_connection(self) -> Connection:
+        return Connection(self)
+
     def _tls_connection(self, tls: TlsPort) -> ServerTransport:
         """Create a connection behind a transport that detects TLS from the peer's first byte."""
-        connection = Connection(self)
+        connection = self._new_connection()
 
         def on_plain() -> None:
             if not tls.takes_plain:
@@ -222,9 +232,10 @@ class HttpServer:
         """Register a new connection. At a cap, drop another connection or refuse this one."""
         address = connection.address
         self.accepted += 1
-        if self._addresses[address] >= self.limits.connections_per_address_max:
+        servers, caps = self._sharing, self._sharing[0].limits
+        if sum(each._addresses[address] for each in servers) >= caps.connections_per_address_max:
             self._make_room(address, connection)
-        elif len(self._connections) >= self.limits.connections_max:
+        elif sum(each.connection_count for each in servers) >= caps.connections_max:
             self._make_room(None, connection)
         self._connections[connection] = None
         self._addresses[address] += 1
@@ -233,13 +244,14 @@ class HttpServer:
             connection.stop()
 
     def _make_room(self, address: str | None, newcomer: Connection) -> None:
-        victim = self._oldest_lingering(address) or self._slowest(address) or self._idlest(address)
-        if victim is None:
-            newcomer.refuse_busy(
-                Unavailable("this node has as many connections as it may", limit="connections_max")
-            )
-            return
-        self._drop(victim)
+        for find in (HttpServer._oldest_lingering, HttpServer._slowest, HttpServer._idlest):
+            for server in self._sharing:
+                if (victim := find(server, address)) is not None:
+                    server._drop(victim)
+                    return
+        newcomer.refuse_busy(
+            Unavailable("this node has as many connections as it may", limit="connections_max")
+        )
 
     def _oldest_lingering(self, address: str | None) -> Connection | None:
         """Find a connection that has sent its last response and only waits to close. These are dropped first,

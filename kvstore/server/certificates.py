@@ -17,19 +17,27 @@ from kvstore.types import NodeId
 log = logging.getLogger(__name__)
 
 REFRESH_S: Final = 5.0
+ETCD_PROTOCOLS: Final = ("http/1.1", "h2")
+"""gRPC clients do not connect without `h2`. If it came first, curl would send its JSON over HTTP/2."""
 
 
 class NodeCertificates:
-    """The certificates of the client port and of the peer port. `client` or `peer` is None if that port has
-    no TLS."""
+    """The certificate of each port, or None if that port has no TLS. `etcd` has the files of `client`."""
 
     def __init__(
-        self, client: Certificate | None, peer: Certificate | None, wall_clock: Callable[[], float]
+        self,
+        client: Certificate | None,
+        peer: Certificate | None,
+        wall_clock: Callable[[], float],
+        etcd: Certificate | None = None,
     ) -> None:
         self.client = client
         self.peer = peer
+        self.etcd = etcd
         self._by_port = {
-            port: each for port, each in (("client", client), ("peer", peer)) if each is not None
+            port: each
+            for port, each in (("client", client), ("peer", peer), ("etcd", etcd))
+            if each is not None
         }
         self._wall_clock = wall_clock
         self._warned = ""
@@ -85,14 +93,16 @@ def load(config: Config, me: NodeId, wall_clock: Callable[[], float]) -> NodeCer
         found = [path and join(dirname(config.file), path.replace("{node}", me)) for path in paths]
         return PemFiles(found[0] or "", found[1] or "", found[2])
 
-    client = peer = None
+    client = peer = etcd = None
     section = "client"
     try:
         if config.tls.client is not None:
             client = Certificate(files_of(config.tls.client))
+            if config.node(me).etcd is not None:
+                etcd = Certificate(files_of(config.tls.client), protocols=ETCD_PROTOCOLS)
         section = "peer"
         if config.tls.peer is not None:
             peer = Certificate(files_of(config.tls.peer), is_mutual=True, uri=node_uri(config.cluster, me))
     except CertificateError as error:
         raise Fatal(f"{config.file}: tls.{section}: {error}") from error
-    return NodeCertificates(client, peer, wall_clock)
+    return NodeCertificates(client, peer, wall_clock, etcd)

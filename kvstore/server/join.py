@@ -201,7 +201,8 @@ def _enter(
             "release": features.release,
             "feature_level": features.supported,
         }
-        del request["resp"], request["bind"]
+        # The node announces its etcd port later, when the cluster's feature level allows it.
+        del request["resp"], request["etcd"], request["bind"]
         answer, _ = _wait_for(contact, "POST", "/v1/nodes", request)
         enter(files, directory, mine, base64.b64decode(answer["welcome"]), certificates)
     finally:
@@ -211,9 +212,10 @@ def _enter(
 
 def _described(fields: Mapping[str, Any]) -> NodeConfig:
     """Validate the fields of a node. Raises `ConfigError`."""
-    for name in ("client", "peer"):
+    for name in ("client", "peer", "etcd"):
         try:
-            split_address(fields[name])
+            if fields.get(name) is not None:
+                split_address(fields[name])
         except ValueError as error:
             raise ConfigError(f"--{name}", "", str(error)) from None
     try:

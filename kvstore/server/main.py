@@ -10,6 +10,7 @@ from typing import Any
 
 from kvstore import __version__
 from kvstore.config import Config, ConfigError, parse_config
+from kvstore.config.extras import has_etcd_extra
 from kvstore.errors import Fatal
 from kvstore.files import OsFiles, join
 from kvstore.runtime.log_lines import LogLines
@@ -44,6 +45,7 @@ def run(arguments: Sequence[str]) -> int:
     joining = parser.add_argument_group("with --join")
     joining.add_argument("--client", metavar="HOST:PORT", help="for clients (default: a free port from 7401)")
     joining.add_argument("--peer", metavar="HOST:PORT", help="for nodes (default: a free port from 7501)")
+    joining.add_argument("--etcd", metavar="HOST:PORT", help="for etcd's clients (default: no such port)")
     joining.add_argument("--bind", metavar="IP", help="listen there (default: where the addresses lead)")
     joining.add_argument("--host", metavar="LABEL", help="machine that it runs on (default: its name)")
     joining.add_argument("--zone", metavar="LABEL", help="what else fails together")
@@ -66,7 +68,7 @@ def run(arguments: Sequence[str]) -> int:
     if options.join == "":
         parser.error("--join: expected HOST:PORT, found nothing")
     about_itself = {
-        name: getattr(options, name) for name in ("client", "peer", "bind", "host", "zone", "weight")
+        name: getattr(options, name) for name in ("client", "peer", "etcd", "bind", "host", "zone", "weight")
     }
     given = {name: value for name, value in about_itself.items() if value is not None}
     if options.tls is not None and not options.join:
@@ -80,6 +82,8 @@ def run(arguments: Sequence[str]) -> int:
     if options.data == "":
         log.warning("--data is empty: the data directory is %s", os.path.abspath(data))
     try:
+        if options.etcd is not None:
+            _require_etcd_extra("--etcd")
         if options.join:
             config = _join(options, me, data, given)
         else:
@@ -87,7 +91,8 @@ def run(arguments: Sequence[str]) -> int:
                 content = file.read()
             is_founded = options.probe or _is_founded(data)
             config = parse_config(content, file=options.config, environment=os.environ, is_founded=is_founded)
-        config.node(me)
+        if config.node(me).etcd is not None:
+            _require_etcd_extra(config.file)
     except OSError as error:
         print(f"kvstored: {error.filename}: {error.strerror}", file=sys.stderr)  # noqa: T201
         return USAGE
@@ -116,6 +121,11 @@ class _Last(argparse.Action):
     ) -> None:
         namespace.written.setdefault(self.option_strings[0], []).append(values)
         setattr(namespace, self.dest, values)
+
+
+def _require_etcd_extra(source: str) -> None:
+    if not has_etcd_extra():
+        raise ConfigError(source, "", "the etcd port needs h2 and protobuf: pip install 'kvstore[etcd]'")
 
 
 def _is_founded(data: str) -> bool:

@@ -13,8 +13,10 @@ import logging
 import os
 import signal
 import sys
+from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from functools import partial
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -38,11 +40,16 @@ from kvstore.server.assembly import build_api
 from kvstore.server.scrape import scraper
 from kvstore.service.cluster_control import ClusterControl
 from kvstore.service.node_view import NodeView
+from kvstore.service.service import Service
 from kvstore.store.engine.interface import Engines
 from kvstore.store.engine.memory import MemoryEngines
 from kvstore.store.engine.rocks import RocksEngines
+from kvstore.tls.certificates import Certificate
 from kvstore.tls.failures import is_broken_connection
 from kvstore.types import NodeId
+
+if TYPE_CHECKING:
+    from kvstore.server.etcd_listener import EtcdListener
 
 log = logging.getLogger(__name__)
 
@@ -52,6 +59,7 @@ SWITCH_INTERVAL_S = 0.0005
 GC_THRESHOLDS = (50_000, 20, 50)
 PLAIN_PATHS = frozenset({"/livez", "/readyz"})
 """These paths are served without TLS too, for the probes of supervisors and load balancers."""
+ETCD_PLAIN_PATHS = frozenset({"/health"})
 HAND_OVER_S = 0.5
 """The time that a clean stop waits for peers to take over the leaderships."""
 
@@ -104,6 +112,7 @@ class Server:
         self._tablet_count = self._tablets_max()
         limits = _http_limits(config, self._share_files())
         self._http = HttpServer(api.handle, limits, api.body_limit, api.refusal)
+        self._etcd = None if self._mine.etcd is None else self._make_etcd_port(api.service)
         node.cluster_map.on_change.append(self._share_again)
         self._share_again()
         api.metrics.on_scrape(
@@ -116,11 +125,15 @@ class Server:
             return None
         return LinkTls(lambda: peer.shown, self._config.cluster, self._config.tls.allow_plain)
 
-    def _client_tls(self) -> TlsPort | None:
-        client = self._certificates.client
-        if client is None:
+    def _port_tls(self, certificate: Certificate | None, plain_paths: frozenset[str]) -> TlsPort | None:
+        if certificate is None:
             return None
-        return TlsPort(client.accepting, self._config.tls.allow_plain, PLAIN_PATHS)
+        return TlsPort(certificate.accepting, self._config.tls.allow_plain, plain_paths)
+
+    def _make_etcd_port(self, service: Service) -> EtcdListener:
+        from kvstore.server.etcd_listener import EtcdListener
+
+        return EtcdListener(service, self._http)
 
     def _make_engines(self) -> Engines:
         storage = self._config.storage
@@ -235,6 +248,8 @@ class Server:
         self._pauses.start()
         self._certificates.keep_fresh(self._runtime)
         log.info("node %s serves clients on %s, peers on %s", self._me, self._mine.client, self._mine.peer)
+        if self._etcd is not None:
+            log.info("node %s serves etcd's clients on %s", self._me, self._mine.etcd)
         async with asyncio.TaskGroup() as group:
             dialling = group.create_task(self._links.run())
             await self._stopping.wait()
@@ -255,10 +270,15 @@ class Server:
         self._links.set_addresses(self._addresses.peers(but=self._me))
 
     async def _listen(self) -> None:
-        for name, address, listen in (
-            ("client", self._mine.client, partial(self._http.start, tls=self._client_tls())),
+        tls = self._port_tls(self._certificates.client, PLAIN_PATHS)
+        ports: list[tuple[str, str, Callable[[str, int], Awaitable[object]]]] = [
+            ("client", self._mine.client, partial(self._http.start, tls=tls)),
             ("peer", self._mine.peer, self._links.listen),
-        ):
+        ]
+        if self._etcd is not None and self._mine.etcd is not None:
+            tls = self._port_tls(self._certificates.etcd, ETCD_PLAIN_PATHS)
+            ports.append(("etcd", self._mine.etcd, partial(self._etcd.start, tls=tls)))
+        for name, address, listen in ports:
             host, port = split_address(address)
             try:
                 await listen(self._mine.bind or host, port)
@@ -274,9 +294,13 @@ class Server:
         self._end_if_failed()
         self._node.hand_over()
         await asyncio.sleep(HAND_OVER_S if self._node.host.peers else 0)
+        if self._etcd is not None:
+            self._etcd.port.stop()
         self._node.watches.stop()
         self._node.router.end_waits()
-        await self._http.stop(self._config.timeouts.stop_s)
+        async with asyncio.TaskGroup() as group:
+            for server in filter(None, (self._http, self._etcd)):
+                group.create_task(server.stop(self._config.timeouts.stop_s))
         self._end_if_failed()
         self._node.stop()
         await self._links.close()

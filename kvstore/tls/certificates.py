@@ -50,15 +50,24 @@ class LoadedCertificate(NamedTuple):
 class Certificate:
     """The certificate in use. `refresh` switches to changed files if they are usable."""
 
-    def __init__(self, files: PemFiles, *, is_mutual: bool = False, uri: str | None = None) -> None:
+    def __init__(
+        self,
+        files: PemFiles,
+        *,
+        is_mutual: bool = False,
+        uri: str | None = None,
+        protocols: tuple[str, ...] = (),
+    ) -> None:
         """Load the certificate. With `is_mutual`, clients must present a certificate too. If `uri` is given,
-        this certificate must have it as a subject alternative name.
+        this certificate must have it as a subject alternative name. `protocols` are offered to clients by
+        ALPN, the preferred one first.
 
         Raises:
             CertificateError: the files are unusable."""
         self._files = files
         self._is_mutual = is_mutual
         self._uri = uri
+        self._protocols = protocols
         self._seen = _contents(files)
         self.shown = self._load()
         self._next: LoadedCertificate | None = None
@@ -107,6 +116,8 @@ class Certificate:
             if files.ca is not None:
                 load_authorities(context, files.ca)
         accepting.options |= ssl.OP_NO_RENEGOTIATION
+        if self._protocols:
+            accepting.set_alpn_protocols(self._protocols)
         if files.ca is not None:
             accepting.verify_mode = ssl.CERT_REQUIRED if self._is_mutual else ssl.CERT_OPTIONAL
         own = _described(files.certificate, files.key, is_server=True)

@@ -3,7 +3,8 @@
 from collections import deque
 
 from kvstore.ports.etcd.call import Call
-from kvstore.ports.etcd.dispatch import EtcdPort, credentials_of
+from kvstore.ports.etcd.dispatch import EtcdPort
+from kvstore.ports.etcd.metadata import credentials_of
 from kvstore.ports.etcd.methods import METHODS
 from kvstore.ports.etcd.status import CANCELLED
 from tests.support.api_node import ApiNode

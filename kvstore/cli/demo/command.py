@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from kvstore.access.tokens import claimed_user
 from kvstore.cli import exit_codes, output
 from kvstore.cli.cluster.init import CLIENT_PORT, PEER_PORT, cluster_yaml
 from kvstore.cli.cluster.shard_count import SHARD_COUNT
@@ -27,12 +28,14 @@ from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.processes import background
 from kvstore.cli.processes.child import graceful_termination, run
 from kvstore.config.addresses import split_address
+from kvstore.config.extras import has_etcd_extra
 from kvstore.http.single_request import request_once
 
 if TYPE_CHECKING:
     from kvstore.cli.demo.gateway import DemoGateway
     from kvstore.cli.demo.secure import DemoSecurity
 
+ETCD_PORT = 2379
 POLL_S = 0.05
 STOP_S = 10.0
 """A process that has not exited this long after SIGTERM is killed."""
@@ -66,7 +69,8 @@ def demo(
     is_secure: bool,
 ) -> None:
     """Start a cluster of real node processes, print its endpoints and run until Ctrl-C. The data is deleted
-    on exit. The nodes listen on 127.0.0.1:7401 and up, or on other free ports if those are taken.
+    on exit. The nodes listen on 127.0.0.1:7401 and up, or on other free ports if those are taken. With the
+    package kvstore[etcd] they also serve etcd's clients, on 2379 and up, and ETCDCTL_ENDPOINTS is set.
 
     With --exec, CMD runs in a shell with KVCTL_ENDPOINTS set, and kvctl exits with CMD's exit code. --gateway
     also sets GATEWAY_URL and GATEWAY_TOKEN; --secure sets KVCTL_CA and KVCTL_TOKEN.
@@ -125,10 +129,14 @@ def _show(settings: Settings, cluster: _Cluster) -> None:
         if cluster.security is not None:
             for name, value in cluster.security.variables().items():
                 click.echo(f"export {name}={value}")
+        for name, value in cluster.etcd_variables().items():
+            click.echo(f"export {name}={value}")
         if cluster.gateway is not None:
             click.echo(f"\n{cluster.gateway.example}")
     else:
         shown: dict[str, Any] = {"endpoints": cluster.endpoints.split(","), "nodes": nodes}
+        if cluster.etcd_endpoints:
+            shown["etcd_endpoints"] = cluster.etcd_endpoints
         if cluster.security is not None:
             shown |= {"ca": str(cluster.security.ca), "token": cluster.security.token}
         if cluster.gateway is not None:
@@ -147,6 +155,7 @@ def _run(command: str, cluster: _Cluster) -> int:
         "PATH": os.pathsep.join([*scripts, os.environ.get("PATH", os.defpath)]),
         "KVCTL_ENDPOINTS": cluster.endpoints,
         "KVCTL_CONTEXT": "",
+        **cluster.etcd_variables(),
     }
     if cluster.security is not None:
         variables |= cluster.security.variables()
@@ -175,6 +184,9 @@ class _Cluster:
              "host": f"h{at + 1}"}
             for at, (client, peer) in enumerate(zip(ports[:node_count], ports[node_count:], strict=True))
         ]  # fmt: skip
+        if has_etcd_extra():
+            for planned, port in zip(self._plan, _etcd_ports(node_count, ports), strict=True):
+                planned["etcd"] = f"127.0.0.1:{port}"
         self.nodes: list[_Node] = []
         self.gateway: DemoGateway | None = None
         self.security: DemoSecurity | None = None
@@ -187,6 +199,22 @@ class _Cluster:
     def endpoints(self) -> str:
         scheme = "" if self.security is None else "https://"
         return ",".join(scheme + node.endpoint for node in self.nodes)
+
+    @property
+    def etcd_endpoints(self) -> list[str]:
+        scheme = "http://" if self.security is None else "https://"
+        return [scheme + planned["etcd"] for planned in self._plan if "etcd" in planned]
+
+    def etcd_variables(self) -> dict[str, str]:
+        """The variables by which etcdctl finds the cluster."""
+        if not self.etcd_endpoints:
+            return {}
+        variables = {"ETCDCTL_ENDPOINTS": ",".join(self.etcd_endpoints)}
+        if self.security is not None:
+            token = self.security.token
+            user = claimed_user(f"Bearer {token}", "")
+            variables |= {"ETCDCTL_CACERT": str(self.security.ca), "ETCDCTL_USER": f"{user}:{token}"}
+        return variables
 
     def __enter__(self) -> _Cluster:
         config = self._directory / "cluster.yaml"
@@ -298,3 +326,11 @@ def _usual_ports(node_count: int, claim: socket.socket) -> list[int]:
     except OSError:
         return []
     return found if background.are_free(found) else []
+
+
+def _etcd_ports(node_count: int, taken: list[int]) -> list[int]:
+    """Only the demo that has the default client ports may take etcd's. `taken` are not listened on yet."""
+    usual = [ETCD_PORT + at for at in range(node_count)]
+    if taken[0] == CLIENT_PORT and background.are_free(usual):
+        return usual
+    return [port for port in background.free_ports(node_count + len(taken)) if port not in taken][:node_count]

@@ -71,7 +71,7 @@ class NodeRecord(msgspec.Struct, frozen=True):
     token_sha256: str = ""
     """The SHA-256 of the node's join token. It is cleared once the node runs."""
     etcd: str = ""
-    """The address of the node's etcd port, if it has one."""
+    """The address of the node's etcd port, if it has one. It is announced from feature level 2 on."""
 
 
 def is_expected(record: NodeRecord) -> bool:
@@ -94,11 +94,18 @@ class ClusterSettings(msgspec.Struct, frozen=True):
 
 
 _Record = NodeRecord | DesiredPlacement | ClusterSettings | Splits
-encode: Callable[[_Record], bytes] = msgspec.json.Encoder().encode
 decode_node = msgspec.json.Decoder(NodeRecord).decode
 decode_placement = msgspec.json.Decoder(DesiredPlacement).decode
 decode_settings = msgspec.json.Decoder(ClusterSettings).decode
 decode_splits = msgspec.json.Decoder(Splits).decode
+
+
+def encode(record: _Record) -> bytes:
+    """A node without an etcd port has the same record as in releases that lack the field."""
+    fields = msgspec.to_builtins(record)
+    if isinstance(record, NodeRecord) and not record.etcd:
+        del fields["etcd"]
+    return msgspec.json.encode(fields)
 
 
 def node_key(node: NodeId) -> bytes:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol
+from typing import Final, Protocol
 
 from kvstore.access.caller import Caller
 from kvstore.node.meta.access import Credentials
@@ -15,13 +15,16 @@ from kvstore.runtime.promises import Promise
 from kvstore.service.service import Service
 from kvstore.types import ShardId
 
+MESSAGES_PER_TURN: Final = 64
+"""After so many messages of a client, its stream lets the loop do other work."""
+
 
 class Channel(Protocol):
     """What carries one call: a gRPC stream, an HTTP request, or a test."""
 
     @property
     def has_more_requests(self) -> bool:
-        """False once the client has ended its half, and all its messages are taken."""
+        """After `take` has returned None: whether the client may still send a message."""
 
     @property
     def is_backed_up(self) -> bool:
@@ -45,6 +48,8 @@ class Port(Protocol):
 
     def now(self) -> float: ...
 
+    def start(self, call: Call, request: Message | None) -> None: ...
+
     def on_ended(self, call: Call, code: int) -> None: ...
 
 
@@ -55,6 +60,7 @@ class Call:
         "_channel",
         "_on_close",
         "_on_wake",
+        "_received_count",
         "caller",
         "credentials",
         "is_open",
@@ -92,6 +98,7 @@ class Call:
         self.shard: ShardId | None = None
         self.is_open = True
         self._channel = channel
+        self._received_count = 0
         self._on_close: list[Callable[[], None]] = []
         self._on_wake: list[Callable[[], None]] = []
 
@@ -162,6 +169,10 @@ class Call:
         """Return the client's next message, or None after its last one or the end of the call. A client that
         does not read its answers has to wait."""
         channel = self._channel
+        self._received_count += 1
+        if self._received_count % MESSAGES_PER_TURN == 0:
+            self.service.backend.runtime.call_soon(self.wake)
+            await self._woken()
         while self.is_open:
             if not channel.is_backed_up:
                 message = channel.take()

@@ -6,19 +6,20 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvstore.access.caller import UNRESTRICTED
-from kvstore.node.meta.access import Credentials
+from kvstore.errors import Overloaded
 from kvstore.ports.etcd import health, kv
 from kvstore.ports.etcd.call import Call
 from kvstore.ports.etcd.header import Headers
 from kvstore.ports.etcd.messages import Message
 from kvstore.ports.etcd.methods import Handler
-from kvstore.ports.etcd.status import UNAVAILABLE, UNIMPLEMENTED, Status
+from kvstore.ports.etcd.status import DEADLINE_EXCEEDED, UNAVAILABLE, UNIMPLEMENTED, Status
+from kvstore.runtime.measures import REQUEST_BOUNDS_S
 from kvstore.runtime.promises import then
 from kvstore.service.service import Service
 
 _SUBJECTS: Final = (health, kv)
-LEVEL: Final = 2
-"""The feature level that has etcd's key space."""
+OPEN_ENDED_MAX: Final = 32_768
+"""Streams and waiting calls of one node."""
 
 
 class EtcdPort:
@@ -28,14 +29,23 @@ class EtcdPort:
         self.headers = Headers(backend)
         self.now: Any = backend.runtime.now
         self.request_s = backend.config.timeouts.request_s
+        self.request_bytes_max = backend.config.etcd.request_bytes_max
         self._backend = backend
+        self._open_ended: dict[Call, None] = {}
+        self._is_stopping = False
+        self._durations = backend.metrics.histogram(
+            "kv_etcd_call_duration_seconds",
+            "Seconds from the start of a call of the etcd port to its end, by gRPC status code.",
+            REQUEST_BOUNDS_S,
+            ("method", "code"),
+        )
         self._handlers = {name: each for subject in _SUBJECTS for name, each in subject.handlers.items()}
 
     def start(self, call: Call, request: Message | None) -> None:
         """Run a call to its end, now or later. `request` is None if the method streams its requests. This
         never raises."""
         try:
-            self.check_level()
+            self._admit(call)
             handler = self._handlers.get(call.method.name)
             if handler is None:
                 raise Status(UNIMPLEMENTED, f"kvstore: {call.method.name} is not supported")
@@ -51,18 +61,33 @@ class EtcdPort:
         except Exception as error:  # noqa: BLE001 - becomes the call's status
             call.fail(error)
 
-    def check_level(self) -> None:
-        """The status is one that clients retry, because a new cluster raises its level a moment after it
-        begins to serve."""
-        if (level := self._backend.view.feature_level()) < LEVEL:
-            raise Status(
-                UNAVAILABLE,
-                f"kvstore: the etcd port needs feature level {LEVEL}, and the cluster has {level}: once all "
-                "nodes are upgraded, run `kvctl cluster upgrade`",
-            )
+    def _admit(self, call: Call) -> None:
+        if problem := health.level_problem(self._backend):
+            # Clients retry this status, and a new cluster raises its level a moment after it begins to serve.
+            raise Status(UNAVAILABLE, f"kvstore: {problem}")
+        if call.method.is_open_ended:
+            if self._is_stopping:
+                raise _stopped()
+            if len(self._open_ended) >= OPEN_ENDED_MAX:
+                raise Overloaded
+            self._open_ended[call] = None
 
     def on_ended(self, call: Call, code: int) -> None:
-        """Count a call that has ended."""
+        self._open_ended.pop(call, None)
+        self._durations.of(call.method.name, str(code)).observe(self.now() - call.started_s)
+
+    def end_overdue_calls(self) -> None:
+        """Enforce the timeouts of streams and waits. Other calls end by their `deadline`."""
+        now_s = self.now()
+        for call in tuple(self._open_ended):
+            if call.timeout_s is not None and now_s > call.started_s + call.timeout_s:
+                call.fail(Status(DEADLINE_EXCEEDED, "context deadline exceeded"))
+
+    def stop(self) -> None:
+        """End all streams and waits, so that their clients go to another node."""
+        self._is_stopping = True
+        for call in tuple(self._open_ended):
+            call.fail(_stopped())
 
     async def _authenticate(self, call: Call, handler: Handler, request: Message | None) -> None:
         call.caller = await self._backend.access.authenticate(call.credentials)
@@ -81,8 +106,5 @@ def _on_failure(call: Call) -> Callable[[None, BaseException | None], None]:
     return lambda _, error: None if error is None else call.fail(error)
 
 
-def credentials_of(token: str | None, certificate_name: str, address: str) -> Credentials:
-    """etcd's clients send a token without a scheme."""
-    if token and " " not in token:
-        token = f"Bearer {token}"
-    return token or None, certificate_name, address
+def _stopped() -> Status:
+    return Status(UNAVAILABLE, "etcdserver: server stopped")

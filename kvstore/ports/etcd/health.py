@@ -1,11 +1,17 @@
-"""gRPC's standard health check."""
+"""Whether this node can serve etcd's clients, for gRPC's standard health check and for `GET /health`."""
 
 from __future__ import annotations
+
+from typing import Final
 
 from kvstore.ports.etcd.call import Call
 from kvstore.ports.etcd.messages import Message, ServingStatus, pb
 from kvstore.ports.etcd.methods import Handlers
 from kvstore.ports.etcd.status import NOT_FOUND, Status
+from kvstore.service.backend import Backend
+
+LEVEL: Final = 2
+"""The feature level that has etcd's key space."""
 
 handlers = Handlers()
 
@@ -14,5 +20,21 @@ handlers = Handlers()
 def check(call: Call, request: Message) -> None:
     if request.service:
         raise Status(NOT_FOUND, "unknown service")
-    is_ready = all(each.is_ok for each in call.service.backend.view.readiness())
+    is_ready = not problems_of(call.service.backend)
     call.reply(pb.HealthCheckResponse(status=ServingStatus["SERVING" if is_ready else "NOT_SERVING"]))
+
+
+def problems_of(backend: Backend) -> list[str]:
+    """Only the names of failed checks, because these answers need no credentials."""
+    problems = [f"the check {each.name!r} fails" for each in backend.view.readiness() if not each.is_ok]
+    return [*problems, *filter(None, [level_problem(backend)])]
+
+
+def level_problem(backend: Backend) -> str | None:
+    level = backend.view.feature_level()
+    if level >= LEVEL:
+        return None
+    return (
+        f"the etcd port needs feature level {LEVEL}, and the cluster has {level}: once all nodes are "
+        "upgraded, run `kvctl cluster upgrade`"
+    )

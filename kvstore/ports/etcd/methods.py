@@ -16,6 +16,9 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from kvstore.ports.etcd.messages import pb
 
+VERSION: Final = "3.5.21"
+"""The version of etcd that the port reports. Clients choose by it which features to use."""
+
 F = TypeVar("F", bound=Callable[..., Any])
 
 
@@ -28,14 +31,21 @@ class Method(NamedTuple):
     """The classes of the messages."""
     streams_requests: bool
     streams_responses: bool
+    is_open_ended: bool
+    """A call may last for as long as the client likes."""
 
 
-def _method(full_name: str, *paths: str, messages: str = "", streams: str = "") -> Method:
+def _method(
+    full_name: str, *paths: str, messages: str = "", streams: str = "", waits: bool = False
+) -> Method:
     """`messages` begins the names of the request and the response, if the method's own name does not."""
     name = full_name.partition("/")[2]
     request, response = (getattr(pb, f"{messages or name}{part}") for part in ("Request", "Response"))
     json_paths = tuple(f"/v3/{path}" for path in paths)
-    return Method(name, f"/{full_name}", json_paths, request, response, streams == "both", bool(streams))
+    is_stream = bool(streams)
+    return Method(
+        name, f"/{full_name}", json_paths, request, response, streams == "both", is_stream, is_stream or waits
+    )
 
 
 METHODS: Final = {
@@ -58,9 +68,9 @@ METHODS: Final = {
         _method("etcdserverpb.Maintenance/Defragment", "maintenance/defragment"),
         _method("etcdserverpb.Auth/Authenticate", "auth/authenticate"),
         _method("etcdserverpb.Auth/AuthStatus", "auth/status"),
-        _method("v3lockpb.Lock/Lock", "lock/lock"),
+        _method("v3lockpb.Lock/Lock", "lock/lock", waits=True),
         _method("v3lockpb.Lock/Unlock", "lock/unlock"),
-        _method("v3electionpb.Election/Campaign", "election/campaign"),
+        _method("v3electionpb.Election/Campaign", "election/campaign", waits=True),
         _method("v3electionpb.Election/Proclaim", "election/proclaim"),
         _method("v3electionpb.Election/Leader", "election/leader"),
         _method("v3electionpb.Election/Observe", "election/observe", messages="Leader", streams="responses"),

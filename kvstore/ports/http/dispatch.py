@@ -201,7 +201,7 @@ class Api:
             raise MethodNotAllowed(f"{method} is not for {path.template}; allowed: {allow}", allow=allow)
         exchange.route = route.name
         if method == "POST":
-            _refuse_cross_origin(request.headers)
+            refuse_cross_origin(request.headers)
         if route.grant != PUBLIC and exchange.caller is not UNRESTRICTED:
             self.service.backend.guard.admit(exchange.caller, route.grant)
         if query_text:
@@ -245,7 +245,7 @@ def _answer_options(exchange: Exchange, allow: str) -> None:
     exchange.respond(Response(204, b"Allow: %b\r\n%b" % (allow.encode(), exchange.head())))
 
 
-def _refuse_cross_origin(headers: Headers) -> None:
+def refuse_cross_origin(headers: Headers) -> None:
     """Refuse a POST from a web page of another origin (CSRF). Browsers let any page send a simple POST, but
     they report its origin. PUT and DELETE need no such check: they require a CORS preflight, which this
     server never approves."""

@@ -1,0 +1,7 @@
+"""The optional packages that a node's ports need. They are looked for here, and not imported."""
+
+from importlib.util import find_spec
+
+
+def has_etcd_extra() -> bool:
+    return all(find_spec(name) is not None for name in ("h2", "google", "google.protobuf"))

@@ -1,0 +1,97 @@
+"""Bounds the work that the frames of one HTTP/2 connection can cause, before `h2` parses them.
+
+Only the nine bytes that begin each frame are read here. Every frame costs credit, which comes back with time
+and with answers. A client that makes calls never runs out. One that floods the node with frames of any kind
+soon does.
+"""
+
+from __future__ import annotations
+
+from struct import Struct
+from typing import Final
+
+PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+FRAME_BYTES_MAX: Final = 16_384
+"""HTTP/2's default. `h2` checks it only after it has buffered the frame, which may have 16 MiB."""
+CREDIT_MAX: Final = 16_384
+CREDIT_PER_S: Final = 1000
+CREDIT_PER_ANSWER: Final = 8
+"""For a call's own frames, and for the ping and the window updates by which clients react to an answer."""
+COST_PER_TURN: Final = 256
+_DATA: Final = 0
+_HEADER_BLOCKS: Final = (1, 5, 9)
+"""The frame types HEADERS, PUSH_PROMISE and CONTINUATION."""
+_SETTINGS: Final = 4
+_END_HEADERS: Final = 4
+_HEAD_BYTES: Final = 9
+_read_head = Struct(">IB").unpack_from
+
+
+class Misuse(Exception):
+    """The peer has broken a limit. The message says which."""
+
+
+class FrameMeter:
+    def __init__(self, header_bytes_max: int, now_s: float) -> None:
+        self._header_bytes_max = header_bytes_max
+        self._credit: float = CREDIT_MAX
+        self._credited_s = now_s
+        self._input = bytearray()
+        self._preface_bytes = len(PREFACE)
+        self._block_bytes = 0
+        """Bytes of a block of headers that is not complete yet."""
+        self._waits_since_s: float | None = now_s
+
+    def admit(self, content: bytes, now_s: float) -> tuple[bytes, bool]:
+        """Add input. Return the whole frames for this turn of the loop, and whether to call again in the
+        next. The first input must hold the whole preface. Raises: Misuse."""
+        buffer = self._input
+        buffer += content
+        at, self._preface_bytes = self._preface_bytes, 0
+        cost = 0
+        while at + _HEAD_BYTES <= len(buffer) and cost < COST_PER_TURN:
+            word, flags = _read_head(buffer, at)
+            length, kind = word >> 8, word & 0xFF
+            if length > FRAME_BYTES_MAX:
+                raise Misuse(f"a frame has {length} bytes, and at most {FRAME_BYTES_MAX} are allowed")
+            if at + _HEAD_BYTES + length > len(buffer):
+                break
+            at += _HEAD_BYTES + length
+            if kind == _DATA:
+                cost += length < 1024
+            else:
+                # New settings touch every stream.
+                cost += (64 if kind == _SETTINGS else 1) + length // 64
+                if kind in _HEADER_BLOCKS:
+                    self._count_headers(length, flags)
+            if not self._block_bytes:
+                self._waits_since_s = None
+        self._charge(cost, now_s)
+        frames = bytes(buffer[:at])
+        del buffer[:at]
+        if self._waits_since_s is None and (buffer or self._block_bytes):
+            self._waits_since_s = now_s
+        return frames, cost >= COST_PER_TURN
+
+    def waited_s(self, now_s: float) -> float:
+        """For how long a frame or a block of headers has been incomplete."""
+        return 0 if self._waits_since_s is None else now_s - self._waits_since_s
+
+    def reward_answer(self) -> None:
+        self._credit += CREDIT_PER_ANSWER
+
+    def reward_output(self, byte_count: int) -> None:
+        self._credit += byte_count / 1024
+
+    def _count_headers(self, length: int, flags: int) -> None:
+        self._block_bytes += _HEAD_BYTES + length
+        if self._block_bytes > self._header_bytes_max:
+            raise Misuse(f"the headers have more than {self._header_bytes_max} bytes")
+        if flags & _END_HEADERS:
+            self._block_bytes = 0
+
+    def _charge(self, cost: int, now_s: float) -> None:
+        self._credit = min(self._credit + (now_s - self._credited_s) * CREDIT_PER_S, CREDIT_MAX) - cost
+        self._credited_s = now_s
+        if self._credit < 0:
+            raise Misuse("too many frames that lead to no answer")

@@ -1,0 +1,392 @@
+"""The server side of one HTTP/2 connection, without a socket. No other module imports `h2`.
+
+`h2` parses frames and tracks the state of streams. This module adds flow control, and the bounds on what a
+peer can cost: a peer that breaks one loses its connection.
+
+All output waits for `_flush`, which runs in a later turn of the loop. So the answers of one turn share a
+write, and nothing is sent on a stream whose reset `h2` has seen but not yet reported.
+
+A gRPC client silently repeats a call whose stream was refused, or is above the last id of a GOAWAY. So no
+stream is ever refused, and every GOAWAY covers all streams that have been opened.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple, Protocol
+
+from h2 import events
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.errors import ErrorCodes
+from h2.exceptions import H2Error
+from h2.settings import SettingCodes, Settings
+from hyperframe.frame import GoAwayFrame
+
+from kvstore.ports.etcd.frame_meter import FrameMeter, Misuse
+from kvstore.ports.etcd.held_bytes import HeldBytes
+from kvstore.runtime.protocols import Runtime
+
+log = logging.getLogger(__name__)
+
+STREAMS_MAX: Final = 1024
+"""Open streams of one connection. Clients are told, and make further calls wait."""
+STREAM_WINDOW_BYTES: Final = 1 << 20
+CONNECTION_WINDOW_BYTES: Final = 1 << 23
+BACKLOG_BYTES: Final = 1 << 16
+"""With more unsent bytes, a stream is backed up. It is also what a stream may send before the next has its
+turn."""
+FLUSH_BYTES_MAX: Final = 1 << 19
+_LAST_STREAM_ID: Final = (1 << 31) - 1
+_CONFIGURATION: Final = H2Configuration(
+    client_side=False,
+    # These checks protect programs that pass headers on, and take a fifth of the time of a call.
+    validate_inbound_headers=False,
+    normalize_inbound_headers=False,
+    validate_outbound_headers=False,
+    normalize_outbound_headers=False,
+)
+
+Fields = Sequence[tuple[bytes, bytes]]
+
+
+class Limits(NamedTuple):
+    header_bytes_max: int
+    header_s: float
+    """Time allowed for one frame, or for one block of headers."""
+    body_s: float
+    """Time allowed for one message."""
+    write_s: float
+    write_bytes_min: int
+    """While answers wait, the peer must read this much in each `write_s`."""
+
+
+class Socket(Protocol):
+    def write(self, content: bytes) -> None: ...
+
+    def hold_input(self, is_held: bool) -> None: ...
+
+    def hang_up(self, *, is_dropped: bool) -> None:
+        """Close after what has been written."""
+
+
+class Receiver(Protocol):
+    """The user of a stream. Its methods must not raise."""
+
+    def on_input(self) -> None:
+        """`inbox` has grown, or `is_input_ended` has become true."""
+
+    def on_drain(self) -> None: ...
+
+    def on_gone(self) -> None: ...
+
+
+class Stream:
+    __slots__ = (
+        "_connection",
+        "head",
+        "id",
+        "inbox",
+        "is_input_ended",
+        "outbox",
+        "owed_bytes",
+        "receiver",
+        "tail",
+        "waits_since_s",
+    )
+
+    def __init__(self, connection: Http2, number: int) -> None:
+        self._connection = connection
+        self.id = number
+        self.receiver: Receiver | None = None
+        """None once the stream has ended. Nothing may be sent then."""
+        self.inbox = bytearray()
+        self.is_input_ended = False
+        self.owed_bytes = 0
+        """Input for which the peer's window has not been opened again."""
+        self.waits_since_s: float | None = None
+        """Since when the receiver has waited for the rest of a message. The receiver sets it."""
+        self.head: Fields | None = None
+        self.outbox = bytearray()
+        self.tail: Fields | None = None
+        """`head`, `outbox` and `tail` are still to be sent, in this order. `tail` ends the stream."""
+
+    def take(self, count: int) -> bytearray:
+        taken = self.inbox[:count]
+        del self.inbox[:count]
+        self._connection.hold(-count)
+        return taken
+
+    def ask_for_more(self) -> None:
+        """Let the peer go on sending. A receiver that does not ask stops it after one window."""
+        if self.owed_bytes >= STREAM_WINDOW_BYTES // 2:
+            self._connection.schedule(self)
+
+    def send(self, head: Fields | None, content: bytes, tail: Fields | None = None) -> None:
+        if head is not None:
+            self.head = head
+        self.outbox += content
+        self.tail = tail
+        self._connection.schedule(self, len(content))
+
+
+class _H2(H2Connection):
+    MAX_CLOSED_STREAMS = STREAMS_MAX
+
+    _count_at = 0
+
+    @property
+    def open_inbound_streams(self) -> int:
+        """`h2` counts all streams for each new one, and forgets the closed ones while it does. `Http2` has a
+        count of its own, so do that only now and then."""
+        if len(self.streams) >= self._count_at:
+            self._count_at = 2 * super().open_inbound_streams + 16
+        return 0
+
+
+class Http2:
+    def __init__(
+        self,
+        socket: Socket,
+        runtime: Runtime,
+        limits: Limits,
+        held: HeldBytes,
+        on_stream: Callable[[Stream, Fields], None],
+    ) -> None:
+        """`on_stream` must set the stream's `receiver`."""
+        self.streams: dict[int, Stream] = {}
+        self.held_bytes = 0
+        self.meter = FrameMeter(limits.header_bytes_max, runtime.now())
+        self._socket = socket
+        self._runtime = runtime
+        self._limits = limits
+        self._held = held
+        self._on_stream = on_stream
+        self._due: dict[Stream, None] = {}
+        """Streams that have something to send."""
+        self._blocked: dict[Stream, None] = {}
+        """Streams that wait for the peer's window."""
+        self._is_flush_scheduled = self._is_paused = self._is_input_held = False
+        self._ends_when_idle = self._is_closed = False
+        self._written_bytes = 0
+        self._unread_since_s = runtime.now()
+        self._h2 = h2 = _H2(_CONFIGURATION)
+        settings = {
+            SettingCodes.MAX_CONCURRENT_STREAMS: STREAMS_MAX,
+            SettingCodes.INITIAL_WINDOW_SIZE: STREAM_WINDOW_BYTES,
+            SettingCodes.MAX_HEADER_LIST_SIZE: limits.header_bytes_max,
+        }
+        h2.local_settings = Settings(client=False, initial_values=settings)
+        h2.decoder.max_header_list_size = limits.header_bytes_max
+        h2.initiate_connection()
+        held.add(self)
+
+    # ---- input -----------------------------------------------------------------------------------
+
+    def receive(self, content: bytes = b"") -> None:
+        """Take bytes from the peer, from the preface on. Many frames are handled over several turns."""
+        if self._is_closed:
+            return
+        try:
+            frames, has_more = self.meter.admit(content, self._runtime.now())
+            for event in self._h2.receive_data(frames):
+                if self._is_open():
+                    self._on_event(event)
+        except Exception as error:  # noqa: BLE001 - whatever malformed frames make `h2` raise
+            self._fail(error)
+        if self._is_open():
+            self._schedule_flush()
+            if has_more != self._is_input_held:
+                self._is_input_held = has_more
+                self._socket.hold_input(has_more)
+            if has_more:
+                self._runtime.call_soon(self.receive)
+
+    def _on_event(self, event: Any) -> None:
+        kind = type(event)
+        if kind is events.RequestReceived:
+            if len(self.streams) >= STREAMS_MAX:
+                raise Misuse(f"more than {STREAMS_MAX} streams")
+            opened = self.streams[event.stream_id] = Stream(self, event.stream_id)
+            self._on_stream(opened, event.headers)
+        elif kind is events.WindowUpdated or kind is events.RemoteSettingsChanged:
+            self._due |= self._blocked
+            self._blocked.clear()
+        elif kind is events.ConnectionTerminated:
+            self._close()
+        elif (stream := self.streams.get(getattr(event, "stream_id", 0))) is None:
+            return
+        elif kind is events.DataReceived:
+            stream.owed_bytes += event.flow_controlled_length
+            stream.inbox += event.data
+            self.hold(len(event.data))
+            if event.stream_ended is None and stream.receiver is not None:
+                stream.receiver.on_input()
+        elif kind is events.StreamEnded:
+            stream.is_input_ended = True
+            if stream.receiver is not None:
+                stream.receiver.on_input()
+        elif kind is events.StreamReset:
+            self._forget(stream, is_cut=True)
+
+    # ---- output ----------------------------------------------------------------------------------
+
+    def schedule(self, stream: Stream, added_bytes: int = 0) -> None:
+        self._due[stream] = None
+        self._schedule_flush()
+        self.hold(added_bytes)
+
+    def hold(self, count: int) -> None:
+        """Account for bytes that enter or leave the buffers of streams. This may close the connection."""
+        if not self._is_closed:
+            self.held_bytes += count
+            self._held.change(count)
+
+    def set_paused(self, is_paused: bool) -> None:
+        """Tell whether the socket's buffer is full."""
+        self._is_paused = is_paused
+        self._schedule_flush()
+
+    def _schedule_flush(self) -> None:
+        if not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
+            self._runtime.call_soon(self._flush)
+
+    def _flush(self) -> None:
+        self._is_flush_scheduled = False
+        if self._is_closed:
+            return
+        h2, due, room = self._h2, self._due, FLUSH_BYTES_MAX
+        drained: list[Stream] = []
+        try:
+            while due and room > 0 and not self._is_paused:
+                stream = next(iter(due))
+                del due[stream]
+                was_backed_up = len(stream.outbox) > BACKLOG_BYTES
+                room -= self._send_some(stream)
+                if was_backed_up and len(stream.outbox) <= BACKLOG_BYTES:
+                    drained.append(stream)
+            if (window := h2.inbound_flow_control_window) < CONNECTION_WINDOW_BYTES // 2:
+                h2.increment_flow_control_window(CONNECTION_WINDOW_BYTES - window)
+        except Exception as error:  # noqa: BLE001 - the peer can bring `h2` into states that refuse output
+            self._fail(error)
+            return
+        self._written_bytes += FLUSH_BYTES_MAX - room
+        self._socket.write(h2.data_to_send())
+        for stream in drained:
+            if stream.receiver is not None:
+                stream.receiver.on_drain()
+        if due and not self._is_paused:
+            self._schedule_flush()
+        elif self._ends_when_idle and not self.streams:
+            self._close()
+
+    def _send_some(self, stream: Stream) -> int:
+        """Give a stream its turn, and return the number of bytes of content that it has sent."""
+        h2, number, outbox = self._h2, stream.id, stream.outbox
+        if stream.head is not None:
+            h2.send_headers(number, stream.head)
+            stream.head = None
+        sent = allowed = min(len(outbox), BACKLOG_BYTES, max(h2.local_flow_control_window(number), 0))
+        while allowed:
+            count = min(allowed, h2.max_outbound_frame_size)
+            h2.send_data(number, bytes(outbox[:count]))
+            del outbox[:count]
+            allowed -= count
+        if sent:
+            self.meter.reward_output(sent)
+            self.hold(-sent)
+        if outbox:
+            (self._due if sent else self._blocked)[stream] = None
+        elif stream.tail is not None:
+            h2.send_headers(number, stream.tail, end_stream=True)
+            if not stream.is_input_ended:
+                h2.reset_stream(number, ErrorCodes.NO_ERROR)
+            self._forget(stream)
+            return sent
+        if not stream.is_input_ended:
+            self._open_window(stream)
+        return sent
+
+    def _open_window(self, stream: Stream) -> None:
+        """Input that the receiver has left in the inbox stays charged to the window, unless it is the start
+        of a message whose rest the receiver waits for."""
+        kept = len(stream.inbox) if stream.waits_since_s is None else 0
+        if (increment := stream.owed_bytes - kept) >= STREAM_WINDOW_BYTES // 2:
+            self._h2.increment_flow_control_window(increment, stream.id)
+            stream.owed_bytes -= increment
+
+    def _forget(self, stream: Stream, *, is_cut: bool = False) -> None:
+        del self.streams[stream.id]
+        self._due.pop(stream, None)
+        self._blocked.pop(stream, None)
+        self.hold(-len(stream.inbox) - len(stream.outbox))
+        stream.inbox.clear()
+        stream.outbox.clear()
+        receiver, stream.receiver = stream.receiver, None
+        if is_cut and receiver is not None:
+            receiver.on_gone()
+
+    # ---- the end ---------------------------------------------------------------------------------
+
+    def sweep(self) -> None:
+        """Enforce the deadlines. Call this about once a second."""
+        now_s, limits = self._runtime.now(), self._limits
+        has_unread = self._is_paused or any(stream.outbox for stream in self.streams.values())
+        if not has_unread or self._written_bytes >= limits.write_bytes_min:
+            self._unread_since_s, self._written_bytes = now_s, 0
+        waits = [each.waits_since_s for each in self.streams.values() if each.waits_since_s is not None]
+        if now_s - self._unread_since_s > limits.write_s:
+            self.drop("the answers are not read")
+        elif self.meter.waited_s(now_s) > limits.header_s:
+            self.drop(f"a frame did not arrive whole within {limits.header_s:g} s")
+        elif waits and now_s - min(waits) > limits.body_s:
+            self.drop(f"a message did not arrive whole within {limits.body_s:g} s")
+
+    def announce_end(self) -> None:
+        """Ask the peer to open no more streams. Those that are on their way are still served. `h2` would
+        refuse to go on after a GOAWAY of its own."""
+        goodbye = GoAwayFrame(last_stream_id=_LAST_STREAM_ID, error_code=ErrorCodes.NO_ERROR)
+        self._socket.write(self._h2.data_to_send() + goodbye.serialize())
+
+    def end_when_idle(self) -> None:
+        self._ends_when_idle = True
+        self._schedule_flush()
+
+    def drop(self, reason: str) -> None:
+        self._close(ErrorCodes.ENHANCE_YOUR_CALM, reason)
+
+    def _fail(self, error: Exception) -> None:
+        if isinstance(error, Misuse):
+            self.drop(str(error))
+        else:
+            log.debug("HTTP/2 failed", exc_info=not isinstance(error, H2Error))
+            self._close(getattr(error, "error_code", ErrorCodes.PROTOCOL_ERROR), f"{error!s:.200}")
+
+    def _close(self, code: int = ErrorCodes.NO_ERROR, reason: str = "") -> None:
+        if self._is_closed:
+            return
+        if code:
+            log.debug("closed an HTTP/2 connection: %s", reason)
+        goodbye = GoAwayFrame(
+            last_stream_id=self._h2.highest_inbound_stream_id,
+            error_code=code,
+            additional_data=reason.encode(errors="replace"),
+        )
+        self._socket.write(self._h2.data_to_send() + goodbye.serialize())
+        self.on_lost()
+        self._socket.hang_up(is_dropped=bool(code))
+
+    def on_lost(self) -> None:
+        """End all streams, because the connection is gone."""
+        if self._is_closed:
+            return
+        self._is_closed = True
+        self._held.remove(self)
+        for stream in list(self.streams.values()):
+            self._forget(stream, is_cut=True)
+
+    def _is_open(self) -> bool:
+        """A method, because the type checker assumes that callbacks change no attribute."""
+        return not self._is_closed

@@ -1,0 +1,137 @@
+"""Messages as JSON, the way etcd's gateway writes and reads them.
+
+Output has the table's names, 64-bit numbers as strings, bytes in base64, enums by name, and no zero fields.
+Input may also have names in camelCase, and numbers for integers and enums. As in etcd and in protobuf,
+unknown fields are skipped.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from base64 import b64decode
+from collections.abc import Callable
+from typing import Any, Final
+
+from kvstore.ports.etcd.messages import BOOL, BYTES, INT, STRING, TABLE, UINT, Field, Message, pb
+from kvstore.ports.etcd.status import INVALID_ARGUMENT, Status
+
+DEPTH_MAX: Final = 100
+"""Of nested messages. It is protobuf's limit too."""
+VALUES_MAX: Final = 20_000
+"""Of one body. It bounds the time for which parsing holds the loop."""
+_SPACE: Final = re.compile(r"[ \t\r\n]*")
+_INTEGER: Final = re.compile(r"-?[0-9]{1,20}")
+_RANGES: Final = {INT: range(-(1 << 63), 1 << 63), UINT: range(1 << 64)}
+_ENUM_RANGE: Final = range(-(1 << 31), 1 << 31)
+_decode = json.JSONDecoder().raw_decode
+
+
+def to_json(message: Message) -> dict[str, Any]:
+    """Bytes stay bytes, which msgspec encodes in base64."""
+    return {name: write(value) for field, value in message.ListFields() for name, write in (_WRITERS[field],)}
+
+
+def from_json(kind: Any, body: bytes) -> list[Message]:
+    """Parse the objects that follow each other in `body` as messages of the class `kind`. Raises: Status."""
+    if sum(map(body.count, (b"{", b"[", b","))) > VALUES_MAX:
+        raise _malformed(f"the body has more than {VALUES_MAX} values")
+    documents = []
+    try:
+        text, at = body.decode(), 0
+        while (at := _SPACE.match(text, at).end()) < len(text):  # type: ignore[union-attr] # always matches
+            if text[at] != "{":
+                raise _malformed(f"expected a JSON object, found {text[at : at + 40]!r}")
+            document, at = _decode(text, at)
+            documents.append(document)
+    except (ValueError, RecursionError) as error:
+        raise _malformed(f"the body is not JSON: {error}") from None
+    return [_fill(kind(), document, "the body", 0) for document in documents]
+
+
+def _fill(message: Message, document: Any, where: str, depth: int) -> Message:
+    if not isinstance(document, dict):
+        raise _expected(where, "an object", document)
+    if depth > DEPTH_MAX:
+        raise _malformed(f"messages are nested more than {DEPTH_MAX} deep")
+    message.SetInParent()
+    spellings = _SPELLINGS[message.DESCRIPTOR.name]
+    for written, value in document.items():
+        if written not in spellings or value is None:
+            continue
+        name, field = spellings[written]
+        if field.is_repeated:
+            if not isinstance(value, list):
+                raise _expected(name, "a list", value)
+            for each in value:
+                if field.kind in TABLE:
+                    _fill(getattr(message, name).add(), each, name, depth + 1)
+                else:
+                    getattr(message, name).append(_scalar(name, field.kind, each))
+        elif field.oneof and message.WhichOneof(field.oneof) not in (None, name):
+            raise _malformed(f"expected only one of {message.WhichOneof(field.oneof)} and {name}")
+        elif field.kind in TABLE:
+            _fill(getattr(message, name), value, name, depth + 1)
+        else:
+            setattr(message, name, _scalar(name, field.kind, value))
+    return message
+
+
+def _scalar(name: str, kind: Any, value: Any) -> Any:
+    if kind == BOOL:
+        if not isinstance(value, bool):
+            raise _expected(name, "true or false", value)
+        return value
+    if kind in (BYTES, STRING):
+        try:
+            encoded = value.encode()
+            return value if kind == STRING else b64decode(encoded.translate(None, b"\r\n"), b"-_", True)
+        except (AttributeError, ValueError):
+            raise _expected(name, "a string" if kind == STRING else "base64", value) from None
+    names = getattr(kind, "__members__", {})
+    if isinstance(value, str):
+        value = int(value) if _INTEGER.fullmatch(value) else names.get(value, value)
+    if (
+        not isinstance(value, int)
+        or isinstance(value, bool)
+        or int(value) not in _RANGES.get(kind, _ENUM_RANGE)
+    ):
+        raise _expected(name, f"one of {', '.join(names)}" if names else f"an integer ({kind})", value)
+    return value
+
+
+def _expected(name: str, what: str, found: Any) -> Status:
+    shown = type(found).__name__ if isinstance(found, list | dict) else f"{found!a:.60}"
+    return _malformed(f"{name}: expected {what}, found {shown}")
+
+
+def _malformed(problem: str) -> Status:
+    return Status(INVALID_ARGUMENT, f"kvstore: {problem}")
+
+
+def _writer(field: Field) -> Callable[[Any], Any]:
+    kind = field.kind
+    if field.is_repeated:
+        write = _writer(Field(field.number, kind))
+        return lambda values: list(map(write, values))
+    if kind in TABLE:
+        return to_json
+    if isinstance(kind, str):
+        return {BOOL: bool, BYTES: bytes}.get(kind, str)
+    names = {each.value: each.name for each in kind}
+    return lambda value: names.get(value, value)
+
+
+def _camel_case(name: str) -> str:
+    return re.sub("_(.)", lambda match: match[1].upper(), name)
+
+
+_WRITERS: Final = {
+    getattr(pb, kind).DESCRIPTOR.fields_by_name[name]: (name, _writer(field))
+    for kind, fields in TABLE.items()
+    for name, field in fields.items()
+}
+_SPELLINGS: Final = {
+    kind: {each: (name, field) for name, field in fields.items() for each in (name, _camel_case(name))}
+    for kind, fields in TABLE.items()
+}
