@@ -77,7 +77,7 @@ def _fill_shards(metrics: NodeMetrics, node: Node) -> None:
 def _fill_watches(metrics: NodeMetrics, node: Node) -> None:
     watches = node.watches
     feeds = watches.feeds.values()
-    metrics.watchers.of().value = len(watches.watchers)
+    metrics.watchers.of().value = watches.open_count
     metrics.watchers_behind.of().value = sum(feed.behind_count for feed in feeds)
     metrics.watch_lag_revisions.of().value = max((feed.lag for feed in feeds), default=0)
     metrics.watch_events.of().value = watches.event_count

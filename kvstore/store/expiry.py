@@ -15,6 +15,8 @@ from typing import Final
 
 from kvstore.store import deadlines
 from kvstore.store.counters.apply import expire_counter
+from kvstore.store.etcd import leases as etcd_leases
+from kvstore.store.etcd.space import TAG as ETCD_TAG
 from kvstore.store.format import keys
 from kvstore.store.format.records import CHANGE_EXPIRE
 from kvstore.store.kv import mvcc
@@ -69,10 +71,16 @@ def _expire_key(batch: WriteBatch, due_ms: int, key: bytes) -> bool:
     return True
 
 
+def _expire_lease(batch: WriteBatch, due_ms: int, lease_id: bytes) -> bool:
+    if lease_id.startswith(ETCD_TAG):
+        return etcd_leases.expire(batch, lease_id)
+    return expire_lease(batch, due_ms, lease_id)
+
+
 _HANDLERS: Final[dict[int, Handler]] = {
     deadlines.KEY: _expire_key,
     deadlines.COUNTER: expire_counter,
-    deadlines.LEASE: expire_lease,
+    deadlines.LEASE: _expire_lease,
     deadlines.LEASE_TOMBSTONE: expire_tombstone,
     deadlines.LOCK_ENTRY: expire_entry,
     deadlines.LOCK_CLAIM: expire_claim,

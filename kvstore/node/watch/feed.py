@@ -31,8 +31,8 @@ SLICE_BYTES: Final = 256 << 10
 """Size limits of one read. They also bound how far a watch can overfill its stream's buffer."""
 RETRY_S: Final = 0.2
 SETTLED_S: Final = 1.0
-"""A long poll skips the changes of other keys only if no subscription has joined for this long. A new
-subscription cancels such a poll, and the other node keeps a cancelled poll until its time is over."""
+"""A long poll skips the changes of other keys only if `Feed.hurry` has not been called for this long. That
+cancels such a poll, and the other node keeps a cancelled poll until its time is over."""
 
 
 class LogCursor:
@@ -67,11 +67,16 @@ class Feed:
         self._behind: dict[Subscription, None] = {}
         """Subscriptions that wait for the next replay."""
         self._is_waking = False
-        self._joined_at = 0.0
+        self._hurried_at = 0.0
         self.user_count = 0
         """The number of open subscriptions, including paused ones."""
         self.background_count = 0
         """How many of the open subscriptions are internal ones that tolerate a delay (`Watches.follow`)."""
+
+    @property
+    def revision(self) -> int:
+        """The newest revision that the live cursor has passed."""
+        return revision_of(self.live.at) - 1
 
     @property
     def behind_count(self) -> int:
@@ -100,15 +105,12 @@ class Feed:
 
     def join(self, subscription: Subscription) -> None:
         if subscription.at >= self.live.at:
-            self._joined_at = self._watches.runtime.now()
-            if self._source.stop_skipping():
-                self.live.asked = None
             subscription.follow(self.live)
             if subscription.at == self.live.at:
                 subscription.become_live()
             else:
                 self._ahead[subscription] = None
-            self.wake()
+            self.hurry()
         elif self.replay is not None and subscription.at >= self.replay.at:
             subscription.follow(self.replay)
         else:
@@ -128,6 +130,13 @@ class Feed:
             self._is_waking = True
             self._watches.runtime.call_soon(self._run)
 
+    def hurry(self) -> None:
+        """Make the live cursor pass the changes of other keys too, which a long poll may be skipping."""
+        self._hurried_at = self._watches.runtime.now()
+        if self._source.stop_skipping():
+            self.live.asked = None
+        self.wake()
+
     def _run(self) -> None:
         self._is_waking = False
         if self.is_closed:
@@ -139,7 +148,7 @@ class Feed:
 
     def _read(self, cursor: LogCursor, arrived: Arrived, *, wait: bool) -> None:
         cursor.asked = cursor.options()
-        skip = not self._ahead and self._watches.runtime.now() >= self._joined_at + SETTLED_S
+        skip = not self._ahead and self._watches.runtime.now() >= self._hurried_at + SETTLED_S
         self._source.read(revision_of(cursor.at), cursor.asked, arrived, wait=wait, skip=skip)
 
     def _live_arrived(self, answer: list[Any] | None, error: BaseException | None) -> None:

@@ -17,8 +17,9 @@ from kvstore.node.watch.events import Encoding, Event, Stream
 from kvstore.node.watch.feed import Feed
 from kvstore.node.watch.interests import Interest
 from kvstore.node.watch.lineage import inherit, spread
-from kvstore.node.watch.positions import At, behind, revision_of, seal_all, seal_some
+from kvstore.node.watch.positions import At, behind, seal_all, seal_some
 from kvstore.node.watch.source import ChangeSource
+from kvstore.node.watch.tail import Tail
 from kvstore.node.watch.watcher import Listener, Subscription, Watcher
 from kvstore.placement import ShardMap
 from kvstore.runtime.protocols import Runtime
@@ -51,21 +52,23 @@ class Watches:
         self.runtime = runtime
         self.watchers_max = watchers_max
         self.watchers: dict[Watcher, None] = {}
+        self.tails: dict[Tail, None] = {}
         self.feeds: dict[ShardId, Feed] = {}
-        self.touched: dict[Watcher, None] = {}
+        self.touched: dict[Watcher | Tail, None] = {}
         """Watches with events that have not been written to their stream yet."""
         self.event_count = 0
         self.paused_count = 0
         self.compacted_count = 0
         self._router = router
         router.on_split.append(self._on_split)
-        self._unmoved: list[Watcher] = []
+        self._unmoved: list[Watcher | Tail] = []
         """Watches that still follow the shards of an older map."""
         self._is_moving = False
         self._internal: dict[Subscription, None] = {}
         """The subscriptions that `follow` has made."""
         self._on_applied = on_applied
         self._replays: dict[Feed, None] = {}
+        self._after_read: dict[Callable[[], None], None] = {}
         self._is_replaying = False
         self._is_flushing = False
         self._buckets: list[dict[Watcher, None]] = [{} for _ in range(BUCKETS)]
@@ -75,13 +78,17 @@ class Watches:
 
     # ---- watches ---------------------------------------------------------------------------------
 
+    @property
+    def open_count(self) -> int:
+        return len(self.watchers) + len(self.tails)
+
     def check_room(self) -> None:
         """Check that another watch may be opened. Raises: Overloaded, Unavailable."""
         if self._is_stopped:
             raise Unavailable("this node stops: ask another", retry_after=0)
-        if len(self.watchers) >= self.watchers_max:
+        if self.open_count >= self.watchers_max:
             raise Overloaded(
-                f"{len(self.watchers)} watches are open on this node", limit="watchers_max", retry_after=1
+                f"{self.open_count} watches are open on this node", limit="watchers_max", retry_after=1
             )
 
     def open(
@@ -122,6 +129,19 @@ class Watches:
         subscription.feed.background_count -= 1
         del self._internal[subscription]
 
+    def prompt_feed(self, interest: Interest, newest: int, heard_at: float | None = None) -> Feed:
+        """Return the feed of an interest within one shard, and have each apply wake it. The shard must have
+        reached the revision `newest`."""
+        [shard] = interest.shards(self._router.shard_map)
+        feed = self._feed(shard, newest, heard_at)
+        self._on_applied[shard] = feed.wake
+        self._tick_on()
+        return feed
+
+    def after_next_read(self, callback: Callable[[], None]) -> None:
+        """Call back once, when some subscription may have come further."""
+        self._after_read[callback] = None
+
     def forget(self, watcher: Watcher) -> None:
         """Unregister a watch that has been closed."""
         self.watchers.pop(watcher, None)
@@ -157,7 +177,7 @@ class Watches:
     # ---- splits ----------------------------------------------------------------------------------
 
     def _on_split(self) -> None:
-        self._unmoved = list(self.watchers)
+        self._unmoved = [*self.watchers, *self.tails]
         if not self._is_moving:
             self._is_moving = True
             # Not at once, because the router may learn of a split in the middle of a feed's read.
@@ -172,8 +192,13 @@ class Watches:
                 self._subscribe_internal(parent.watcher, self._feed_after(parent.feed, shard), parent.at)
         some, self._unmoved = self._unmoved[:MOVED_AT_ONCE], self._unmoved[MOVED_AT_ONCE:]
         for watcher in some:
-            if not watcher.is_closed:
+            if watcher.is_closed:
+                continue
+            if isinstance(watcher, Tail):
+                watcher.move()
+            else:
                 self._move(watcher, shard_map)
+        self._tell_of_read()
         self._is_moving = bool(self._unmoved)
         if self._is_moving:
             self.runtime.call_soon(self._move_on)
@@ -198,12 +223,14 @@ class Watches:
 
     def _feed_after(self, parent: Feed, shard: ShardId) -> Feed:
         """Return the feed of a descendant. A new one is as fresh as its parent was."""
-        return self._feed(shard, revision_of(parent.live.at) - 1, parent.heard_at)
+        return self._feed(shard, parent.revision, parent.heard_at)
 
     # ---- delivery --------------------------------------------------------------------------------
 
     def flush(self) -> None:
         """Write the buffered events of up to FLUSHED_AT_ONCE watches now, and the others in later turns."""
+        if self._after_read:
+            self._tell_of_read()
         if self._is_flushing:
             return
         some = list(islice(self.touched, FLUSHED_AT_ONCE))
@@ -218,6 +245,11 @@ class Watches:
     def _flush_on(self) -> None:
         self._is_flushing = False
         self.flush()
+
+    def _tell_of_read(self) -> None:
+        callbacks, self._after_read = self._after_read, {}
+        for callback in callbacks:
+            self.runtime.call_soon(callback)
 
     def shared_line(self, encoding: Encoding, event: Event, shard_map: ShardMap | None) -> bytes:
         """Return the encoded event, cached so that many watches share it. The line includes the position to

@@ -158,9 +158,18 @@ class Call:
             self._channel.send(message)
         return self.is_open and not self._channel.is_backed_up
 
+    @property
+    def is_backed_up(self) -> bool:
+        return self.is_open and self._channel.is_backed_up
+
+    def end_without_leader(self) -> None:
+        """If the client has asked for it, end the stream when the shard has had no leader for a while."""
+        if self.requires_leader:
+            self.service.etcd.leader_probe.listen(self.fail, self.closed())
+
     def on_drain(self, callback: Callable[[], None]) -> None:
         """Call back once, when sending may resume or the call has ended."""
-        if self.is_open and self._channel.is_backed_up:
+        if self.is_backed_up:
             self._on_wake.append(lambda: self.on_drain(callback))
         else:
             callback()

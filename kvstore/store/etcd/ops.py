@@ -1,4 +1,4 @@
-"""The ops on etcd's keys. `apply.py` applies them."""
+"""The ops on etcd's keys and leases. `apply.py` and `leases.py` apply them."""
 
 from __future__ import annotations
 
@@ -18,6 +18,8 @@ ETCD_OPEN: Final = 44
 ETCD_TXN: Final = 45
 ETCD_SHRINK: Final = 46
 ETCD_COMPACT: Final = 47
+ETCD_RENEW: Final = 48
+ETCD_REVOKE: Final = 49
 
 
 class EtcdOpen(BaseOp, frozen=True, tag=ETCD_OPEN):
@@ -76,3 +78,33 @@ class EtcdCompact(BaseOp, frozen=True, tag=ETCD_COMPACT):
 
     SPEC = Spec(level=2, result=RevisionResult, runs=Runs.ON_FULL_DISK)
     revision: Int64
+
+
+class RenewedResult(RevisionResult):
+    ttl_ms: int
+    """0 if the lease does not exist."""
+
+
+class EtcdRenew(BaseOp, frozen=True, tag=ETCD_RENEW):
+    """Gives a lease its whole TTL. `Renew` skips a small gain, but etcd's clients count on all of it."""
+
+    SPEC = Spec(level=2, result=RenewedResult, runs=Runs.ALWAYS)
+    lease: Int64
+
+
+class RevokedResult(RevisionResult):
+    generation: int
+    has_more: bool
+    """Some keys did not fit into the revision, and are deleted later."""
+
+
+class EtcdRevoke(BaseOp, frozen=True, tag=ETCD_REVOKE):
+    """Ends a lease and deletes its keys at one revision. It needs an identity, or else a late copy could end
+    a later lease with the same number."""
+
+    SPEC = Spec(level=2, result=RevokedResult, runs=Runs.ON_FULL_DISK)
+    lease: Int64
+
+    def is_blocked(self, intents: Intents) -> bool:
+        """The op does not name its keys, so it waits for every transaction that reads one of etcd's."""
+        return any(key.startswith(PREFIX) for key in intents.locks)

@@ -1,0 +1,150 @@
+"""etcd's Watch method: turns the requests of a stream into calls of the service, and events into messages."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from kvstore.errors import Conflict, InvalidArgument, KvError, Overloaded, TooLarge, Unavailable
+from kvstore.node.watch.events import Event
+from kvstore.ports.etcd import status
+from kvstore.ports.etcd.call import Call
+from kvstore.ports.etcd.kv import key_value
+from kvstore.ports.etcd.messages import EventType, FilterType, Message, pb
+from kvstore.ports.etcd.methods import Handlers
+from kvstore.service.etcd.watches import Wanted, Watch, WatchStream, row_of_item
+from kvstore.store.etcd.space import PREFIX
+
+handlers = Handlers()
+
+_NO_WATCH: Final = -1
+_CODE_NAMES: Final = {
+    status.INVALID_ARGUMENT: "InvalidArgument",
+    status.PERMISSION_DENIED: "PermissionDenied",
+    status.UNAUTHENTICATED: "Unauthenticated",
+}
+
+
+@handlers.add("Watch")
+async def watch(call: Call) -> None:
+    call.end_without_leader()
+    sink, closed = _Sink(call), call.closed()
+    stream = call.service.etcd.watches.open(call, sink, closed)
+    while (request := await call.receive()) is not None:
+        match request.WhichOneof("request_union"):
+            case "create_request":
+                await _create(stream, sink, request.create_request)
+            case "cancel_request":
+                stream.cancel(request.cancel_request.watch_id)
+            case "progress_request":
+                await stream.request_progress()
+    await closed
+
+
+async def _create(stream: WatchStream, sink: _Sink, request: Message) -> None:
+    try:
+        await stream.create(_wanted(request))
+    except Unavailable:
+        # This node stops. The end of the stream makes the client resume at another.
+        raise
+    except KvError as refusal:
+        sink.canceled(_NO_WATCH, stream.revision, refusal, created=True)
+
+
+def _wanted(request: Message) -> Wanted:
+    filters = set(request.filters)
+    if unknown := filters - set(FilterType):
+        raise InvalidArgument(f"the filter {min(unknown)} is unknown: expected NOPUT or NODELETE")
+    return Wanted(
+        # As in etcd, no key means the lowest key.
+        key=request.key or b"\x00",
+        range_end=request.range_end,
+        start_revision=request.start_revision,
+        watch_id=request.watch_id,
+        has_puts=FilterType.NOPUT not in filters,
+        has_deletes=FilterType.NODELETE not in filters,
+        has_prev=request.prev_kv,
+        has_progress=request.progress_notify,
+        may_fragment=request.fragment,
+    )
+
+
+class _Sink:
+    """Implements `watches.Sink`."""
+
+    def __init__(self, call: Call) -> None:
+        self._call = call
+        self._fragment_bytes = call.service.backend.config.etcd.request_bytes_max
+
+    @property
+    def is_backed_up(self) -> bool:
+        return self._call.is_backed_up
+
+    def on_drain(self, callback: Callable[[], None]) -> None:
+        self._call.on_drain(callback)
+
+    def created(self, watch_id: int, revision: int) -> None:
+        self._send(watch_id, revision, created=True)
+
+    def events(self, watch: Watch, events: list[Event], revision: int) -> None:
+        pieces = [_encoded(event, watch.shows_prev(event)) for event in events]
+        groups = list(_fragments(pieces, self._fragment_bytes)) if watch.wanted.may_fragment else [pieces]
+        for group in groups:
+            header, has_more = self._call.header(revision), group is not groups[-1]
+            message = pb.WatchResponse(header=header, watch_id=watch.id, fragment=has_more)
+            message.MergeFromString(b"".join(group))
+            self._call.send(message)
+
+    def progress(self, watch_id: int, revision: int) -> None:
+        self._send(watch_id, revision)
+
+    def compacted(self, watch_id: int, floor: int) -> None:
+        self._send(watch_id, 0, canceled=True, compact_revision=floor)
+
+    def canceled(self, watch_id: int, revision: int, reason: KvError | None, created: bool = False) -> None:
+        text = "" if reason is None else self._text_of(reason)
+        self._send(watch_id, revision, created=created, canceled=True, cancel_reason=text)
+
+    def _send(self, watch_id: int, revision: int, **fields: Any) -> None:
+        self._call.send(pb.WatchResponse(header=self._call.header(revision), watch_id=watch_id, **fields))
+
+    def _text_of(self, reason: KvError) -> str:
+        """Go's client compares the refusal of a user with this text, to learn that it needs a new token."""
+        if isinstance(reason, InvalidArgument | Conflict | TooLarge):
+            return reason.detail
+        failure = self._call.status_of(reason)
+        if failure.code in _CODE_NAMES:
+            return f"rpc error: code = {_CODE_NAMES[failure.code]} desc = {failure.text}"
+        if isinstance(reason, Overloaded) and "limit" in reason.fields:
+            return f"{failure.text}: {reason.detail} ({reason.fields['limit']})"
+        return failure.text
+
+
+def _encoded(event: Event, with_prev: bool) -> bytes:
+    """A WatchResponse that has only this event. All watches share it, and joining several joins their
+    events."""
+    name = ("etcd", with_prev)
+    piece = event.encoded.get(name)
+    if piece is None:
+        if event.item is None:
+            deleted = pb.KeyValue(key=event.key.removeprefix(PREFIX), mod_revision=event.revision)
+            message = pb.Event(type=EventType.DELETE, kv=deleted)
+        else:
+            message = pb.Event(kv=key_value(*row_of_item(event.key, event.item).as_list()))
+        if with_prev and event.prev is not None:
+            message.prev_kv.CopyFrom(key_value(*row_of_item(event.key, event.prev).as_list()))
+        piece = event.encoded[name] = pb.WatchResponse(events=[message]).SerializeToString()
+    return piece
+
+
+def _fragments(pieces: list[bytes], bytes_max: int) -> Iterator[list[bytes]]:
+    """Each fragment has at least one event."""
+    group: list[bytes] = []
+    byte_count = 0
+    for piece in pieces:
+        if group and byte_count + len(piece) > bytes_max:
+            yield group
+            group, byte_count = [], 0
+        group.append(piece)
+        byte_count += len(piece)
+    yield group
