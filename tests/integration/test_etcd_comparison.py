@@ -1,7 +1,8 @@
 """The same seeded random requests get the same answers from the etcd port and from a real etcd.
 
-Answers are compared whole, with their revisions and error texts. Only the ids and the term in headers are left
-out, and what depends on time or on the order of a hash map. KV_ETCD_SEEDS=N runs N seeds of the slow test.
+Answers are compared whole, with their revisions and error texts. Only the ids and the term in headers are
+left out, and what depends on time or on the order of a hash map. KV_ETCD_SEEDS=N runs N seeds of the slow
+test.
 """
 
 import os

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from kvstore.errors import InvalidArgument, KeyNotFound
+from kvstore.errors import KeyNotFound
 from kvstore.ports.etcd.call import Call
 from kvstore.ports.etcd.messages import Message, pb
 from kvstore.ports.etcd.methods import Handlers
+from kvstore.service.etcd import checks
 from kvstore.service.etcd.ranges import Found
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.tree import DeleteResponse, PutResponse, TxnResponse
@@ -94,7 +95,7 @@ def _txn(request: Message, part_count: list[int]) -> tree.Txn:
     """`part_count` adds up the size of the tree, so that a huge one is refused before it is converted."""
     part_count[0] += len(request.compare) + len(request.success) + len(request.failure)
     if part_count[0] >= tree.PARTS_MAX:
-        raise InvalidArgument("too many operations in txn request")
+        raise checks.too_many_parts()
     return tree.Txn(
         [_compare(each) for each in request.compare],
         [_op(each, part_count) for each in request.success],

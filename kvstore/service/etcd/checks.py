@@ -13,10 +13,14 @@ from kvstore.store.etcd.tree import Compare, Delete, Put, Range, Tree, Txn
 def check(root: Tree, txn_ops_max: int) -> None:
     """Raises: InvalidArgument, TooLarge."""
     if _count_parts(root, txn_ops_max, depth=1) > tree.PARTS_MAX:
-        raise TooLarge(f"a txn request may have at most {tree.PARTS_MAX} operations and compares in all")
+        raise too_many_parts()
     if isinstance(root, Txn):
         _writes_of(root.success)
         _writes_of(root.failure)
+
+
+def too_many_parts() -> TooLarge:
+    return TooLarge(f"a txn request may have at most {tree.PARTS_MAX} operations and compares in all")
 
 
 def _count_parts(request: Tree, ops_max: int, depth: int) -> int:

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kvstore.access.caller import UNRESTRICTED, Caller
-from kvstore.access.grants import ADMIN
 from kvstore.errors import KvError, OutcomeUnknown
 from kvstore.service.answer_budget import AnswerBytes
 from kvstore.service.backend import Backend
@@ -29,6 +28,8 @@ from kvstore.store.etcd.tree import (
 )
 from kvstore.store.ops import Packed
 from kvstore.store.results import RevisionResult, require_ok
+
+SMALL_VALUE_BYTES: Final = 4096
 
 Response = Found | PutResponse | DeleteResponse | TxnResponse
 
@@ -61,6 +62,9 @@ class Keys:
         space, deadline = self._space, context.deadline
         if not space.is_open:
             await space.open(deadline)
+        if isinstance(root, Put) and not root.prev_kv and len(root.value) <= SMALL_VALUE_BYTES:
+            result = TreeResult(*require_ok(await space.write_with_others(EtcdTxn(root), deadline)))
+            return Ran(result.revision, PutResponse(result.revision, None))
         if Put in kinds or Delete in kinds:
             result = await self._write(EtcdTxn(root) if Put in kinds else EtcdShrink(root), deadline)
         else:
@@ -82,7 +86,7 @@ class Keys:
 
     async def compact(self, context: Context, revision: int) -> int:
         """Returns the newest revision. The caller must be allowed to write all keys, whose history goes."""
-        _write(context.caller, b"\x00", TO_THE_END)
+        self._guard.write_etcd(context.caller, b"\x00", TO_THE_END)
         await self._space.open(context.deadline)
         return RevisionResult(
             *require_ok(await self._space.write(EtcdCompact(revision), context.deadline))
@@ -91,13 +95,13 @@ class Keys:
     def _authorize(self, caller: Caller, request: Tree) -> None:
         if isinstance(request, Txn):
             for compare in request.compares:
-                _read(caller, compare.key, compare.range_end)
+                self._guard.read_etcd(caller, compare.key, compare.range_end)
             return
         range_end = b"" if isinstance(request, Put) else request.range_end
         if not isinstance(request, Range):
-            _write(caller, request.key, range_end)
+            self._guard.write_etcd(caller, request.key, range_end)
         if isinstance(request, Range) or request.prev_kv:
-            _read(caller, request.key, range_end)
+            self._guard.read_etcd(caller, request.key, range_end)
 
     async def _write(self, op: EtcdTxn, deadline: float) -> TreeResult:
         """If the op was sent again, the shard may have kept only a part of its first result."""
@@ -120,10 +124,3 @@ class Keys:
         ran = TxnResponse(*response)
         pairs = zip(request.success if ran.succeeded else request.failure, ran.responses, strict=True)
         return TxnResponse(ran.succeeded, [await self._complete(*pair, held, deadline) for pair in pairs])
-
-
-def _read(caller: Caller, key: bytes, range_end: bytes) -> None:
-    caller.use(ADMIN)
-
-
-_write = _read

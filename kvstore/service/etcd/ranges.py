@@ -63,16 +63,16 @@ class Ranges:
             )
             rows = kept
         rows, has_more = selection.finish(request, rows)
-        if (
-            has_more
-            and first.rest
-            and selection.is_in_key_order(request)
-            and not selection.has_filters(request)
-        ):
-            self._counts[revision, rows[-1][0] + b"\x00", request.range_end] = count - len(rows)
+        if has_more and first.rest is not None:
+            self._note_count(request, revision, rows[-1][0] + b"\x00", count - len(rows))
+        return Found(first.revision, rows, count, has_more)
+
+    def _note_count(self, request: Range, revision: int, rest: bytes, count: int) -> None:
+        is_small = len(request.range_end) <= self._backend.limits.key_bytes_max
+        if is_small and selection.is_in_key_order(request) and not selection.has_filters(request):
+            self._counts[revision, rest, request.range_end] = count
             if len(self._counts) > COUNTS_MAX:
                 del self._counts[next(iter(self._counts))]
-        return Found(first.revision, rows, count, has_more)
 
     async def _page(self, request: Range, revision: int, deadline: float) -> RangeResponse:
         if self._backend.runtime.now() >= deadline:

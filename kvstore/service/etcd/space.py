@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.reserved import ETCD
@@ -18,6 +18,10 @@ from kvstore.store.etcd.space import PREFIX
 from kvstore.store.results import Result, require_ok
 from kvstore.types import ShardId
 
+GATHERED_OPS_MAX: Final = 64
+
+_Write = tuple[commands.Op, Promise[Result]]
+
 
 class Space:
     """Checks no grants. An operation must await `open` before its first call, unless `is_open`."""
@@ -27,6 +31,8 @@ class Space:
         self._router = backend.router
         self._identities = Identities(backend)
         self._resend_s_max = backend.config.sessions.lifetime_s / 2
+        self._gathered: list[_Write] = []
+        self._gathered_deadline = 0.0
         self.is_open = False
 
     @property
@@ -65,18 +71,38 @@ class Space:
         """Returns the op's result, which may be a failed one. The op is sent again if the shard's leader
         changes, and is applied at most once."""
         promise: Promise[Result] = Promise()
+        self._send([(op, promise)], deadline)
+        return promise
+
+    def write_with_others(self, op: commands.Op, deadline: float) -> Promise[Result]:
+        """Like `write`, for a small op with a small result. Those of one turn of the event loop share a
+        command, because an identity costs each replica more than a put does. They also share the latest of
+        their deadlines, and wait together if a transaction has locked a key of one of them."""
+        promise: Promise[Result] = Promise()
+        if not self._gathered:
+            self._backend.runtime.call_soon(self._send_gathered)
+        self._gathered.append((op, promise))
+        self._gathered_deadline = max(self._gathered_deadline, deadline)
+        return promise
+
+    def _send_gathered(self) -> None:
+        gathered, deadline = self._gathered, self._gathered_deadline
+        self._gathered, self._gathered_deadline = [], 0.0
+        for start in range(0, len(gathered), GATHERED_OPS_MAX):
+            self._send(gathered[start : start + GATHERED_OPS_MAX], deadline)
+
+    def _send(self, writes: list[_Write], deadline: float) -> None:
         identity = self._identities.take()
+        command = commands.encode(identity, [op for op, _ in writes])
         # No copy may be sent once the shard could have forgotten the result of an earlier one.
         deadline = min(deadline, self._backend.runtime.now() + self._resend_s_max)
 
         def on_answer(answer: Answer | None, error: BaseException | None) -> None:
             self._identities.release(identity)
-            promise.settle(None if answer is None else answer.result.results[0], error)
+            for position, (_, promise) in enumerate(writes):
+                promise.settle(None if answer is None else answer.result.results[position], error)
 
-        self._router.write_then(
-            self.shard, commands.encode(identity, (op,)), True, deadline, on_answer, PREFIX
-        )
-        return promise
+        self._router.write_then(self.shard, command, True, deadline, on_answer, PREFIX)
 
 
 def _on_read(promise: Promise[Any], answer: ReadAnswer | None, error: BaseException | None) -> None:

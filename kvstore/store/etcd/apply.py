@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import msgspec
 
+from kvstore.store.etcd import tree
 from kvstore.store.etcd.evaluation import Evaluation
 from kvstore.store.etcd.ops import EtcdCompact, EtcdOpen, EtcdShrink, EtcdTxn
-from kvstore.store.etcd.space import NO_FLOOR, KeySpace, key_space_of
+from kvstore.store.etcd.space import NO_FLOOR, PREFIX, KeySpace, key_space_of
 from kvstore.store.format import keys, records
-from kvstore.store.format.records import BLANK_KEY, CHANGE_DELETE, CHANGE_PUT
+from kvstore.store.format.records import BLANK_KEY, CHANGE_DELETE, CHANGE_PUT, NO_ATTRIBUTES
 from kvstore.store.kv import attachments, mvcc
 from kvstore.store.ops import applies
 from kvstore.store.results import COMPACTED, IN_FUTURE, OK, Result
@@ -29,6 +30,11 @@ def _apply_open(batch: WriteBatch, op: EtcdOpen) -> Result:
 @applies(EtcdShrink)
 @applies(EtcdTxn)
 def _apply_txn(batch: WriteBatch, op: EtcdTxn) -> Result:
+    if op.root[0] == tree.PUT and len(op.root) > 2 and not any(op.root[3:]):
+        # A fast path for a put without options.
+        key = PREFIX + op.root[1]
+        revision, _ = mvcc.write_head(batch, key, batch.head(keys.HEAD + key), op.root[2], NO_ATTRIBUTES)
+        return [OK, revision, True, [[revision, None]]]
     evaluation = Evaluation(batch)
     result = evaluation.result_of(op.root)
     if result[0] != OK:
@@ -36,7 +42,7 @@ def _apply_txn(batch: WriteBatch, op: EtcdTxn) -> Result:
     batch.share_revision(True)
     for key, head in evaluation.writes.items():
         if head is None:
-            mvcc.remove(batch, key, CHANGE_DELETE)
+            mvcc.remove(batch, key, CHANGE_DELETE, evaluation.deleted[key])
             continue
         value, attributes = records.value_and_attributes(head)
         if attributes.lease is not None:

@@ -82,7 +82,9 @@ class Evaluation:
         self._read_page = read_page
         self.writes: dict[bytes, bytes | None] = {}
         """The new head of each key that the tree has changed, or None if it has deleted the key."""
-        self._deleted_keys = self._read_keys = self._read_bytes = 0
+        self.deleted: dict[bytes, bytes] = {}
+        """The last head of each deleted key."""
+        self._read_keys = self._read_bytes = 0
 
     def result_of(self, packed: Packed | Tree) -> Result:
         """Returns a `TreeResult`, or a failed result, after which `writes` must be ignored."""
@@ -188,12 +190,12 @@ class Evaluation:
     def _delete(self, delete: Delete) -> Packed:
         found = []
         for key, head in self._heads(delete.key, delete.range_end):
-            self._deleted_keys += 1
-            if self._deleted_keys > DELETED_KEYS_MAX:
+            if len(self.deleted) + len(found) == DELETED_KEYS_MAX:
                 raise Refusal(TOO_MUCH, "deleted keys", DELETED_KEYS_MAX)
             if key in self.writes:
                 raise Refusal(WRITTEN_TWICE)
             found.append((key, head))
+        self.deleted.update(found)
         self.writes.update((key, None) for key, _ in found)
         return [self._revision, len(found), [row_of(*each) for each in found] if delete.prev_kv else []]
 
@@ -203,7 +205,7 @@ class Evaluation:
         if request.revision > 0:
             # The cost of reading history depends on its layout, which must not decide a result.
             return [self._revision, [], 0, request.key]
-        rows: list[Packed] = [row_of(*each) for each in self._heads(request.key, request.range_end)]
+        rows = [row_of(*each) for each in self._heads(request.key, request.range_end)]
         wanted = [] if request.count_only else selection.candidates(request, rows)
         return [self._revision, wanted, len(rows), None]
 

@@ -25,7 +25,7 @@ class Pages:
     def __init__(self, engine: Engine, meta: Meta) -> None:
         self._engine = engine
         self._meta = meta
-        self._reader = history.Reader(engine, remembers=True)
+        self._reader = history.Reader(engine)
 
     def read(self, request: Range, revision: int) -> Packed:
         """Returns a `RangeResponse`. `revision` must be readable."""

@@ -5,21 +5,23 @@ All of them have one hash tag, so they are in one shard and share its revisions,
 
 from __future__ import annotations
 
-from typing import Final
+import re
+from typing import Any, Final
 
 import msgspec
 
-from kvstore.reserved import ETCD
+from kvstore.reserved import ETCD_KEYS
 from kvstore.store.format import records
 from kvstore.store.results import Fields
 
 TAG: Final = b"{etcd}"
-PREFIX: Final = ETCD + TAG + b"/"
+PREFIX: Final = ETCD_KEYS
 """Precedes each of etcd's keys in the store. Pass it to the router as the key of a call."""
-PREFIX_END: Final = ETCD + TAG + b"0"
+PREFIX_END: Final = PREFIX[:-1] + b"0"
 TO_THE_END: Final = b"\x00"
 """As the end of a range: no upper bound."""
 NO_FLOOR: Final = -1
+_LEASE_ID: Final = re.compile(re.escape(TAG) + b"[0-9a-f]{16}")
 
 
 class KeySpace(msgspec.Struct, frozen=True, array_like=True):
@@ -54,7 +56,7 @@ class KeyValue(Fields):
     """0 for none."""
 
 
-def row_of(stored_key: bytes, record: bytes) -> list[bytes | int]:
+def row_of(stored_key: bytes, record: bytes) -> list[Any]:
     """Converts the record of a key's version to a packed `KeyValue`."""
     flags, revision, create_revision, version = records.unpack_head(record)
     value, lease = record[records.HEAD_BYTES :], 0
@@ -79,6 +81,6 @@ def lease_id(number: int) -> bytes:
 
 def lease_number(stored_id: bytes | None) -> int:
     """The inverse of `lease_id`. Returns 0 for None, and for a lease that is not etcd's."""
-    if stored_id is None or not stored_id.startswith(TAG):
+    if stored_id is None or not _LEASE_ID.fullmatch(stored_id):
         return 0
     return int.from_bytes(bytes.fromhex(stored_id[len(TAG) :].decode()), "big", signed=True)

@@ -121,6 +121,10 @@ class Change(NamedTuple):
     old: bytes | bool | None
 
 
+Replaced = tuple[int, bytes | bool | None]
+"""The fields `replaced` and `old` of a `Change`."""
+
+
 def unpack_change_head(record: bytes) -> ChangeHead:
     return ChangeHead(*_decode(record[4 : 4 + int.from_bytes(record[:4], "big")]))
 
@@ -143,16 +147,16 @@ def unpack_changes(first_revision: int, record: bytes) -> list[Change]:
     return changes
 
 
-def find_change(first_revision: int, record: bytes, revision: int, key: bytes) -> Change | None:
+def replaced_at(first_revision: int, record: bytes, revision: int) -> dict[bytes, Replaced]:
+    """Returns what the changes of one revision have replaced, by their keys."""
     flat = unpack_flat_changes(record)
-    at = first_revision - 1
-    for position in range(0, len(flat), CHANGE_FIELDS):
-        if not flat[position + 2] & SAME_REVISION:
-            at += 1
-        if at == revision and flat[position] == key:
-            kind = flat[position + 2] & CHANGE_KIND
-            return Change(revision, key, flat[position + 1], kind, flat[position + 3])
-    return None
+    starts = [at for at in range(0, len(flat), CHANGE_FIELDS) if not flat[at + 2] & SAME_REVISION]
+    offset = revision - first_revision
+    if offset >= len(starts):
+        return {}
+    own = flat[starts[offset] : starts[offset + 1] if offset + 1 < len(starts) else None]
+    replaced = zip(own[1::CHANGE_FIELDS], own[3::CHANGE_FIELDS], strict=True)
+    return dict(zip(own[::CHANGE_FIELDS], replaced, strict=True))
 
 
 def without_values(result: list[Any]) -> list[Any]:

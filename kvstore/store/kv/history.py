@@ -12,12 +12,14 @@ from typing import Final
 from kvstore.errors import Compacted, Corrupt, RevisionInFuture
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
-from kvstore.store.format.records import Change, Meta, unpack_head
+from kvstore.store.format.records import Meta, Replaced, unpack_head
 
 _STEPS_BEFORE_SEEK: Final = 8
 """The number of version markers of one key that a scan steps over before it seeks to the next key. A step
 costs 0.25 us and a seek 4 us."""
 _SEEK_COST: Final = 4
+_KNOWN_MAX: Final = 8
+_RECORD_BYTES_PER_COST: Final = 256
 _RECORD_COST_MAX: Final = 1500
 """A huge change record counts for less than it costs, so that a page that decodes it goes on to use it."""
 
@@ -55,13 +57,13 @@ def visible(
 
 
 class Reader:
-    """Reads old versions from one state of a tablet, and adds up what that costs.
+    """Reads old versions from one state of a tablet, and adds up what that costs."""
 
-    With `remembers`, it decodes each change record only once. The caller must then stop at some `cost`."""
-
-    def __init__(self, engine: Engine, *, remembers: bool = False) -> None:
+    def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._known: dict[tuple[int, bytes], Change] | None = {} if remembers else None
+        self._known: dict[int, dict[bytes, Replaced]] = {}
+        """The changes of some revisions. Without them, a scan from before a range delete would decode its
+        change record once for every key."""
         self.cost = 0
         """The unit is about the time that a scan takes for one small key."""
 
@@ -99,30 +101,27 @@ class Reader:
         markers = engine.scan(keys.markers_of(key), keys.marker(key, revision), reverse=True)
         at = next((keys.marker_parts(marker)[1] for marker, _ in markers), at)
         while at:
-            change = self._change_of(key, at)
-            if change.replaced <= revision:
-                return engine.get(keys.old(at, key)) if change.old is True else change.old or None
-            at = change.replaced
+            replaced, old = self._replaced_at(key, at)
+            if replaced <= revision:
+                return engine.get(keys.old(at, key)) if old is True else old or None
+            at = replaced
         return None
 
-    def _change_of(self, key: bytes, revision: int) -> Change:
-        known = self._known
-        change = known.get((revision, key)) if known else None
-        if change is not None:
-            return change
-        for record_key, record in self._engine.scan(keys.CHANGE, keys.change(revision + 1), reverse=True):
-            first_revision = int.from_bytes(record_key[1:], "big")
-            if known is None:
-                change = records.find_change(first_revision, record, revision, key)
-            else:
-                changes = records.unpack_changes(first_revision, record)
-                known.update(((each.revision, each.key), each) for each in changes)
-                self.cost += _SEEK_COST + min(len(changes) // 2 + len(record) // 1024, _RECORD_COST_MAX)
-                change = known.get((revision, key))
-            break
-        if change is None:
+    def _replaced_at(self, key: bytes, revision: int) -> Replaced:
+        changes = self._known.get(revision)
+        if changes is None:
+            found = next(self._engine.scan(keys.CHANGE, keys.change(revision + 1), reverse=True), None)
+            changes = {}
+            if found is not None:
+                changes = records.replaced_at(int.from_bytes(found[0][1:], "big"), found[1], revision)
+                self.cost += _SEEK_COST + min(len(found[1]) // _RECORD_BYTES_PER_COST, _RECORD_COST_MAX)
+            if len(changes) > 1:
+                if len(self._known) == _KNOWN_MAX:
+                    self._known.clear()
+                self._known[revision] = changes
+        if key not in changes:
             raise Corrupt(f"no change of key {key!r} at revision {revision}")
-        return change
+        return changes[key]
 
 
 def _heads(engine: Engine, start: bytes, end: bytes | None, reverse: bool) -> Iterator[tuple[bytes, bytes]]:

@@ -187,9 +187,9 @@ def _apply_delete(batch: WriteBatch, op: Delete) -> Result:
     return [OK, batch.revision, 1, records.item(old) if options.get("prev") else None]
 
 
-def remove(batch: WriteBatch, key: bytes, kind: int) -> None:
-    """Deletes an existing key at the next revision."""
-    old = batch.head(b"h" + key)
+def remove(batch: WriteBatch, key: bytes, kind: int, old: bytes | None = None) -> None:
+    """Deletes an existing key at the next revision. `old` is its head, if the caller has read that."""
+    old = old or batch.head(b"h" + key)
     assert old is not None, "removal of an absent key"
     _remove(batch, key, old, kind | batch.take_revision())
 

@@ -36,8 +36,9 @@ def test_changes_count_revisions_and_share_them_where_flagged() -> None:
         Change(12, b"d", 0, 0, None),
     ]
     for change in changes:
-        assert records.find_change(10, record, change.revision, change.key) == change
-    assert records.find_change(10, record, 10, b"b") is None
+        assert records.replaced_at(10, record, change.revision)[change.key] == (change.replaced, change.old)
+    assert b"b" not in records.replaced_at(10, record, 10)
+    assert records.replaced_at(10, record, 99) == {}
 
 
 def test_meta_is_read_back_and_another_format_or_length_refused() -> None:

@@ -1,0 +1,46 @@
+"""A write through the etcd port outlives its shard's leader, and is applied once."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvstore.ports.etcd.dispatch import EtcdPort
+from kvstore.ports.etcd.methods import METHODS
+from tests.sim.mutations import MUTATIONS
+from tests.sim.script import N1, N2, N3, Script
+from tests.support.etcd_calls import LocalCall
+
+
+def start(script: Script, name: str, **fields) -> LocalCall:
+    return LocalCall(EtcdPort(script.process(N2).api.service), name, METHODS[name].request(**fields))
+
+
+def result_of(script: Script, call: LocalCall):
+    script.run_until(lambda: call.is_ended, 6.0, "the call is answered")
+    assert call.failure is None, call.failure
+    return call.result()
+
+
+def test_a_put_that_its_leader_commits_but_never_answers_succeeds_once() -> None:
+    script = Script()
+    script.start()
+    script.lead(N1, 0)
+    script.run(1.5)
+    result_of(script, start(script, "Put", key=b"a"))
+    script.cut(N1, N2)
+    put = start(script, "Put", key=b"a")
+    script.run_until(lambda: script.replica(N1).machine.revision == 3, 1.0, "the put is applied")
+    script.kill(N1)
+    script.mend()
+    assert result_of(script, put).header.revision == 3, "applied twice"
+    assert script.leader() in (N2, N3)
+    assert result_of(script, start(script, "Range", key=b"a")).kvs[0].version == 2, "applied twice"
+    script.check()
+
+
+def test_a_resend_without_an_identity_is_found() -> None:
+    with (
+        MUTATIONS["etcd_write_resent_without_identity"].plant(),
+        pytest.raises(AssertionError, match="twice"),
+    ):
+        test_a_put_that_its_leader_commits_but_never_answers_succeeds_once()
