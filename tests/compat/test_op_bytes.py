@@ -13,7 +13,7 @@ from kvstore.limiter.limit import Algorithm, Limit
 from kvstore.store import MemoryEngines, StoreLimits, commands, ops
 from kvstore.store.counters import ops as counter_commands
 from kvstore.store.etcd import tree
-from kvstore.store.etcd.ops import EtcdCompact, EtcdOpen, EtcdShrink, EtcdTxn
+from kvstore.store.etcd.ops import EtcdCompact, EtcdOpen, EtcdRenew, EtcdRevoke, EtcdShrink, EtcdTxn
 from kvstore.store.kv.ops import DeleteRange, PutOptions, RangeOptions
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.locks import ops as lock_commands
@@ -136,6 +136,11 @@ OPS = {
     "etcd-compact": EtcdCompact(902),
     "etcd-compacted": EtcdCompact(902),
     "etcd-future": EtcdCompact(9_000),
+    "etcd-leased": EtcdTxn(tree.Txn([], [tree.Put(b"a", b"1", -2), tree.Put(b"b", b"2", -2)], [])),
+    "etcd-renew": EtcdRenew(-2),
+    "etcd-revoke": EtcdRevoke(-2),
+    "etcd-renew-ended": EtcdRenew(-2),
+    "etcd-revoke-ended": EtcdRevoke(-2),
 }
 
 

@@ -18,7 +18,8 @@ from kvstore.service.etcd import checks
 from kvstore.store import StoreLimits
 from kvstore.store.etcd import pages
 from tests.support.etcd_calls import EtcdNode
-from tests.support.etcd_requests import TTL_S, Requests
+from tests.support.etcd_requests import KEYS, TTL_S, Requests
+from tests.support.etcd_watches import WatchComparison
 from tests.support.real_etcd import real_etcd
 
 pytestmark = pytest.mark.skipif(not shutil.which("etcd"), reason="needs etcd (Debian: etcd-server)")
@@ -30,14 +31,37 @@ class Comparison:
         self.requests = Requests(seed)
         self.port, self.etcd = port, etcd
         self.outcomes = Counter()
+        # Waits until etcd serves, which a stream does not.
+        self.both("LeaseLeases", pb.LeaseLeasesRequest())
+        self.watches = WatchComparison(self.requests, port, etcd)
+        self.keepalives = [server.open("LeaseKeepAlive") for server in (port, etcd)]
 
-    def step(self, before_compact=lambda: None):
+    def step(self):
+        if self.requests.chance(0.04):
+            self.watches.step()
+        if self.requests.chance(0.02):
+            self.keep_alive(pb.LeaseKeepAliveRequest(ID=self.requests.lease()))
         name, request = self.requests.next()
-        if name.startswith("Lease") and name not in self.port.port._handlers:
-            return
         if name == "Compact":
-            before_compact()
+            self.watches.catch_up()
         self.both(name, request)
+
+    def keep_alive(self, request):
+        for stream in self.keepalives:
+            stream.write(request)
+        [ours], [theirs] = (stream.read() for stream in self.keepalives)
+        assert comparable(ours) == comparable(theirs), request
+
+    def finish(self):
+        """The last writes reach every watch, so an event that only etcd has sent before them is noticed."""
+        for key in KEYS:
+            self.both("Put", pb.PutRequest(key=key))
+        self.both("DeleteRange", pb.DeleteRangeRequest(key=b"\0", range_end=b"\0"))
+        self.watches.compare_events()
+        self.outcomes["events"] = self.watches.event_count
+        assert self.watches.event_count
+        self.watches.close()
+        self.keepalives[1].cancel()
 
     def both(self, name, request):
         ours = answer_of(self.port, name, request)
@@ -90,6 +114,7 @@ def compare(seed, step_count, directory, monkeypatch):
             comparison.step()
             if step in (step_count // 3, step_count // 2):
                 node.router.split(2 * len(node.router.shards()), is_known=False)
+        comparison.finish()
     return comparison.outcomes
 
 
