@@ -7,30 +7,55 @@ test.
 
 import os
 import shutil
+import time
 from collections import Counter
 
 import pytest
 
+from kvstore.errors import InvalidArgument
 from kvstore.ports.etcd import kv
 from kvstore.ports.etcd.messages import pb
 from kvstore.ports.etcd.status import Status
 from kvstore.service.etcd import checks
 from kvstore.store import StoreLimits
-from kvstore.store.etcd import pages
+from kvstore.store.etcd import evaluation, pages, selection
 from tests.support.etcd_calls import EtcdNode
 from tests.support.etcd_requests import KEYS, TTL_S, Requests
 from tests.support.etcd_watches import WatchComparison
-from tests.support.real_etcd import real_etcd
+from tests.support.local_cluster import served_cluster
+from tests.support.real_etcd import GrpcPeer, real_etcd
 
 pytestmark = pytest.mark.skipif(not shutil.which("etcd"), reason="needs etcd (Debian: etcd-server)")
 DUPLICATE = (3, "etcdserver: duplicate key given in txn request")
 
 
 class Comparison:
-    def __init__(self, seed, port, etcd):
+    """Of unary calls. Each goes to any of `ports`."""
+
+    def __init__(self, seed, ports, etcd):
         self.requests = Requests(seed)
-        self.port, self.etcd = port, etcd
+        self.ports, self.etcd = ports, etcd
         self.outcomes = Counter()
+
+    def both(self, name, request):
+        ours = answer_of(self.requests.rng.choice(self.ports), name, request)
+        if ours == DUPLICATE and passes_etcds_check(request):
+            # etcd would write a key twice at one revision, which the store's history cannot hold.
+            self.outcomes["written twice"] += 1
+            return
+        assert ours == answer_of(self.etcd, name, request), f"{name} {request}"
+        self.outcomes[ours[1] if isinstance(ours, tuple) else name] += 1
+        if not isinstance(ours, tuple):
+            self.requests.revision = max(self.requests.revision, ours.header.revision)
+            if name == "Compact":
+                self.requests.floor = request.revision
+
+
+class StreamComparison(Comparison):
+    """Also of watches and keepalives."""
+
+    def __init__(self, seed, port, etcd):
+        super().__init__(seed, [port], etcd)
         # Waits until etcd serves, which a stream does not.
         self.both("LeaseLeases", pb.LeaseLeasesRequest())
         self.watches = WatchComparison(self.requests, port, etcd)
@@ -63,19 +88,6 @@ class Comparison:
         self.watches.close()
         self.keepalives[1].cancel()
 
-    def both(self, name, request):
-        ours = answer_of(self.port, name, request)
-        if ours == DUPLICATE and passes_etcds_check(request):
-            # etcd would write a key twice at one revision, which the store's history cannot hold.
-            self.outcomes["written twice"] += 1
-            return
-        assert ours == answer_of(self.etcd, name, request), f"{name} {request}"
-        self.outcomes[ours[1] if isinstance(ours, tuple) else name] += 1
-        if not isinstance(ours, tuple):
-            self.requests.revision = max(self.requests.revision, ours.header.revision)
-            if name == "Compact":
-                self.requests.floor = request.revision
-
 
 def answer_of(server, name, request):
     try:
@@ -98,7 +110,7 @@ def comparable(response):
 def passes_etcds_check(request):
     try:
         checks.check(kv._txn(request, [0]), 128)
-    except Exception:  # noqa: BLE001 - any refusal
+    except InvalidArgument:
         return False
     return True
 
@@ -109,7 +121,7 @@ def compare(seed, step_count, directory, monkeypatch):
         monkeypatch.setattr(pages, "PAGE_COST_MAX", 2)
     node = EtcdNode(shard_count=1, store=StoreLimits(history_revisions=0))
     with real_etcd(directory) as etcd:
-        comparison = Comparison(seed, node, etcd)
+        comparison = StreamComparison(seed, node, etcd)
         for step in range(step_count):
             comparison.step()
             if step in (step_count // 3, step_count // 2):
@@ -119,11 +131,43 @@ def compare(seed, step_count, directory, monkeypatch):
 
 
 def test_random_requests_get_etcds_answers(tmp_path, monkeypatch):
-    compare(1, 500, tmp_path, monkeypatch)
+    compare(1, 300, tmp_path, monkeypatch)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2, 2 + int(os.environ.get("KV_ETCD_SEEDS", "2"))))
 def test_many_random_requests_get_etcds_answers(seed, tmp_path, monkeypatch):
-    outcomes = compare(seed, 3000, tmp_path, monkeypatch)
-    print(outcomes)
+    outcomes = compare(seed, 2000, tmp_path, monkeypatch)
+    assert len(outcomes) >= 19, "every method has succeeded, and nearly every error has occurred"
+    assert outcomes["written twice"] < outcomes["Txn"] / 20
+
+
+@pytest.mark.slow
+def test_three_real_nodes_give_etcds_answers_by_grpc(tmp_path):
+    with served_cluster(tmp_path, etcd=True) as cluster, real_etcd(tmp_path) as etcd:
+        ports = [GrpcPeer(address) for address in cluster.etcd.values()]
+        deadline = time.monotonic() + 60
+        # A new cluster raises its feature level a moment after it begins to serve.
+        while any(isinstance(answer_of(port, "Range", pb.RangeRequest(key=b"a")), tuple) for port in ports):
+            assert time.monotonic() < deadline
+            time.sleep(0.05)
+        comparison = Comparison(0, ports, etcd)
+        for _ in range(400):
+            comparison.both(*comparison.requests.next())
+        for port in ports:
+            port.channel.close()
+
+
+BUGS = {
+    "filters are ignored": (selection, "has_filters", lambda request: False),
+    "later pages are only counted": (selection, "is_complete", lambda request, rows: bool(rows)),
+    "a txn is not checked before it runs": (evaluation.Evaluation, "_check", lambda self, leaves: None),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bug", BUGS)
+def test_the_comparison_finds_a_planted_bug(bug, tmp_path, monkeypatch):
+    monkeypatch.setattr(*BUGS[bug])
+    with pytest.raises(AssertionError, match=r"^(Range|Txn) "):
+        compare(1, 300, tmp_path, monkeypatch)

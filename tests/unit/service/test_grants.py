@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,12 +15,15 @@ from kvstore.config import Limits
 from kvstore.errors import Denied, InvalidArgument, KvError, TooLarge, Unauthenticated
 from kvstore.node.watch import Interest
 from kvstore.ports.http.watch_lines import STYLES
+from kvstore.runtime.promises import Promise
+from kvstore.service.etcd.queues import Place
 from kvstore.service.key_ops import Get
 from kvstore.service.locks import Terms
 from kvstore.service.scans import Freshness, KeyRange
 from kvstore.service.service import Service
 from kvstore.service.watch import WatchPlan
 from kvstore.store.commands import RequestIdentity
+from kvstore.store.etcd import tree
 from kvstore.store.kv.ops import Delete, Incr, Put
 from kvstore.store.locks.ops import VALUE_BYTES_MAX
 from kvstore.store.txn.ops import Compare
@@ -72,6 +76,13 @@ async def renew_in_batch(service: Service, context: Any) -> Any:
     if isinstance(first, KvError):
         raise first
     return first
+
+
+async def observe(service: Service, context: Any) -> None:
+    """Ends after its first read."""
+    until = Promise()
+    service.backend.runtime.call_soon(until.resolve, None)
+    await service.etcd.queues.observe(context, b"app", Mock(), until)
 
 
 ON_LEASE: dict[str, Call] = {
@@ -134,6 +145,19 @@ CASES: dict[str, Case] = {
     "monitoring.info": Case(ANY_USER, lambda s, c: s.monitoring.info(c)),
     "monitoring.routes": Case(ANY_USER, lambda s, c: s.monitoring.routes(c)),
     "monitoring.locate": Case("read app/", lambda s, c: s.monitoring.locate(c, KEY)),
+    "etcd.keys.run": Case("etcd-write app/", lambda s, c: s.etcd.keys.run(c, tree.Put(KEY))),
+    "etcd.keys.compact": Case("etcd-write", lambda s, c: s.etcd.keys.compact(c, 1)),
+    "etcd.leases.grant": Case(ANY_USER, lambda s, c: s.etcd.leases.grant(c, 10)),
+    "etcd.leases.keep_alive": Case(ANY_USER, lambda s, c: s.etcd.leases.keep_alive(c, 7)),
+    "etcd.leases.revoke": Case(ANY_USER, lambda s, c: s.etcd.leases.revoke(c, 7)),
+    "etcd.leases.get": Case(ANY_USER, lambda s, c: s.etcd.leases.get(c, 7)),
+    "etcd.leases.numbers": Case("admin", lambda s, c: s.etcd.leases.numbers(c)),
+    "etcd.watches.open": Case(ANY_USER, lambda s, c: s.etcd.watches.open(c, Mock(), Promise())),
+    "etcd.queues.acquire": Case("admin", lambda s, c: s.etcd.queues.acquire(c, b"app", 7, b"", Promise())),
+    "etcd.queues.proclaim": Case("admin", lambda s, c: s.etcd.queues.proclaim(c, Place(KEY, 2, 0), b"")),
+    "etcd.queues.resign": Case("admin", lambda s, c: s.etcd.queues.resign(c, Place(KEY, 2, 0))),
+    "etcd.queues.observe": Case("etcd-read app/", observe),
+    "etcd.queues.first": Case("etcd-read app/", lambda s, c: s.etcd.queues.first(c, b"app")),
 }
 
 
@@ -150,6 +174,7 @@ def wrote(node: ApiNode) -> bool:
 
 def test_every_operation_has_a_case() -> None:
     subjects = {name: each for name, each in vars(ApiNode().api.service).items() if name != "backend"}
+    subjects |= {f"etcd.{name}": each for name, each in vars(subjects["etcd"]).items()}
     assert {f"{name}.{each}" for name in subjects for each in operations_of(subjects[name])} == CASES.keys()
 
 
