@@ -125,7 +125,8 @@ class _Last(argparse.Action):
 
 def _require_etcd_extra(source: str) -> None:
     if not has_etcd_extra():
-        raise ConfigError(source, "", "the etcd port needs h2 and protobuf: pip install 'kvstore[etcd]'")
+        remedy = "in kvstore's source directory: pip install '.[etcd]'"
+        raise ConfigError(source, "", f"the etcd port needs the packages h2 and protobuf; {remedy}")
 
 
 def _is_founded(data: str) -> bool:

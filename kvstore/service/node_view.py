@@ -14,7 +14,7 @@ from kvstore.node.meta.cluster_map import (
 from kvstore.node.moves.progress import Move, moves_of
 from kvstore.node.node import Node
 from kvstore.node.replication.status import newest_leaders
-from kvstore.runtime.promises import sleep
+from kvstore.runtime.promises import Promise, sleep
 from kvstore.runtime.protocols import Transport
 from kvstore.service.cluster_state import (
     ClusterRow,
@@ -34,6 +34,8 @@ from kvstore.wire.peer import LedShard, SnapshotFetch, StatusReply
 DOWN: Final = "down"
 """The state that is shown for a member that does not answer."""
 BIRTH_POLL_S: Final = 0.05
+TERMS_S: Final = 5.0
+"""For how long the terms of other nodes' shards are trusted while the leader stays the same."""
 
 
 class NodeView:
@@ -44,6 +46,9 @@ class NodeView:
         self._transport = transport
         self._config = node.config
         self._map = node.cluster_map
+        self._terms: dict[ShardId, int] = {}
+        self._terms_stale_s = 0.0
+        self._terms_leader: NodeId | None = None
 
     # ---- routes ----------------------------------------------------------------------------------
 
@@ -60,9 +65,19 @@ class NodeView:
         return self._node.router.leader_node(shard)
 
     def term_of(self, shard: ShardId) -> int:
-        """The shard's newest term that this node knows of, or 0."""
+        """The shard's newest term that this node knows of, or 0. Without a replica of the shard, this asks
+        the other nodes now and then, and later calls get their answer."""
         replica = self._host.replicas.get(shard)
-        return 0 if replica is None else replica.core.term
+        if replica is not None and not replica.is_left_out:
+            return replica.core.term
+        runtime, leader = self._host.runtime, self.leader_of(shard)
+        if runtime.now() >= self._terms_stale_s or leader != self._terms_leader:
+            self._terms_stale_s, self._terms_leader = runtime.now() + TERMS_S, leader
+            runtime.call_soon(lambda: self._node.status.ask_all().on_done(self._note_terms))
+        return self._terms.get(shard, 0)
+
+    def _note_terms(self, statuses: Promise[dict[NodeId, StatusReply]]) -> None:
+        self._terms = {shard: led.term for shard, led in newest_leaders(statuses.result()).items()}
 
     def cluster_id(self) -> bytes:
         """Empty until the cluster is founded."""

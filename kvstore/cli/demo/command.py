@@ -69,8 +69,8 @@ def demo(
     is_secure: bool,
 ) -> None:
     """Start a cluster of real node processes, print its endpoints and run until Ctrl-C. The data is deleted
-    on exit. The nodes listen on 127.0.0.1:7401 and up, or on other free ports if those are taken. With the
-    package kvstore[etcd] they also serve etcd's clients, on 2379 and up, and ETCDCTL_ENDPOINTS is set.
+    on exit. The nodes listen on 127.0.0.1:7401 and up, or on other free ports if those are taken. If h2 and
+    protobuf are installed, they also serve etcd's clients on 2379 and up, and ETCDCTL_ENDPOINTS is set.
 
     With --exec, CMD runs in a shell with KVCTL_ENDPOINTS set, and kvctl exits with CMD's exit code. --gateway
     also sets GATEWAY_URL and GATEWAY_TOKEN; --secure sets KVCTL_CA and KVCTL_TOKEN.

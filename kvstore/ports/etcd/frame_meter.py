@@ -58,7 +58,7 @@ class FrameMeter:
                 break
             at += _HEAD_BYTES + length
             if kind == _DATA:
-                cost += length < 1024
+                cost += 1
             else:
                 # New settings touch every stream.
                 cost += (64 if kind == _SETTINGS else 1) + length // 64
@@ -77,11 +77,9 @@ class FrameMeter:
         """For how long a frame or a block of headers has been incomplete."""
         return 0 if self._waits_since_s is None else now_s - self._waits_since_s
 
-    def reward_answer(self) -> None:
-        self._credit += CREDIT_PER_ANSWER
-
-    def reward_output(self, byte_count: int) -> None:
-        self._credit += byte_count / 1024
+    def reward(self, answer_count: int, byte_count: int) -> None:
+        """Give credit for answers that were sent, and for the bytes of messages in either direction."""
+        self._credit += answer_count * CREDIT_PER_ANSWER + byte_count / 1024
 
     def _count_headers(self, length: int, flags: int) -> None:
         self._block_bytes += _HEAD_BYTES + length

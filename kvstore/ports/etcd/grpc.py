@@ -102,10 +102,10 @@ class _Channel:
     # ---- from the stream -------------------------------------------------------------------------
 
     def on_input(self) -> None:
-        call, stream = self._call, self._stream
+        call = self._call
         if call is None:
-            stream.take(len(stream.inbox))
-        elif self._is_started:
+            return
+        if self._is_started:
             call.wake()
         else:
             try:
@@ -136,7 +136,7 @@ class _Channel:
 
     @property
     def has_more_requests(self) -> bool:
-        return not self._stream.is_input_ended
+        return not self._stream.is_input_ended or self._stream.receiver is None
 
     @property
     def is_backed_up(self) -> bool:
@@ -170,7 +170,7 @@ class _Channel:
 
     def _send(self, content: bytes, tail: Fields | None = None) -> None:
         if self._is_started and (content or tail):
-            self._connection.http2.meter.reward_answer()
+            self._stream.answer_count += 1
         head, self._head = self._head, None
         self._stream.send(head, content, tail)
 

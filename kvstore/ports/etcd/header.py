@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from hashlib import blake2b
-from typing import Final
 
 from kvstore.ports.etcd.messages import Message, pb
 from kvstore.service.backend import Backend
+from kvstore.store.etcd.space import PREFIX
 from kvstore.types import NodeId, ShardId
-
-_KEY: Final = b"_etcd/{etcd}/"
 
 
 class Headers:
@@ -17,7 +15,7 @@ class Headers:
         self._router = backend.router
         self._view = backend.view
         self._ids: tuple[int, int] | None = None
-        self._term = 1
+        self._term = 0
 
     def at(self, revision: int) -> Message:
         if self._ids is None:
@@ -32,7 +30,7 @@ class Headers:
 
     def shard(self) -> ShardId:
         """The shard that holds etcd's keys now."""
-        return self._router.shard_of(_KEY)
+        return self._router.shard_of(PREFIX)
 
     def raft_term(self) -> int:
         """The shard's term. It never falls, because Patroni takes a lower one as the sign of a stale node."""

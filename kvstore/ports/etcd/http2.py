@@ -20,7 +20,6 @@ from h2 import events
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.errors import ErrorCodes
-from h2.exceptions import H2Error
 from h2.settings import SettingCodes, Settings
 from hyperframe.frame import GoAwayFrame
 
@@ -41,7 +40,7 @@ FLUSH_BYTES_MAX: Final = 1 << 19
 _LAST_STREAM_ID: Final = (1 << 31) - 1
 _CONFIGURATION: Final = H2Configuration(
     client_side=False,
-    # These checks protect programs that pass headers on, and take a fifth of the time of a call.
+    # These checks protect programs that pass headers on, which this one does not.
     validate_inbound_headers=False,
     normalize_inbound_headers=False,
     validate_outbound_headers=False,
@@ -85,6 +84,7 @@ class Receiver(Protocol):
 class Stream:
     __slots__ = (
         "_connection",
+        "answer_count",
         "head",
         "id",
         "inbox",
@@ -100,13 +100,15 @@ class Stream:
         self._connection = connection
         self.id = number
         self.receiver: Receiver | None = None
-        """None once the stream has ended. Nothing may be sent then."""
+        """None once the stream has ended. What is sent then is dropped."""
         self.inbox = bytearray()
         self.is_input_ended = False
         self.owed_bytes = 0
         """Input for which the peer's window has not been opened again."""
         self.waits_since_s: float | None = None
         """Since when the receiver has waited for the rest of a message. The receiver sets it."""
+        self.answer_count = 0
+        """Answers that earn the peer credit once they are sent. The receiver counts them."""
         self.head: Fields | None = None
         self.outbox = bytearray()
         self.tail: Fields | None = None
@@ -116,6 +118,7 @@ class Stream:
         taken = self.inbox[:count]
         del self.inbox[:count]
         self._connection.hold(-count)
+        self._connection.meter.reward(0, count)
         return taken
 
     def ask_for_more(self) -> None:
@@ -124,6 +127,8 @@ class Stream:
             self._connection.schedule(self)
 
     def send(self, head: Fields | None, content: bytes, tail: Fields | None = None) -> None:
+        if self.receiver is None:
+            return
         if head is not None:
             self.head = head
         self.outbox += content
@@ -190,11 +195,13 @@ class Http2:
             return
         try:
             frames, has_more = self.meter.admit(content, self._runtime.now())
-            for event in self._h2.receive_data(frames):
-                if self._is_open():
-                    self._on_event(event)
+            happened = self._h2.receive_data(frames)
         except Exception as error:  # noqa: BLE001 - whatever malformed frames make `h2` raise
             self._fail(error)
+            return
+        for event in happened:
+            if self._is_open():
+                self._on_event(event)
         if self._is_open():
             self._schedule_flush()
             if has_more != self._is_input_held:
@@ -207,7 +214,8 @@ class Http2:
         kind = type(event)
         if kind is events.RequestReceived:
             if len(self.streams) >= STREAMS_MAX:
-                raise Misuse(f"more than {STREAMS_MAX} streams")
+                self.drop(f"more than {STREAMS_MAX} streams")
+                return
             opened = self.streams[event.stream_id] = Stream(self, event.stream_id)
             self._on_stream(opened, event.headers)
         elif kind is events.WindowUpdated or kind is events.RemoteSettingsChanged:
@@ -228,7 +236,7 @@ class Http2:
             if stream.receiver is not None:
                 stream.receiver.on_input()
         elif kind is events.StreamReset:
-            self._forget(stream, is_cut=True)
+            self._cut(stream)
 
     # ---- output ----------------------------------------------------------------------------------
 
@@ -294,8 +302,9 @@ class Http2:
             h2.send_data(number, bytes(outbox[:count]))
             del outbox[:count]
             allowed -= count
-        if sent:
-            self.meter.reward_output(sent)
+        if sent or not outbox:
+            self.meter.reward(stream.answer_count, sent)
+            stream.answer_count = 0
             self.hold(-sent)
         if outbox:
             (self._due if sent else self._blocked)[stream] = None
@@ -317,16 +326,20 @@ class Http2:
             self._h2.increment_flow_control_window(increment, stream.id)
             stream.owed_bytes -= increment
 
-    def _forget(self, stream: Stream, *, is_cut: bool = False) -> None:
+    def _cut(self, stream: Stream) -> None:
+        """Tell the receiver in the next turn: this may run inside a `send` on any stream of the node."""
+        assert stream.receiver is not None, "a listed stream has a receiver"
+        self._runtime.call_soon(stream.receiver.on_gone)
+        self._forget(stream)
+
+    def _forget(self, stream: Stream) -> None:
         del self.streams[stream.id]
         self._due.pop(stream, None)
         self._blocked.pop(stream, None)
         self.hold(-len(stream.inbox) - len(stream.outbox))
         stream.inbox.clear()
         stream.outbox.clear()
-        receiver, stream.receiver = stream.receiver, None
-        if is_cut and receiver is not None:
-            receiver.on_gone()
+        stream.receiver = None
 
     # ---- the end ---------------------------------------------------------------------------------
 
@@ -361,7 +374,6 @@ class Http2:
         if isinstance(error, Misuse):
             self.drop(str(error))
         else:
-            log.debug("HTTP/2 failed", exc_info=not isinstance(error, H2Error))
             self._close(getattr(error, "error_code", ErrorCodes.PROTOCOL_ERROR), f"{error!s:.200}")
 
     def _close(self, code: int = ErrorCodes.NO_ERROR, reason: str = "") -> None:
@@ -385,7 +397,7 @@ class Http2:
         self._is_closed = True
         self._held.remove(self)
         for stream in list(self.streams.values()):
-            self._forget(stream, is_cut=True)
+            self._cut(stream)
 
     def _is_open(self) -> bool:
         """A method, because the type checker assumes that callbacks change no attribute."""

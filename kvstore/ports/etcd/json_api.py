@@ -7,9 +7,9 @@ with `{"result": ...}` and a newline.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterator
+from itertools import islice
 from typing import Final
-
-import msgspec
 
 from kvstore.errors import Denied, KvError, TooLarge
 from kvstore.http.messages import JSON, BodyStream, Headers, Request, Response, reason_of
@@ -17,13 +17,14 @@ from kvstore.ports.etcd import not_built, status
 from kvstore.ports.etcd.call import Call
 from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.ports.etcd.health import problems_of
-from kvstore.ports.etcd.json_messages import from_json, to_json
+from kvstore.ports.etcd.json_messages import encode, from_json, json_pieces, to_json
 from kvstore.ports.etcd.messages import Message
 from kvstore.ports.etcd.metadata import credentials_of, timeout_s_of
 from kvstore.ports.etcd.methods import METHODS, VERSION, Method
 from kvstore.ports.etcd.status import Status, request_too_large
 from kvstore.ports.http.dispatch import refuse_cross_origin
 
+PIECES_PER_TURN: Final = 1000
 _BY_PATH: Final = {path: method for method in METHODS.values() for path in method.json_paths}
 _HTTP_STATUS: Final = {
     status.CANCELLED: 408,
@@ -38,7 +39,6 @@ _HTTP_STATUS: Final = {
     status.UNAVAILABLE: 503,
     status.UNAUTHENTICATED: 401,
 }
-_encode = msgspec.json.Encoder().encode
 
 
 class JsonApi:
@@ -130,7 +130,7 @@ class _Channel:
     def send(self, message: Message) -> None:
         if self._stream is None:
             self._stream = self._request.respond_stream(Response(200, JSON))
-        if not self._stream.write(_encode({"result": to_json(message)}) + b"\n") and not self.is_backed_up:
+        if not self._stream.write(encode({"result": to_json(message)}) + b"\n") and not self.is_backed_up:
             self.is_backed_up = True
             self._stream.on_drain(self._on_drain)
 
@@ -147,9 +147,18 @@ class _Channel:
                 self._stream.write(_stream_failure(failure).body)
             self._stream.end()
         elif failure is None:
-            request.respond(Response(200, JSON, b"" if last is None else _encode(to_json(last))))
+            self._respond(iter(()) if last is None else json_pieces(last), bytearray())
         else:
             request.respond((_stream_failure if self.call.method.streams_responses else _failure)(failure))
+
+    def _respond(self, pieces: Iterator[bytes], body: bytearray) -> None:
+        """A large answer is encoded over several turns of the loop."""
+        step = list(islice(pieces, PIECES_PER_TURN))
+        body += b"".join(step)
+        if len(step) == PIECES_PER_TURN:
+            self.call.service.backend.runtime.call_soon(self._respond, pieces, body)
+        else:
+            self._request.respond(Response(200, JSON, bytes(body)))
 
 
 def _version() -> Response:
@@ -164,4 +173,4 @@ def _failure(failure: Status) -> Response:
 def _stream_failure(failure: Status) -> Response:
     code = _HTTP_STATUS.get(failure.code, 500)
     error = {"grpc_code": failure.code, "http_code": code, "message": failure.text}
-    return Response(code, JSON, _encode({"error": error | {"http_status": reason_of(code)}}) + b"\n")
+    return Response(code, JSON, encode({"error": error | {"http_status": reason_of(code)}}) + b"\n")

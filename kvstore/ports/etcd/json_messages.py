@@ -10,8 +10,10 @@ from __future__ import annotations
 import json
 import re
 from base64 import b64decode
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final
+
+import msgspec
 
 from kvstore.ports.etcd.messages import BOOL, BYTES, INT, STRING, TABLE, UINT, Field, Message, pb
 from kvstore.ports.etcd.status import INVALID_ARGUMENT, Status
@@ -20,16 +22,38 @@ DEPTH_MAX: Final = 100
 """Of nested messages. It is protobuf's limit too."""
 VALUES_MAX: Final = 20_000
 """Of one body. It bounds the time for which parsing holds the loop."""
+PIECE_BYTES: Final = 1024
 _SPACE: Final = re.compile(r"[ \t\r\n]*")
 _INTEGER: Final = re.compile(r"-?[0-9]{1,20}")
 _RANGES: Final = {INT: range(-(1 << 63), 1 << 63), UINT: range(1 << 64)}
 _ENUM_RANGE: Final = range(-(1 << 31), 1 << 31)
+encode = msgspec.json.Encoder().encode
 _decode = json.JSONDecoder().raw_decode
 
 
 def to_json(message: Message) -> dict[str, Any]:
     """Bytes stay bytes, which msgspec encodes in base64."""
     return {name: write(value) for field, value in message.ListFields() for name, write in (_WRITERS[field],)}
+
+
+def json_pieces(message: Message) -> Iterator[bytes]:
+    """Encode a message in pieces, each of which takes little time."""
+    if message.ByteSize() <= PIECE_BYTES:
+        yield encode(to_json(message))
+        return
+    for count, (field, value) in enumerate(message.ListFields()):
+        name, write = _WRITERS[field]
+        yield b'%b"%b":' % (b"," if count else b"{", name.encode())
+        if field.message_type is None:
+            yield encode(write(value))
+        elif write is to_json:
+            yield from json_pieces(value)
+        else:
+            for index, each in enumerate(value):
+                yield b"," if index else b"["
+                yield from json_pieces(each)
+            yield b"]"
+    yield b"}"
 
 
 def from_json(kind: Any, body: bytes) -> list[Message]:

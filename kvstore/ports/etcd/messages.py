@@ -14,15 +14,15 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 Message = Any
 """An instance of a class in `pb`."""
 
-SortOrder: Any = IntEnum("SortOrder", "NONE ASCEND DESCEND", start=0)
-SortTarget: Any = IntEnum("SortTarget", "KEY VERSION CREATE MOD VALUE", start=0)
-CompareResult: Any = IntEnum("CompareResult", "EQUAL GREATER LESS NOT_EQUAL", start=0)
-CompareTarget: Any = IntEnum("CompareTarget", "VERSION CREATE MOD VALUE LEASE", start=0)
-EventType: Any = IntEnum("EventType", "PUT DELETE", start=0)
-FilterType: Any = IntEnum("FilterType", "NOPUT NODELETE", start=0)
-AlarmAction: Any = IntEnum("AlarmAction", "GET ACTIVATE DEACTIVATE", start=0)
-AlarmType: Any = IntEnum("AlarmType", "NONE NOSPACE CORRUPT", start=0)
-ServingStatus: Any = IntEnum("ServingStatus", "UNKNOWN SERVING NOT_SERVING", start=0)
+SortOrder = IntEnum("SortOrder", "NONE ASCEND DESCEND", start=0)
+SortTarget = IntEnum("SortTarget", "KEY VERSION CREATE MOD VALUE", start=0)
+CompareResult = IntEnum("CompareResult", "EQUAL GREATER LESS NOT_EQUAL", start=0)
+CompareTarget = IntEnum("CompareTarget", "VERSION CREATE MOD VALUE LEASE", start=0)
+EventType = IntEnum("EventType", "PUT DELETE", start=0)
+FilterType = IntEnum("FilterType", "NOPUT NODELETE", start=0)
+AlarmAction = IntEnum("AlarmAction", "GET ACTIVATE DEACTIVATE", start=0)
+AlarmType = IntEnum("AlarmType", "NONE NOSPACE CORRUPT", start=0)
+ServingStatus = IntEnum("ServingStatus", "UNKNOWN SERVING NOT_SERVING", start=0)
 
 
 class Field(NamedTuple):

@@ -1,0 +1,326 @@
+"""gRPC and HTTP/2 without a socket: calls, flow control, stopping, and peers that misbehave."""
+
+import logging
+import struct
+from random import Random
+
+import pytest
+
+from kvstore.ports.etcd import frame_meter, http2
+from kvstore.ports.etcd.grpc import GrpcConnection
+from kvstore.ports.etcd.held_bytes import HeldBytes
+from kvstore.ports.etcd.messages import pb
+from kvstore.ports.etcd.methods import Handler
+from tests.support import http2_frames as wire
+from tests.support.etcd_calls import EtcdNode
+from tests.support.http2_frames import credit, data, frame, headers, opening, prefixed, reset, unary
+
+LIMITS = http2.Limits(header_bytes_max=32_768, header_s=10, body_s=30, write_s=30, write_bytes_min=65_536)
+PUT = pb.PutRequest(key=b"a", value=b"1")
+GET = pb.RangeRequest(key=b"a")
+PING = frame(wire.PING, content=b"12345678")
+CALM = 11
+
+
+class Peer(wire.Received):
+    """The client, and the socket of its connection."""
+
+    def __init__(self, node, window=wire.WINDOW_MAX, held=None, first=None):
+        super().__init__()
+        self.node, self.held = node, held or HeldBytes(1 << 28)
+        self.is_closed = False
+        self.holds = []
+        self.http2 = GrpcConnection(node.port, self, LIMITS, self.held, "10.9.9.9", "").http2
+        self.send(first or opening(window))
+
+    def send(self, content):
+        self.http2.receive(content)
+        self.node.runtime.turn()
+
+    def wait(self, seconds):
+        self.node.runtime.run(seconds)
+        self.http2.sweep()
+        self.node.port.end_overdue_calls()
+        self.node.runtime.turn()
+
+    def write(self, content):
+        assert not self.is_closed
+        self.feed(content)
+
+    def hold_input(self, is_held):
+        self.holds.append(is_held)
+
+    def hang_up(self, *, is_dropped):
+        self.is_closed = True
+
+
+@pytest.fixture
+def node(caplog):
+    """Its keepalive stream echoes ids, and answers an id above 1000 with a message of that size."""
+
+    async def echo(call):
+        node.streams.append(call)
+        while (request := await call.receive()) is not None:
+            large = pb.PutResponse(prev_kv={"value": bytes(request.ID)}) if request.ID > 1000 else None
+            call.send(large or pb.LeaseKeepAliveResponse(ID=request.ID))
+
+    node = EtcdNode()
+    node.streams = []
+    node.port._handlers["LeaseKeepAlive"] = Handler(echo, False)
+    yield node
+    assert [each for each in caplog.get_records("call") if each.levelno >= logging.ERROR] == []
+
+
+@pytest.fixture
+def little_credit(monkeypatch):
+    monkeypatch.setattr(frame_meter, "CREDIT_MAX", 300)
+
+
+def renewal(number):
+    return prefixed(pb.LeaseKeepAliveRequest(ID=number))
+
+
+def test_calls_are_answered_however_their_bytes_arrive(node):
+    peer = Peer(node)
+    for byte in unary(1, "Put", PUT, grpc_timeout="5S") + unary(3, "Range", GET):
+        peer.send(bytes([byte]))
+    assert peer.fields[1] == {":status": "200", "content-type": "application/grpc", "grpc-status": "0"}
+    assert peer.messages(3, pb.RangeResponse)[0].kvs[0].value == b"1"
+    assert (peer.http2.streams, peer.held.total, peer.of_kind(wire.RST_STREAM)) == ({}, 0, [])
+
+
+@pytest.mark.parametrize(
+    ("sent", "code", "text"),
+    [
+        (unary(1, "/etcdserverpb.KV/RangeStream", GET), 12, "RangeStream is not supported: use Range"),
+        (unary(1, "/etcdserverpb.Auth/UserAdd", GET), 12, "UserAdd is not supported: use `kvctl user`"),
+        (unary(1, "/other/é%", GET), 12, "/other/%C3%83%C2%A9%25 is not supported"),
+        (unary(1, "Put", PUT, content_type="application/json"), 3, "expected a POST of application/grpc"),
+        (unary(1, "Put", PUT, grpc_timeout="5 s"), 3, "grpc-timeout: expected up to 8 digits"),
+        (unary(1, "Put", pb.PutRequest()), 3, "etcdserver: key is not provided"),
+        (headers(1, "Put") + data(1, b"\1\0\0\0\0"), 12, "compression is not supported"),
+        (headers(1, "Put") + data(1, b"\0\0\x18\0\1"), 3, "etcdserver: request is too large"),
+        (headers(1, "Put") + data(1, b"\0\0\0\0\1\xff", ends=True), 13, "error unmarshalling"),
+        (headers(1, "Put") + data(1, prefixed(PUT) * 2), 13, "exactly one whole message"),
+        (headers(1, "Put") + data(1, prefixed(PUT)[:-1], ends=True), 13, "exactly one whole message"),
+        (headers(1, "LeaseKeepAlive") + data(1, b"\0\0", ends=True), 13, "ends inside a message"),
+        (headers(1, "LeaseKeepAlive") + data(1, b"\0\xff\0\0\0"), 3, "request is too large"),
+    ],
+    ids=lambda each: each if isinstance(each, str) else "",
+)
+def test_a_bad_call_fails_alone_and_writes_nothing(node, sent, code, text):
+    peer = Peer(node)
+    peer.send(sent)
+    assert peer.status(1)[0] == code
+    assert text in peer.status(1)[1]
+    peer.send(unary(3, "Range", GET))
+    assert peer.messages(3, pb.RangeResponse)[0].count == 0
+    assert (peer.http2.streams, peer.held.total) == ({}, 0)
+
+
+def test_the_timeout_shortens_a_deadline_and_ends_a_stream(node):
+    peer = Peer(node)
+    peer.send(unary(1, "Put", PUT, grpc_timeout="250m") + headers(3, "LeaseKeepAlive", grpc_timeout="1M"))
+    assert node.router.deadlines[-1] == node.runtime.now() + 0.25
+    peer.wait(59)
+    assert peer.status(3) is None
+    peer.wait(2)
+    assert peer.status(3) == (4, "context deadline exceeded")
+
+
+def test_a_stream_goes_both_ways_until_the_client_ends_or_resets_it(node):
+    peer = Peer(node)
+    peer.send(headers(1, "LeaseKeepAlive", hasleader="true") + headers(3, "LeaseKeepAlive"))
+    assert peer.fields[1][":status"] == "200"
+    assert [call.requires_leader for call in node.streams] == [True, False]
+    peer.send(data(1, b"".join(map(renewal, range(200))), ends=True) + reset(3))
+    assert [each.ID for each in peer.messages(1, pb.LeaseKeepAliveResponse)] == list(range(200))
+    assert (peer.status(1), peer.status(3), node.streams[1].is_open) == ((0, ""), None, False)
+
+
+def test_an_answer_keeps_to_the_window_and_holds_up_no_other(node):
+    node.call("Put", key=b"a", value=bytes(200_000))
+    peer = Peer(node, window=1000)
+    peer.send(unary(1, "Range", GET) + unary(3, "Range", pb.RangeRequest(key=b"b")))
+    assert (len(peer.content[1]), peer.status(1), peer.status(3)) == (1000, None, (0, ""))
+    peer.send(credit(1, 500))
+    assert len(peer.content[1]) == 1500
+    peer.send(frame(wire.SETTINGS, content=struct.pack(">HI", 4, 300_000)))
+    assert peer.messages(1, pb.RangeResponse)[0].kvs[0].value == bytes(200_000)
+
+
+def test_a_request_above_the_window_gets_more_of_it(node):
+    peer, content = Peer(node), prefixed(pb.PutRequest(key=b"a", value=bytes(1_500_000)))
+    peer.send(headers(1, "Put") + data(1, content[: 1 << 20]))
+    assert (1, struct.pack(">I", 1 << 20)) in peer.of_kind(wire.WINDOW_UPDATE)
+    peer.send(data(1, content[1 << 20 :], ends=True))
+    assert peer.status(1) == (0, "")
+
+
+def test_a_stream_that_is_not_read_takes_no_more_requests(node):
+    peer = Peer(node, window=0)
+    peer.send(headers(1, "LeaseKeepAlive") + data(1, renewal(100_000) * 80_000))
+    assert peer.held.total < 900_000
+    assert [stream for stream, _ in peer.of_kind(wire.WINDOW_UPDATE)] == [0]
+    peer.send(credit(1, 150_000))
+    assert len(peer.content[1]) == 150_000
+
+
+def test_nothing_is_sent_to_a_full_socket_until_it_drains(node):
+    peer = Peer(node)
+    peer.http2.set_paused(True)
+    peer.send(unary(1, "Put", PUT))
+    assert peer.status(1) is None
+    peer.http2.set_paused(False)
+    node.runtime.turn()
+    assert peer.status(1) == (0, "")
+
+
+def test_an_idle_connection_stays_and_its_pings_are_answered(node, little_credit):
+    peer = Peer(node)
+    for _ in range(400):
+        peer.wait(10)
+        peer.send(PING)
+    assert (len(peer.of_kind(wire.PING)), peer.is_closed) == (400, False)
+
+
+def test_calls_pay_for_the_frames_around_them(node, little_credit):
+    peer = Peer(node)
+    for stream in range(1, 400, 2):
+        peer.send(unary(stream, "Check", pb.HealthCheckRequest()))
+        peer.send(PING + credit(stream, 10) + reset(stream))
+    assert not peer.is_closed
+    assert len(peer.http2._h2.streams) < 50, "h2 must forget closed streams"
+
+
+FLOODS = {
+    "pings": lambda stream: PING,
+    "settings": lambda stream: frame(wire.SETTINGS),
+    "priorities": lambda stream: frame(wire.PRIORITY, 0, stream, bytes(5)),
+    "window updates": lambda stream: credit(1, 1) if stream > 1 else headers(1, "Put"),
+    "unknown frames": lambda stream: frame(77),
+    "empty data": lambda stream: data(1, b"") if stream > 1 else headers(1, "Put"),
+    "data after a refusal": lambda stream: data(1, bytes(2000)) if stream > 1 else headers(1, "/none"),
+    "refused headers": lambda stream: headers(stream, "/none"),
+    "resets": lambda stream: headers(stream, "Put") + reset(stream),
+    "resets of whole calls": lambda stream: unary(stream, "Check", pb.HealthCheckRequest()) + reset(stream),
+}
+
+
+@pytest.mark.parametrize("name", FLOODS)
+def test_a_flood_ends_the_connection(node, little_credit, name):
+    peer = Peer(node, window=1000)
+    for stream in range(1, 602, 2):
+        peer.send(FLOODS[name](stream))
+    assert peer.goaways[-1][1:] == (CALM, "too many frames that lead to no answer")
+    assert (peer.is_closed, peer.held.total) == (True, 0)
+
+
+def test_many_frames_are_read_over_several_turns(node):
+    peer = Peer(node)
+    peer.http2.receive(PING * 1000)
+    assert peer.holds == [True]
+    node.runtime.turn()
+    assert (len(peer.of_kind(wire.PING)), peer.holds) == (1000, [True, False])
+
+
+@pytest.mark.parametrize(
+    ("sent", "text"),
+    [
+        (b"\xff\xff\xff\0\0\0\0\0\1", "a frame has 16777215 bytes"),
+        (frame(wire.HEADERS, 0, 1) + frame(wire.CONTINUATION, 0, 1, bytes(16_000)) * 3, "more than 32768"),
+        (frame(wire.HEADERS, 0, 1) + frame(wire.CONTINUATION, 0, 1) * 100, "Too many continuation"),
+        (frame(wire.HEADERS, 4, 1, b"\x40\1a\x7f\x81\x1e" + bytes(3968) + b"\xbe" * 20), "header"),
+        (frame(wire.HEADERS, 4, 1, b"\xff\xff"), "header"),
+        (frame(wire.DATA), "invalid header"),
+        (b"".join(headers(stream, "Put") for stream in range(1, 20, 2)), "more than 8 streams"),
+    ],
+    ids=["huge frame", "huge headers", "continuations", "bomb", "bad headers", "no stream", "streams"],
+)
+def test_bad_frames_end_the_connection(node, monkeypatch, sent, text):
+    monkeypatch.setattr(http2, "STREAMS_MAX", 8)
+    peer = Peer(node)
+    peer.send(sent)
+    assert peer.is_closed
+    assert peer.goaways[-1][1] != 0
+    assert text in peer.goaways[-1][2]
+
+
+@pytest.mark.parametrize(
+    ("sent", "limit_s", "text"),
+    [
+        (PING[:-1], 10, "a frame did not arrive"),
+        (frame(wire.HEADERS, 0, 1), 10, "a frame did not arrive"),
+        (headers(1, "Put"), 30, "a message did not arrive"),
+        (headers(1, "LeaseKeepAlive") + data(1, renewal(5)[:-1]), 30, "a message did not arrive"),
+        (unary(1, "Put", PUT), 30, "the answers are not read"),
+    ],
+    ids=["frame", "headers", "request", "message of a stream", "answer"],
+)
+def test_a_slow_peer_loses_its_connection(node, sent, limit_s, text):
+    peer = Peer(node, window=0)
+    peer.send(sent)
+    peer.wait(limit_s - 1)
+    assert not peer.is_closed
+    peer.wait(2)
+    assert text in peer.goaways[-1][2]
+    assert (peer.is_closed, peer.held.total) == (True, 0)
+
+
+def test_the_connection_that_holds_most_memory_is_dropped_at_once(node):
+    node.call("Put", key=b"a", value=bytes(100_000))
+    held = HeldBytes(450_000)
+    hoarder, reader = Peer(node, 0, held), Peer(node, held=held)
+    hoarder.send(b"".join(unary(stream, "Range", GET) for stream in (1, 3, 5, 7)))
+    assert not hoarder.is_closed
+    reader.send(unary(1, "Range", GET))
+    assert (hoarder.is_closed, reader.status(1), held.total) == (True, (0, ""), 0)
+
+
+@pytest.mark.parametrize("bad", [frame(wire.DATA), b"\xff" * 9, PING * 400], ids=["h2", "size", "flood"])
+def test_a_goaway_never_tells_the_client_to_repeat_a_write(node, little_credit, bad):
+    node.call("Put", PUT)
+    peer = Peer(node)
+    node.router.held = []
+    peer.send(unary(5, "Put", PUT))
+    peer.send(bad)
+    assert node.router.held
+    assert {last for last, _, _ in peer.goaways} == {5}
+    assert peer.of_kind(wire.RST_STREAM) == []
+    node.router.held.pop()()
+    node.runtime.turn()
+
+
+def test_a_stop_ends_streams_and_answers_the_writes_that_are_on_their_way(node):
+    node.call("Put", PUT)
+    peer = Peer(node)
+    peer.send(headers(1, "LeaseKeepAlive"))
+    node.port.stop()
+    peer.http2.announce_end()
+    node.router.held = []
+    peer.send(unary(3, "Put", PUT) + headers(5, "LeaseKeepAlive"))
+    peer.http2.end_when_idle()
+    node.runtime.turn()
+    assert peer.status(1) == peer.status(5) == (14, "etcdserver: server stopped")
+    assert not peer.is_closed
+    node.router.held.pop()()
+    node.runtime.turn()
+    assert (peer.status(3), peer.is_closed) == ((0, ""), True)
+    assert peer.goaways == [(wire.WINDOW_MAX, 0, ""), (5, 0, "")]
+
+
+@pytest.mark.parametrize("seeds", [range(100), pytest.param(range(100, 2000), marks=pytest.mark.slow)])
+def test_no_input_raises_or_leaks(node, seeds):
+    answered = closed = 0
+    for seed in seeds:
+        rng = Random(seed)
+        content = wire.damaged_conversation(rng)
+        peer, at = Peer(node, first=content[:30]), 30
+        while at < len(content):
+            peer.send(content[at : (at := at + rng.choice((50, 200, 30_000)))])
+        answered += any(peer.status(stream) == (0, "") for stream in list(peer.fields))
+        closed += peer.is_closed
+        peer.http2.on_lost()
+        node.runtime.turn()
+        assert (peer.held.total, node.port._open_ended) == (0, {}), f"seed {seed}"
+    assert min(answered, closed) > len(seeds) / 10

@@ -1,0 +1,220 @@
+"""etcd's API as JSON, and the parts of a call that both encodings share."""
+
+import json
+import logging
+from base64 import b64encode
+from random import Random
+
+import pytest
+
+from kvstore import errors
+from kvstore.config.settings import EtcdSettings
+from kvstore.node.health import Check
+from kvstore.ports.etcd import dispatch
+from kvstore.ports.etcd.json_api import JsonApi
+from kvstore.ports.etcd.json_messages import encode, from_json, json_pieces, to_json
+from kvstore.ports.etcd.messages import TABLE, pb
+from kvstore.ports.etcd.methods import METHODS, Handler
+from kvstore.ports.etcd.status import Status, status_of
+from tests.support.api_node import Reply
+from tests.support.etcd_calls import EtcdNode
+from tests.support.users import add_user, set_mode, token_of
+
+
+def ask(node, path, body=b"", method="POST", **headers):
+    reply = Reply()
+    content = body if isinstance(body, bytes) else json.dumps(body).encode()
+    reply.request = node.request(method, path, reply, content, **headers)
+    JsonApi(node.port).handle(reply.request)
+    node.runtime.run(0.2)
+    return reply
+
+
+def test_answers_have_etcds_form():
+    node = EtcdNode()
+    ask(node, "/v3/kv/put", {"key": "YQ==", "value": "-_8=", "lease": 0, "unknown": 1, "prev_kv": None})
+    found = ask(
+        node, "/v3beta/kv/range", {"key": "YQ==", "rangeEnd": "Yg==", "sortOrder": "DESCEND", "limit": "5"}
+    )
+    header = found.content["header"]
+    row = {"key": "YQ==", "create_revision": "2", "mod_revision": "2", "version": "1", "value": "+/8="}
+    assert found.content == {"header": header, "kvs": [row], "count": "1"}
+    assert (header["revision"], header["raft_term"]) == ("2", "1")
+    assert int(header["member_id"]) == node.port.headers.member_id("n1") != int(header["cluster_id"])
+    assert to_json(pb.Event(type=1, kv={})) == {"type": "DELETE", "kv": {}}
+
+
+def test_an_empty_message_and_a_zero_still_choose_their_oneof():
+    (request,) = from_json(pb.WatchRequest, b'{"progress_request": {}}')
+    assert request.WhichOneof("request_union") == "progress_request"
+    (compare,) = from_json(pb.Compare, b'{"createRevision": 0, "target": 1}')
+    assert compare.WhichOneof("target_union") == "create_revision"
+
+
+def test_a_large_answer_is_encoded_in_small_pieces_over_several_turns():
+    node = EtcdNode()
+    for start in range(0, 600, 100):
+        node.call("Txn", success=[{"request_put": {"key": b"%d" % key}} for key in range(start, start + 100)])
+    request = pb.TxnRequest(success=[{"request_range": {"key": b"\0", "range_end": b"\0"}}])
+    response = node.call("Txn", request)
+    assert max(map(len, json_pieces(response))) < 200
+    assert ask(node, "/v3/kv/txn", encode(to_json(request))).body == encode(to_json(response))
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "http", "code", "text"),
+    [
+        ("kv/put", b"", 400, 3, "etcdserver: key is not provided"),
+        ("kv/put", b"{", 400, 3, "not JSON"),
+        ("kv/put", b"\xff", 400, 3, "not JSON"),
+        ("kv/put", b"[]", 400, 3, "expected a JSON object"),
+        ("kv/put", b"{}{}", 400, 3, "takes one JSON object"),
+        ("kv/put", {"key": "a"}, 400, 3, "key: expected base64, found 'a'"),
+        ("kv/put", {"lease": 1 << 63}, 400, 3, "lease: expected an integer (int64)"),
+        ("kv/put", {"prev_kv": "yes"}, 400, 3, "prev_kv: expected true or false"),
+        ("kv/range", {"sort_order": "UP"}, 400, 3, "expected one of NONE, ASCEND, DESCEND"),
+        ("kv/txn", {"compare": [{"version": 1, "lease": 2}]}, 400, 3, "only one of version and lease"),
+        ("kv/txn", b'{"success":[{"request_txn":' * 60 + b"{}" + b"}]}" * 60, 400, 3, "nested more than"),
+        ("kv/txn", {"compare": [{}] * 10_001}, 400, 3, "more than 20000 values"),
+        ("kv/put", {"key": b64encode(bytes(3000)).decode()}, 400, 3, "etcdserver: request is too large"),
+        ("kv/range", {"key": "YQ==", "revision": 9}, 400, 11, "is a future revision"),
+        ("maintenance/snapshot", b"", 501, 12, "use `kvctl backup create`"),
+        ("nothing", b"", 404, 5, "has no POST /v3/nothing"),
+    ],
+    ids=lambda each: each if isinstance(each, str) else "",
+)
+def test_errors_say_what_is_wrong(path, body, http, code, text):
+    reply = ask(EtcdNode(etcd=EtcdSettings(request_bytes_max=2048)), f"/v3/{path}", body)
+    message = reply.content["message"]
+    assert (reply.status, reply.content) == (http, {"error": message, "message": message, "code": code})
+    assert text in message
+
+
+def test_a_page_of_another_origin_and_a_get_write_nothing():
+    node, put = EtcdNode(), {"key": "YQ=="}
+    assert ask(node, "/v3/kv/put", put, origin="http://other", host="node").status == 403
+    assert ask(node, "/v3/kv/put", put, "GET").status == 405
+    assert node.call("Range", key=b"a").count == 0
+
+
+def test_a_stream_has_one_result_in_each_chunk_and_ends_with_its_error():
+    async def echo(call):
+        while (request := await call.receive()) is not None:
+            call.send(pb.LeaseKeepAliveResponse(ID=request.ID))
+        await call.closed()
+
+    node = EtcdNode()
+    node.port._handlers["LeaseKeepAlive"] = Handler(echo, False)
+    reply = ask(node, "/v3/lease/keepalive", b'{"ID": 1}\n{"ID": "2"}')
+    assert reply.stream.pieces[1:] == [b'{"result":{"ID":"1"}}\n', b'{"result":{"ID":"2"}}\n']
+    ask(node, "/v3/lease/keepalive").request.on_gone()
+    ask(node, "/v3/lease/keepalive").request.on_end_of_input()
+    assert len(node.port._open_ended) == 1
+    node.port.stop()
+    assert reply.stream.is_ended
+    assert reply.lines[-1]["error"] == {
+        "grpc_code": 14,
+        "http_code": 503,
+        "message": "etcdserver: server stopped",
+        "http_status": "Service Unavailable",
+    }
+
+
+def test_streams_of_a_node_are_bounded(monkeypatch):
+    monkeypatch.setattr(dispatch, "OPEN_ENDED_MAX", 1)
+    node = EtcdNode()
+    node.port._handlers["Watch"] = Handler(lambda call: None, False)
+    first = node.open("Watch")
+    assert node.open("Watch").failure.text == "etcdserver: too many requests"
+    first.cancel()
+    assert not node.open("Watch").is_ended
+
+
+def test_version_and_health():
+    node = EtcdNode()
+    assert ask(node, "/version", method="GET").content == {"etcdserver": "3.5.21", "etcdcluster": "3.5.0"}
+    assert (ask(node, "/health", method="GET").content, node.call("Check").status) == ({"health": "true"}, 1)
+    node.view.checks.append(Check("disk", False))
+    sick = ask(node, "/health", method="GET")
+    assert (sick.status, sick.content["health"], node.call("Check").status) == (503, "false", 2)
+
+
+def test_below_feature_level_2_calls_are_refused_with_the_remedy():
+    node = EtcdNode()
+    node.view.level = 1
+    refused = ask(node, "/v3/kv/put", {"key": "YQ=="})
+    assert (refused.content["code"], node.router.calls) == (14, [])
+    assert "kvctl cluster upgrade" in refused.content["message"]
+    assert "kvctl cluster upgrade" in ask(node, "/health", method="GET").content["reason"]
+
+
+def test_a_token_needs_no_scheme():
+    node = EtcdNode()
+    add_user(node, "root", "admin")
+    set_mode(node, "on")
+
+    def put(**headers):
+        return ask(node, "/v3/kv/put", {"key": "YQ=="}, **headers).content.get("message")
+
+    assert put() == "etcdserver: user name is empty"
+    assert put(authorization="junk") == put(authorization=token_of("eve")) == "etcdserver: invalid auth token"
+    assert put(authorization=token_of("root")) is put(authorization=f"Bearer {token_of('root')}") is None
+    assert node.call("Check").status == 1
+
+
+@pytest.mark.parametrize(
+    ("error", "code", "text"),
+    [
+        (errors.NoLeader(), 14, "no leader"),
+        (errors.TxnConflict(), 14, "no leader"),
+        (errors.OutcomeUnknown(), 14, "request timed out"),
+        (errors.ReadTimeout(), 14, "request timed out"),
+        (errors.DiskFull(), 8, "mvcc: database space exceeded"),
+        (errors.LeaseNotFound("x"), 5, "requested lease not found"),
+        (errors.Denied("x"), 7, "permission denied"),
+        (KeyError("a bug"), 13, "the node failed to handle this request; see its log"),
+    ],
+)
+def test_errors_of_the_store_get_etcds_texts(error, code, text):
+    status = status_of(error)
+    assert (status.code, status.text) == (code, f"etcdserver: {text}")
+
+
+def test_the_term_never_falls_and_calls_are_counted():
+    node = EtcdNode()
+    for term, shown in ((7, 7), (0, 7), (8, 8)):
+        node.view.term_of = lambda shard, term=term: term
+        assert node.call("Put", key=b"a").header.raft_term == shown
+    with pytest.raises(Status):
+        node.call("Put")
+    metrics = node.api.metrics.exposition().decode()
+    assert 'kv_etcd_call_duration_seconds_count{code="0",method="Put"} 3.0' in metrics
+    assert 'kv_etcd_call_duration_seconds_count{code="3",method="Put"} 1.0' in metrics
+
+
+ODD = (None, True, 0, 1, -1, 7, 1.5, (1 << 63) - 1, -(1 << 63), 1 << 64, "", "AA==", "YQ==", "\ud800", [], {})
+
+
+def random_document(rng, kind):
+    document = {}
+    for name, field in TABLE[kind].items():
+        if rng.random() < (0.25 if field.oneof else 0.5):
+            fitting = {"bytes": ODD[10:13], "string": ODD[10:13], "bool": (True,)}.get(
+                field.kind, ODD[2:6] + ODD[7:9]
+            )
+            value = random_document(rng, field.kind) if field.kind in TABLE else rng.choice(fitting)
+            document[name] = (
+                rng.choice(ODD) if rng.random() < 0.05 else [value] if field.is_repeated else value
+            )
+    return document
+
+
+def test_no_document_makes_a_method_fail_by_a_bug(caplog):
+    node, rng, statuses = EtcdNode(), Random(1), set()
+    for method in [each for each in METHODS.values() if each.json_paths] * 25:
+        reply = ask(node, method.json_paths[0], random_document(rng, method.request.DESCRIPTOR.name))
+        statuses.add(reply.status if reply.is_there else None)
+        if reply.request.on_gone is not None:
+            reply.request.on_gone()
+    assert [each.exc_info for each in caplog.records if each.levelno >= logging.ERROR] == []
+    assert {200, 400} <= statuses
